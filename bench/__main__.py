@@ -43,7 +43,7 @@ from bench.report import pages, table
 from bench.streams import command as streams
 from bench.usual import command as usual
 from bench.wear import command as wear
-from zbroker.units import parse_size
+from zbroker.base.units import parse_size
 
 
 def main(argv: Sequence[str] | None = None) -> int:

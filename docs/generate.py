@@ -19,14 +19,14 @@ from typing import Any, get_args
 import msgspec
 from msgspec import inspect
 
-from zbroker import topics
 from zbroker.client.producer.partitioner import VECTORS
+from zbroker.core.metadata.health.checks import CLUSTER_CHECKS, NODE_CHECKS
 from zbroker.errors import ERRORS_BY_CODE, LOCAL_ERRORS, ZBrokerError
-from zbroker.metadata.health.checks import CLUSTER_CHECKS, NODE_CHECKS
 from zbroker.protocol import batch, compression, frames, messages
 from zbroker.protocol.messages import ClusterChange, Push, Reply, Request
-from zbroker.queue_settings import SETTINGS as QUEUE_SETTINGS
-from zbroker.queue_settings import QueueSettings
+from zbroker.shared import topics
+from zbroker.shared.queue_settings import SETTINGS as QUEUE_SETTINGS
+from zbroker.shared.queue_settings import QueueSettings
 
 DOCUMENTS = [
     page for page in sorted(Path(__file__).parent.glob("*/*.md")) if "<!-- generated:" in page.read_text("utf-8")

@@ -19,7 +19,7 @@ from support.seeds import mark_repeated_seeds
 from support.transitions import check_transitions
 from support.watchdog import Watchdog
 
-from zbroker._system.signals import HANG_UP
+from zbroker.base.system.signals import HANG_UP
 from zbroker.client.logger import log
 from zbroker.testing.nodes import NodeProcess, running_node, set_test_key
 

@@ -52,9 +52,9 @@ if TYPE_CHECKING:
     from zbroker.client.table.table import KeyValueTable
     from zbroker.client.worker.job import Job, job_headers
     from zbroker.client.worker.worker import QueueWorker
+    from zbroker.data.queries.frames import to_pandas
+    from zbroker.data.queries.query import query
     from zbroker.protocol.messages import ClusterEvent, ProtobufSchema, TopicSchema, User
-    from zbroker.queries.frames import to_pandas
-    from zbroker.queries.query import query
 
     # isort: split
     # generated: error_imports
@@ -175,8 +175,8 @@ _MODULES = {
     "TopicSchema": "protocol.messages",
     "User": "protocol.messages",
     "job_headers": "client.worker.job",
-    "query": "queries.query",
-    "to_pandas": "queries.frames",
+    "query": "data.queries.query",
+    "to_pandas": "data.queries.frames",
 }
 
 

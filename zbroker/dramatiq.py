@@ -21,8 +21,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from zbroker import Admin, Job, Producer, QueueWorker, job_headers
-from zbroker._util.extras import missing_extra
-from zbroker._util.forks import exit_if_forked
+from zbroker.base.extras import missing_extra
+from zbroker.base.forks import exit_if_forked
 from zbroker.client.worker.job import error_text
 from zbroker.client.worker.shared_connection import SharedConnection
 from zbroker.errors import DeliveryTimeout, ServersUnreachable, UnknownQueue, UnknownTopic, ZBrokerError
@@ -35,7 +35,7 @@ except ModuleNotFoundError as error:
     raise ModuleNotFoundError(f"{error}: {missing_extra('zbroker.dramatiq', 'dramatiq')}", name=error.name) from None
 
 if TYPE_CHECKING:
-    from zbroker.security.keys import KeyOption
+    from zbroker.shared.security.keys import KeyOption
 
 __all__ = ["ZBroker"]
 

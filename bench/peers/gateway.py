@@ -10,7 +10,7 @@ from bench.peers.base import Deployment, Unsupported, retry
 from bench.peers.kafka import Kafka
 from bench.peers.zb import ZBrokerServers
 from zbroker.errors import ConfigError
-from zbroker.kafka_shared.settings import check_installed
+from zbroker.shared.kafka.settings import check_installed
 
 
 class Gateway(Kafka):

@@ -28,7 +28,7 @@ from pathlib import Path
 from typing import Any
 
 from zbroker import Admin, Consumer, Producer
-from zbroker.log import CompactionDone, Log, LogClosed, LogOpened, LogSettings
+from zbroker.core.log import CompactionDone, Log, LogClosed, LogOpened, LogSettings
 from zbroker.node.disk.files import RealFiles
 from zbroker.node.disk.storage import ThreadedStorage
 from zbroker.node.run import SWITCH_INTERVAL_S

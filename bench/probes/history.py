@@ -24,8 +24,8 @@ import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
 from zbroker import Admin, Producer
-from zbroker.archive import files
-from zbroker.archive.file_writer import write_file
+from zbroker.data.archive import files
+from zbroker.data.archive.file_writer import write_file
 from zbroker.testing.nodes import running_node
 
 RECORDS = 2_000_000
@@ -41,7 +41,7 @@ ONE_DAY = "select avg(celsius) from {} where _key = 'oven-3' and _timestamp::dat
 MEASURED = """
 import json, sys, time
 import duckdb, pyarrow.parquet
-import zbroker, zbroker.bridge.parquet.sink, zbroker.queries.query, zbroker.queries.session
+import zbroker, zbroker.data.bridge.parquet.sink, zbroker.data.queries.query, zbroker.data.queries.session
 from zbroker.cli.root import cli
 
 def bridge(*arguments):

@@ -18,7 +18,7 @@ import zmq
 
 from bench.peers.base import resident
 from zbroker import Admin
-from zbroker._util.heap import INTERVAL_MIN
+from zbroker.base.heap import INTERVAL_MIN
 from zbroker.protocol import frames, messages
 from zbroker.protocol.batch import encode_batch
 from zbroker.testing.nodes import NodeProcess, running_node

@@ -26,7 +26,7 @@ import zmq
 from bench.probes.bridges import cpu_seconds
 from bench.probes.web import peak_memory_mib, report
 from zbroker import Admin
-from zbroker._system.descriptors import raise_descriptor_limit
+from zbroker.base.system.descriptors import raise_descriptor_limit
 from zbroker.testing.nodes import running_node, wait_for
 
 PATIENCE_S = 30

@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from zbroker import Admin, Consumer, Producer
-from zbroker.security.keys import cluster_key
+from zbroker.shared.security.keys import cluster_key
 from zbroker.testing.nodes import running_node, wait_for
 
 if TYPE_CHECKING:

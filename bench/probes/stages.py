@@ -84,10 +84,10 @@ def probe(kind: str) -> Callable[[], Any]:
         setattr(owner, name, noted)
 
     if kind == "node":
-        from zbroker.broker.broker import Broker
-        from zbroker.broker.cluster.peer_connections import PeerConnections
-        from zbroker.broker.partitions.intake import Intake
-        from zbroker.broker.requests.request_handler import RequestHandler
+        from zbroker.core.broker.broker import Broker
+        from zbroker.core.broker.cluster.peer_connections import PeerConnections
+        from zbroker.core.broker.partitions.intake import Intake
+        from zbroker.core.broker.requests.request_handler import RequestHandler
         from zbroker.node.disk import storage
         from zbroker.node.disk.files import RealFiles
         from zbroker.node.listeners.zeromq import ZmqListener

@@ -31,10 +31,10 @@ import yaml
 
 from bench.probes.bridges import cpu_seconds
 from zbroker import Admin, AsyncProducer
-from zbroker._system.descriptors import raise_descriptor_limit
+from zbroker.base.system.descriptors import raise_descriptor_limit
+from zbroker.base.units import Address
 from zbroker.testing.nodes import ClusterProcesses, free_ports, running_node, set_test_key, wait_for
 from zbroker.testing.web import WebProcess
-from zbroker.units import Address
 
 VALUE = b'{"celsius": 181.5, "door": "closed", "program": 7, "n": %d}'
 PATIENCE_S = 120
@@ -53,8 +53,8 @@ def serve_empty_route(port: int, *, with_c_extensions: bool) -> None:
     from starlette.responses import Response
     from starlette.routing import Route
 
-    from zbroker.serving.http_server import HttpServer, open_listener
-    from zbroker.web.connection import WebConnection
+    from zbroker.gateways.http.server import HttpServer, open_listener
+    from zbroker.gateways.web.connection import WebConnection
 
     async def empty(request: Request) -> Response:
         await request.body()

@@ -15,7 +15,7 @@ from bench.views import goals
 from bench.views.site import PATIENCE_S, Program, Site, Tables
 from bench.views.workload import DEVICES, HOURS, SPACING_MS, TEN, Readings, hour_of
 from zbroker.formats.times import now_ms
-from zbroker.topics import HOUR
+from zbroker.shared.topics import HOUR
 
 LAPS = 12
 """In each third of the measurement of growth. A lap adds an hour of readings, and deletes the oldest hour."""

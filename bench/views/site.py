@@ -22,8 +22,8 @@ from bench.views.workload import DEVICES, HOURS, SPACING_MS, Query, Readings, Ro
 from zbroker import Admin, Consumer, Producer
 from zbroker.formats.row_versions import ROW_HEADER, key_row
 from zbroker.formats.times import now_ms
+from zbroker.shared.topics import HOUR
 from zbroker.testing.nodes import running_node
-from zbroker.topics import HOUR
 
 RECORDS = 1_008_000
 """A tenth of a week."""

@@ -10,7 +10,7 @@ import duckdb
 
 from bench.harness.worker import BenchError
 from zbroker import Producer
-from zbroker.topics import HOUR
+from zbroker.shared.topics import HOUR
 
 DEVICES = 100
 SPACING_MS = 60

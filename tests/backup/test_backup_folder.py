@@ -71,7 +71,7 @@ def test_no_backup_goes_below_a_mount_point_without_its_share(tmp_path, monkeypa
     (tmp_path / "nas").mkdir()
     (tmp_path / "link").symlink_to("nas")
     (tmp_path / "fstab").write_text(f"//nas/plant {tmp_path}/nas/ cifs user=binder 0 0\n")
-    monkeypatch.setattr("zbroker._util.mounts.FSTAB", tmp_path / "fstab")
+    monkeypatch.setattr("zbroker.base.mounts.FSTAB", tmp_path / "fstab")
     with pytest.raises(BackupError, match="is not mounted"):
         BackupFolder(tmp_path / folder, create=True)
     assert not list((tmp_path / "nas").iterdir())

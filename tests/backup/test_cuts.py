@@ -4,7 +4,7 @@ import contextlib
 import itertools
 
 import pytest
-from security.lab import Lab
+from shared.security.lab import Lab
 from support.history import History
 from support.patience import PATIENCE
 

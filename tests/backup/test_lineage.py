@@ -11,7 +11,7 @@ from zbroker.backup import backup, restore
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.lineage import ancestors_of
 from zbroker.errors import UnsupportedVersion
-from zbroker.notify.shared_ledger import ledger_topic
+from zbroker.operations.notify.shared_ledger import ledger_topic
 from zbroker.protocol.messages import Ancestor
 from zbroker.testing.nodes import running_node
 

@@ -3,7 +3,7 @@
 import stat
 
 import pytest
-from security.lab import Lab
+from shared.security.lab import Lab
 
 from zbroker import Producer
 from zbroker.backup import backup, manifest, restore

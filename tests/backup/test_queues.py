@@ -6,7 +6,7 @@ import json
 
 import pytest
 from msgspec.structs import replace
-from security.lab import Lab
+from shared.security.lab import Lab
 from support.bare_worker import BareWorker, send
 from support.patience import PATIENCE
 

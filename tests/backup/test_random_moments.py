@@ -18,10 +18,10 @@ from support.views import Running, records_of, rows_of
 
 from zbroker import Consumer, Producer
 from zbroker.backup import backup, backup_job, cut, restore
+from zbroker.data.views.definition import Definition
+from zbroker.data.views.worker import Settings
 from zbroker.streams import App, State
 from zbroker.testing.nodes import ClusterProcesses, running_node, wait_for
-from zbroker.views.definition import Definition
-from zbroker.views.worker import Settings
 
 pytestmark = pytest.mark.keyless("Kafka's client has no login")
 

@@ -12,7 +12,7 @@ from zbroker import Admin, Producer
 from zbroker.backup import backup, restore
 from zbroker.cli.root import cli
 from zbroker.client.admin.batch_client import BatchClient
-from zbroker.security.keys import cluster_key
+from zbroker.shared.security.keys import cluster_key
 from zbroker.testing.nodes import running_node
 
 pytestmark = pytest.mark.slow

@@ -7,8 +7,8 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from zbroker._system import file_names, programs, terminal
-from zbroker._util import extras, text
+from zbroker.base import extras, text
+from zbroker.base.system import file_names, programs, terminal
 from zbroker.cli import errors, root
 from zbroker.cli import programs as program_errors
 from zbroker.cli.path_arguments import expand_paths

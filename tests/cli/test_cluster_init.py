@@ -12,11 +12,11 @@ import pytest
 from click.testing import CliRunner
 from support.tools import need
 
-from zbroker import config
 from zbroker.cli.commands.cluster import cluster
 from zbroker.cli.commands.config import config as config_command
-from zbroker.security.keys import read_cluster_key
-from zbroker.topics import new_settings
+from zbroker.node import config
+from zbroker.shared.security.keys import read_cluster_key
+from zbroker.shared.topics import new_settings
 
 THREE = "--node", "hall=10.0.0.1", "--node", "007=store.lan:6000", "--node", "no=[fd00::3]"
 

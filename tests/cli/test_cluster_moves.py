@@ -10,8 +10,8 @@ from support.command_line import CommandLine
 from zbroker import Admin, MovePlan, MoveProgress, NodeDescription, NodeShare
 from zbroker.cli.commands import cluster_moves
 from zbroker.client.empty_nodes import rebalance_hint
-from zbroker.deploy.run import Deployment
 from zbroker.errors import InvalidRequest, NotReady
+from zbroker.operations.deploy.run import Deployment
 from zbroker.protocol.messages import User
 
 cli = CommandLine()

@@ -14,7 +14,7 @@ import pytest
 from zbroker import Admin, Consumer, GroupDescription, GroupOffset, Producer
 from zbroker.cli.commands.group import describe_lag
 from zbroker.client.catch_up import CatchUpEstimate, estimate_catch_up
-from zbroker.protocol.lag import lag_and_deleted
+from zbroker.shared.lag import lag_and_deleted
 from zbroker.testing.nodes import NodeProcess, running_node, wait_for
 
 

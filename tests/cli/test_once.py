@@ -18,7 +18,7 @@ from zbroker.client.admin.batch_client import BatchClient
 from zbroker.formats import csv_input
 from zbroker.formats.growing import TEXT_ENDS, whole_lines
 from zbroker.protocol.features import BACKUP_CUTS_LEVEL
-from zbroker.security.rights import forbidden
+from zbroker.shared.security.rights import forbidden
 from zbroker.testing.nodes import running_node
 
 pytestmark = pytest.mark.slow

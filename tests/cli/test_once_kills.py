@@ -12,8 +12,8 @@ import pytest
 from support.patience import PATIENCE
 
 from zbroker import Admin, Consumer
-from zbroker._system import WINDOWS
-from zbroker._util.text import quote_word
+from zbroker.base.system import WINDOWS
+from zbroker.base.text import quote_word
 from zbroker.testing.nodes import ClusterProcesses, running_node, wait_for
 
 pytestmark = pytest.mark.slow

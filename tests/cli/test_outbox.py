@@ -13,8 +13,8 @@ from support.outboxes import is_saved
 from support.patience import PATIENCE
 
 from zbroker import Producer
-from zbroker._system import WINDOWS
-from zbroker._system.node_processes import start_python
+from zbroker.base.system import WINDOWS
+from zbroker.base.system.node_processes import start_python
 from zbroker.cli.root import cli
 from zbroker.client.outbox import outbox_loop, store
 from zbroker.testing.nodes import free_ports, wait_for

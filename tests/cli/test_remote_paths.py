@@ -4,10 +4,10 @@ import pytest
 from click.testing import CliRunner
 
 from zbroker import BackupError, ConfigError, InvalidApp
-from zbroker._util.local_paths import remote_path_problem
 from zbroker.backup import backup, restore
+from zbroker.base.local_paths import remote_path_problem
 from zbroker.cli.root import cli
-from zbroker.config import loads
+from zbroker.node.config import loads
 from zbroker.streams import App
 from zbroker.testing.nodes import free_ports
 

@@ -12,9 +12,9 @@ from click.testing import CliRunner, Result
 
 from zbroker import Admin, Producer
 from zbroker.cli.root import cli
-from zbroker.metadata import records
-from zbroker.metadata.raft import snapshot_file
-from zbroker.metadata.state import ClusterState
+from zbroker.core.metadata import records
+from zbroker.core.metadata.raft import snapshot_file
+from zbroker.core.metadata.state import ClusterState
 from zbroker.protocol.batch import decode_records, iter_batches
 from zbroker.testing.nodes import running_node
 

@@ -14,8 +14,8 @@ from support.bridges import values
 from support.patience import PATIENCE
 
 from zbroker import Admin
-from zbroker._system import WINDOWS
-from zbroker._system.signals import signal_main_thread
+from zbroker.base.system import WINDOWS
+from zbroker.base.system.signals import signal_main_thread
 from zbroker.cli.commands import produce
 from zbroker.cli.loading import file_loading, standard_input
 from zbroker.cli.loading.standard_input import stopping_between_chunks

@@ -6,11 +6,11 @@ from types import SimpleNamespace
 import pytest
 from click.testing import CliRunner
 
-from zbroker._util.text import CONTROL
+from zbroker.base.text import CONTROL
 from zbroker.cli import terminal
 from zbroker.cli.root import cli
-from zbroker.config import template
-from zbroker.security.rights import forbidden
+from zbroker.node.config import template
+from zbroker.shared.security.rights import forbidden
 
 NAME = "a\x9b2J\u202e\x07\nb"
 

@@ -18,7 +18,7 @@ from support.shell_completion import complete
 from zbroker import __version__
 from zbroker.cli.command_table import COMMANDS
 from zbroker.cli.root import cli
-from zbroker.security.keys import cluster_key
+from zbroker.shared.security.keys import cluster_key
 from zbroker.testing.nodes import free_ports
 
 ENVIRONMENT = {"ZBROKER_DEBUG": "", "ZBROKER_SERVERS": None}
@@ -354,7 +354,7 @@ def test_a_bug_is_one_sentence_too(monkeypatch: pytest.MonkeyPatch, tmp_path: Pa
     def broken(*_: object) -> None:
         raise RuntimeError("two\nlines\x1b[2J")
 
-    monkeypatch.setattr("zbroker.config.load", broken)
+    monkeypatch.setattr("zbroker.node.config.load", broken)
     sentence = one_sentence(invoke("run", "x.yaml"), 1)
     assert "RuntimeError: two\\nlines\\x1b[2J; run it again with ZBROKER_DEBUG=1" in sentence
     shown = CliRunner(env={"ZBROKER_DEBUG": "1"}).invoke(cli, ["run", "x.yaml"])
@@ -366,7 +366,7 @@ def test_ctrl_c_ends_with_130(monkeypatch: pytest.MonkeyPatch) -> None:
     def interrupted(*_: object) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr("zbroker.config.load", interrupted)
+    monkeypatch.setattr("zbroker.node.config.load", interrupted)
     assert invoke("run", "x.yaml").exit_code == 130
 
 

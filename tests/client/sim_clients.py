@@ -8,6 +8,7 @@ from typing import Any
 
 from client.sim_cluster import TOPIC, SimCluster
 
+from zbroker.base.units import Address
 from zbroker.client.admin.requests import AdminRequest, AdminRequests
 from zbroker.client.consumer.consumer_loop import ConsumerLoop
 from zbroker.client.consumer.consumer_settings import ConsumerSettings
@@ -23,7 +24,6 @@ from zbroker.client.records import TopicPartition
 from zbroker.errors import Diverged, ZBrokerError
 from zbroker.protocol import frames
 from zbroker.protocol.batch import decode_records
-from zbroker.units import Address
 
 
 class SimClient:

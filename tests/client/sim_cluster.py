@@ -14,6 +14,8 @@ from typing import Any
 
 import msgspec
 
+from zbroker.base.units import Address
+from zbroker.core.log.producer_state import ProducerStates
 from zbroker.errors import (
     Diverged,
     NotEnoughReplicas,
@@ -23,11 +25,9 @@ from zbroker.errors import (
     StaleEpoch,
     ZBrokerError,
 )
-from zbroker.log.producer_state import ProducerStates
 from zbroker.protocol import frames, messages
 from zbroker.protocol.batch import BatchHeader, decode_records, read_header, stamp, validate_batch
 from zbroker.protocol.messages import ClusterChange, Push
-from zbroker.units import Address
 
 TOPIC, TOPIC_ID = "t", "0" * 31 + "1"
 BEACON_INTERVAL = 0.5

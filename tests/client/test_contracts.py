@@ -359,7 +359,7 @@ def test_cancelling_the_caller_never_cancels_the_record(topic: NodeProcess) -> N
 # What importing costs ---
 
 HEAVY = ("asyncio", "zmq.asyncio", "rich", "yaml", "click", "prometheus_client", "starlette", "lz4", "backports.zstd",
-         "msgpack", "zbroker.broker", "zbroker.log", "zbroker.metadata", "zbroker.node", "zbroker.config")  # fmt: skip
+         "msgpack", "zbroker.core", "zbroker.node")  # fmt: skip
 
 
 def test_importing_the_package_loads_little() -> None:

@@ -8,7 +8,7 @@ from support.fakebroker import FakeBroker
 from zbroker import Admin, AsyncAdmin, AsyncProducer, Consumer, InvalidRequest, MessageTooLarge, Producer
 from zbroker.client.base_client import parse_server_argument
 from zbroker.client.topic_patterns import matches
-from zbroker.security.keys import cluster_key
+from zbroker.shared.security.keys import cluster_key
 
 
 @pytest.mark.slow

@@ -15,11 +15,11 @@ from client.sim_cluster import SimCluster
 from support.patience import PATIENCE
 
 from zbroker import KeyValueTable, RequestTimedOut, UnknownTopic
+from zbroker.base.units import Address
 from zbroker.client.lasting_warning import REMIND_S, LastingWarning
 from zbroker.client.logger import log
 from zbroker.client.network import sockets
 from zbroker.streams.task.task_manager import TaskManager
-from zbroker.units import Address
 
 
 def warnings(caplog, level="WARNING"):

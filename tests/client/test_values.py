@@ -10,7 +10,7 @@ from zbroker.formats.csv_output import CsvWriter
 from zbroker.formats.fields import DECODED_BYTES_MAX, FieldReader
 from zbroker.formats.record_format import parse_json
 from zbroker.formats.record_json import fields_of
-from zbroker.notify.messages import as_readable
+from zbroker.operations.notify.messages import as_readable
 from zbroker.protocol.messages import TopicSchema
 from zbroker.streams.values import decoder
 
@@ -41,8 +41,8 @@ def test_a_plain_number_in_fields_filters_and_csv(value, schema, number):
 @pytest.mark.parametrize(("value", "schema", "number"), PLAIN_NUMBERS)
 def test_a_plain_number_in_the_archive(value, schema, number):
     pytest.importorskip("pyarrow")
-    from zbroker.archive.columns import Layout
-    from zbroker.archive.conversion import Converter
+    from zbroker.data.archive.columns import Layout
+    from zbroker.data.archive.conversion import Converter
 
     converter = Converter(Layout("t"), Layout("t").extended, {}, raw=True, schema=schema)
     (table,) = converter.tables([record_with(value)], 0)
@@ -53,7 +53,7 @@ def test_a_plain_number_in_the_archive(value, schema, number):
     ("value", "kind", "cell"), [(b"5", "integer", 53), (b"-inf", "float", -math.inf), (b"ovf", "text", "ovf")]
 )
 def test_a_plain_value_in_sql(value, kind, cell):
-    from zbroker.bridge.sql.rows import Column, Columns, Rules
+    from zbroker.data.bridge.sql.rows import Column, Columns, Rules
 
     columns = Columns({"_value": Column(kind)}, Rules(63, 100, False), pytest.fail, schema_of=lambda _: NUMBERS)
     assert columns.row(record_with(value)).values["_value"] == cell

@@ -229,6 +229,8 @@ def check_console(clone: Clone) -> None:
             assert console.stdout.readline().startswith(f"http://127.0.0.1:{port}/#token=")
             with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port)) as connection:
                 connection.request("GET", "/static/mesh.js")
-                assert connection.getresponse().read() == (ROOT / "zbroker/console/static/mesh.js").read_bytes()
+                assert (
+                    connection.getresponse().read() == (ROOT / "zbroker/operations/console/static/mesh.js").read_bytes()
+                )
         finally:
             console.kill()

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from zbroker import config
+from zbroker.node import config
 from zbroker.node.listeners import bind_address
 from zbroker.node.monitoring.http import host_name
 

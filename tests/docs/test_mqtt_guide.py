@@ -18,9 +18,9 @@ from support.mqtt_devices import connected, publish, subscribe
 from support.patience import PATIENCE
 from support.tools import need
 
-from zbroker import config
-from zbroker.mqtt_shared.routes import topic_for
-from zbroker.security.keys import cluster_key
+from zbroker.node import config
+from zbroker.shared.mqtt.routes import topic_for
+from zbroker.shared.security.keys import cluster_key
 from zbroker.testing.nodes import free_ports, running_node, wait_for
 
 PAGES = ("mqtt", "mqtt-security", "mqtt-cluster", "mosquitto")

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from zbroker.broker.coordinator.group_service import GroupLag
-from zbroker.metadata.health.queue_report import QueueReport
+from zbroker.core.broker.coordinator.group_service import GroupLag
+from zbroker.core.metadata.health.queue_report import QueueReport
 from zbroker.node.monitoring import event_log, metrics
 from zbroker.protocol.messages import Finding, ServiceCopy
 

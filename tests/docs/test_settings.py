@@ -4,8 +4,8 @@ import pytest
 import yaml
 from docs.pages import DOCS, REFERENCE, examples
 
-from zbroker import config
-from zbroker.config.services import read_env_file
+from zbroker.node import config
+from zbroker.node.config.services import read_env_file
 
 CLUSTER = {"name": "plant", "key": "cluster.key", "nodes": {"hall": "192.168.1.11:5550", "store": "192.168.1.12:5550"}}
 SHOWN = [

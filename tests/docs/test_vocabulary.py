@@ -23,13 +23,14 @@ import click
 import msgspec
 import pytest
 
-from zbroker import errors, topics
+from zbroker import errors
 from zbroker.cli.root import cli
-from zbroker.kafka.errors import Code
-from zbroker.kafka_shared import metrics as kafka_metrics
-from zbroker.metadata.health.checks import CLUSTER_CHECKS, NODE_CHECKS
-from zbroker.mqtt import snapshot
+from zbroker.core.metadata.health.checks import CLUSTER_CHECKS, NODE_CHECKS
+from zbroker.gateways.kafka.errors import Code
+from zbroker.gateways.mqtt import snapshot
 from zbroker.protocol import batch, messages
+from zbroker.shared import topics
+from zbroker.shared.kafka import metrics as kafka_metrics
 
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", ROOT / "CHANGELOG.md", ROOT / "CONTRIBUTING.md", ROOT / "examples/README.md"]
@@ -124,7 +125,7 @@ def details() -> set[str]:
 def on_the_wire() -> frozenset[str]:
     names = {*errors.ERRORS_BY_CODE, *topics.SETTINGS, *(check.code for check in (*CLUSTER_CHECKS, *NODE_CHECKS))}
     names |= {"op", *details(), *re.findall(r"(?m)^\d+ +\w+ +(\w+)", batch.__doc__)}
-    names |= literals("zbroker/protocol/messages.py", "zbroker/errors.py", "zbroker/topics.py")
+    names |= literals("zbroker/protocol/messages.py", "zbroker/errors.py", "zbroker/shared/topics.py")
     for kind in vars(messages).values():
         if isinstance(kind, type) and issubclass(kind, msgspec.Struct):
             names |= {kind.__name__, *kind.__struct_encode_fields__}

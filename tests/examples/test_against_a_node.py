@@ -13,7 +13,7 @@ from queue import Queue
 from typing import Any
 
 import pytest
-from security.lab import Lab
+from shared.security.lab import Lab
 from support.history import AFTER, BEFORE, History
 from support.rawclient import RawClient
 

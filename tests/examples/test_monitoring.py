@@ -15,9 +15,9 @@ from support.patience import PATIENCE
 from support.tools import need
 
 from zbroker import Consumer, Producer
-from zbroker.metadata.health.checks import CLUSTER_CHECKS, NODE_CHECKS
+from zbroker.core.metadata.health.checks import CLUSTER_CHECKS, NODE_CHECKS
 from zbroker.node.monitoring.metrics import NODE_METRICS
-from zbroker.security.keys import cluster_key
+from zbroker.shared.security.keys import cluster_key
 from zbroker.testing.nodes import ClusterProcesses, free_ports, wait_for
 
 FOLDER = Path(__file__).parents[2] / "examples" / "monitoring"

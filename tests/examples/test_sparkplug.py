@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from support.tools import need
 
-from zbroker.mqtt_shared.routes import Route, topic_for
+from zbroker.shared.mqtt.routes import Route, topic_for
 
 SPARKPLUG = Path(__file__).parents[2] / "examples" / "sparkplug"
 INT8, INT32, INT64, UINT32, FLOAT, BOOLEAN, DATA_SET = 1, 3, 4, 7, 9, 11, 16

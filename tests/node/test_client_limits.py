@@ -74,7 +74,7 @@ FLOODING = """
 import sys, zmq
 from zbroker.protocol import frames
 from zbroker.protocol.messages import Status
-from zbroker.security.keys import find_key
+from zbroker.shared.security.keys import find_key
 socket = zmq.Context().socket(zmq.DEALER)
 if key := find_key(None):
     key.connect(socket, key.cluster[0])
@@ -177,7 +177,7 @@ def test_a_frozen_subscriber_neither_delays_the_others_nor_fills_the_memory(node
     script = tmp_path / "frozen.py"
     script.write_text(
         "import sys, zmq\n"
-        "from zbroker.security.keys import find_key\n"
+        "from zbroker.shared.security.keys import find_key\n"
         "s = zmq.Context().socket(zmq.SUB)\n"
         "if key := find_key(None): key.connect(s, key.cluster[0])\n"
         "s.subscribe(b't/0/'); s.connect(sys.argv[1])\n"

@@ -6,8 +6,8 @@ from support.patience import PATIENCE
 
 from zbroker import Consumer, Producer
 from zbroker.cli.root import cli
+from zbroker.core.log.packs.encoder import PACK_BYTES
 from zbroker.errors import DataDamaged
-from zbroker.log.packs.encoder import PACK_BYTES
 from zbroker.protocol.batch import HEADER_SIZE
 from zbroker.testing.nodes import ClusterProcesses, wait_for
 

@@ -7,11 +7,10 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from zbroker import config
-from zbroker._system import node_support
+from zbroker.base.system import node_support
 from zbroker.cli.root import cli
 from zbroker.errors import ConfigError
-from zbroker.node import development, run_node
+from zbroker.node import config, development, run_node
 
 ROOT = Path(__file__).parents[2]
 LACKING = [

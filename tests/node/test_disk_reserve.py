@@ -116,7 +116,7 @@ def test_records_never_use_the_reserve(
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         return write(fd, buffers, position)
 
-    monkeypatch.setattr("zbroker._system.files.pwritev", full)
+    monkeypatch.setattr("zbroker.base.system.files.pwritev", full)
     if gets:
         files.write(path, 0, [b"x"])
         assert files.read(path, 0, 9) == b"x"
@@ -135,7 +135,7 @@ def test_packing_takes_its_own_reserve_and_then_half_of_the_other(reserve, tmp_p
         taken.append((own.missing // STEP, reserve.missing // STEP))
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
-    monkeypatch.setattr("zbroker._system.files.pwritev", full)
+    monkeypatch.setattr("zbroker.base.system.files.pwritev", full)
     files = RealFiles(tmp_path, reserve=reserve, pack_reserve=own)
     with pytest.raises(OSError, match="No space left"):
         files.write("00000000000000000000.pack.tmp", 0, [b"x"])

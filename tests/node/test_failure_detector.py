@@ -8,9 +8,9 @@ from itertools import pairwise
 
 import pytest
 
+from zbroker.base.units import Address
 from zbroker.node.peers.failure_detector import FailureDetector, Probe, ProbeOutcome, ProbeResult
 from zbroker.testing.nodes import free_ports, wait_for
-from zbroker.units import Address
 
 
 def probes(watch: FailureDetector, outcome: ProbeOutcome, *, until: int, takes: int = 0) -> list[int]:

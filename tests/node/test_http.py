@@ -15,7 +15,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from zbroker._util import http_server
+from zbroker.base import http_server
 from zbroker.node.monitoring import http
 from zbroker.node.monitoring.http import HttpServer
 from zbroker.node.monitoring.metrics import NodeMetrics, with_age

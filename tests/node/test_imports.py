@@ -6,16 +6,16 @@ import sys
 import crc32c
 import pytest
 
-from zbroker._util import checksum
+from zbroker.base import checksum
 
 
 @pytest.mark.slow
 def test_a_node_loads_nothing_that_only_others_need():
     code = "import sys, zbroker.cli.root, zbroker.cli.commands.node, zbroker.node.run\nprint(*sys.modules)"
     loaded = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout.split()
-    assert "zbroker.broker.broker" in loaded
+    assert "zbroker.core.broker.broker" in loaded
     assert not {"asyncio", "email", "ssl", "importlib.metadata", "zbroker.client", "zbroker.streams"} & set(loaded)
-    assert "zbroker.schemas" not in loaded
+    assert "zbroker.shared.schemas" not in loaded
     assert "hashlib" not in loaded  # with OpenSSL, a tenth of an idle node's memory
 
 

@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from zbroker.log import StorageRequest
+from zbroker.core.log import StorageRequest
 from zbroker.node.disk import file_system_flush
 from zbroker.node.disk.file_system_flush import FileSystemFlush
 from zbroker.node.disk.files import RealFiles

@@ -11,13 +11,12 @@ import pytest
 from support.mqtt_devices import connected
 from support.patience import PATIENCE
 
-from zbroker import config
+from zbroker.core.metadata.health.checks import NODE_CHECKS, run_checks
+from zbroker.core.metadata.health.node_checks import NodeFacts
 from zbroker.errors import AddressInUse
-from zbroker.metadata.health.checks import NODE_CHECKS, run_checks
-from zbroker.metadata.health.node_checks import NodeFacts
-from zbroker.mqtt_shared.report import Report, decode_report, encode_report
-from zbroker.node import gateway_process, mqtt_process
+from zbroker.node import config, gateway_process, mqtt_process
 from zbroker.node.gateways import Gateways
+from zbroker.shared.mqtt.report import Report, decode_report, encode_report
 from zbroker.testing.nodes import free_ports, running_node, wait_for
 
 NODE = "node: hall\ndata: data\ncluster: {name: lab, nodes: {hall: 127.0.0.1:5550}}\n"

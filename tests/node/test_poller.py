@@ -9,7 +9,7 @@ from collections.abc import Iterator
 import pytest
 import zmq
 
-from zbroker.broker.interfaces import RequestContext
+from zbroker.core.broker.interfaces import RequestContext
 from zbroker.node.listeners.zeromq import ZmqListener
 from zbroker.node.poller import Poller
 from zbroker.protocol.messages import ErrorReply

@@ -14,7 +14,7 @@ from support.loop_disk import LoopDisk
 
 from zbroker import Admin, Consumer, Producer, ZBrokerError
 from zbroker.cli.commands.log import show, verify
-from zbroker.log.journal import frames
+from zbroker.core.log.journal import frames
 from zbroker.node.reactor import TICK_MAX_MS
 from zbroker.testing.nodes import running_node, wait_for
 
@@ -24,7 +24,7 @@ INTERVAL_MS = 300
 FLUSH_MS = 200
 """What a flush may take on a machine that runs nothing else."""
 SKIP_THE_SHARED_FLUSH = """
-from zbroker.log.journal.requests import PATH, WriteFrame
+from zbroker.core.log.journal.requests import PATH, WriteFrame
 WriteFrame.run = lambda self, files: files.write(PATH, self.position, [self.frame])
 """
 

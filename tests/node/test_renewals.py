@@ -12,14 +12,14 @@ from datetime import UTC, datetime, timedelta
 import pytest
 import trustme
 import yaml
-from mqtt import packets
+from gateways.mqtt import packets
 from support.patience import PATIENCE
 
-from zbroker._util.service_reports import encode_certificate_report
+from zbroker.base.service_reports import encode_certificate_report
+from zbroker.base.units import parse_address
 from zbroker.node import gateway_process
-from zbroker.security.keys import cluster_key
+from zbroker.shared.security.keys import cluster_key
 from zbroker.testing.nodes import NodeProcess, free_ports, wait_for
-from zbroker.units import parse_address
 
 pytestmark = pytest.mark.keyless("its node has a key of its own")
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from zbroker._system.node_signals import EarlySignals
+from zbroker.base.system.node_signals import EarlySignals
 from zbroker.node import signals
 from zbroker.node.signals import Signals
 

@@ -12,9 +12,9 @@ import pytest
 from support.loop_disk import LoopDisk
 
 from zbroker import Admin, Consumer, Producer
-from zbroker._system import files as system
-from zbroker.log import durable_file, file_names, set_aside
-from zbroker.log.segment_copies import SegmentPart
+from zbroker.base.system import files as system
+from zbroker.core.log import durable_file, file_names, set_aside
+from zbroker.core.log.segment_copies import SegmentPart
 from zbroker.node.disk import spare_files
 from zbroker.node.disk.data_folder import DataFolder
 from zbroker.node.disk.files import RealFiles

@@ -12,12 +12,12 @@ from typing import Any
 
 import pytest
 
-from zbroker._system.sleeps import count_sleeps
-from zbroker.log.file_names import LOG, path
-from zbroker.log.files import Files
-from zbroker.log.storage import Completion, Lane, StorageRequest
-from zbroker.log.torn_writes import without_flush_mark
-from zbroker.log.write_requests import INLINE_MAX, Write
+from zbroker.base.system.sleeps import count_sleeps
+from zbroker.core.log.file_names import LOG, path
+from zbroker.core.log.files import Files
+from zbroker.core.log.storage import Completion, Lane, StorageRequest
+from zbroker.core.log.torn_writes import without_flush_mark
+from zbroker.core.log.write_requests import INLINE_MAX, Write
 from zbroker.node.disk.files import RealFiles
 from zbroker.node.disk.storage import INLINE_MAX_S, INLINE_PAUSE_MAX_S, INLINE_PAUSE_S, ThreadedStorage
 from zbroker.testing.nodes import wait_for

@@ -15,7 +15,7 @@ from support.bridges import query, row_count, stored, tcp
 from support.patience import PATIENCE
 
 from zbroker import Admin
-from zbroker.bridge.mqtt.connection import SESSION_EXPIRY_S
+from zbroker.data.bridge.mqtt.connection import SESSION_EXPIRY_S
 
 BRIDGE = (*ZBROKER, "bridge")
 

@@ -6,7 +6,7 @@ import json
 from collections import Counter
 from typing import ClassVar
 
-from gateway.kafka_clients import rdkafka
+from gateways.kafka.kafka_clients import rdkafka
 from plant.outcomes import GOES_ON, Event, Outcome, Promise, Round
 from plant.part import LOSES_UNSAVED, PROGRAMS, REPORTS_LOST_WRITES, ZBROKER, Part, Reader, Relay, Writer, number_in
 

@@ -9,7 +9,7 @@ from plant.clients import Producer
 from plant.outcomes import Event, Outcome, Promise, Round
 from plant.part import LOSES_UNSAVED, PROGRAMS, Part, Reader
 
-from zbroker.mqtt_shared.routes import OWN_TOPICS
+from zbroker.shared.mqtt.routes import OWN_TOPICS
 
 NEW_TOPIC = "the MQTT server starts again: .*topic"
 STARTS_AGAIN = "The MQTT server logs that it starts again with the new topic. All devices connect again."

@@ -24,7 +24,7 @@ from support.patience import PATIENCE
 from support.slow_link import SlowLink
 
 from zbroker import Admin, Producer
-from zbroker.security.keys import cluster_key
+from zbroker.shared.security.keys import cluster_key
 from zbroker.testing.nodes import ClusterProcesses, NodeProcess
 
 PACE_S = 0.1

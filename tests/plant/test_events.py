@@ -18,8 +18,8 @@ from support.patience import PATIENCE
 from support.segments import used_size_of_file
 
 from zbroker import Producer, __version__
-from zbroker.broker.health import late_drops
-from zbroker.mqtt_shared.routes import GROUP as MQTT_GROUP
+from zbroker.core.broker.health import late_drops
+from zbroker.shared.mqtt.routes import GROUP as MQTT_GROUP
 from zbroker.testing.nodes import wait_for
 
 pytestmark = [pytest.mark.processes, pytest.mark.tools, pytest.mark.slow, pytest.mark.timeout(600)]

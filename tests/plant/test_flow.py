@@ -5,7 +5,7 @@ from __future__ import annotations
 import signal
 
 import pytest
-from console.visitors import CUT_OFF, SCREENSHOTS, Person
+from operations.console.visitors import CUT_OFF, SCREENSHOTS, Person
 from support.patience import PATIENCE
 from support.tools import need_browser
 

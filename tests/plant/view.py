@@ -10,7 +10,7 @@ from plant.outcomes import Event, Outcome, Promise, Round
 from plant.part import PROGRAMS, ZBROKER, Reader
 
 from zbroker.formats.times import now_ms
-from zbroker.topics import DAY
+from zbroker.shared.topics import DAY
 
 SQL = 'select _timestamp::date as day, n, count(*) as times from "view" group by all'
 FOLLOWS_LOSS = Outcome(
@@ -57,7 +57,7 @@ class View(Reader):
 
     def start(self):
         code = self.plant.code
-        if code is not None and not (code / "zbroker/views").exists():
+        if code is not None and not any(code.glob("zbroker/**/views/view.py")):
             self.variables["PYTHONPATH"] = str(PROGRAMS / "machine")  # today's worker, at that release's nodes
         super().start()
 

@@ -8,9 +8,9 @@ import queue
 import threading
 from typing import ClassVar
 
+from gateways.web.callers import Caller, basic
 from plant.outcomes import Event, Outcome, Promise, Round
 from plant.part import ZBROKER, Part, Reader, Writer
-from web.callers import Caller, basic
 
 from zbroker.testing.nodes import free_ports
 

@@ -21,8 +21,8 @@ from support.command_line import CommandLine
 from support.patience import PATIENCE
 
 from zbroker import Producer, TransactionAborted
-from zbroker._system import WINDOWS
-from zbroker.security.keys import cluster_key
+from zbroker.base.system import WINDOWS
+from zbroker.shared.security.keys import cluster_key
 from zbroker.streams import App
 from zbroker.testing.nodes import ClusterProcesses, NodeProcess, free_ports, wait_for
 

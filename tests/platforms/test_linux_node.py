@@ -12,7 +12,7 @@ from support.patience import PATIENCE
 from support.wine import windows_path
 
 from zbroker import Consumer, Producer
-from zbroker.security.keys import cluster_key
+from zbroker.shared.security.keys import cluster_key
 from zbroker.testing.nodes import NodeProcess, free_ports, wait_for
 
 pytestmark = pytest.mark.platforms("wine")

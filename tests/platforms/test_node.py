@@ -15,9 +15,9 @@ import zmq
 from support.patience import PATIENCE
 
 from zbroker import Admin, Consumer, Producer
-from zbroker._system import WINDOWS, files
-from zbroker._system.memory import resident_bytes
-from zbroker._system.node_processes import ask_to_stop, start_python
+from zbroker.base.system import WINDOWS, files
+from zbroker.base.system.memory import resident_bytes
+from zbroker.base.system.node_processes import ask_to_stop, start_python
 from zbroker.node.disk.log_folders import read_topic_names
 from zbroker.testing.lan import Lan
 from zbroker.testing.members import MemberProcess
@@ -30,7 +30,7 @@ ROOT = Path(__file__).parents[2]
 EVERY_BYTE = bytes(range(256)) + b"\r\n"
 """A file in text mode would change the line ends, and end at Ctrl-Z."""
 STOPPABLE = """
-from zbroker._system.node_processes import terminate_self, watch_parent
+from zbroker.base.system.node_processes import terminate_self, watch_parent
 from zbroker.cli import main
 
 watch_parent(terminate_self)

@@ -7,14 +7,14 @@ import signal
 
 import pytest
 from click.testing import CliRunner
-from log.world import World
+from core.log.world import World
 from support.metrics import metrics_of
 from support.packing import is_all_packed, packed_files, read_values, send_readings
 from support.patience import PATIENCE
 
 from zbroker.cli.root import cli
-from zbroker.log.packs.encoder import encode_slice
-from zbroker.log.packs.file import first_border
+from zbroker.core.log.packs.encoder import encode_slice
+from zbroker.core.log.packs.file import first_border
 from zbroker.node.disk import pack_process
 from zbroker.node.disk.pack_process import PackProcess
 from zbroker.testing.nodes import running_node, wait_for

@@ -17,7 +17,7 @@ from support.command_line import serving
 from support.patience import PATIENCE
 from support.tree import ROOT
 
-from zbroker._system import WINDOWS
+from zbroker.base.system import WINDOWS
 from zbroker.testing.nodes import PORTS_A_NODE, free_ports
 
 pytestmark = [pytest.mark.platforms, pytest.mark.timeout(900)]

@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 from support.patience import PATIENCE
 
-from zbroker._system.children import Child, Keeper
-from zbroker._system.locks import lock_file
-from zbroker._system.node_processes import start_python
-from zbroker._system.terminal import is_pipe_unread, is_terminal, wait_for_input
+from zbroker.base.system.children import Child, Keeper
+from zbroker.base.system.locks import lock_file
+from zbroker.base.system.node_processes import start_python
+from zbroker.base.system.terminal import is_pipe_unread, is_terminal, wait_for_input
 from zbroker.testing.nodes import wait_for
 
 pytestmark = [pytest.mark.platforms("windows"), pytest.mark.processes]
@@ -82,7 +82,7 @@ def test_only_a_command_that_succeeds_may_leave_children(status: int) -> None:
 
 
 def test_commands_end_when_their_owner_is_killed() -> None:
-    program = "from zbroker._system.children import Keeper; k = Keeper(); k.start(['bake.bat']).wait()"
+    program = "from zbroker.base.system.children import Keeper; k = Keeper(); k.start(['bake.bat']).wait()"
     with start_python(["-c", program], stdin=subprocess.DEVNULL) as owner:
         try:
             wait_for(Path("began").exists, PATIENCE, "the program of the batch file")

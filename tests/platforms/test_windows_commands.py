@@ -16,8 +16,8 @@ import pytest
 from support.patience import PATIENCE
 
 from zbroker import Consumer, Producer
-from zbroker._system.node_processes import start_python
 from zbroker.backup.backup_folder import BackupFolder
+from zbroker.base.system.node_processes import start_python
 from zbroker.errors import BackupError
 from zbroker.testing.nodes import NodeProcess, free_ports, running_node, wait_for
 
@@ -83,7 +83,7 @@ def test_a_topic_with_a_devices_name_is_archived_queried_and_replayed(node: Node
 @pytest.mark.usefixtures("node")
 def test_web_outlasts_its_first_chores_and_more_connections_than_select_takes() -> None:
     port = free_ports(1)
-    program = "from zbroker._util import heap; heap.INTERVAL_MIN = 0; from zbroker.cli import main; main()"
+    program = "from zbroker.base import heap; heap.INTERVAL_MIN = 0; from zbroker.cli import main; main()"
     Path("page").mkdir()
     Path("page/wall.js").touch()
 

@@ -3,8 +3,8 @@
 import pytest
 from support.untidy_logs import UNTIDY, damaged, untidy_batches
 
+from zbroker.core.log.segment import ScanCursor, pass_intact, valid_header_at
 from zbroker.errors import ZBrokerError
-from zbroker.log.segment import ScanCursor, pass_intact, valid_header_at
 from zbroker.protocol.batch import iter_batches, payload_intact, single_batch
 from zbroker.protocol.runs import RUN_BYTES, Run, join_runs
 

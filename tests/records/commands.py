@@ -15,9 +15,9 @@ from zbroker.cli import main
 
 PRELOADED = (
     "zbroker.cli.root", "zbroker.cli.commands.bridge", "zbroker.cli.commands.consume", "zbroker.cli.commands.produce",
-    "zbroker.bridge.run", "zbroker.bridge.outbound.topic_reader", "zbroker.bridge.inbound.topic_writer",
-    "zbroker.bridge.sql.sink", "zbroker.bridge.parquet.sink", "zbroker.bridge.mqtt.sink", "sqlalchemy.dialects.sqlite",
-    "pandas", "pytest",
+    "zbroker.data.bridge.run", "zbroker.data.bridge.outbound.topic_reader", "zbroker.data.bridge.inbound.topic_writer",
+    "zbroker.data.bridge.sql.sink", "zbroker.data.bridge.parquet.sink", "zbroker.data.bridge.mqtt.sink",
+    "sqlalchemy.dialects.sqlite", "pandas", "pytest",
 )  # fmt: skip
 
 

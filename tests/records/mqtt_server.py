@@ -11,11 +11,11 @@ import msgspec
 from support.mqtt_devices import connected, subscribe
 from support.patience import PATIENCE
 
-from zbroker.mqtt_shared.report import decode_report
-from zbroker.mqtt_shared.routes import OWN_TOPICS, Route
-from zbroker.mqtt_shared.settings import MqttSettings
+from zbroker.base.units import Address, parse_servers
+from zbroker.shared.mqtt.report import decode_report
+from zbroker.shared.mqtt.routes import OWN_TOPICS, Route
+from zbroker.shared.mqtt.settings import MqttSettings
 from zbroker.testing.nodes import wait_for
-from zbroker.units import Address, parse_servers
 
 SESSION = "display"
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from urllib.parse import urlencode
 
 import zmq
-from console.visitors import Answer, Visitor
+from operations.console.visitors import Answer, Visitor
 from records.commands import Command
 from records.mqtt_server import MqttServer
 from records.readings import Plant

@@ -13,7 +13,7 @@ from operator import attrgetter, itemgetter
 from random import Random
 
 import pytest
-from console.visitors import Visitor
+from operations.console.visitors import Visitor
 from records.mqtt_server import MqttServer
 from records.readings import HOUR, WITHOUT_NUMBER, generate
 from records.setting import Setting

@@ -9,7 +9,7 @@ import time
 
 import confluent_kafka
 import pytest
-from gateway.kafka_clients import member, pythonic, take
+from gateways.kafka.kafka_clients import member, pythonic, take
 from kafka import KafkaConsumer, TopicPartition
 from records.setting import Setting
 from records.test_all_ways import servers  # noqa: F401  (a fixture)

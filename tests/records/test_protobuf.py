@@ -18,7 +18,7 @@ from urllib.parse import urlencode
 import msgspec
 import pyarrow.parquet as pq
 import pytest
-from console.visitors import Visitor
+from operations.console.visitors import Visitor
 from records.commands import Command
 from support.bridges import stored
 from support.patience import PATIENCE
@@ -28,8 +28,8 @@ from support.tools import missing
 import zbroker
 from zbroker import Admin, Consumer, Producer, Record
 from zbroker.errors import AppFailed
-from zbroker.notify.messages import as_readable
-from zbroker.schemas.protobuf import decoder_of
+from zbroker.operations.notify.messages import as_readable
+from zbroker.shared.schemas.protobuf import decoder_of
 from zbroker.streams import App
 from zbroker.testing.console import ConsoleProcess
 from zbroker.testing.nodes import running_node, wait_for

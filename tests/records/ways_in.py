@@ -10,7 +10,7 @@ import json
 import confluent_kafka
 import msgpack
 import zmq
-from gateway.kafka_clients import rdkafka
+from gateways.kafka.kafka_clients import rdkafka
 from msgspec import Raw
 from support.bridges import count, tcp
 from support.mqtt_devices import publish

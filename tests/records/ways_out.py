@@ -16,7 +16,7 @@ import time
 import confluent_kafka
 import pyarrow.parquet as pq
 import zmq
-from gateway.kafka_clients import rdkafka
+from gateways.kafka.kafka_clients import rdkafka
 from records.mqtt_server import SESSION
 from records.rows import from_content, from_csv, from_http, from_records, from_table, to_bytes
 from support.bridges import stored, tcp

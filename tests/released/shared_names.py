@@ -2,9 +2,9 @@
 
 import msgspec.inspect
 
-from zbroker.groups.records import Record
-from zbroker.metadata.raft.snapshot_file import Snapshot, SnapshotState
-from zbroker.metadata.records import MetadataRecord
+from zbroker.core.groups.records import Record
+from zbroker.core.metadata.raft.snapshot_file import Snapshot, SnapshotState
+from zbroker.core.metadata.records import MetadataRecord
 from zbroker.protocol.peer_messages import Peer
 
 

@@ -12,7 +12,7 @@ from released.releases import EIGHTH, FIFTH, FOURTH, HERE, NINTH, SECOND, SEVENT
 
 from zbroker import Admin, Producer
 from zbroker.backup import backup, restore
-from zbroker.security.keys import cluster_key
+from zbroker.shared.security.keys import cluster_key
 from zbroker.streams import App
 from zbroker.testing.nodes import running_node
 

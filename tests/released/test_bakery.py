@@ -18,7 +18,7 @@ from support.patience import PATIENCE
 import zbroker
 from zbroker import Admin, KeyValueTable, Producer
 from zbroker.backup import restore
-from zbroker.notify.destination import Destination
+from zbroker.operations.notify.destination import Destination
 from zbroker.testing.nodes import NodeProcess, running_node, wait_for
 from zbroker.testing.web import WebProcess
 

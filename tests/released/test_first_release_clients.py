@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import msgpack
 import pytest
-from broker.simulated_node import SimulatedNode, batch, rows
+from core.broker.simulated_node import SimulatedNode, batch, rows
 
-from zbroker.broker import first_release
+from zbroker.core.broker import first_release
 from zbroker.protocol import first_batch, frames
 from zbroker.protocol.messages import Fetch, Hello, ListGroups
 
@@ -164,7 +164,7 @@ def test_the_python_client_takes_every_push_for_a_former_leaders(node):
 
 
 def test_a_reader_that_waits_for_pushes_gets_a_beacon_behind_each_batch_for_a_while(node, monkeypatch):
-    monkeypatch.setattr("zbroker.broker.requests.request_handler.EXTRA_BEACONS", 2)
+    monkeypatch.setattr("zbroker.core.broker.requests.request_handler.EXTRA_BEACONS", 2)
     ask(node, "offsets", topic="t")
     pushes = record_pushes(node)
     for _ in range(3):

@@ -11,12 +11,12 @@ from released.stored import snapshot_of, unpack
 
 from zbroker import AppFailed, ConfigError
 from zbroker.backup import manifest
+from zbroker.core.log import durable_file
+from zbroker.core.metadata.raft import snapshot_file
 from zbroker.errors import DataFolderError, UnsupportedVersion
-from zbroker.log import durable_file
-from zbroker.metadata.raft import snapshot_file
 from zbroker.node.disk.data_folder import DataFolder
 from zbroker.protocol.features import ADDED, BASE_LEVEL
-from zbroker.security.keys import cluster_key, read_key
+from zbroker.shared.security.keys import cluster_key, read_key
 from zbroker.streams.task.progress import FORMAT
 from zbroker.streams.worker.sqlite_store import SqliteStore
 

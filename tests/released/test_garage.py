@@ -14,7 +14,7 @@ from support.mqtt_devices import connected, publish, subscribe
 from support.patience import PATIENCE
 
 from zbroker import Producer
-from zbroker.log import durable_file, producer_state
+from zbroker.core.log import durable_file, producer_state
 from zbroker.testing.nodes import running_node, wait_for
 
 pytestmark = [

@@ -3,11 +3,11 @@
 import re
 
 import pytest
-from gateway.kafka_clients import RawClient, create, own_configs, set_configs
+from gateways.kafka.kafka_clients import RawClient, create, own_configs, set_configs
 from released.releases import SECOND
 from released.test_rolling_upgrade import TODAY, MixedCluster
 
-from zbroker.kafka.errors import Code
+from zbroker.gateways.kafka.errors import Code
 from zbroker.testing.nodes import wait_for
 
 pytestmark = [pytest.mark.tools, pytest.mark.processes, pytest.mark.keyless("it is about feature levels")]

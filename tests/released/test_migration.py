@@ -14,14 +14,14 @@ from msgspec import msgpack
 from released.releases import FIRST, SECOND
 from released.stored import files_of, snapshot_of, unpack
 
+from zbroker.core.groups import records as group_records
+from zbroker.core.log import checkpoint, durable_file, file_names, recovery
+from zbroker.core.log.cleaner import state as cleaner_state
+from zbroker.core.log.segment import DamagedRange
+from zbroker.core.log.settings import LogSettings
+from zbroker.core.log.verifier import scan_segment
+from zbroker.core.metadata import records as metadata_records
 from zbroker.errors import DataFolderError, UnsupportedVersion
-from zbroker.groups import records as group_records
-from zbroker.log import checkpoint, durable_file, file_names, recovery
-from zbroker.log.cleaner import state as cleaner_state
-from zbroker.log.segment import DamagedRange
-from zbroker.log.settings import LogSettings
-from zbroker.log.verifier import scan_segment
-from zbroker.metadata import records as metadata_records
 from zbroker.node.disk import data_folder_info
 from zbroker.node.disk.data_folder import DataFolder
 from zbroker.node.disk.files import RealFiles

@@ -17,10 +17,10 @@ import zbroker
 from zbroker import Consumer
 from zbroker.backup import restore
 from zbroker.client.admin.batch_client import BatchClient
-from zbroker.deploy import model, survey
-from zbroker.deploy.folder import Folder
-from zbroker.deploy.package import Package
-from zbroker.deploy.plan import make_plan
+from zbroker.operations.deploy import model, survey
+from zbroker.operations.deploy.folder import Folder
+from zbroker.operations.deploy.package import Package
+from zbroker.operations.deploy.plan import make_plan
 from zbroker.testing.nodes import running_node, wait_for
 
 pytestmark = [

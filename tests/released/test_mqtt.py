@@ -7,8 +7,8 @@ import json
 import socket
 
 import pytest
-from mqtt import packets
-from mqtt.test_nodes import Device, run
+from gateways.mqtt import packets
+from gateways.mqtt.test_nodes import Device, run
 from released.releases import COMMITS, FIFTH, FIRST, FOURTH, HERE, SECOND, SIXTH, THIRD
 from released.test_rolling_upgrade import MixedCluster
 from support.fences import store_fence
@@ -16,9 +16,9 @@ from support.mqtt_devices import connected, publish, subscribe
 from support.patience import PATIENCE
 
 from zbroker import Producer, UnsupportedVersion
-from zbroker.security.keys import cluster_key
+from zbroker.base.units import parse_address
+from zbroker.shared.security.keys import cluster_key
 from zbroker.testing.nodes import running_node, wait_for
-from zbroker.units import parse_address
 
 pytestmark = [pytest.mark.tools, pytest.mark.processes]
 

@@ -9,7 +9,7 @@ from released.releases import SECOND
 from released.test_rolling_upgrade import TODAY, MixedCluster
 
 from zbroker.errors import UnsupportedVersion
-from zbroker.security.keys import cluster_key
+from zbroker.shared.security.keys import cluster_key
 from zbroker.testing.nodes import wait_for
 
 pytestmark = [pytest.mark.tools, pytest.mark.processes]

@@ -10,7 +10,7 @@ from released.releases import FOURTH, SECOND, THIRD
 
 from zbroker import Admin, Producer
 from zbroker.backup import backup
-from zbroker.log.journal import frames
+from zbroker.core.log.journal import frames
 from zbroker.node.disk.files import RealFiles
 from zbroker.protocol.features import FEATURE_LEVEL
 from zbroker.streams.admin import AppAdmin

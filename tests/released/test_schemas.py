@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from released.releases import SIXTH, THIRD
 from released.test_rolling_upgrade import TODAY, MixedCluster
-from schemas.readings import SCHEMA, bad, readings
+from shared.schemas.readings import SCHEMA, bad, readings
 from support.bridges import count, fill, values
 from support.patience import PATIENCE
 from support.protobuf import OVEN_SCHEMA, OVENS, oven

@@ -11,8 +11,8 @@ import pytest
 from released.programs.samples import with_defaults
 from released.releases import EIGHTH, FIFTH, FIRST, FOURTH, HERE, NINTH, SECOND, SEVENTH, SIXTH, TENTH, THIRD, TWELFTH
 
-from zbroker.broker.first_release import FIELDS, FirstReleaseClients
-from zbroker.broker.interfaces import RequestContext
+from zbroker.core.broker.first_release import FIELDS, FirstReleaseClients
+from zbroker.core.broker.interfaces import RequestContext
 from zbroker.errors import MalformedMessage
 from zbroker.protocol import first_batch, frames, messages, peer_messages
 from zbroker.protocol.batch import decode_records, iter_batches

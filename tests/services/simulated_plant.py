@@ -1,6 +1,6 @@
 """A cluster in simulated time whose services' processes are only names."""
 
-from zbroker.metadata.health.service_checks import FailingService
+from zbroker.core.metadata.health.service_checks import FailingService
 from zbroker.protocol.messages import ServiceCopy
 from zbroker.protocol.peer_messages import DeclaredService, ServiceReport
 from zbroker.testing.simulator.cluster import SimulatedCluster

@@ -10,9 +10,9 @@ import psutil
 import pytest
 from support.patience import PATIENCE
 
-from zbroker import config
-from zbroker._util.working_folder import working_folder
-from zbroker.metadata.health.service_checks import ServiceFacts, services_differ
+from zbroker.base.working_folder import working_folder
+from zbroker.core.metadata.health.service_checks import ServiceFacts, services_differ
+from zbroker.node import config
 from zbroker.node.services import contents, process, references
 from zbroker.node.services.fingerprints import PROGRAM, fingerprints
 from zbroker.node.services.supervisor import Supervisor

@@ -5,9 +5,9 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from zbroker._util.service_reports import encode_report
-from zbroker.broker.services.failures import Failures
-from zbroker.metadata.health.service_checks import FailingService
+from zbroker.base.service_reports import encode_report
+from zbroker.core.broker.services.failures import Failures
+from zbroker.core.metadata.health.service_checks import FailingService
 from zbroker.node.services import launch
 from zbroker.node.services.history import Exit, History
 from zbroker.node.services.last_runs import LastRuns

@@ -5,12 +5,12 @@ import os
 import pytest
 from click.testing import CliRunner
 
-from zbroker import config
-from zbroker._util import path_probe
+from zbroker.base import path_probe
 from zbroker.cli.commands import node
 from zbroker.cli.root import cli
-from zbroker.config.services import read_dev_services, read_env_file
 from zbroker.errors import ConfigError
+from zbroker.node import config
+from zbroker.node.config.services import read_dev_services, read_env_file
 
 HEAD = """\
 node: hall

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from zbroker.config.services import ServiceConfig
+from zbroker.node.config.services import ServiceConfig
 from zbroker.node.services.lifecycle import Lifecycle, Orders
 
 HOUR = 3600

@@ -5,8 +5,8 @@ from services.plant_files import reload, set_services
 from support.inboxes import SECRET, MailServer, Webhook
 from support.patience import PATIENCE
 
-from zbroker._util.service_reports import FAILING_WINDOW_S
-from zbroker.security.keys import cluster_key
+from zbroker.base.service_reports import FAILING_WINDOW_S
+from zbroker.shared.security.keys import cluster_key
 from zbroker.testing.nodes import NodeProcess, wait_for
 
 pytestmark = [pytest.mark.soak, pytest.mark.processes]

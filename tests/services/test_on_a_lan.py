@@ -22,7 +22,7 @@ from support.processes import gone
 from support.tools import missing
 
 from zbroker import Admin
-from zbroker.config.cluster_folders import HOME
+from zbroker.node.config.cluster_folders import HOME
 from zbroker.testing.lan import Lan, why_not
 from zbroker.testing.nodes import wait_for
 

@@ -16,7 +16,7 @@ from support.patience import PATIENCE
 from support.processes import gone
 
 from zbroker import Admin, Forbidden, InvalidRequest, Producer
-from zbroker.security.keys import cluster_key
+from zbroker.shared.security.keys import cluster_key
 from zbroker.testing.nodes import NodeProcess, wait_for
 
 SLEEPS = "import time; print('up'); time.sleep(600)"

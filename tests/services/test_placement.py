@@ -4,11 +4,11 @@ import pytest
 from services.simulated_plant import NODES, Host, Plant, one_of
 from simulation.busy_machines import starve
 
-from zbroker.broker.services.directory import JOIN_MS, SETTLE_MS, STAND_IN_MS
-from zbroker.broker.services.lease import LEASE_MS, Lease
-from zbroker.broker.services.placement import NEXT_TRY_MS, avoid_failures
+from zbroker.core.broker.services.directory import JOIN_MS, SETTLE_MS, STAND_IN_MS
+from zbroker.core.broker.services.lease import LEASE_MS, Lease
+from zbroker.core.broker.services.placement import NEXT_TRY_MS, avoid_failures
+from zbroker.core.metadata.raft import snapshot_file
 from zbroker.errors import UnsupportedVersion
-from zbroker.metadata.raft import snapshot_file
 from zbroker.protocol.features import FEATURE_LEVEL
 from zbroker.protocol.messages import DrainNode, StartService, StopService
 from zbroker.protocol.peer_messages import DeclaredService

@@ -11,7 +11,7 @@ from zbroker.client.admin import service_operations
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.errors import RequestTimedOut, UnknownOperation, UnsupportedVersion, WaitTimedOut
 from zbroker.protocol import messages
-from zbroker.security.keys import cluster_key
+from zbroker.shared.security.keys import cluster_key
 from zbroker.testing.nodes import NodeProcess, wait_for
 
 

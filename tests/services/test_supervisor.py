@@ -13,7 +13,7 @@ import pytest
 from support.patience import PATIENCE
 from support.processes import gone
 
-from zbroker import config
+from zbroker.node import config
 from zbroker.node.services import launch, lifecycle
 from zbroker.node.services.last_runs import LastRuns
 from zbroker.node.services.schedule import LastRun

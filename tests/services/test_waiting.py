@@ -11,13 +11,13 @@ from support.inboxes import Webhook
 from support.patience import PATIENCE
 
 from zbroker import Admin
-from zbroker._util.service_reports import REPORTS_VARIABLE, Wait, encode_report
-from zbroker.bridge import endpoint
-from zbroker.bridge.waits import Waits
+from zbroker.base.service_reports import REPORTS_VARIABLE, Wait, encode_report
 from zbroker.cli.commands import bridge
 from zbroker.cli.root import cli
-from zbroker.config.services import ServiceConfig
-from zbroker.metadata.health.service_checks import ServiceFacts, service_waiting
+from zbroker.core.metadata.health.service_checks import ServiceFacts, service_waiting
+from zbroker.data.bridge import endpoint
+from zbroker.data.bridge.waits import Waits
+from zbroker.node.config.services import ServiceConfig
 from zbroker.node.services.launch import environment
 from zbroker.node.services.output import WAITING_SHOWN_S, Output
 from zbroker.testing.nodes import NodeProcess, wait_for

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from zbroker.broker.partitions.partition import partition_folder
+from zbroker.core.broker.partitions.partition import partition_folder
 from zbroker.testing.simulator.errors import InvariantViolated
 
 if TYPE_CHECKING:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from simulation.fault_schedule import FaultSchedule
 
+from zbroker.shared.topics import DAY
 from zbroker.testing.simulator.cluster import WALL_START_MS
 from zbroker.testing.simulator.timeline import MS
-from zbroker.topics import DAY
 
 
 class ClockFaults:

@@ -10,9 +10,9 @@ from collections.abc import Callable
 
 from simulation.fault_schedule import FaultSchedule
 
+from zbroker.core.log import unused_space
+from zbroker.core.metadata.quorum import FOLDER as METADATA
 from zbroker.errors import DataFolderError
-from zbroker.log import unused_space
-from zbroker.metadata.quorum import FOLDER as METADATA
 from zbroker.testing.simulator.cluster import Machine
 from zbroker.testing.simulator.timeline import MS
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from simulation.damage import Damage
 from simulation.invariants import Invariants
 
-from zbroker.broker.partitions.partition import partition_folder
+from zbroker.core.broker.partitions.partition import partition_folder
+from zbroker.core.metadata.state import PartitionState, TopicState, cannot_commit
 from zbroker.errors import ZBrokerError
-from zbroker.metadata.state import PartitionState, TopicState, cannot_commit
 from zbroker.protocol import messages
 from zbroker.testing.simulator.clients import SimulatedAdmin
 from zbroker.testing.simulator.cluster import SimulatedCluster

@@ -12,15 +12,15 @@ from typing import Any
 import msgspec
 from simulation.invariants import Invariants
 
-from zbroker.broker.interfaces import RequestContext
-from zbroker.broker.partitions.partition import partition_folder
-from zbroker.metadata import records
+from zbroker.core.broker.interfaces import RequestContext
+from zbroker.core.broker.partitions.partition import partition_folder
+from zbroker.core.metadata import records
 from zbroker.protocol import frames, messages
 from zbroker.protocol import peer_messages as peers
 from zbroker.protocol.batch import Buffer, decode_records, iter_batches
+from zbroker.shared.topics import is_internal
 from zbroker.testing.simulator.cluster import Process
 from zbroker.testing.simulator.disk_logs import DiskLog, StoredBatch
-from zbroker.topics import is_internal
 
 SHOWN: dict[type[msgspec.Struct], str] = {
     # between nodes

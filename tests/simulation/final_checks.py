@@ -9,13 +9,13 @@ from collections.abc import Iterator
 
 import msgspec
 
-from zbroker.log import file_names
-from zbroker.log.cleaner.state import segment_paths
-from zbroker.log.comparison import LogCopy, compare_copies
-from zbroker.log.packs.view import PackedFiles
-from zbroker.log.segment import DamagedRange, ScanCursor, scan_file
-from zbroker.metadata.quorum import FOLDER
-from zbroker.metadata.state import ClusterState
+from zbroker.core.log import file_names
+from zbroker.core.log.cleaner.state import segment_paths
+from zbroker.core.log.comparison import LogCopy, compare_copies
+from zbroker.core.log.packs.view import PackedFiles
+from zbroker.core.log.segment import DamagedRange, ScanCursor, scan_file
+from zbroker.core.metadata.quorum import FOLDER
+from zbroker.core.metadata.state import ClusterState
 from zbroker.testing.simulator.cluster import SimulatedCluster
 
 

@@ -11,11 +11,11 @@ from typing import Any
 
 import msgspec
 
-from zbroker.broker.interfaces import RequestContext
 from zbroker.client.consumer.offset_committer import OffsetCommit
 from zbroker.client.records import TopicPartition
+from zbroker.core.broker.interfaces import RequestContext
+from zbroker.core.groups.state import Group, GroupsState
 from zbroker.errors import ZBrokerError
-from zbroker.groups.state import Group, GroupsState
 from zbroker.protocol import frames as wire
 from zbroker.protocol.messages import (
     CommitOffsets,

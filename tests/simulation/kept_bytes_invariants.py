@@ -7,12 +7,12 @@ from __future__ import annotations
 
 from simulation.committed_log import CommittedLog
 
-from zbroker.log import cut_off, file_names, set_aside
-from zbroker.log.cleaner import state as cleaner_state
-from zbroker.log.packs.view import PackedFiles
-from zbroker.log.segment import DamagedRange, ScanCursor, scan_file
-from zbroker.log.storage import StorageRequest
-from zbroker.log.write_requests import Recover, Truncate
+from zbroker.core.log import cut_off, file_names, set_aside
+from zbroker.core.log.cleaner import state as cleaner_state
+from zbroker.core.log.packs.view import PackedFiles
+from zbroker.core.log.segment import DamagedRange, ScanCursor, scan_file
+from zbroker.core.log.storage import StorageRequest
+from zbroker.core.log.write_requests import Recover, Truncate
 from zbroker.testing.simulator.cluster import Machine, Process
 from zbroker.testing.simulator.disk import SimulatedDisk
 from zbroker.testing.simulator.disk_logs import DiskLog, StoredBatch, batch_identity

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from zbroker.broker.cluster.controller_channel import READ_INDEX_MS
-from zbroker.broker.interfaces import RequestContext
-from zbroker.broker.partitions.partition import partition_folder
+from zbroker.core.broker.cluster.controller_channel import READ_INDEX_MS
+from zbroker.core.broker.interfaces import RequestContext
+from zbroker.core.broker.partitions.partition import partition_folder
 from zbroker.errors import (
     DataDamaged,
     Diverged,
@@ -39,7 +39,7 @@ from zbroker.testing.simulator.errors import InvariantViolated
 if TYPE_CHECKING:
     from simulation.committed_log import CommittedLog
 
-    from zbroker.replication.leader import Leader
+    from zbroker.core.replication.leader import Leader
 
 LOG_ERRORS = frozenset(
     kind.code

@@ -5,12 +5,12 @@ from __future__ import annotations
 import random
 from math import inf
 
-from mqtt import packets
-from mqtt.machines import PORT
-from mqtt.packets import CONNACK, PUBACK, PUBCOMP, PUBLISH, PUBREC, PUBREL, SUBACK
+from gateways.mqtt import packets
+from gateways.mqtt.machines import PORT
+from gateways.mqtt.packets import CONNACK, PUBACK, PUBCOMP, PUBLISH, PUBREC, PUBREL, SUBACK
 
+from zbroker.base.units import Address
 from zbroker.testing.simulator.timeline import MS, SECOND
-from zbroker.units import Address
 
 KEEP_ALIVE_S = 2
 CONNECT_TIMEOUT_S = 3

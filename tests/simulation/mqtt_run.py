@@ -22,17 +22,17 @@ import sys
 from collections import Counter
 from functools import partial
 
-from mqtt.machines import Lan
+from gateways.mqtt.machines import Lan
 from simulation.mqtt_devices import KEEP_ALIVE_S, Device
 from simulation.mqtt_servers import Servers
 
 from zbroker.client.batch_records import records_of
-from zbroker.mqtt.limits import Limits
-from zbroker.mqtt.sessions.wills import GRACE_MIN_S
-from zbroker.mqtt_shared.routes import OWN_TOPICS, Route
+from zbroker.gateways.mqtt.limits import Limits
+from zbroker.gateways.mqtt.sessions.wills import GRACE_MIN_S
 from zbroker.protocol import messages
 from zbroker.protocol.batch import iter_batches
 from zbroker.protocol.chunks import Batch
+from zbroker.shared.mqtt.routes import OWN_TOPICS, Route
 from zbroker.testing.simulator.clients import SimulatedAdmin, SimulatedProducer
 from zbroker.testing.simulator.cluster import SimulatedCluster
 from zbroker.testing.simulator.history import History

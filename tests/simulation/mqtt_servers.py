@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import random
 
-from mqtt.machines import ServerProcess
+from gateways.mqtt.machines import ServerProcess
 
 from zbroker.client.admin.requests import AdminRequests
-from zbroker.mqtt.process.host import admin_request
-from zbroker.mqtt.process.main import REQUEST_TIMEOUT_S
+from zbroker.gateways.mqtt.process.host import admin_request
+from zbroker.gateways.mqtt.process.main import REQUEST_TIMEOUT_S
 from zbroker.testing.simulator.clients import FallibleClient
 from zbroker.testing.simulator.timeline import MS
 

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from simulation.fault_schedule import FaultSchedule
 
-from zbroker.log import file_names
+from zbroker.core.log import file_names
 from zbroker.testing.simulator.cluster import Machine
 from zbroker.testing.simulator.timeline import MS
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 from simulation.committed_log import CommittedLog
 from simulation.kept_bytes_invariants import batches_of_segment
 
-from zbroker.log import file_names
-from zbroker.log.packs.requests import ExchangePacked
-from zbroker.log.storage import StorageRequest
+from zbroker.core.log import file_names
+from zbroker.core.log.packs.requests import ExchangePacked
+from zbroker.core.log.storage import StorageRequest
 from zbroker.testing.simulator.cluster import Machine, Process
 from zbroker.testing.simulator.disk_logs import DiskLog, StoredBatch
 from zbroker.testing.simulator.errors import InvariantViolated

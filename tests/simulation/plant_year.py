@@ -23,9 +23,9 @@ from zbroker.client.consumer.consumer_settings import ConsumerSettings
 from zbroker.client.consumer.fetch_collector import FetchCollector
 from zbroker.client.consumer.fetcher import Fetcher
 from zbroker.client.consumer.subscription import SubscriptionState
+from zbroker.core.log import file_names
+from zbroker.core.log.journal import frames
 from zbroker.errors import ZBrokerError
-from zbroker.log import file_names
-from zbroker.log.journal import frames
 from zbroker.protocol import messages
 from zbroker.testing.simulator.clients import REQUEST_TIMEOUT, SimulatedAdmin, SimulatedClient, SimulatedProducer
 from zbroker.testing.simulator.cluster import CLUSTER_KEY, Machine, SimulatedCluster

@@ -19,10 +19,10 @@ from typing import TYPE_CHECKING, Any
 
 from simulation.worker_silence import WorkerSilence
 
-from zbroker.broker.partitions.partition import partition_folder
+from zbroker.core.broker.partitions.partition import partition_folder
 from zbroker.protocol import frames as wire
 from zbroker.protocol.messages import DescribeQueueReply, JobListing, Work, WorkReply
-from zbroker.queue_settings import QueueSettings
+from zbroker.shared.queue_settings import QueueSettings
 from zbroker.testing.simulator.cluster import Observer
 from zbroker.testing.simulator.errors import InvariantViolated
 from zbroker.testing.simulator.timeline import MS

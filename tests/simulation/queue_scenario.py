@@ -9,7 +9,7 @@ from simulation.queue_workload import JobProducer
 from simulation.scenario import Scenario
 
 from zbroker.protocol import messages
-from zbroker.queue_settings import QueueSettings
+from zbroker.shared.queue_settings import QueueSettings
 from zbroker.testing.simulator.cluster import Machine
 from zbroker.testing.simulator.queue_workers import SimulatedWorker
 

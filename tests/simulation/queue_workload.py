@@ -15,7 +15,7 @@ from simulation.queue_invariants import Place, QueueObserver, SentJob
 
 from zbroker.errors import ZBrokerError
 from zbroker.protocol import messages
-from zbroker.queue_settings import QueueSettings
+from zbroker.shared.queue_settings import QueueSettings
 from zbroker.testing.simulator.clients import SimulatedAdmin, SimulatedConsumer, SimulatedProducer
 from zbroker.testing.simulator.cluster import WALL_START_MS
 from zbroker.testing.simulator.history import History, Send

@@ -13,7 +13,7 @@ from zbroker.testing.simulator.errors import InvariantViolated
 from zbroker.testing.simulator.timeline import MS
 
 if TYPE_CHECKING:
-    from zbroker.broker.partitions.partition import Partition
+    from zbroker.core.broker.partitions.partition import Partition
     from zbroker.testing.simulator.cluster import Process, SimulatedCluster
 
 RETENTION_MAX = 60_000

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from simulation.faults import Faults
 from simulation.invariants import Invariants
 
-from zbroker.metadata.state import ClusterState, PartitionState, TopicState
+from zbroker.core.metadata.state import ClusterState, PartitionState, TopicState
 from zbroker.protocol import messages
 from zbroker.testing.simulator.clients import SimulatedAdmin, SimulatedProducer
 from zbroker.testing.simulator.cluster import SimulatedCluster

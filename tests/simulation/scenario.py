@@ -7,8 +7,8 @@ from typing import Any
 
 from simulation.invariants import Invariants
 
+from zbroker.core.metadata.state import PartitionState
 from zbroker.errors import ZBrokerError
-from zbroker.metadata.state import PartitionState
 from zbroker.protocol.batch import encode_batch
 from zbroker.protocol.messages import Produce, Request
 from zbroker.testing.simulator.clients import (

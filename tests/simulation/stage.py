@@ -9,16 +9,16 @@ from simulation.event_log import EventLog, show_log
 from simulation.scenario import Scenario
 from support.segments import used_bytes
 
-from zbroker.broker.partitions.partition import partition_folder
 from zbroker.client.records import RecordMetadata
+from zbroker.core.broker.partitions.partition import partition_folder
+from zbroker.core.log.packs.view import PackedFiles
 from zbroker.errors import ZBrokerError
-from zbroker.log.packs.view import PackedFiles
 from zbroker.protocol import messages
+from zbroker.shared.topics import is_internal
 from zbroker.testing.simulator.clients import SimulatedConsumer, SimulatedProducer
 from zbroker.testing.simulator.group_members import GroupDeliveries, SimulatedMember
 from zbroker.testing.simulator.history import History
 from zbroker.testing.simulator.timeline import MS
-from zbroker.topics import is_internal
 
 QUIET_S = 0.15
 """Simulated seconds without a new line after which the cluster counts as quiet: longer than between two heartbeats."""

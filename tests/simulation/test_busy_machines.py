@@ -8,7 +8,7 @@ import pytest
 from simulation.busy_machines import longest_wait, starve
 from simulation.scenario import Scenario
 
-from zbroker.broker.cluster.pauses import ALLOWANCE_MAX_MS, BUSY_MS, PAUSE_MAX_MS
+from zbroker.core.broker.cluster.pauses import ALLOWANCE_MAX_MS, BUSY_MS, PAUSE_MAX_MS
 from zbroker.protocol.messages import ListOffsets, ListOffsetsReply, Metadata
 from zbroker.testing.simulator import clients
 from zbroker.testing.simulator.group_members import GroupDeliveries, SimulatedMember

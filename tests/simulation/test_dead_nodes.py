@@ -5,8 +5,8 @@ from collections import Counter
 import pytest
 from simulation.scenario import Scenario
 
-from zbroker.metadata.controller import partition_leaders, reassignment
-from zbroker.metadata.records import LeaderChanged
+from zbroker.core.metadata.controller import partition_leaders, reassignment
+from zbroker.core.metadata.records import LeaderChanged
 from zbroker.protocol.messages import Metadata, MetadataReply
 
 

@@ -6,8 +6,8 @@ import pytest
 from simulation.disk_images import CLOCKS, ImageRun, Site, logged, received
 from support.seeds import seeds
 
-from zbroker.broker.cluster import producer_ids
-from zbroker.metadata.controller import log_comparison, partition_leaders
+from zbroker.core.broker.cluster import producer_ids
+from zbroker.core.metadata.controller import log_comparison, partition_leaders
 from zbroker.protocol import messages
 from zbroker.testing.simulator.errors import InvariantViolated
 

@@ -20,10 +20,10 @@ from zbroker.client.consumer.fetcher import Fetcher
 from zbroker.client.consumer.partition_fetcher import PartitionFetcher
 from zbroker.client.producer.direct_sender import DirectSender
 from zbroker.client.producer.producer_loop import ProducerLoop
-from zbroker.log.journal.requests import CreateJournal
-from zbroker.log.storage import Completion
-from zbroker.log.write_requests import Maintenance
-from zbroker.replication.leader import Leader
+from zbroker.core.log.journal.requests import CreateJournal
+from zbroker.core.log.storage import Completion
+from zbroker.core.log.write_requests import Maintenance
+from zbroker.core.replication.leader import Leader
 from zbroker.testing.simulator.clients import SimulatedProducer
 from zbroker.testing.simulator.cluster import DelayedStorage, Process
 from zbroker.testing.simulator.network import Network

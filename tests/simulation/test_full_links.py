@@ -9,9 +9,9 @@ from zbroker.client.network.network_client import LinkProgress
 from zbroker.client.producer.accumulator import Accumulator
 from zbroker.client.producer.producer_loop import ProducerLoop
 from zbroker.client.producer.sender import Sender, SenderSettings
+from zbroker.core.replication import follower_link
 from zbroker.errors import BufferFull
 from zbroker.protocol.messages import ReassignPartitions
-from zbroker.replication import follower_link
 from zbroker.testing.simulator.clients import SimulatedClient, SimulatedProducer
 from zbroker.testing.simulator.timeline import MS
 
@@ -285,7 +285,7 @@ def test_lanes_and_windows_keep_every_promise_under_random_faults(seed, monkeypa
         "WINDOW_MS": 0,
     }.items():
         monkeypatch.setattr(follower_link, name, value)
-    monkeypatch.setattr("zbroker.replication.leader.SMALL_COPY_MAX", 200)
+    monkeypatch.setattr("zbroker.core.replication.leader.SMALL_COPY_MAX", 200)
     simulation = Simulation(seed, nodes=3)
     assert not simulation.run().problems
     for machine in simulation.cluster.up:

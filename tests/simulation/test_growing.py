@@ -12,7 +12,7 @@ from zbroker.client.admin import move_operations, overview_operations
 from zbroker.errors import InvalidRequest, ZBrokerError
 from zbroker.protocol import messages
 from zbroker.protocol.features import LINKS_LEVEL
-from zbroker.topics import GROUPS_TOPIC
+from zbroker.shared.topics import GROUPS_TOPIC
 
 pytestmark = pytest.mark.slow
 

@@ -8,9 +8,9 @@ from __future__ import annotations
 import pytest
 from simulation.mqtt_run import Run
 
-from zbroker.mqtt.sessions.changes import Changes
-from zbroker.mqtt.store.log import Log
-from zbroker.mqtt.store.writer import Writer
+from zbroker.gateways.mqtt.sessions.changes import Changes
+from zbroker.gateways.mqtt.store.log import Log
+from zbroker.gateways.mqtt.store.writer import Writer
 
 SEEDS = 500
 IN_CI = 3

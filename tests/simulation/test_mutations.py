@@ -11,41 +11,41 @@ from typing import Any
 
 import msgspec
 import pytest
-from broker import test_turns
+from core.broker import test_turns
 from simulation.faults import PROCESS, Profile
 from simulation.run import Simulation, simulate
 from simulation.scenario import Scenario, cut_off_with_a_record
 from support.segments import used_size
 from system.test_first_writes import move
 
-from zbroker.broker.cluster import node_identity
-from zbroker.broker.cluster import peer_connections as mesh_module
-from zbroker.broker.partitions.intake import Intake
-from zbroker.broker.partitions.partition import Partition
-from zbroker.broker.partitions.watermark_history import PastWatermark, WatermarkHistory
 from zbroker.client.consumer.fetch_merger import FetchMerger
 from zbroker.client.producer.direct_sender import DirectSender
-from zbroker.log import cut_off, durable_file, file_names, inventory, read_retries
-from zbroker.log import recovery as log_recovery
-from zbroker.log.log import Log
-from zbroker.log.packs import forms
-from zbroker.log.packs.forms import PackWriter
-from zbroker.log.packs.packer import Packer
-from zbroker.log.producer_state import ProducerStates
-from zbroker.log.write_requests import Truncate, Write
-from zbroker.metadata import rollback_protection
-from zbroker.metadata.cluster_clock import ClusterClock
-from zbroker.metadata.controller import log_comparison, partition_leaders, unclean_recovery
-from zbroker.metadata.raft.election import Election
-from zbroker.metadata.raft.vote_state import LoadVoteState, SaveVoteState, VoteState
-from zbroker.metadata.records import LeaderChanged
-from zbroker.metadata.state import ClusterState
+from zbroker.core.broker.cluster import node_identity
+from zbroker.core.broker.cluster import peer_connections as mesh_module
+from zbroker.core.broker.partitions.intake import Intake
+from zbroker.core.broker.partitions.partition import Partition
+from zbroker.core.broker.partitions.watermark_history import PastWatermark, WatermarkHistory
+from zbroker.core.log import cut_off, durable_file, file_names, inventory, read_retries
+from zbroker.core.log import recovery as log_recovery
+from zbroker.core.log.log import Log
+from zbroker.core.log.packs import forms
+from zbroker.core.log.packs.forms import PackWriter
+from zbroker.core.log.packs.packer import Packer
+from zbroker.core.log.producer_state import ProducerStates
+from zbroker.core.log.write_requests import Truncate, Write
+from zbroker.core.metadata import rollback_protection
+from zbroker.core.metadata.cluster_clock import ClusterClock
+from zbroker.core.metadata.controller import log_comparison, partition_leaders, unclean_recovery
+from zbroker.core.metadata.raft.election import Election
+from zbroker.core.metadata.raft.vote_state import LoadVoteState, SaveVoteState, VoteState
+from zbroker.core.metadata.records import LeaderChanged
+from zbroker.core.metadata.state import ClusterState
+from zbroker.core.replication import leader as leader_module
+from zbroker.core.replication.follower import Follower
+from zbroker.core.replication.follower_progress import FollowerProgress
+from zbroker.core.replication.leader import Leader
 from zbroker.protocol.batch import BatchHeader, read_header
 from zbroker.protocol.peer_messages import VoteRequest
-from zbroker.replication import leader as leader_module
-from zbroker.replication.follower import Follower
-from zbroker.replication.follower_progress import FollowerProgress
-from zbroker.replication.leader import Leader
 from zbroker.testing.simulator.cluster import DelayedStorage
 from zbroker.testing.simulator.errors import InvariantViolated
 

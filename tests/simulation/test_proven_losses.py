@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from simulation.disk_images import PARTITIONS, Member, Site, logged
 
-from zbroker.log import lost_offsets
+from zbroker.core.log import lost_offsets
 from zbroker.protocol import messages
 from zbroker.testing.simulator.queue_workers import SimulatedWorker
 

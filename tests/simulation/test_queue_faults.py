@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from simulation.queue_scenario import QUEUE, QueueScenario
 
-from zbroker.broker.partitions.partition import partition_folder
+from zbroker.core.broker.partitions.partition import partition_folder
 from zbroker.errors import InvalidRequest, ServersUnreachable
 from zbroker.protocol.messages import DeclareQueue, ListJobs, Work
 from zbroker.testing.simulator.cluster import Machine

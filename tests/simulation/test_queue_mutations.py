@@ -13,16 +13,16 @@ from simulation import test_queue_faults as faults
 from simulation import test_queue_retention as retention
 from simulation.run import simulate
 
-from zbroker.broker.coordinator.queue_shard import QueueShard
-from zbroker.broker.coordinator.replicated_state import ReplicatedState
 from zbroker.client.worker.worker_loop import WorkerLoop
-from zbroker.queues import dispatch, operations
-from zbroker.queues.coordinator import QueueCoordinator
-from zbroker.queues.discards import Discards
-from zbroker.queues.jobs import PartitionJobs
-from zbroker.queues.reader import Reader, Source
-from zbroker.queues.records import BY_RUN_TIME
-from zbroker.queues.workers import Workers
+from zbroker.core.broker.coordinator.queue_shard import QueueShard
+from zbroker.core.broker.coordinator.replicated_state import ReplicatedState
+from zbroker.core.queues import dispatch, operations
+from zbroker.core.queues.coordinator import QueueCoordinator
+from zbroker.core.queues.discards import Discards
+from zbroker.core.queues.jobs import PartitionJobs
+from zbroker.core.queues.reader import Reader, Source
+from zbroker.core.queues.records import BY_RUN_TIME
+from zbroker.core.queues.workers import Workers
 from zbroker.testing.simulator.errors import InvariantViolated
 
 Patch = pytest.MonkeyPatch

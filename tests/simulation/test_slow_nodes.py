@@ -4,7 +4,7 @@ import pytest
 from simulation.busy_machines import starve
 from simulation.scenario import Scenario
 
-from zbroker.metadata.controller import slow_nodes
+from zbroker.core.metadata.controller import slow_nodes
 from zbroker.protocol.features import LINKS_LEVEL
 from zbroker.protocol.messages import DrainNode
 from zbroker.testing.simulator.clients import SimulatedProducer

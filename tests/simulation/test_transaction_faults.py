@@ -14,8 +14,8 @@ from support.seeds import seeds
 from zbroker.errors import InvalidTransactionState, NotReady, ProducerFenced, TransactionAborted
 from zbroker.protocol import messages
 from zbroker.protocol.peer_messages import CoordinatorAnswer, WriteMarkers
+from zbroker.shared.topics import TRANSACTIONS_TOPIC
 from zbroker.testing.simulator.clients import SimulatedConsumer
-from zbroker.topics import TRANSACTIONS_TOPIC
 
 # Reading ---
 
@@ -231,7 +231,7 @@ def test_a_commit_outlives_a_power_loss_of_all_whatever_fsync_says() -> None:
 
 @pytest.mark.slow
 def test_a_sweep_spares_a_transaction_whose_coordinator_is_silent() -> None:
-    with patch("zbroker.broker.requests.transaction_sweep.SWEEP_MS", 200):
+    with patch("zbroker.core.broker.requests.transaction_sweep.SWEEP_MS", 200):
         scene = TransactionScenario()
         app = scene.app()
         scene.write(app)
@@ -390,7 +390,7 @@ def test_every_check_is_made_and_faults_meet_transactions_in_every_state() -> No
 @pytest.mark.parametrize("commit", [True, False])
 @pytest.mark.parametrize("fails_over", [False, True])
 def test_a_producer_whose_epochs_are_used_up_goes_on_under_a_new_producer_id(commit: bool, fails_over: bool) -> None:
-    with patch("zbroker.transactions.coordinator.EPOCH_MAX", 1):
+    with patch("zbroker.core.transactions.coordinator.EPOCH_MAX", 1):
         scene = TransactionScenario()
         app = scene.app(CoreApp)
         first_id = app.identity["producer_id"]
@@ -418,7 +418,7 @@ def test_a_producer_whose_epochs_are_used_up_goes_on_under_a_new_producer_id(com
 
 @pytest.mark.slow
 def test_the_holder_of_the_last_epoch_is_fenced_by_its_successor() -> None:
-    with patch("zbroker.transactions.coordinator.EPOCH_MAX", 1):
+    with patch("zbroker.core.transactions.coordinator.EPOCH_MAX", 1):
         scene = TransactionScenario()
         zombie = scene.app()
         scene.write(zombie)

@@ -11,25 +11,25 @@ from msgspec.structs import replace
 from simulation import test_transaction_faults as scenes
 from simulation.run import simulate
 
-from zbroker.broker.coordinator.group_shard import GroupShard
-from zbroker.broker.coordinator.replicated_state import ReplicatedState
-from zbroker.broker.coordinator.transaction_service import TransactionService
-from zbroker.broker.coordinator.transaction_shard import TransactionShard
-from zbroker.broker.partitions.push_publisher import PushPublisher
-from zbroker.broker.requests import fetch_handler, transaction_markers, transactional_produce
 from zbroker.client.consumer.transaction_input import TransactionInput
 from zbroker.client.producer.transaction_manager import TransactionManager
-from zbroker.groups import pending_offsets
-from zbroker.log import read_requests
-from zbroker.log.cleaner.compaction import Compaction
-from zbroker.log.log import Log
-from zbroker.log.outcomes import Outcomes
-from zbroker.log.producer_state import ProducerStates
-from zbroker.log.retention import Retention
+from zbroker.core.broker.coordinator.group_shard import GroupShard
+from zbroker.core.broker.coordinator.replicated_state import ReplicatedState
+from zbroker.core.broker.coordinator.transaction_service import TransactionService
+from zbroker.core.broker.coordinator.transaction_shard import TransactionShard
+from zbroker.core.broker.partitions.push_publisher import PushPublisher
+from zbroker.core.broker.requests import fetch_handler, transaction_markers, transactional_produce
+from zbroker.core.groups import pending_offsets
+from zbroker.core.log import read_requests
+from zbroker.core.log.cleaner.compaction import Compaction
+from zbroker.core.log.log import Log
+from zbroker.core.log.outcomes import Outcomes
+from zbroker.core.log.producer_state import ProducerStates
+from zbroker.core.log.retention import Retention
+from zbroker.core.transactions.coordinator import TransactionCoordinator
 from zbroker.protocol.batch import read_header
 from zbroker.protocol.peer_messages import FindOutcomes
 from zbroker.testing.simulator.errors import InvariantViolated
-from zbroker.transactions.coordinator import TransactionCoordinator
 
 Patch = pytest.MonkeyPatch
 

@@ -9,28 +9,28 @@ from __future__ import annotations
 import pytest
 from simulation.plant_year import MONTH, WEEK, Month, Plant
 
-from zbroker.log.journal.journal import JournalSettings
-from zbroker.metadata.quorum import MetadataQuorum
-from zbroker.metadata.raft.snapshot_manager import SnapshotSettings
+from zbroker.core.log.journal.journal import JournalSettings
+from zbroker.core.metadata.quorum import MetadataQuorum
+from zbroker.core.metadata.raft.snapshot_manager import SnapshotSettings
 
 LIMITS = {
-    "zbroker.broker.client_activity.CLOSED_KEPT": 5,
-    "zbroker.broker.client_activity.WRITES_MAX": 10,
-    "zbroker.broker.first_release.CLOSED_KEPT": 5,
-    "zbroker.broker.partitions.watermark_history.GAP_FRACTION": 1,
-    "zbroker.broker.partitions.watermark_history.NEW_MARKS_MIN": 2,
+    "zbroker.core.broker.client_activity.CLOSED_KEPT": 5,
+    "zbroker.core.broker.client_activity.WRITES_MAX": 10,
+    "zbroker.core.broker.first_release.CLOSED_KEPT": 5,
+    "zbroker.core.broker.partitions.watermark_history.GAP_FRACTION": 1,
+    "zbroker.core.broker.partitions.watermark_history.NEW_MARKS_MIN": 2,
     "zbroker.client.consumer.fetch_merger.MAX_EPOCH_STARTS": 4,
     "zbroker.client.consumer.fetcher.GONE_TOPICS_KEPT": 30.0,  # the simulated seconds of a week's shifts
     "zbroker.client.producer.producer_loop.FORGOTTEN_MAX": 5,
-    "zbroker.groups.expiry.EXPIRED_MAX": 2,
-    "zbroker.log.cut_off.TAILS_MAX": 1,
-    "zbroker.log.producer_state.ProducerStates.ROLLBACK_MAX": 2,
-    "zbroker.log.producer_state.ProducerStates.TRANSACTION_CHANGES_MAX": 8,
-    "zbroker.log.reader.INDEXES_LOADED": 1,
-    "zbroker.log.reader.POSITIONS_REMEMBERED": 2,
-    "zbroker.metadata.events.EVENTS_MAX": 10,
-    "zbroker.metadata.state.MAX_DELETION_REQUESTS": 10,
-    "zbroker.transactions.coordinator.EPOCH_MAX": 10,
+    "zbroker.core.groups.expiry.EXPIRED_MAX": 2,
+    "zbroker.core.log.cut_off.TAILS_MAX": 1,
+    "zbroker.core.log.producer_state.ProducerStates.ROLLBACK_MAX": 2,
+    "zbroker.core.log.producer_state.ProducerStates.TRANSACTION_CHANGES_MAX": 8,
+    "zbroker.core.log.reader.INDEXES_LOADED": 1,
+    "zbroker.core.log.reader.POSITIONS_REMEMBERED": 2,
+    "zbroker.core.metadata.events.EVENTS_MAX": 10,
+    "zbroker.core.metadata.state.MAX_DELETION_REQUESTS": 10,
+    "zbroker.core.transactions.coordinator.EPOCH_MAX": 10,
 }
 SNAPSHOTS = SnapshotSettings(max_bytes=8 << 10, segment_bytes=4 << 10)
 

@@ -16,21 +16,21 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from simulation.transaction_log import Batch, Run, TransactionLog
 
-from zbroker.broker.partitions.partition import partition_folder
+from zbroker.core.broker.partitions.partition import partition_folder
+from zbroker.core.groups.records import partition_of
+from zbroker.core.log import file_names
+from zbroker.core.log.packs.view import PackedFiles
+from zbroker.core.log.segment import ScanCursor, scan
+from zbroker.core.metadata.quorum import FOLDER
 from zbroker.errors import OffsetOutOfRange
-from zbroker.groups.records import partition_of
-from zbroker.log import file_names
-from zbroker.log.packs.view import PackedFiles
-from zbroker.log.segment import ScanCursor, scan
-from zbroker.metadata.quorum import FOLDER
 from zbroker.protocol import frames as wire
 from zbroker.protocol import markers, messages
 from zbroker.protocol.batch import BatchHeader, Buffer, iter_batches
 from zbroker.protocol.peer_messages import NUMBER_MASK
+from zbroker.shared.topics import GROUPS_TOPIC, TRANSACTIONS_TOPIC, is_internal
 from zbroker.testing.simulator.clients import read_values
 from zbroker.testing.simulator.cluster import Observer
 from zbroker.testing.simulator.errors import InvariantViolated
-from zbroker.topics import GROUPS_TOPIC, TRANSACTIONS_TOPIC, is_internal
 
 if TYPE_CHECKING:
     from simulation.committed_log import CommittedLog

@@ -20,8 +20,8 @@ from simulation.transaction_apps import BareApp, CoreApp, Program, Steps, Transa
 from simulation.transaction_invariants import Consumed, Place, TransactionObserver
 from simulation.transaction_loop import LoopApp
 
+from zbroker.core.metadata.controller import internal_topics
 from zbroker.errors import OffsetOutOfRange, ZBrokerError
-from zbroker.metadata.controller import internal_topics
 from zbroker.protocol import messages
 from zbroker.testing.simulator.clients import REQUEST_TIMEOUT, SimulatedAdmin, SimulatedConsumer, SimulatedProducer
 from zbroker.testing.simulator.history import History, Send
@@ -65,10 +65,10 @@ MOMENTS = (
 )  # fmt: skip
 """Messages to and from applications at which a fault is aimed."""
 RARELY_REACHED = {
-    "zbroker.transactions.coordinator.EPOCH_MAX": 3,
-    "zbroker.broker.requests.transaction_sweep.SWEEP_MS": 300,
-    "zbroker.log.index.NEAR_OFFSETS zbroker.log.outcomes.NEAR_OFFSETS": 4,
-    "zbroker.log.producer_state.ProducerStates.TRANSACTION_CHANGES_MAX": 2,
+    "zbroker.core.transactions.coordinator.EPOCH_MAX": 3,
+    "zbroker.core.broker.requests.transaction_sweep.SWEEP_MS": 300,
+    "zbroker.core.log.index.NEAR_OFFSETS zbroker.core.log.outcomes.NEAR_OFFSETS": 4,
+    "zbroker.core.log.producer_state.ProducerStates.TRANSACTION_CHANGES_MAX": 2,
 }
 """Limits that no run is long enough for, each by all its names. Each has this value in a quarter of the seeds."""
 SETTLE_SECONDS = 20.0

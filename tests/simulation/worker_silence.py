@@ -10,14 +10,14 @@ from bisect import bisect_left
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from zbroker.groups.records import partition_of
+from zbroker.core.groups.records import partition_of
+from zbroker.shared.topics import QUEUES_TOPIC
 from zbroker.testing.simulator.timeline import MS
-from zbroker.topics import QUEUES_TOPIC
 
 if TYPE_CHECKING:
     from simulation.invariants import Invariants
 
-    from zbroker.replication.leader import Leader
+    from zbroker.core.replication.leader import Leader
     from zbroker.testing.simulator.cluster import Process, SimulatedCluster
 
 STEP_MAX = 500 * MS

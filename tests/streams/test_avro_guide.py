@@ -10,7 +10,7 @@ import struct
 import threading
 
 import pytest
-from bridge.test_docs import ROOT, Reader, session
+from data.bridge.test_docs import ROOT, Reader, session
 from docs.pages import examples
 from support.bridges import fill, query
 from support.tools import missing

@@ -10,8 +10,8 @@ from click.testing import CliRunner
 from zbroker import InvalidRequest, Producer
 from zbroker.cli.root import cli
 from zbroker.client.records import APP_NOTE
-from zbroker.protocol.lag import BY_HAND_NOTE
 from zbroker.protocol.messages import GroupOffset
+from zbroker.shared.lag import BY_HAND_NOTE
 from zbroker.streams import App, count, tumbling
 from zbroker.streams.worker import lag_reporter
 from zbroker.streams.worker.host import ClusterHost

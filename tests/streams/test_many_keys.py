@@ -8,7 +8,7 @@ from __future__ import annotations
 import pytest
 from streams.apps import committed
 
-from zbroker._system.memory import resident_bytes
+from zbroker.base.system.memory import resident_bytes
 from zbroker.protocol.batch import encode_batch
 from zbroker.streams import App, Timer, count, tumbling
 from zbroker.streams.simulation import START

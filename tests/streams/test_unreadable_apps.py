@@ -5,7 +5,7 @@ import secrets
 import msgspec
 import pytest
 from click.testing import CliRunner
-from security.lab import Lab
+from shared.security.lab import Lab
 
 from zbroker import Producer
 from zbroker.cli.commands.app import list_apps

@@ -18,7 +18,7 @@ import sqlalchemy as sa
 from support.patience import PATIENCE
 from support.tools import missing
 from zbroker import Consumer, Producer
-from zbroker._system.readiness import wait_until_ready
+from zbroker.base.system.readiness import wait_until_ready
 from zbroker.testing.nodes import free_ports, wait_for
 
 

@@ -24,7 +24,7 @@ from zbroker.errors import (
 from zbroker.protocol import frames, messages
 from zbroker.protocol.batch import BatchHeader, iter_batches, read_header, stamp
 from zbroker.protocol.packs import rebuild
-from zbroker.security.keys import find_key
+from zbroker.shared.security.keys import find_key
 from zbroker.testing.nodes import free_ports
 
 Interceptor = Callable[["FakeBroker", Any, Any], Any]

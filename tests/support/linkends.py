@@ -13,9 +13,9 @@ from typing import Any
 
 import zmq
 
+from zbroker.base.units import Address
 from zbroker.node.listeners.zap import ZapHandler
 from zbroker.node.peers.peer_transport import ZmqPeerTransport
-from zbroker.units import Address
 
 TICK_MS = 100
 FRAME_MAX = 1 << 20

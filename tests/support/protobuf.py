@@ -3,7 +3,7 @@
 from google.protobuf import descriptor_pool, message_factory, struct_pb2, text_format, timestamp_pb2, wrappers_pb2
 from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSet
 
-from zbroker.schemas.protobuf import protobuf_schema
+from zbroker.shared.schemas.protobuf import protobuf_schema
 
 
 def descriptor_set(*files):

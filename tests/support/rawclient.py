@@ -11,7 +11,7 @@ import zmq
 from zbroker.protocol import frames as wire
 from zbroker.protocol.batch import encode_batch
 from zbroker.protocol.messages import CreateTopic, ErrorReply, Message, Produce
-from zbroker.security.keys import KeyOption, find_key
+from zbroker.shared.security.keys import KeyOption, find_key
 
 
 def use_key(socket: zmq.Socket[bytes], key: KeyOption = None) -> None:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from zbroker.log import file_names
-from zbroker.log.segment import DamagedRange, ScanCursor, scan_file
+from zbroker.core.log import file_names
+from zbroker.core.log.segment import DamagedRange, ScanCursor, scan_file
 from zbroker.node.disk.files import RealFiles
 
 

@@ -10,7 +10,7 @@ from zbroker.backup import backup, restore
 from zbroker.testing.nodes import running_node
 
 NO_CLOCK = """
-from zbroker.metadata.controller import unused_epochs
+from zbroker.core.metadata.controller import unused_epochs
 unused_epochs.SKIPPING_END = 0
 """
 

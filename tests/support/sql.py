@@ -17,10 +17,10 @@ from support.bridges import query
 from support.patience import PATIENCE
 from support.tools import missing
 from zbroker import TopicPartition
-from zbroker.bridge.endpoint import BridgeRun
-from zbroker.bridge.settings import BridgeSettings, End
-from zbroker.bridge.sql.sink import SqlSink
 from zbroker.client.admin.batch_client import BatchClient
+from zbroker.data.bridge.endpoint import BridgeRun
+from zbroker.data.bridge.settings import BridgeSettings, End
+from zbroker.data.bridge.sql.sink import SqlSink
 from zbroker.testing.nodes import free_ports, wait_for
 
 

@@ -11,24 +11,24 @@ import sys
 from functools import cache
 from typing import Any
 
-from zbroker.broker.broker import Broker
-from zbroker.broker.partitions.partition import Partition
 from zbroker.client.consumer.group_membership import GroupMembership
 from zbroker.client.consumer.partition_fetcher import PartitionFetcher
 from zbroker.client.consumer.transaction_input import TransactionInput
 from zbroker.client.network.routed_request import RoutedRequest
-from zbroker.kafka.classic_group import ClassicGroup
-from zbroker.log.journal.journal import Journal
-from zbroker.metadata.bootstrap import ClusterBootstrap
-from zbroker.metadata.quorum import MetadataQuorum
-from zbroker.metadata.raft.election import Election
-from zbroker.metadata.raft.snapshot_manager import SnapshotManager
+from zbroker.core.broker.broker import Broker
+from zbroker.core.broker.partitions.partition import Partition
+from zbroker.core.log.journal.journal import Journal
+from zbroker.core.metadata.bootstrap import ClusterBootstrap
+from zbroker.core.metadata.quorum import MetadataQuorum
+from zbroker.core.metadata.raft.election import Election
+from zbroker.core.metadata.raft.snapshot_manager import SnapshotManager
+from zbroker.core.replication.follower import Follower
+from zbroker.core.replication.follower_progress import FollowerProgress
+from zbroker.core.replication.leader import Leader
+from zbroker.core.replication.replica import Replica
+from zbroker.core.transactions.coordinator import TransactionCoordinator
+from zbroker.gateways.kafka.classic_group import ClassicGroup
 from zbroker.node.services.lifecycle import Lifecycle
-from zbroker.replication.follower import Follower
-from zbroker.replication.follower_progress import FollowerProgress
-from zbroker.replication.leader import Leader
-from zbroker.replication.replica import Replica
-from zbroker.transactions.coordinator import TransactionCoordinator
 
 MACHINES = (
     Broker, ClassicGroup, ClusterBootstrap, Election, Follower, GroupMembership, Journal, Lifecycle, MetadataQuorum,

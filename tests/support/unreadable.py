@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 
 from support.rawclient import RawClient
-from zbroker.broker.client_activity import OWN_SOFTWARE
+from zbroker.core.broker.client_activity import OWN_SOFTWARE
 from zbroker.protocol.batch import encode_batch
 from zbroker.protocol.messages import Hello, Produce, ProduceReply
 

@@ -9,13 +9,13 @@ import re
 import zbroker
 from support.patience import PATIENCE
 from zbroker import Consumer, Producer
+from zbroker.data.queries.json_rows import json_row, with_quoted_nan
+from zbroker.data.views.definition import Definition
+from zbroker.data.views.view import Messages
+from zbroker.data.views.worker import Settings, Worker
 from zbroker.formats.times import now_ms
-from zbroker.queries.json_rows import json_row, with_quoted_nan
+from zbroker.shared.topics import DAY
 from zbroker.testing.nodes import wait_for
-from zbroker.topics import DAY
-from zbroker.views.definition import Definition
-from zbroker.views.view import Messages
-from zbroker.views.worker import Settings, Worker
 
 TODAY = now_ms() // DAY * DAY
 

@@ -3,13 +3,13 @@
 import pytest
 from simulation.scenario import Scenario
 
-from zbroker.broker.health import failing_parts
-from zbroker.broker.health.failing_parts import FailingParts
 from zbroker.client.key_tally import RECORDS_MAX, KeyTally
 from zbroker.client.outcomes import OutcomeReports
-from zbroker.metadata.health.checks import NODE_CHECKS, run_checks, without_data
-from zbroker.metadata.health.node_checks import FailingPart, NodeFacts
-from zbroker.metadata.health.service_checks import ServiceFacts
+from zbroker.core.broker.health import failing_parts
+from zbroker.core.broker.health.failing_parts import FailingParts
+from zbroker.core.metadata.health.checks import NODE_CHECKS, run_checks, without_data
+from zbroker.core.metadata.health.node_checks import FailingPart, NodeFacts
+from zbroker.core.metadata.health.service_checks import ServiceFacts
 from zbroker.protocol import messages as m
 from zbroker.protocol.peer_messages import DeclaredService
 

@@ -4,8 +4,8 @@ import pytest
 from msgspec.structs import replace
 from simulation.scenario import Scenario
 
+from zbroker.core.metadata.controller.batch_limit import FrameLimit, frame_limits
 from zbroker.errors import InvalidSetting
-from zbroker.metadata.controller.batch_limit import FrameLimit, frame_limits
 from zbroker.protocol import peer_messages
 from zbroker.protocol.batch import encode_batch
 from zbroker.protocol.frame_size import DEFAULT_FRAME, DEFAULT_MEMORY, default_frame

@@ -7,17 +7,17 @@ from simulation.scenario import Scenario
 from support.segments import used_bytes
 from system.test_lying_disks import LossIsExpected, kept_by, lose_power
 
-from zbroker.broker.partitions.partition import partition_folder
+from zbroker.core.broker.partitions.partition import partition_folder
+from zbroker.core.log import file_names
+from zbroker.core.log.cleaner.state import CleanerState
+from zbroker.core.log.flushed_ends import FlushedEnd, SaveFlushedEnds
+from zbroker.core.log.kept_tails import KeptTails
+from zbroker.core.log.segment import ScanCursor, scan_file
+from zbroker.core.metadata.controller import log_comparison
+from zbroker.core.replication import follower
 from zbroker.errors import DataDamaged
-from zbroker.log import file_names
-from zbroker.log.cleaner.state import CleanerState
-from zbroker.log.flushed_ends import FlushedEnd, SaveFlushedEnds
-from zbroker.log.kept_tails import KeptTails
-from zbroker.log.segment import ScanCursor, scan_file
-from zbroker.metadata.controller import log_comparison
 from zbroker.protocol.batch import encode_batch
 from zbroker.protocol.messages import DeleteRecords, Fetch, FetchReply, Produce
-from zbroker.replication import follower
 
 BATCHES = 6
 PER_BATCH = 20

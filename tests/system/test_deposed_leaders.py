@@ -12,7 +12,7 @@ import pytest
 from simulation.scenario import Scenario, numbered
 from support.segments import used_size
 
-from zbroker.broker.linearizable_reads import CONFIRM_TIMEOUT_MS
+from zbroker.core.broker.linearizable_reads import CONFIRM_TIMEOUT_MS
 from zbroker.errors import ZBrokerError
 from zbroker.protocol.messages import (
     DeleteRecords,

@@ -7,10 +7,10 @@ from types import SimpleNamespace
 import pytest
 from simulation.scenario import Scenario
 
-from zbroker.broker.health.disk_stalls import WatchedStorage
-from zbroker.log.settings import LogSettings
-from zbroker.log.storage import StorageRequest
-from zbroker.log.write_requests import Recover, Write
+from zbroker.core.broker.health.disk_stalls import WatchedStorage
+from zbroker.core.log.settings import LogSettings
+from zbroker.core.log.storage import StorageRequest
+from zbroker.core.log.write_requests import Recover, Write
 from zbroker.testing.simulator.cluster import Machine
 
 BORNE = 10.0

@@ -6,14 +6,14 @@ import msgspec
 import pytest
 from simulation.scenario import Scenario
 
+from zbroker.core.log import durable_file
+from zbroker.core.metadata import state as state_module
+from zbroker.core.metadata.raft import snapshot_file
+from zbroker.core.metadata.records import FeatureLevelRaised, NodeDrained, TopicCreated
 from zbroker.errors import UnsupportedVersion
-from zbroker.log import durable_file
-from zbroker.metadata import state as state_module
-from zbroker.metadata.raft import snapshot_file
-from zbroker.metadata.records import FeatureLevelRaised, NodeDrained, TopicCreated
 from zbroker.protocol import features, messages
+from zbroker.shared.topics import TopicSettings
 from zbroker.testing.simulator.cluster import SimulatedCluster
-from zbroker.topics import TopicSettings
 
 DRAIN = messages.DrainNode(node="n3")
 

@@ -1,13 +1,13 @@
 """The findings about what clients have reported or done outlast a restart of the nodes, in simulated time."""
 
 import pytest
-from schemas.test_leader import batch_of, send, set_schema
+from shared.schemas.test_leader import batch_of, send, set_schema
 from simulation.scenario import Scenario
 from system.test_app_findings import FLOOD, PUMPS, keyed_report, report
 
-from zbroker.broker.health import report_saver
-from zbroker.broker.health.failing_parts import QUIET_MS, UNHEARD_MS, FailingParts
-from zbroker.broker.health.report_saver import SavedReports
+from zbroker.core.broker.health import report_saver
+from zbroker.core.broker.health.failing_parts import QUIET_MS, UNHEARD_MS, FailingParts
+from zbroker.core.broker.health.report_saver import SavedReports
 from zbroker.node.disk.reports_file import FILE, ReportsFile
 from zbroker.protocol import messages as m
 

@@ -12,10 +12,10 @@ from simulation.scenario import Scenario
 from system.test_lying_disks import LossIsExpected, lose_power
 
 from zbroker import Consumer, Producer
-from zbroker.broker.partitions.partition import TOPICS_FOLDER, partition_folder
 from zbroker.cli.commands.log import show, verify
+from zbroker.core.broker.partitions.partition import TOPICS_FOLDER, partition_folder
+from zbroker.core.log import inventory, lost_offsets
 from zbroker.errors import DataDamaged
-from zbroker.log import inventory, lost_offsets
 from zbroker.protocol.features import FEATURE_LEVEL, LAZY_FILES_LEVEL
 from zbroker.protocol.messages import FinishUpgrade, ReassignPartitions
 from zbroker.testing.nodes import ClusterProcesses, wait_for

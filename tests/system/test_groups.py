@@ -12,11 +12,11 @@ from simulation.group_invariants import find_state_differences
 from simulation.invariants import Invariants, InvariantViolated
 from simulation.scenario import Scenario
 
-from zbroker.broker.coordinator.replicated_state import ReplicatedState
 from zbroker.client.consumer.subscription import SubscriptionState
+from zbroker.core.broker.coordinator.replicated_state import ReplicatedState
+from zbroker.core.groups import offsets, rebalance
+from zbroker.core.groups.records import TOPIC, partition_of
 from zbroker.errors import ZBrokerError
-from zbroker.groups import offsets, rebalance
-from zbroker.groups.records import TOPIC, partition_of
 from zbroker.protocol.messages import (
     DeleteTopic,
     DrainNode,

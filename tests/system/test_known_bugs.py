@@ -1,7 +1,7 @@
 """Bugs that systems like this one have had, each as a cluster by script.
 
 Who had them is said at each: K is Kafka, RP Redpanda, NS NATS. What needs one log or two replicas alone is in
-`tests/log` and `tests/replication`.
+`tests/core/log` and `tests/core/replication`.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import pytest
 from simulation.scenario import Scenario, cut_off_with_a_record
 from support.segments import used_bytes, used_size
 
-from zbroker.log import file_names
+from zbroker.core.log import file_names
 from zbroker.protocol.batch import iter_batches
 from zbroker.protocol.messages import DeleteRecords, Metadata, MetadataReply, ProduceReply
 from zbroker.testing.simulator.history import check

@@ -8,8 +8,8 @@ import pytest
 from simulation.scenario import Scenario
 from support.segments import fill_up
 
+from zbroker.core.replication.leader import Leader
 from zbroker.protocol.messages import AlterTopic, ReassignPartitions
-from zbroker.replication.leader import Leader
 
 
 @pytest.mark.slow

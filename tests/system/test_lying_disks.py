@@ -15,13 +15,13 @@ from simulation.scenario import Scenario
 from support.segments import fill_up, used_bytes, used_size, used_size_of_file
 
 from zbroker import Consumer, Producer
-from zbroker.broker.partitions.partition import partition_folder
 from zbroker.cli.commands.log import show
+from zbroker.core.broker.partitions.partition import partition_folder
+from zbroker.core.log import file_names, set_aside
+from zbroker.core.metadata.controller import log_comparison
+from zbroker.core.metadata.quorum import FOLDER as METADATA
+from zbroker.core.metadata.raft import restart_check
 from zbroker.errors import UnsupportedVersion
-from zbroker.log import file_names, set_aside
-from zbroker.metadata.controller import log_comparison
-from zbroker.metadata.quorum import FOLDER as METADATA
-from zbroker.metadata.raft import restart_check
 from zbroker.protocol.features import FEATURE_LEVEL
 from zbroker.protocol.messages import AcceptLoss, FinishUpgrade, InitProducerId
 from zbroker.testing.nodes import ClusterProcesses, wait_for

@@ -16,8 +16,8 @@ from zbroker.protocol.messages import (
     ForgetNode,
     ReassignPartitions,
 )
+from zbroker.shared.topics import GROUPS_TOPIC
 from zbroker.testing.simulator.cluster import Machine
-from zbroker.topics import GROUPS_TOPIC
 
 
 def restarted(scenario: Scenario, seed: int) -> Iterator[Machine]:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from simulation.scenario import Scenario
 
-from zbroker.broker.partitions.partition import partition_folder
-from zbroker.log import file_names
+from zbroker.core.broker.partitions.partition import partition_folder
+from zbroker.core.log import file_names
 from zbroker.protocol import messages
 from zbroker.protocol.batch import encode_batch, stamp
 from zbroker.testing.simulator.clients import SimulatedProducer

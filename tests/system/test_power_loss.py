@@ -12,16 +12,16 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from log.world import Inline
+from core.log.world import Inline
 from support.rawclient import RawClient, batch
 from support.segments import used_size_of_file
 
 from zbroker import Consumer
-from zbroker.broker.partitions.partition import partition_folder
-from zbroker.log import Log, LogSettings, file_names
-from zbroker.log.torn_writes import SECTOR
-from zbroker.metadata.quorum import FOLDER as METADATA
-from zbroker.metadata.raft.unapplied_entries import encode_entry
+from zbroker.core.broker.partitions.partition import partition_folder
+from zbroker.core.log import Log, LogSettings, file_names
+from zbroker.core.log.torn_writes import SECTOR
+from zbroker.core.metadata.quorum import FOLDER as METADATA
+from zbroker.core.metadata.raft.unapplied_entries import encode_entry
 from zbroker.node.disk.files import RealFiles
 from zbroker.protocol.batch import read_header, stamp
 from zbroker.protocol.messages import ErrorReply, InitProducerId, Produce

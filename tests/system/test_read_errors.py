@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from simulation.scenario import Scenario
 
-from zbroker.metadata.quorum import FOLDER as METADATA
+from zbroker.core.metadata.quorum import FOLDER as METADATA
 
 
 @pytest.mark.slow
@@ -43,7 +43,7 @@ def test_others_lead_while_a_node_cannot_open_its_log():
 
 @pytest.mark.slow
 def test_no_replica_gives_up_its_log_while_no_other_leads(monkeypatch):
-    monkeypatch.setattr("zbroker.log.read_retries.RECOVERY_TRIES", 2)
+    monkeypatch.setattr("zbroker.core.log.read_retries.RECOVERY_TRIES", 2)
     scenario = Scenario()
     scenario.takes()
     for machine in scenario.cluster.machines.values():

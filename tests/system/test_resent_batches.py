@@ -8,9 +8,9 @@ from click.testing import CliRunner
 from simulation.scenario import Scenario
 
 from zbroker.cli.commands.log import show
-from zbroker.log import cut_off, file_names, resent_batches, set_aside
-from zbroker.log.verifier import scan_segment
-from zbroker.metadata.health.node_checks import records_set_aside
+from zbroker.core.log import cut_off, file_names, resent_batches, set_aside
+from zbroker.core.log.verifier import scan_segment
+from zbroker.core.metadata.health.node_checks import records_set_aside
 from zbroker.protocol.batch import decode_records, encode_batch
 from zbroker.protocol.messages import Produce
 
@@ -137,7 +137,7 @@ def test_an_uncommitted_resend_does_not_count():
 @pytest.mark.slow
 @pytest.mark.parametrize("call", ["write", "flush", "rename", "flush_folder"])
 def test_a_failed_step_loses_nothing_and_is_repeated(call, monkeypatch):
-    monkeypatch.setattr("zbroker.log.log.RETRY_MS", 1000)
+    monkeypatch.setattr("zbroker.core.log.log.RETRY_MS", 1000)
     crash = Crash(batch("a", 1), batch("b", 2))
     crash.start_late()
     real = getattr(crash.late.disk, call)

@@ -7,13 +7,13 @@ from types import SimpleNamespace
 import pytest
 from simulation.scenario import Scenario
 
-from zbroker.groups.records import partition_of
-from zbroker.metadata.health import queue_checks
-from zbroker.metadata.health.queue_report import QueueReport
+from zbroker.core.groups.records import partition_of
+from zbroker.core.metadata.health import queue_checks
+from zbroker.core.metadata.health.queue_report import QueueReport
+from zbroker.core.queues import ledger
 from zbroker.node.monitoring import metrics
 from zbroker.protocol import messages as m
 from zbroker.protocol.batch import encode_batch
-from zbroker.queues import ledger
 
 NUMBERS = itertools.count(1)
 EXPIRED = 9

@@ -9,9 +9,9 @@ import pytest
 from simulation.invariants import Invariants
 from simulation.scenario import Scenario
 
+from zbroker.core.metadata.controller.quorum_loss import EPOCHS_SKIPPED
+from zbroker.core.metadata.rollback_protection import RENEWAL_INTERVAL_MS
 from zbroker.errors import DataFolderError, Diverged, InvalidRequest
-from zbroker.metadata.controller.quorum_loss import EPOCHS_SKIPPED
-from zbroker.metadata.rollback_protection import RENEWAL_INTERVAL_MS
 from zbroker.protocol.messages import AlterTopic, ChangeVoters, ForgetNode, InitProducerId, RecoverQuorum
 from zbroker.testing.simulator.clients import SimulatedConsumer
 from zbroker.testing.simulator.cluster import Machine, Process

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from simulation.scenario import Scenario
 
-from zbroker.broker.cluster.controller_service import ControllerResult
+from zbroker.core.broker.cluster.controller_service import ControllerResult
 from zbroker.errors import ZBrokerError
 from zbroker.protocol.messages import DeleteRecords, Fetch, Metadata, MetadataReply
 from zbroker.testing.simulator.clients import SimulatedProducer

@@ -9,7 +9,7 @@ import pytest
 from simulation.scenario import Scenario
 from support.segments import fill_up, used_bytes
 
-from zbroker.broker.partitions.partition import partition_folder
+from zbroker.core.broker.partitions.partition import partition_folder
 from zbroker.errors import InvalidRequest
 from zbroker.protocol.messages import (
     AcceptLoss,

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from zbroker import config
+from zbroker.node import config
 from zbroker.protocol.messages import ChangeVoters
 from zbroker.testing.simulator.clients import SimulatedAdmin
 from zbroker.testing.simulator.cluster import Machine, SimulatedCluster

@@ -8,9 +8,9 @@ import pytest
 from simulation.scenario import Scenario
 from system.test_lying_disks import LossIsExpected
 
-from zbroker.broker.partitions.partition import partition_folder
-from zbroker.log import checkpoint, file_names, flushed_ends
-from zbroker.metadata.quorum import FOLDER as METADATA
+from zbroker.core.broker.partitions.partition import partition_folder
+from zbroker.core.log import checkpoint, file_names, flushed_ends
+from zbroker.core.metadata.quorum import FOLDER as METADATA
 
 MINUTE_S = 61
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from simulation.scenario import Scenario
 
-from zbroker.broker.cluster.controller_channel import READ_INDEX_MS
+from zbroker.core.broker.cluster.controller_channel import READ_INDEX_MS
 from zbroker.errors import ZBrokerError
 from zbroker.protocol.batch import encode_batch
 from zbroker.protocol.messages import (

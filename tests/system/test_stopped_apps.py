@@ -4,10 +4,10 @@ import pytest
 from simulation.scenario import Scenario
 
 from zbroker.client.records import APP_NOTE
-from zbroker.groups import stopped_apps
+from zbroker.core.groups import stopped_apps
 from zbroker.protocol import messages as m
-from zbroker.protocol.lag import BY_HAND_NOTE
-from zbroker.topics import app_registry
+from zbroker.shared.lag import BY_HAND_NOTE
+from zbroker.shared.topics import app_registry
 
 
 @pytest.fixture(autouse=True)

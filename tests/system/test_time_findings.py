@@ -3,11 +3,11 @@
 import pytest
 from simulation.scenario import Scenario
 
-from zbroker.broker.health.late_drops import LateDrops
-from zbroker.broker.health.peer_clocks import PeerClocks
-from zbroker.metadata.health.checks import without_data
-from zbroker.metadata.health.node_checks import NodeFacts
-from zbroker.metadata.health.time_checks import app_drops_late
+from zbroker.core.broker.health.late_drops import LateDrops
+from zbroker.core.broker.health.peer_clocks import PeerClocks
+from zbroker.core.metadata.health.checks import without_data
+from zbroker.core.metadata.health.node_checks import NodeFacts
+from zbroker.core.metadata.health.time_checks import app_drops_late
 from zbroker.protocol import messages as m
 
 

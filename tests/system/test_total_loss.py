@@ -7,9 +7,9 @@ from simulation.scenario import Scenario
 from system.test_first_writes import losses, move
 from system.test_lying_disks import LossIsExpected, lose_power
 
-from zbroker.broker.partitions.partition import partition_folder
+from zbroker.core.broker.partitions.partition import partition_folder
+from zbroker.core.log import flushed_ends, lost_offsets
 from zbroker.errors import Diverged
-from zbroker.log import flushed_ends, lost_offsets
 from zbroker.protocol.messages import ChangeVoters, DeleteRecords
 from zbroker.testing.simulator.group_members import GroupDeliveries, SimulatedMember
 

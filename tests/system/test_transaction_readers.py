@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
-from console.visitors import Visitor
+from operations.console.visitors import Visitor
 from support.history import AFTER, BEFORE, END, OPEN_AT, History, take
 from support.patience import PATIENCE
 

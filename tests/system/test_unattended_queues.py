@@ -3,8 +3,8 @@
 import pytest
 from system.test_retention_floors import Site
 
-from zbroker.metadata.health import queue_checks
-from zbroker.queues import pace
+from zbroker.core.metadata.health import queue_checks
+from zbroker.core.queues import pace
 
 HOUR = 3_600_000
 

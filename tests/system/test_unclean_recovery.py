@@ -8,7 +8,7 @@ import pytest
 from simulation.final_checks import find_differences
 from simulation.scenario import Scenario
 
-from zbroker.broker.partitions.partition import partition_folder
+from zbroker.core.broker.partitions.partition import partition_folder
 from zbroker.errors import InvalidRequest
 from zbroker.protocol.messages import AcceptLoss, Metadata, Partition
 from zbroker.testing.simulator.clients import SimulatedConsumer

@@ -4,7 +4,7 @@ import pytest
 from simulation.scenario import Scenario
 from system.test_lying_disks import LossIsExpected, kept_by
 
-from zbroker.metadata.controller import log_comparison
+from zbroker.core.metadata.controller import log_comparison
 
 pytestmark = pytest.mark.long
 

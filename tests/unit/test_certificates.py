@@ -11,10 +11,10 @@ from datetime import UTC, datetime, timedelta
 import pytest
 import trustme
 
-from zbroker._util.certificates import PATIENCE_LOOKS, Certificate, end_of
-from zbroker._util.service_reports import REPORTS_VARIABLE
-from zbroker.metadata.health.checks import NODE_CHECKS, run_checks
-from zbroker.metadata.health.node_checks import NodeFacts
+from zbroker.base.certificates import PATIENCE_LOOKS, Certificate, end_of
+from zbroker.base.service_reports import REPORTS_VARIABLE
+from zbroker.core.metadata.health.checks import NODE_CHECKS, run_checks
+from zbroker.core.metadata.health.node_checks import NodeFacts
 from zbroker.node.services.output import Output
 
 END = datetime(2041, 3, 4, 5, 6, 7, tzinfo=UTC)

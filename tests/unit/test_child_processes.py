@@ -10,8 +10,8 @@ import psutil
 import pytest
 from support.patience import PATIENCE
 
-from zbroker._system.children import Keeper
-from zbroker._util.signals import handling_signals, not_handled, not_ignored
+from zbroker.base.signals import handling_signals, not_handled, not_ignored
+from zbroker.base.system.children import Keeper
 from zbroker.testing.nodes import wait_for
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="descendants are followed only on Linux")
@@ -135,7 +135,7 @@ def test_signals_are_taken_for_a_block():
 
 FORKS = """
 import os, signal, sys, time
-from zbroker._util.forks import exit_if_forked
+from zbroker.base.forks import exit_if_forked
 from zbroker.cli.terminal import signals_as_interrupts
 from zbroker.streams.worker.signals import stopped_by_signals
 

@@ -10,13 +10,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from zbroker import config, topics
-from zbroker.config import Config, Limits, NodeConfig
+from zbroker.base.units import Address
 from zbroker.errors import ConfigError, ZBrokerError
-from zbroker.units import Address
+from zbroker.node import config
+from zbroker.node.config import Config, Limits, NodeConfig
+from zbroker.shared import topics
 
 ROOT = Path(__file__).parents[2]
-BROKEN = sorted((ROOT / "tests/data/broken").glob("*.yaml"))
+BROKEN = sorted((ROOT / "tests/support/data/broken").glob("*.yaml"))
 EXPECT = re.compile(r"# expect: (?:(?P<file>\S+\.yaml) )?(?P<line>\d+):(?P<column>\d+) (?P<gist>.+)")
 
 ONE_NODE = """

@@ -7,11 +7,12 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from zbroker import ConfigError, config
+from zbroker import ConfigError
 from zbroker.cli.root import cli
-from zbroker.config import yaml
-from zbroker.deploy.resources.user_entries import read_users
-from zbroker.security.keys import cluster_key, read_key
+from zbroker.node import config
+from zbroker.node.config import yaml
+from zbroker.operations.deploy.resources.user_entries import read_users
+from zbroker.shared.security.keys import cluster_key, read_key
 
 NODE = "# one of two\nnode: n1\ndata: my data\ncluster: lab.yaml\nlimits:\n  clients: 7\n"
 CLUSTER = "name: lab\nopen: false\nvoters: [n1, n2]\nnodes:\n  n1: 10.0.0.1:5550\n  n2:\n    address: 10.0.0.2:5550\n"

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from zbroker._util import extras
+from zbroker.base import extras
 
 REQUIREMENTS = [
     "click>=8.1",
@@ -45,7 +45,7 @@ def test_a_clone_that_is_not_installed_is_given_by_its_path(monkeypatch):
     monkeypatch.setattr(metadata, "requires", requires)
     target = shlex.split(extras.install_command("sql"))[-1]
     assert target.endswith("[sql]")
-    assert Path(target.removesuffix("[sql]")) / "zbroker/_util/extras.py" == Path(extras.__file__)
+    assert Path(target.removesuffix("[sql]")) / "zbroker/base/extras.py" == Path(extras.__file__)
 
 
 def test_an_environment_without_pip_uses_uv(monkeypatch):

@@ -4,9 +4,9 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
+from zbroker.base.units import in_known_year, to_milliseconds
 from zbroker.formats.times import parse_time
 from zbroker.formats.zones import LocalZone, both_readings, first_moment, moment_at, offset_at, parse_zone
-from zbroker.units import in_known_year, to_milliseconds
 
 DAY_S = 86_400
 

@@ -9,9 +9,9 @@ import threading
 import pytest
 import zmq
 
-from zbroker._util import gil_send
-from zbroker._util.gil_send import WakeupWriter, send_keeping_gil
-from zbroker._util.zmq_calls import MORE, NOBLOCK
+from zbroker.base import gil_send
+from zbroker.base.gil_send import WakeupWriter, send_keeping_gil
+from zbroker.base.zmq_calls import MORE, NOBLOCK
 
 
 @pytest.fixture

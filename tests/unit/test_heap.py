@@ -7,8 +7,8 @@ import sys
 
 import pytest
 
-from zbroker._util import heap
-from zbroker._util.heap import INTERVAL_MIN, HeapKeeper
+from zbroker.base import heap
+from zbroker.base.heap import INTERVAL_MIN, HeapKeeper
 
 
 class Process:

@@ -14,7 +14,6 @@ import pytest
 from zbroker.cli.command_table import COMMANDS
 
 ROOT = Path(__file__).parents[2]
-PURE = ("broker", "groups", "log", "metadata", "protocol", "replication")
 
 
 def contracts() -> dict[str, configparser.SectionProxy]:
@@ -32,7 +31,7 @@ def lint(folder: Path) -> subprocess.CompletedProcess[str]:
     """import-linter over the zbroker in a folder, under this project's contracts."""
     command = "import sys; from importlinter.cli import lint_imports; sys.exit(lint_imports(sys.argv[1]))"
     return subprocess.run(
-        [sys.executable, "-c", command, str(ROOT / "setup.cfg")],
+        [sys.executable, "-c", command, "setup.cfg"],
         cwd=folder,
         env=os.environ | {"COLUMNS": "200"},  # it would wrap its lines
         capture_output=True,
@@ -43,47 +42,18 @@ def lint(folder: Path) -> subprocess.CompletedProcess[str]:
 
 @pytest.fixture
 def skeleton(tmp_path: Path) -> Path:
-    """A zbroker with every package that the design names and only the imports that the contracts ignore."""
-    names = [
-        name.strip("() ")
-        for contract in contracts().values()
-        for row in contract.get("layers", "").split()
-        for name in row.replace(":", "|").split("|")
-        if name.strip("() ")
-    ]
-    for key in ("source_modules", "modules"):
-        names += [name for contract in contracts().values() for name in contract.get(key, "").split()]
-    for name in names:
-        tmp_path.joinpath(*name.split(".")).mkdir(parents=True, exist_ok=True)
-    for package in list(tmp_path.rglob("*")):
-        (package / "__init__.py").touch()
-    for contract in contracts().values():
-        for line in contract.get("ignore_imports", "").strip().splitlines():
-            module, imported = line.split(" -> ")
-            tmp_path.joinpath(*module.split(".")).with_suffix(".py").write_text(f"import {imported}\n")
-            if imported.startswith("zbroker."):
-                tmp_path.joinpath(*imported.split(".")).with_suffix(".py").touch()
+    """A zbroker whose modules are all empty, and the contracts without their exceptions."""
+    for module in (ROOT / "zbroker").rglob("*.py"):
+        empty = tmp_path / module.relative_to(ROOT)
+        empty.parent.mkdir(parents=True, exist_ok=True)
+        empty.touch()
+    (tmp_path / "setup.cfg").write_text(re.sub(r"ignore_imports =(\n +.+)+", "", (ROOT / "setup.cfg").read_text()))
     return tmp_path
-
-
-def test_every_module_has_its_layer() -> None:
-    rows = " ".join(contracts()["broker-side"]["layers"].split() + contracts()["client-side"]["layers"].split())
-    layered = set(rows.replace("(", " ").replace(")", " ").split())
-    parts = {
-        path.stem for path in (ROOT / "zbroker").iterdir() if path.suffix == ".py" or (path / "__init__.py").exists()
-    }
-    assert parts - {"__init__", "__main__"} <= {name.removeprefix("zbroker.") for name in layered}
 
 
 def test_the_root_command_loads_only_its_own_package_by_name() -> None:
     """import-linter does not see these imports, so one of another package could get around a layer."""
     assert [target for target in COMMANDS.values() if not target.startswith("zbroker.cli.")] == []
-
-
-def test_every_pure_package_is_kept_pure() -> None:
-    listed = contracts()["pure"]["source_modules"].split()
-    there = [f"zbroker.{name}" for name in PURE if (ROOT / "zbroker" / name).is_dir()]
-    assert set(there) <= set(listed)
 
 
 def test_a_skeleton_with_a_type_checking_import_keeps_the_contracts(skeleton: Path) -> None:
@@ -96,28 +66,27 @@ def test_a_skeleton_with_a_type_checking_import_keeps_the_contracts(skeleton: Pa
 
 
 FORBIDDEN = [
-    ("units", "zbroker.errors", "The broker's side is layered"),
-    ("protocol", "zbroker.log", "The broker's side is layered"),
-    ("log", "zbroker.replication", "The broker's side is layered"),
-    ("groups", "zbroker.metadata", "The broker's side is layered"),
-    ("broker", "zbroker.node", "The broker's side is layered"),
-    ("node", "zbroker.cli", "The broker's side is layered"),
-    ("cli", "zbroker.testing", "The broker's side is layered"),
-    ("client", "zbroker.streams", "The client's side is layered"),
-    ("client", "zbroker.cli", "The client's side is layered"),
-    ("web", "zbroker.cli", "The client's side is layered"),
-    ("web", "zbroker.console", "The client's side is layered"),
-    ("formats", "zbroker.serving", "The client's side is layered"),
+    ("protocol", "zbroker.core.log", "The folders are layered"),
+    ("core/log", "zbroker.core.replication", "Each floor is layered"),
+    ("core/groups", "zbroker.core.metadata", "Each floor is layered"),
+    ("core/broker", "zbroker.node", "The folders are layered"),
+    ("node", "zbroker.cli", "The folders are layered"),
+    ("cli", "zbroker.testing", "The folders are layered"),
+    ("client", "zbroker.streams", "The folders are layered"),
+    ("client", "zbroker.cli", "The folders are layered"),
+    ("gateways/web", "zbroker.cli", "The folders are layered"),
+    ("gateways/web", "zbroker.operations.console", "The folders are layered"),
+    ("formats", "zbroker.gateways.reading", "The folders are layered"),
     ("formats", "click", "Formats know nothing"),
-    ("bridge/sql", "zbroker.bridge.mqtt", "The kinds of bridges"),
-    ("node", "zbroker.client", "The broker never imports the client"),
-    ("log", "zbroker.client", "The broker never imports the client"),
-    ("client", "zbroker.log", "The client never imports the broker"),
-    ("streams", "zbroker.config", "The client never imports the broker"),
+    ("data/bridge/sql", "zbroker.data.bridge.mqtt", "The kinds of bridges"),
+    ("node", "zbroker.client", "The folders are layered"),
+    ("core/log", "zbroker.client", "The folders are layered"),
+    ("client", "zbroker.core.log", "Clients do not import the node"),
+    ("streams", "zbroker.node.config", "Clients do not import the node"),
     ("streams/task", "zbroker.streams.worker", "Stream processing is layered"),
     ("streams/task", "sqlite3", "A stream task does no I/O"),
     ("protocol", "time", "What decides touches no clock"),
-    ("topics", "zmq", "What decides touches no clock"),
+    ("shared/placement", "zmq", "What decides touches no clock"),
     ("protocol", "os.path", "What decides touches no clock"),
 ]
 

@@ -2,7 +2,7 @@
 
 from math import inf
 
-from zbroker._util.log_limits import LogLimiter, Trouble
+from zbroker.base.log_limits import LogLimiter, Trouble
 
 
 def test_a_flood_of_subjects_gets_few_lines_and_little_memory_and_is_counted():

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 from support.patience import PATIENCE
 
-from zbroker._system import descriptors as system
-from zbroker._system import files, node_processes
+from zbroker.base.system import descriptors as system
+from zbroker.base.system import files, node_processes
 from zbroker.node.limits import descriptors
 from zbroker.testing.nodes import wait_for
 

@@ -7,12 +7,12 @@ import re
 import pytest
 from click.testing import CliRunner
 
-from zbroker import config
+from zbroker.base.units import Address
 from zbroker.cli.commands.node import _plain_ports, write_configs
 from zbroker.cli.root import cli
 from zbroker.errors import ConfigError
-from zbroker.mqtt_shared.routes import Route
-from zbroker.units import Address
+from zbroker.node import config
+from zbroker.shared.mqtt.routes import Route
 
 KEY = "  key: cluster.key\n"
 

@@ -7,10 +7,10 @@ import re
 
 import pytest
 
-from zbroker.mqtt_shared.filters import covers, filter_problem, matches, overlap, topic_problem, written_filter_problem
-from zbroker.mqtt_shared.routes import Route, route_problem, routed_topics, topic_for
 from zbroker.protocol.messages import User
-from zbroker.security.rights import may_get_some, may_mqtt
+from zbroker.shared.mqtt.filters import covers, filter_problem, matches, overlap, topic_problem, written_filter_problem
+from zbroker.shared.mqtt.routes import Route, route_problem, routed_topics, topic_for
+from zbroker.shared.security.rights import may_get_some, may_mqtt
 
 
 def joined(levels, most):

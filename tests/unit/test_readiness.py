@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import zbroker
-from zbroker._system.readiness import FD_SETSIZE, wait_until_ready
+from zbroker.base.system.readiness import FD_SETSIZE, wait_until_ready
 
 
 @pytest.fixture(params=[3, FD_SETSIZE])

@@ -10,16 +10,16 @@ from pathlib import Path
 import pytest
 from support.transitions import MACHINES
 
-from zbroker.replication.follower_link import FollowerLink
-from zbroker.replication.follower_progress import FollowerProgress
-from zbroker.replication.replica import Replica
+from zbroker.core.replication.follower_link import FollowerLink
+from zbroker.core.replication.follower_progress import FollowerProgress
+from zbroker.core.replication.replica import Replica
 
 ROOT = Path(__file__).parents[2]
 SYSTEM_NAMES = {"sys.platform", "os.name", "platform.system"}
 SYSTEM_DEPENDENT = {"errno", "os", "select", "selectors", "signal", "socket", "subprocess", "time"}
 """Modules whose contents differ between systems."""
 ONE_SYSTEM_ONLY = {"_winapi", "fcntl", "grp", "msvcrt", "pty", "pwd", "resource", "termios", "tty", "winreg"}
-SHIPPED_ALONE = {"zbroker.deploy.remote"}
+SHIPPED_ALONE = {"zbroker.operations.deploy.remote"}
 """Programs that run on another machine without the package."""
 
 
@@ -108,7 +108,7 @@ def test_only_one_package_tests_the_system() -> None:
     found = {
         name: tests
         for name, tree in modules().items()
-        if not name.startswith("zbroker._system") and (tests := list(system_tests(tree)))
+        if not name.startswith("zbroker.base.system") and (tests := list(system_tests(tree)))
     }
     assert set(found) == SHIPPED_ALONE, found
 

@@ -7,8 +7,8 @@ import socket
 import pytest
 from support.patience import PATIENCE
 
-from zbroker._system.sockets import CONNECTING
-from zbroker._system.waiting import READABLE, SelectDescriptors, SelectInnerSelector, Waker
+from zbroker.base.system.sockets import CONNECTING
+from zbroker.base.system.waiting import READABLE, SelectDescriptors, SelectInnerSelector, Waker
 
 
 @pytest.fixture

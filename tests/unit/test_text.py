@@ -6,7 +6,7 @@ import subprocess
 import click
 import pytest
 
-from zbroker._util.text import CONTROL, command_line, escape_text
+from zbroker.base.text import CONTROL, command_line, escape_text
 
 NAMES = [
     "sales",

@@ -9,11 +9,11 @@ from zoneinfo import TZPATH
 import duckdb
 import pytest
 
-from zbroker.bridge.sql import rows
+from zbroker.data.bridge.sql import rows
+from zbroker.data.queries.zone_names import set_time_zone
 from zbroker.formats.fields import as_time
 from zbroker.formats.times import parse_start, parse_time
 from zbroker.formats.zones import parse_zone
-from zbroker.queries.zone_names import set_time_zone
 from zbroker.streams.functions import event_time
 
 RULE = "CET-1CEST,M3.5.0,M10.5.0/3"

@@ -9,10 +9,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from zbroker import topics
 from zbroker.cli.commands.topic import find_ineffective_settings
 from zbroker.errors import InvalidSetting, InvalidTopic
-from zbroker.topics import DAY, KIB, MIB, TopicSettings
+from zbroker.shared import topics
+from zbroker.shared.topics import DAY, KIB, MIB, TopicSettings
 
 SETTINGS = st.builds(
     TopicSettings,

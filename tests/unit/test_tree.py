@@ -55,7 +55,7 @@ def test_no_page_or_message_installs_zbroker_from_an_index():
         ("zbroker-0.1.0.tar.gz", True),
         ("tests/released/folder.tar.gz", False),
         ("zbroker/streams/builder.py", False),
-        ("tests/gateway/connect/pom.xml", False),
+        ("tests/gateways/kafka/connect/pom.xml", False),
     ],
 )
 def test_build_output_is_told_from_sources(name, built):

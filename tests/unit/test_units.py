@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from zbroker.units import (
+from zbroker.base.units import (
     INT64_MAX,
     Address,
     UnitError,

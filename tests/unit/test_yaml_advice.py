@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from zbroker.config import yaml
 from zbroker.errors import ConfigError
+from zbroker.node.config import yaml
 
 BROKEN_ANYWHERE = ["*", "*.eu", "*eu", "@x", "%t %v", "`x`", "!x", "&", ">=5", "|x", "{topic}", "[::1]:5550", "null"]
 BROKEN_ANYWHERE += ["{key}/x", "a: b", '"a" b', "'it's'"]

@@ -20,7 +20,6 @@ from collections.abc import Iterator, Mapping
 
 import msgspec
 
-from zbroker._util.text import command_line, format_count
 from zbroker.backup.app_logs import (
     UNREADABLE,
     SavedTask,
@@ -34,6 +33,7 @@ from zbroker.backup.app_logs import (
 )
 from zbroker.backup.backup_folder import BackupFolder
 from zbroker.backup.manifest import Manifest, SavedPartition, SavedTopic
+from zbroker.base.text import command_line, format_count
 from zbroker.errors import InvalidApp
 from zbroker.protocol.batch import iter_batches, read_header
 from zbroker.streams.task.commit_log import FORMER_IDENTITY, IDENTITY, OPEN, OUTPUT, PROGRESS, TABLE_IDS

@@ -19,15 +19,15 @@ from pathlib import Path
 from types import TracebackType
 from typing import BinaryIO, cast
 
-from zbroker._system.file_names import is_device_name
-from zbroker._system.flush import flush, flush_folder
-from zbroker._system.locks import lock_file
-from zbroker._util.folder_check import describe_contents
-from zbroker._util.local_paths import remote_path_problem
-from zbroker._util.mounts import mount_problem
 from zbroker.backup import manifest as manifests
 from zbroker.backup.known_shares import refuse_vanished_share, remember_share
 from zbroker.backup.manifest import Manifest, SavedFile, SavedPartition
+from zbroker.base.folder_check import describe_contents
+from zbroker.base.local_paths import remote_path_problem
+from zbroker.base.mounts import mount_problem
+from zbroker.base.system.file_names import is_device_name
+from zbroker.base.system.flush import flush, flush_folder
+from zbroker.base.system.locks import lock_file
 from zbroker.errors import BackupError, CorruptBatch, ZBrokerError
 from zbroker.protocol.batch import iter_batches, read_header
 from zbroker.protocol.packs import without_packs

@@ -42,8 +42,8 @@ from zbroker.errors import (
     UnknownTopic,
     ZBrokerError,
 )
-from zbroker.mqtt_shared.routes import STATE_TOPIC
 from zbroker.protocol import messages
+from zbroker.shared.mqtt.routes import STATE_TOPIC
 
 FILE_NAME_MAX = 255
 TIMEOUTS_MAX = 3

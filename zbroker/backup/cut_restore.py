@@ -7,13 +7,13 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from operator import itemgetter
 
-from zbroker._util.text import format_count
 from zbroker.backup.app_logs import app_of
 from zbroker.backup.manifest import OUTSIDE_CUT, SavedPartition, SavedTopic
 from zbroker.backup.topic_choice import join_names
-from zbroker.mqtt_shared.routes import STATE_TOPIC
+from zbroker.base.text import format_count
 from zbroker.protocol.batch import iter_batches
 from zbroker.protocol.markers import blank
+from zbroker.shared.mqtt.routes import STATE_TOPIC
 
 
 def takes_part_in_cuts(topic: str) -> bool:

@@ -10,7 +10,7 @@ import hashlib
 import os
 from pathlib import Path
 
-from zbroker._util.local_state import local_state_folder
+from zbroker.base.local_state import local_state_folder
 from zbroker.errors import BackupError
 
 

@@ -18,7 +18,7 @@ import msgspec
 from zbroker.errors import BackupError, UnsupportedVersion
 from zbroker.protocol.batch import crc32c
 from zbroker.protocol.messages import Ancestor, ProtobufSchema, TopicSchema, User
-from zbroker.security.rights import uses_mqtt
+from zbroker.shared.security.rights import uses_mqtt
 from zbroker.version import __version__, written_by
 
 NAME = "manifest.json"

@@ -26,6 +26,7 @@ import msgspec
 
 from zbroker.backup.backup_folder import BackupFolder
 from zbroker.backup.manifest import Manifest, SavedPartition, SavedTopic
+from zbroker.base.units import parse_duration
 from zbroker.client.admin.batch_client import BatchClient, FetchedBatches
 from zbroker.client.held_back import open_transaction
 from zbroker.errors import DataDamaged, Diverged, LimitReached, NotReady, OffsetOutOfRange, TopicChanged, UnknownTopic
@@ -33,7 +34,6 @@ from zbroker.protocol import messages
 from zbroker.protocol.batch import iter_batches, read_header
 from zbroker.protocol.markers import is_blank
 from zbroker.protocol.unreadable import LogGap, find_gap
-from zbroker.units import parse_duration
 
 CHUNK = 4 << 20
 """Bytes that are read from a partition at a time."""

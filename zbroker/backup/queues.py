@@ -15,9 +15,9 @@ from itertools import groupby
 import msgspec
 from msgspec.structs import replace
 
-from zbroker._util.text import command_line
 from zbroker.backup.manifest import Manifest, SavedJobs, SavedQueue, SavedTopic
 from zbroker.backup.partition_copier import BackupReport
+from zbroker.base.text import command_line
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.errors import ClientClosed, InvalidSetting, UnknownQueue, ZBrokerError
 from zbroker.protocol import messages

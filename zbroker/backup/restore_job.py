@@ -25,7 +25,6 @@ from pathlib import Path
 
 import msgspec
 
-from zbroker._util.text import command_line
 from zbroker.backup.app_logs import app_of, is_registry
 from zbroker.backup.app_restore import AppRestore
 from zbroker.backup.backup_folder import BackupFolder
@@ -36,6 +35,8 @@ from zbroker.backup.queues import QueueRestore
 from zbroker.backup.service_stops import restore_stops
 from zbroker.backup.topic_choice import NAMED_MAX, choose_topics, join_names, note_earlier_topics
 from zbroker.backup.users import users_to_restore
+from zbroker.base.text import command_line
+from zbroker.base.units import parse_size
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.errors import (
     BackupError,
@@ -46,14 +47,13 @@ from zbroker.errors import (
     UnsupportedVersion,
     ZBrokerError,
 )
-from zbroker.mqtt_shared.routes import STATE_TOPIC
 from zbroker.protocol import messages
 from zbroker.protocol.batch import COMPACTED, HEADER_SIZE, encode_batch, iter_batches, stamp
 from zbroker.protocol.markers import is_blank
 from zbroker.protocol.packs import SMALL_BYTES
 from zbroker.protocol.restored_writers import as_written
-from zbroker.topics import is_bookkeeping
-from zbroker.units import parse_size
+from zbroker.shared.mqtt.routes import STATE_TOPIC
+from zbroker.shared.topics import is_bookkeeping
 
 PIECE = 1 << 20
 """Bytes that are read and sent at a time. Only a single batch may be larger."""

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from zbroker._util.text import command_line
 from zbroker.backup.manifest import Manifest
 from zbroker.backup.partition_copier import BackupReport
+from zbroker.base.text import command_line
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.errors import ClientClosed, Forbidden, UnknownOperation, UnsupportedVersion, WaitTimedOut, ZBrokerError
 

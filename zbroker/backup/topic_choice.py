@@ -10,8 +10,8 @@ import difflib
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from zbroker._util.text import command_line, format_count
 from zbroker.backup.manifest import Manifest, SavedTopic
+from zbroker.base.text import command_line, format_count
 from zbroker.client.topic_patterns import matches
 from zbroker.errors import InvalidRequest, UnknownTopic
 

@@ -10,7 +10,7 @@ from zbroker.backup.partition_copier import BackupReport
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.errors import ClientClosed, Forbidden, ZBrokerError
 from zbroker.protocol.messages import MetadataReply, User
-from zbroker.security.rights import has_only_mqtt
+from zbroker.shared.security.rights import has_only_mqtt
 
 
 def save_users(client: BatchClient, cluster: MetadataReply, manifest: Manifest, report: BackupReport) -> None:

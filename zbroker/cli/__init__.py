@@ -19,7 +19,7 @@ def main() -> None:
 
         if sys.argv[1:2] == ["run"]:
             # Loading a node takes a second, and a reload during that time must not end it.
-            from zbroker._system.node_signals import EarlySignals
+            from zbroker.base.system.node_signals import EarlySignals
 
             EarlySignals().install()
         elif sys.argv[1:2] == ["query"]:

@@ -6,12 +6,12 @@ from typing import TYPE_CHECKING
 
 import click
 
-from zbroker._util.text import format_count
-from zbroker.archive.deleted_topics import content_of, find_deleted_files
-from zbroker.archive.files import DataFile
-from zbroker.archive.folders import TopicArchive, check_archive, open_store
+from zbroker.base.text import format_count
 from zbroker.cli.terminal import can_ask, confirm, print_info, print_table
 from zbroker.client.admin.partition_history import find_topic
+from zbroker.data.archive.deleted_topics import content_of, find_deleted_files
+from zbroker.data.archive.files import DataFile
+from zbroker.data.archive.folders import TopicArchive, check_archive, open_store
 from zbroker.errors import UnknownTopic
 from zbroker.formats.zones import moment_at
 

@@ -10,8 +10,8 @@ from collections.abc import Iterator, Sequence
 import click
 
 from zbroker import errors
-from zbroker._system import WINDOWS
-from zbroker._util.text import quote_word, set_variable
+from zbroker.base.system import WINDOWS
+from zbroker.base.text import quote_word, set_variable
 from zbroker.cli.help import trial_context
 from zbroker.errors import ZBrokerError
 
@@ -200,7 +200,7 @@ def usage_sentence(error: click.UsageError, path: str) -> str:
 
 
 def _suggest_option(error: click.NoSuchOption, path: str) -> str:
-    from zbroker.topics import SETTINGS
+    from zbroker.shared.topics import SETTINGS
 
     name = error.option_name
     if error.ctx is None:

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, TypeVar
 
 import click
 
-from zbroker._util.text import escape_text as escape_text
-from zbroker._util.text import format_count as format_count
+from zbroker.base.text import escape_text as escape_text
+from zbroker.base.text import format_count as format_count
 
 if TYPE_CHECKING:
     from rich.table import Table

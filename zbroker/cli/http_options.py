@@ -9,9 +9,9 @@ from typing import Any
 
 import click
 
-from zbroker._util.extras import missing_extra
+from zbroker.base.extras import missing_extra
+from zbroker.base.units import parse_host
 from zbroker.cli.parsing import ParsedText
-from zbroker.units import parse_host
 
 WEB_PORT = 5580
 """The default of `zbroker web`. The fourth node of `zbroker dev` has it too, and both defaults are released."""

@@ -12,14 +12,14 @@ import time
 import click
 from msgspec.structs import replace
 
-from zbroker._util.text import escape_text, format_count
+from zbroker.base.text import escape_text, format_count
 from zbroker.cli.terminal import confirm, print_info, print_table
 from zbroker.client.table.table import KeyValueTable
 from zbroker.errors import UnknownTopic
-from zbroker.mqtt import snapshot
-from zbroker.mqtt.snapshot import FORGET_PREFIX, FORMAT, Forget, Forgotten
-from zbroker.mqtt_shared.filters import filter_problem
-from zbroker.mqtt_shared.routes import STATE_TOPIC
+from zbroker.gateways.mqtt import snapshot
+from zbroker.gateways.mqtt.snapshot import FORGET_PREFIX, FORMAT, Forget, Forgotten
+from zbroker.shared.mqtt.filters import filter_problem
+from zbroker.shared.mqtt.routes import STATE_TOPIC
 
 LOOK_S = 0.1
 WORK_PER_S = 2000

@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from zbroker._util.local_paths import remote_path_problem
-from zbroker._util.text import CONTROL
+from zbroker.base.local_paths import remote_path_problem
+from zbroker.base.text import CONTROL
+from zbroker.base.units import UnitError, parse_duration, parse_servers
 from zbroker.errors import InvalidTopic, OffsetOutOfRange, UnknownPartition
 from zbroker.formats.escapes import unescape
 from zbroker.formats.times import now_ms, parse_start
-from zbroker.units import UnitError, parse_duration, parse_servers
 
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
@@ -134,7 +134,7 @@ class TopicName(ParamType):
         self._patterns = patterns
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        from zbroker.topics import check_name
+        from zbroker.shared.topics import check_name
 
         system = not self._new and value.startswith("__")
         try:
@@ -248,7 +248,7 @@ def _use_key(ctx: click.Context, _param: click.Parameter, file: str | None) -> N
 def _servers_of_key(ctx: click.Context, servers: str) -> str:
     """The key file's nodes take the place of the default."""
     if os.environ.get("ZBROKER_KEY") and ctx.get_parameter_source("servers") is click.core.ParameterSource.DEFAULT:
-        from zbroker.security.keys import find_key
+        from zbroker.shared.security.keys import find_key
 
         key = find_key(None)
         return (key.servers if key else "") or servers

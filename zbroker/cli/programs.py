@@ -7,9 +7,9 @@ import os
 
 import click
 
-from zbroker._system import WINDOWS
-from zbroker._system.programs import find_program
-from zbroker._util.text import quote_word
+from zbroker.base.system import WINDOWS
+from zbroker.base.system.programs import find_program
+from zbroker.base.text import quote_word
 
 _INTERPRETERS = {".ps1": "powershell -File", ".vbs": "cscript", ".sh": "bash", ".r": "Rscript", ".js": "node"}
 

@@ -21,7 +21,7 @@ from typing import Any, NoReturn
 
 import click
 
-from zbroker._system.terminal import SHELL_EXPANDS_PATHS
+from zbroker.base.system.terminal import SHELL_EXPANDS_PATHS
 from zbroker.cli import terminal
 from zbroker.cli.command_table import COMMANDS, SECTIONS
 from zbroker.cli.errors import CommandGroup, command_path, error_sentence, repeated_options, usage_sentence

@@ -23,11 +23,11 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from zbroker._system.readiness import wait_until_ready
-from zbroker._system.signals import STOP_SIGNALS, signal_main_thread
-from zbroker._system.terminal import is_broken_pipe, is_pipe_unread, is_terminal, needs_own_writer, output_encoding
-from zbroker._util.signals import handling_signals, not_handled
-from zbroker._util.text import NULL_DEVICE, escape_text
+from zbroker.base.signals import handling_signals, not_handled
+from zbroker.base.system.readiness import wait_until_ready
+from zbroker.base.system.signals import STOP_SIGNALS, signal_main_thread
+from zbroker.base.system.terminal import is_broken_pipe, is_pipe_unread, is_terminal, needs_own_writer, output_encoding
+from zbroker.base.text import NULL_DEVICE, escape_text
 from zbroker.cli.errors import error_sentence
 from zbroker.cli.formatting import Row, align_table, rich_table
 from zbroker.errors import ZBrokerError

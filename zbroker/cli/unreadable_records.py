@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from zbroker._util.text import command_line, format_count
+from zbroker.base.text import command_line, format_count
 from zbroker.cli.terminal import print_error
 from zbroker.errors import ZBrokerError
 from zbroker.protocol.unreadable import describe_unreadable

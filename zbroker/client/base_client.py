@@ -38,13 +38,13 @@ from typing import NoReturn, Protocol
 # Exit hooks run last to first. This module's hook frees what is being sent, so it is registered before the clients'.
 import zmq.utils.garbage  # noqa: F401
 
-from zbroker._system.forks import after_fork_in_child
+from zbroker.base.system.forks import after_fork_in_child
+from zbroker.base.units import Address, UnitError, parse_servers
 from zbroker.client.latch import client_threads, on_client_thread
 from zbroker.client.logger import log
 from zbroker.client.network.connection import Connection, orphans
 from zbroker.errors import ClientClosed, InvalidRequest
-from zbroker.security.keys import KeyFile
-from zbroker.units import Address, UnitError, parse_servers
+from zbroker.shared.security.keys import KeyFile
 
 EXIT_TIMEOUT = 5.0
 """Seconds that clients have to finish when a program ends with an error, or without closing them."""

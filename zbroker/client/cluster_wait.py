@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from math import inf
 
-from zbroker._util.log_limits import Trouble
+from zbroker.base.log_limits import Trouble
 from zbroker.client.lasting_warning import REMIND_S
 from zbroker.client.logger import log
 from zbroker.errors import UnknownPartition, UnknownTopic, ZBrokerError

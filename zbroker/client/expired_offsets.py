@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from zbroker._util.text import command_line
+from zbroker.base.text import command_line
 
 PARTITIONS_SHOWN = 5
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from math import inf
 
-from zbroker._util.log_limits import USUAL_GAP_S, LogLimiter, Trouble
+from zbroker.base.log_limits import USUAL_GAP_S, LogLimiter, Trouble
 from zbroker.client.logger import log
 from zbroker.errors import DiskFull, UnknownTopic, ZBrokerError
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import threading
 from time import monotonic
 
-from zbroker._system.signals import SIGNALS_END_WAITS
+from zbroker.base.system.signals import SIGNALS_END_WAITS
 from zbroker.errors import InvalidRequest, WaitTimedOut
 
 WAIT_MAX = 1.0 if SIGNALS_END_WAITS else 0.1

@@ -17,8 +17,8 @@ import zmq
 
 from zbroker.errors import KeyRefused, ZBrokerError
 from zbroker.protocol.messages import MetadataReply
-from zbroker.security.keys import KeyFile, KeyPair
-from zbroker.security.rights import KEY
+from zbroker.shared.security.keys import KeyFile, KeyPair
+from zbroker.shared.security.rights import KEY
 
 NEW_KEYS_MAX = 8
 """Unknown keys that are tried at a time, one for each host. Each costs the nodes a handshake."""

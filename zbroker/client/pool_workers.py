@@ -11,8 +11,8 @@ import signal
 import sys
 import threading
 
-from zbroker._system.signals import CAN_HANDLE_TERMINATION
-from zbroker._util.signals import not_handled
+from zbroker.base.signals import not_handled
+from zbroker.base.system.signals import CAN_HANDLE_TERMINATION
 from zbroker.client.base_client import finish_clients
 from zbroker.client.logger import log
 

@@ -11,8 +11,8 @@ from typing import Any, NamedTuple
 import msgspec
 
 from zbroker.client.value_type import HasValues, Value
-from zbroker.protocol.lag import BY_HAND_NOTE
 from zbroker.protocol.messages import ClusterEvent, TopicSchema
+from zbroker.shared.lag import BY_HAND_NOTE
 
 Headers = tuple[tuple[str, bytes | None], ...]
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from zbroker.topics import is_internal, matches_pattern
+from zbroker.shared.topics import is_internal, matches_pattern
 
 
 def is_pattern(topic: str) -> bool:

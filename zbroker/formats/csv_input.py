@@ -9,7 +9,7 @@ from itertools import chain
 from operator import itemgetter
 from typing import TYPE_CHECKING, NamedTuple
 
-from zbroker._util.text import quote_word
+from zbroker.base.text import quote_word
 from zbroker.formats import columns
 from zbroker.formats.cells import find_rulers
 from zbroker.formats.columns import Column, unprotected
@@ -17,7 +17,7 @@ from zbroker.formats.csv_layout import INDEX, SAMPLE_LINES, Layout, find_layout,
 from zbroker.formats.row_keys import whole_keys
 from zbroker.formats.row_times import TimeReader
 from zbroker.formats.rows import BadInput, Note, ReadOptions, Rows, find_field, folded, shown
-from zbroker.schemas.fields import ColumnType, schema_fields
+from zbroker.shared.schemas.fields import ColumnType, schema_fields
 
 if TYPE_CHECKING:
     from _csv import Reader

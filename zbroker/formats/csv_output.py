@@ -8,7 +8,7 @@ from datetime import datetime, timedelta
 
 import msgspec
 
-from zbroker._util.text import escape_text
+from zbroker.base.text import escape_text
 from zbroker.client.records import Record
 from zbroker.formats.cells import FORMULA
 from zbroker.formats.record_json import VALUE, RawFields

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from zbroker._util.text import CONTROL, escape_text
+from zbroker.base.text import CONTROL, escape_text
 
 _ESCAPES = {"t": b"\t", "n": b"\n", "r": b"\r", "0": b"\0", "\\": b"\\"}
 _ESCAPE = re.compile(r"\\(x[0-9A-Fa-f]{2}|.|$)", re.DOTALL)

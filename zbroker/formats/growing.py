@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from zlib import crc32
 
-from zbroker._util.encodings import detect_encoding
+from zbroker.base.encodings import detect_encoding
 
 TEXT_ENDS = (b"\n", b"\r")
 PIECE_SIZE = 1 << 18

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 
 import msgspec
 
-from zbroker._util.encodings import ODD_SPACES
+from zbroker.base.encodings import ODD_SPACES
 from zbroker.formats.json_outline import outline_of
 from zbroker.formats.rows import shown
 from zbroker.formats.values import standard_json

@@ -10,7 +10,7 @@ import threading
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Protocol
 
-from zbroker._util.log_limits import LogLimiter
+from zbroker.base.log_limits import LogLimiter
 
 if TYPE_CHECKING:
     from zbroker.client.records import Headers

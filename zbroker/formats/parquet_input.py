@@ -31,7 +31,7 @@ from zbroker.formats.row_keys import whole_keys
 from zbroker.formats.row_times import TimeReader
 from zbroker.formats.rows import Note, ReadOptions, Rows, find_field
 from zbroker.formats.values import escaped_text, plain_text
-from zbroker.schemas.fields import schema_fields
+from zbroker.shared.schemas.fields import schema_fields
 
 _ESCAPED_BYTE = re.compile(rb"\\x([89a-f][0-9a-f])")
 _encoder = msgspec.json.Encoder()

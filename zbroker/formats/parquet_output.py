@@ -35,7 +35,7 @@ from zbroker.formats.record_table import (
 )
 from zbroker.formats.table_columns import NULL, SEPARATOR, map_distinct, sparse_columns
 from zbroker.protocol.messages import TopicSchema
-from zbroker.schemas.fields import ProtobufType, protobuf_types
+from zbroker.shared.schemas.fields import ProtobufType, protobuf_types
 
 GROUP_CELLS, GROUP_BYTES = 250_000, 16 << 20
 """A row group ends at whichever comes first."""

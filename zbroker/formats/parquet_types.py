@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import pyarrow as pa
 
 from zbroker.formats.record_table import text_of
-from zbroker.schemas.fields import ProtobufType
+from zbroker.shared.schemas.fields import ProtobufType
 
 HOLDS_JSON = {b"zbroker.content": b"json"}
 """Marks a text column of objects and lists, so that `produce --parquet` loads them as such."""

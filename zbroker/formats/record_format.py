@@ -12,14 +12,14 @@ from typing import Any
 
 import msgspec
 
-from zbroker._util.encodings import detect_encoding
+from zbroker.base.encodings import detect_encoding
 from zbroker.client.records import Headers, Record
 from zbroker.formats import values
 from zbroker.formats.escapes import escape_bytes, escape_json, unescape
 from zbroker.formats.page_values import DEPTH_MAX, is_deeper, is_shown_as, looks_like_bytes
 from zbroker.formats.record_json import Base64Bytes, Text, record_to_json
 from zbroker.protocol.messages import TopicSchema
-from zbroker.schemas.encodings import warning_for_text
+from zbroker.shared.schemas.encodings import warning_for_text
 
 BOM = b"\xef\xbb\xbf"
 """UTF-8's byte order mark, with which some programs begin a file."""

@@ -15,7 +15,7 @@ from zbroker.formats.rows import DIGITS_AS_ZEROS
 from zbroker.formats.table_columns import NULL, SEPARATOR
 from zbroker.formats.values import MESSAGEPACK_MAPS, UNREADABLE, as_json, escaped_text, plain_text, repaired_json
 from zbroker.protocol.messages import TopicSchema
-from zbroker.schemas.fields import ColumnType, column_types, schema_fields
+from zbroker.shared.schemas.fields import ColumnType, column_types, schema_fields
 
 SchemaOf = Callable[[str], TopicSchema | None]
 """Returns the schema of the topic with a name."""

@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterator
 from itertools import chain
 
-from zbroker._util.encodings import detect_encoding
+from zbroker.base.encodings import detect_encoding
 from zbroker.formats.json_splitter import Pieces, Splitter
 from zbroker.formats.record_format import VALUES_HINT, InputRecord, find_surprise, parse_json
 from zbroker.protocol.messages import TopicSchema

@@ -11,9 +11,9 @@ import time
 from datetime import datetime, tzinfo
 from typing import Literal
 
+from zbroker.base.units import UnitError, parse_duration, to_milliseconds
 from zbroker.formats.datetimes import parse_datetime
 from zbroker.formats.zones import first_moment
-from zbroker.units import UnitError, parse_duration, to_milliseconds
 
 Start = Literal["earliest", "latest"] | int | tuple[Literal["time"], int]
 """Where to start in a partition, as the client takes it: an offset, or a time in ms since the epoch, or an end."""

@@ -29,9 +29,9 @@ from typing import Any, TypeGuard
 import msgspec
 
 from zbroker.protocol.messages import ProtobufSchema, TopicSchema
-from zbroker.schemas.fields import allows_integer
-from zbroker.schemas.foreign_values import looks_like as looks_like
-from zbroker.schemas.protobuf import decoder_of
+from zbroker.shared.schemas.fields import allows_integer
+from zbroker.shared.schemas.foreign_values import looks_like as looks_like
+from zbroker.shared.schemas.protobuf import decoder_of
 
 MESSAGEPACK_MAPS = frozenset(bytes([first]) for first in (*range(0x80, 0x90), 0xDE, 0xDF))
 """The first byte of a map. No JSON begins with these bytes."""

@@ -7,8 +7,8 @@ import re
 from bisect import bisect_left
 from datetime import UTC, datetime, timedelta, timezone, tzinfo
 
-from zbroker._util.posix_zone import posix_zone
-from zbroker.units import in_known_year, to_seconds
+from zbroker.base.posix_zone import posix_zone
+from zbroker.base.units import in_known_year, to_seconds
 
 _OFFSET = re.compile(r"([+-])([01]?\d|2[0-3])(?::?([0-5]\d))?")
 _POSIX_RULE = re.compile(r"(?!(?:UTC|GMT)[^,]*$)(?:[A-Z]{3,6}|<[-+\w]{3,6}>)[-+]?\d[-+:,./<>\w]*", re.ASCII)

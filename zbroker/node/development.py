@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from zbroker._system import node_support
+from zbroker.base.system import node_support
 from zbroker.errors import ConfigError
-from zbroker.machines import LOCALHOST, plain_host
+from zbroker.shared.placement.machines import LOCALHOST, plain_host
 
 if TYPE_CHECKING:
-    from zbroker.config import Config
+    from zbroker.node.config import Config
 
 ELSEWHERE = "on Linux, for example in WSL or Docker"
 

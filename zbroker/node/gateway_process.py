@@ -19,18 +19,18 @@ from typing import Generic, TypeVar
 
 import msgspec
 
-from zbroker._system.node_processes import CAN_PASS_SOCKETS, OWN_GROUP, start_python
-from zbroker._system.terminal import wait_for_input
-from zbroker._util.counts import Counts
-from zbroker._util.plain_address import NO_SOCKET, PLAIN_SETTING, open_plain_port
-from zbroker._util.service_reports import CERTIFICATE_MARK, REPORTS_VARIABLE, decode_certificate_report
-from zbroker.broker.interfaces import ReportEvent
-from zbroker.config import Config
+from zbroker.base.counts import Counts
+from zbroker.base.plain_address import NO_SOCKET, PLAIN_SETTING, open_plain_port
+from zbroker.base.service_reports import CERTIFICATE_MARK, REPORTS_VARIABLE, decode_certificate_report
+from zbroker.base.system.node_processes import CAN_PASS_SOCKETS, OWN_GROUP, start_python
+from zbroker.base.system.terminal import wait_for_input
+from zbroker.base.units import Address
+from zbroker.core.broker.interfaces import ReportEvent
 from zbroker.errors import AddressInUse, ZBrokerError
-from zbroker.kafka_shared.metrics import decode_line
-from zbroker.kafka_shared.settings import GatewaySettings, check_installed, open_listener, tls_context
+from zbroker.node.config import Config
 from zbroker.node.restart_loop import keep_running
-from zbroker.units import Address
+from zbroker.shared.kafka.metrics import decode_line
+from zbroker.shared.kafka.settings import GatewaySettings, check_installed, open_listener, tls_context
 
 SILENCE_MAX_S = 10
 """After so many seconds without a sign of life the gateway is killed, which tells its clients to connect anew."""

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import Any
 
-from zbroker._util.counts import Counts
-from zbroker.broker.interfaces import ReportEvent
-from zbroker.config import Config
-from zbroker.kafka_shared.metrics import exposition
-from zbroker.metadata.health.node_checks import NodeFacts
+from zbroker.base.counts import Counts
+from zbroker.core.broker.interfaces import ReportEvent
+from zbroker.core.metadata.health.node_checks import NodeFacts
+from zbroker.node.config import Config
 from zbroker.node.gateway_process import GatewayProcess, kafka_gateway, plain_port
 from zbroker.node.mqtt_process import MqttProcess
+from zbroker.shared.kafka.metrics import exposition
 
 
 class Gateways:

@@ -8,13 +8,13 @@ from functools import partial
 
 import msgspec
 
-from zbroker._util.counts import exposition
-from zbroker._util.tls import server_context
-from zbroker.broker.interfaces import ReportEvent
-from zbroker.metadata.health.mqtt_outage import MqttOutage
-from zbroker.mqtt_shared.report import METRIC_PREFIX, METRICS, Crowding, Report, counts_of, decode_report
-from zbroker.mqtt_shared.settings import MqttSettings, open_listener
+from zbroker.base.counts import exposition
+from zbroker.base.tls import server_context
+from zbroker.core.broker.interfaces import ReportEvent
+from zbroker.core.metadata.health.mqtt_outage import MqttOutage
 from zbroker.node.gateway_process import GatewayProcess
+from zbroker.shared.mqtt.report import METRIC_PREFIX, METRICS, Crowding, Report, counts_of, decode_report
+from zbroker.shared.mqtt.settings import MqttSettings, open_listener
 
 SAVE_TIMEOUT_S = 5.0
 """How long a node that stops still serves, so that its MQTT server can save its sessions and leave its group."""

@@ -12,8 +12,8 @@ from collections.abc import Collection
 
 import zmq
 
-from zbroker._system.waiting import READABLE, Descriptors
-from zbroker._util.zmq_calls import POLLIN, poll
+from zbroker.base.system.waiting import READABLE, Descriptors
+from zbroker.base.zmq_calls import POLLIN, poll
 
 Pollable = zmq.Socket[bytes] | int
 

@@ -15,16 +15,17 @@ import threading
 import time
 from pathlib import Path
 
-from zbroker._system.files import is_readable_by_all
-from zbroker._system.interfaces import carried_bytes
-from zbroker._system.node_support import HAS_PRODUCTION_NODE
-from zbroker._system.waiting import SHORTEST_WAIT_S
-from zbroker.broker.broker import Broker
-from zbroker.broker.interfaces import BrokerSettings, ReportEvent
-from zbroker.config import Config
+from zbroker.base.system.files import is_readable_by_all
+from zbroker.base.system.interfaces import carried_bytes
+from zbroker.base.system.node_support import HAS_PRODUCTION_NODE
+from zbroker.base.system.waiting import SHORTEST_WAIT_S
+from zbroker.base.units import Address
+from zbroker.core.broker.broker import Broker
+from zbroker.core.broker.interfaces import BrokerSettings, ReportEvent
+from zbroker.core.log.packs.packer import PackTools
 from zbroker.errors import DataFolderError
-from zbroker.log.packs.packer import PackTools
 from zbroker.node import development, systemd
+from zbroker.node.config import Config
 from zbroker.node.disk import data_folder_info
 from zbroker.node.disk.data_folder import DataFolder
 from zbroker.node.disk.disk_monitor import DiskMonitor
@@ -46,8 +47,7 @@ from zbroker.node.services.deployment import Deployed
 from zbroker.node.services.supervisor import Supervisor
 from zbroker.node.signals import Signals
 from zbroker.protocol.frame_size import FRAME_MAX
-from zbroker.security.keys import KeyFile
-from zbroker.units import Address
+from zbroker.shared.security.keys import KeyFile
 from zbroker.version import __version__
 
 STOP_TIMEOUT_MS = 30_000

@@ -21,9 +21,9 @@ import time
 from collections.abc import Callable
 from types import FrameType
 
-from zbroker._system.node_signals import HANGUPS, OTHERS, STOPS, EarlySignals, has_terminal
-from zbroker._system.waiting import Waker
-from zbroker.broker.interfaces import ReportEvent
+from zbroker.base.system.node_signals import HANGUPS, OTHERS, STOPS, EarlySignals, has_terminal
+from zbroker.base.system.waiting import Waker
+from zbroker.core.broker.interfaces import ReportEvent
 
 CLOSING_S = 2.0
 """How long after SIGHUP the terminal is watched: a shell sends the signal shortly before its terminal closes."""

@@ -6,7 +6,7 @@ import os
 import socket
 from datetime import datetime
 
-from zbroker.broker.interfaces import ReportEvent
+from zbroker.core.broker.interfaces import ReportEvent
 
 SEND_TIMEOUT_S = 5.0
 STATUS_LENGTH_MAX = 900

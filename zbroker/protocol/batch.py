@@ -55,7 +55,7 @@ from typing import Annotated, TypeVar
 
 import msgspec
 
-from zbroker._util import checksum
+from zbroker.base import checksum
 from zbroker.errors import CorruptBatch, InvalidBatch, InvalidRecord, MessageTooLarge, UnsupportedAttribute
 from zbroker.protocol import compression
 from zbroker.protocol.strings import decode_with_strings

@@ -14,8 +14,8 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
-from zbroker.mqtt_shared.patterns import has_pattern
 from zbroker.protocol.features import BASE_LEVEL, FLEET_USERS_LEVEL
+from zbroker.protocol.mqtt_patterns import has_pattern
 
 PROTOCOL_VERSION = 1
 FEATURES = ("queues", "produce_if", "transactions", "queue_changes", "schemas", "mqtt", "protobuf")

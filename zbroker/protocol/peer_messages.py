@@ -64,7 +64,7 @@ Epoch = Annotated[int, Meta(ge=-1, le=2**31 - 1)]
 Incarnation = Annotated[int, Meta(ge=0, le=2**63 - 1)]
 """One start of a node's process, 0 where it is not known."""
 Token = Annotated[int, Meta(ge=0, le=2**63 - 1)]
-"""A disk token, 0 for none: see `zbroker.metadata.rollback_protection`."""
+"""A disk token, 0 for none: see `zbroker.core.metadata.rollback_protection`."""
 Tokens = Annotated[list[Token], Meta(min_length=1)]
 Number = Annotated[int, Meta(ge=0, le=2**31 - 1)]
 Port = Annotated[int, Meta(ge=0, le=65532)]
@@ -127,7 +127,7 @@ class Handshake(PeerMessage, tag="handshake"):
         disk_id: the disk with the sender's logs.
         peer_incarnation: the receiver's incarnation, if the sender knows it.
         hears_peer: the sender has a link to the receiver, and has heard from it lately.
-        disk_tokens: the tokens of the sender's disk; see `zbroker.metadata.rollback_protection`.
+        disk_tokens: the tokens of the sender's disk; see `zbroker.core.metadata.rollback_protection`.
         peer_disk_token: the newest token of the receiver's disk in the sender's metadata log, 0 for none. It is valid
             only with the receiver's present incarnation as `peer_incarnation`.
         peer_votes_alone: the receiver is the only voter, by the sender's metadata log.
@@ -440,7 +440,7 @@ class RegisterNode(PeerMessage, tag="register_node"):
         host, port: the node's address, for other nodes and, without `advertised`, for clients.
         advertised: host and base port for clients.
         kafka: `HOST:PORT` of its gateway for Kafka's clients, or empty.
-        cluster_settings: the settings of the cluster in the node's file; see `zbroker.metadata.cluster_settings`.
+        cluster_settings: the settings of the cluster in the node's file; see `zbroker.core.metadata.cluster_settings`.
         was_clean_stop: the node was stopped in order, with everything flushed.
         feature_level: newest feature level that the node understands.
     """
@@ -564,7 +564,7 @@ class RaiseFeatureLevel(PeerMessage, tag="raise_feature_level"):
 
 
 class QueueFloors(PeerMessage, tag="queue_floors"):
-    """A coordinator tells from where on a queue needs records; see `zbroker.broker.partitions.retention_floors`.
+    """A coordinator tells from where on a queue needs records; see `zbroker.core.broker.partitions.retention_floors`.
 
     Attributes:
         floors: each with topic id, partition, offset, and the leader epoch of the record before the cursor.

@@ -1,6 +1,6 @@
 """Why a value does not fit a schema: the details `field` and `cause` of a refusal.
 
-This module is outside `zbroker.schemas`, which nodes and producers import only when they need to check a value.
+This module is outside `zbroker.shared.schemas`, which nodes and producers import only when they need to check a value.
 """
 
 from __future__ import annotations

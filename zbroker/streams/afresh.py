@@ -13,7 +13,7 @@ from functools import partial
 
 import msgspec
 
-from zbroker._util.text import command_line, format_count
+from zbroker.base.text import command_line, format_count
 from zbroker.errors import InvalidApp, UnknownTopic, ZBrokerError
 from zbroker.protocol import messages
 from zbroker.streams.admin import AppAdmin

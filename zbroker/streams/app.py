@@ -15,12 +15,14 @@ from typing import Any, Literal, TypeVar, get_args, get_origin
 
 import msgspec
 
-from zbroker._util.local_paths import remote_path_problem
+from zbroker.base.local_paths import remote_path_problem
+from zbroker.base.units import UnitError, parse_address, parse_size
 from zbroker.client.admin.admin import parse_offset_spec
 from zbroker.client.base_client import parse_server_argument
 from zbroker.client.serializers import Deserializer, Serializer
 from zbroker.errors import InvalidApp
 from zbroker.formats.zones import parse_zone
+from zbroker.shared.topics import MIB, PARTITIONS_MAX, check_name
 from zbroker.streams.aggregates import Field, field_name, getter
 from zbroker.streams.functions import Function, in_zone
 from zbroker.streams.operators.base import Clock
@@ -36,8 +38,6 @@ from zbroker.streams.worker.host import log
 from zbroker.streams.worker.signals import INTERRUPT_AFTER, ended_by_signals, stopped_by_signals
 from zbroker.streams.worker.startup import Startup
 from zbroker.streams.worker.worker import Worker, WorkerSettings, register_app
-from zbroker.topics import MIB, PARTITIONS_MAX, check_name
-from zbroker.units import UnitError, parse_address, parse_size
 
 F = TypeVar("F", bound=Callable[..., Any])
 OnMalformed = Literal["set_aside", "raise"]

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Sequence
 from typing import Any, NamedTuple
 
-from zbroker._util.text import command_line
+from zbroker.base.text import command_line
 from zbroker.client.batch_records import records_of
 from zbroker.errors import InvalidApp
 from zbroker.formats.row_versions import (

@@ -12,6 +12,7 @@ from typing import Any, Generic, TypeVar, get_origin
 
 import msgspec
 
+from zbroker.base.units import to_milliseconds
 from zbroker.client.records import Record
 from zbroker.errors import InvalidApp, InvalidTimestamp
 from zbroker.formats.datetimes import parse_datetime
@@ -19,7 +20,6 @@ from zbroker.protocol.timestamps import check_timestamp
 from zbroker.streams.events import Events
 from zbroker.streams.values import from_numpy
 from zbroker.streams.windows import Duration, milliseconds
-from zbroker.units import to_milliseconds
 
 T = TypeVar("T")
 FIELD = "__zbroker_field__"

@@ -20,9 +20,9 @@ from zbroker.errors import (
 from zbroker.protocol import messages
 from zbroker.protocol.batch import BatchHeader, Buffer, read_header, stamp, validate_batch
 from zbroker.protocol.chunks import Batch
+from zbroker.shared.topics import new_settings, parse_settings
 from zbroker.streams.task.partition import max_batch
 from zbroker.streams.task.scheduler import OnReply
-from zbroker.topics import new_settings, parse_settings
 
 
 class MemoryLog(msgspec.Struct):

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 
 import msgspec
 
-from zbroker._util.text import command_line
+from zbroker.base.text import command_line
 from zbroker.streams.task.edits import WAY_TO_KEEP
 
 

@@ -11,16 +11,16 @@ from typing import NamedTuple
 
 import msgspec
 
-from zbroker._util.text import command_line
+from zbroker.base.text import command_line
 from zbroker.errors import InvalidApp, WaitTimedOut
 from zbroker.protocol.batch import NO_PRODUCER, set_producer
+from zbroker.shared.topics import app_errors
 from zbroker.streams.retry_routes import CUT_SHORT, RESET, FailedRecord, InputPlace, KnownTask, Refusal, Route, Router
 from zbroker.streams.task.commit_log import encode_records, read_progress
 from zbroker.streams.task.failed_records import APP, split_headers
 from zbroker.streams.task.partition import CATCH_UP_WAIT_MS, RemotePartition, max_batch, partitions_of
 from zbroker.streams.task.retries import Parcel
 from zbroker.streams.task.scheduler import Scheduler
-from zbroker.topics import app_errors
 
 PARCEL_BYTES = 256 << 10
 AHEAD_BYTES = 4 << 20

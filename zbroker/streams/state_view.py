@@ -14,7 +14,7 @@ import msgspec
 from zbroker.client.admin.batch_client import StreamsClient
 from zbroker.errors import InvalidApp
 from zbroker.formats.row_versions import NULL_KEY
-from zbroker.security.keys import KeyOption
+from zbroker.shared.security.keys import KeyOption
 from zbroker.streams.operators.base import KeyedOperator, StepPlan
 from zbroker.streams.state_store import LocalStore
 from zbroker.streams.task.commit_log import PROGRESS, CommitLog, TaskMigrated

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from zbroker._util.text import command_line
+from zbroker.base.text import command_line
 from zbroker.errors import InvalidApp
 from zbroker.formats.row_versions import KEYS, RESULTS, TOTALS, WINDOWS
 from zbroker.protocol import messages

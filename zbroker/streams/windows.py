@@ -15,9 +15,9 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 import msgspec
 
+from zbroker.base.units import UnitError, format_duration, parse_duration
 from zbroker.errors import InvalidApp
-from zbroker.topics import DAY, HOUR
-from zbroker.units import UnitError, format_duration, parse_duration
+from zbroker.shared.topics import DAY, HOUR
 
 Duration = str | timedelta
 """Text such as `"250ms"`, `"10s"`, `"1h30m"` and `"7d"`, or a `timedelta`."""

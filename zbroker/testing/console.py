@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from zbroker._system.users import is_root
+from zbroker.base.system.users import is_root
 from zbroker.testing.nodes import free_ports, wait_for
 
 if TYPE_CHECKING:

@@ -24,9 +24,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from zbroker._system import LINUX
-from zbroker._system.readiness import wait_until_ready
-from zbroker._system.users import is_root
+from zbroker.base.system import LINUX
+from zbroker.base.system.readiness import wait_until_ready
+from zbroker.base.system.users import is_root
 from zbroker.testing.nodes import ClusterProcesses, NodeProcess
 
 NETWORK = "10.77.0"

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any, TextIO
 
 from zbroker import Consumer, MemberFenced, ZBrokerError
-from zbroker._system import node_processes
+from zbroker.base.system import node_processes
 from zbroker.testing.journals import Journal, read_journal
 
 POLL_S = 0.5

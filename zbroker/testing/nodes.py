@@ -20,8 +20,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from zbroker._system import node_processes
-from zbroker._system.locks import lock_range, unlock_range
+from zbroker.base.system import node_processes
+from zbroker.base.system.locks import lock_range, unlock_range
 
 if TYPE_CHECKING:
     from zbroker import Admin
@@ -109,7 +109,7 @@ def set_test_key(file: Path | None) -> None:
 
     With None they use no key, whatever the shell has set.
     """
-    from zbroker.security.keys import cluster_key
+    from zbroker.shared.security.keys import cluster_key
 
     if file is not None:
         cluster_key(file).write()
@@ -264,8 +264,8 @@ class NodeProcess:
 
     def start_mqtt(self, timeout: float = 40.0) -> NodeProcess:
         """Creates the missing topics of the MQTT server and of its routes, and waits until it accepts clients."""
-        from zbroker import config
-        from zbroker.mqtt_shared.routes import OWN_TOPICS, routed_topics
+        from zbroker.node import config
+        from zbroker.shared.mqtt.routes import OWN_TOPICS, routed_topics
 
         routed = routed_topics(config.load(self.config).cluster.mqtt_routes)
         for topic in sorted({*routed, *OWN_TOPICS}):

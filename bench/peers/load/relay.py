@@ -16,7 +16,7 @@ import zmq
 
 from bench.harness import load
 from bench.harness.load import LoadArgs
-from zbroker._util.zmq_calls import MORE, NOBLOCK, POLLIN, poll, send
+from zbroker.base.zmq_calls import MORE, NOBLOCK, POLLIN, poll, send
 
 HEAD = bytes(80)
 """Stands for a message's head."""

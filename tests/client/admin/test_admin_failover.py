@@ -8,6 +8,7 @@ import pytest
 from client.sim_clients import SimAdmin
 from client.sim_cluster import SESSION_TIMEOUT, SimCluster
 
+from zbroker.base.units import Address
 from zbroker.client.admin import operations
 from zbroker.client.network.backoff import Backoff
 from zbroker.client.network.loop_handler import LoopHandler
@@ -17,7 +18,6 @@ from zbroker.client.network.sockets import ClientSockets, ServerSockets
 from zbroker.errors import NotReady, ServersUnreachable, UnknownTopic
 from zbroker.protocol import messages
 from zbroker.protocol.messages import Metadata, MetadataReply
-from zbroker.units import Address
 
 A, B, C = (Address(f"10.0.1.{n}", 5550) for n in (1, 2, 3))
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 from typing import Any, TypeVar
 
+from zbroker.base.units import Address
 from zbroker.client.consumer.consumer_coordinator import ConsumerCoordinator
 from zbroker.client.consumer.consumer_settings import (
     ConsumerSettings,
@@ -19,7 +20,6 @@ from zbroker.client.network.network_client import InFlightRequest, NetworkClient
 from zbroker.client.records import Record, TopicPartition
 from zbroker.errors import ZBrokerError
 from zbroker.protocol import messages
-from zbroker.units import Address
 
 Kind = TypeVar("Kind", bound=messages.Message)
 

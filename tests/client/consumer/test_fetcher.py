@@ -11,8 +11,9 @@ from collections import deque
 from typing import Any
 
 import pytest
-from broker.simulated_node import SimulatedNode, batch
+from core.broker.simulated_node import SimulatedNode, batch
 
+from zbroker.base.units import Address
 from zbroker.client.consumer.consumer_settings import ConsumerSettings
 from zbroker.client.consumer.fetcher import Fetcher
 from zbroker.client.consumer.subscription import SubscriptionState
@@ -28,7 +29,6 @@ from zbroker.errors import TopicChanged, ZBrokerError
 from zbroker.protocol import frames as wire
 from zbroker.protocol.batch import decode_records
 from zbroker.protocol.messages import ClusterChange, DeleteTopic, ErrorReply, Produce, Push
-from zbroker.units import Address
 
 PARTITIONS = 2
 ADDRESS = Address("127.0.0.1", 5550)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from zbroker.base.units import Address
 from zbroker.client.admin.requests import AdminRequest, AdminRequests, GroupCoordinator
 from zbroker.client.network.metadata import MetadataCache
 from zbroker.client.network.network_client import NetworkClient, ReplyOrError
@@ -11,7 +12,6 @@ from zbroker.client.records import TopicPartition
 from zbroker.errors import NotCoordinator
 from zbroker.protocol import messages
 from zbroker.protocol.frames import to_error_reply
-from zbroker.units import Address
 
 NODES = [Address(f"10.0.1.{number}", 5550) for number in range(1, 6)]
 PRESENT = NODES[-1]

@@ -10,6 +10,7 @@ import pytest
 from support.slow_link import SlowLink
 
 from zbroker import Admin, Consumer, Producer
+from zbroker.base.units import Address
 from zbroker.client.admin.batch_client import StreamsClient
 from zbroker.client.admin.partition_history import PartitionHistory, find_topic
 from zbroker.client.network.network_client import LinkProgress, NetworkClient
@@ -17,7 +18,6 @@ from zbroker.errors import RequestTimedOut, ZBrokerError
 from zbroker.protocol import messages
 from zbroker.protocol.batch import encode_batch
 from zbroker.testing.nodes import free_ports, running_node
-from zbroker.units import Address
 
 NODE = Address("node", 5550)
 RATE = 100_000

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from zbroker.base.units import Address
 from zbroker.client.network.metadata import UNKNOWN_GRACE, MetadataCache
 from zbroker.client.network.network_client import NetworkClient
 from zbroker.protocol.messages import MetadataReply, Node, Topic
-from zbroker.units import Address
 
 HERE = Address("10.0.0.1", 5550)
 

@@ -13,6 +13,7 @@ import pytest
 from support.fakebroker import FakeBroker, FakeCluster
 
 from zbroker import Admin, Consumer, Producer
+from zbroker.base.units import Address
 from zbroker.client.admin.requests import AdminRequest, AdminRequests
 from zbroker.client.logger import log
 from zbroker.client.network import node_addresses
@@ -23,7 +24,6 @@ from zbroker.errors import DeliveryTimeout, ServersUnreachable
 from zbroker.protocol import messages
 from zbroker.protocol.messages import HelloReply, MetadataReply, Node, Partition, Topic
 from zbroker.testing.nodes import NodeProcess, free_ports, wait_for
-from zbroker.units import Address
 
 TYPED = Address("localhost", 15550)
 """A forwarded port, as the application has named it."""

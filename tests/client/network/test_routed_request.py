@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from zbroker.base.units import Address
 from zbroker.client.network.backoff import RetryBackoff
 from zbroker.client.network.network_client import NetworkClient, ReplyOrError
 from zbroker.client.network.routed_request import RoutedRequest
@@ -32,7 +33,6 @@ from zbroker.protocol.messages import (
     Metadata,
     MetadataReply,
 )
-from zbroker.units import Address
 
 A, B, C = (Address(f"10.0.1.{n}", 5550) for n in (1, 2, 3))
 

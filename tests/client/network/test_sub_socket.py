@@ -7,13 +7,13 @@ import pytest
 import zmq
 from support.fakebroker import bind_base
 
+from zbroker.base.units import Address
 from zbroker.client.network import sockets
 from zbroker.client.network.loop_handler import LoopHandler
 from zbroker.client.network.metadata import MetadataCache
 from zbroker.client.network.network_client import NetworkClient, SubjectSubscription
 from zbroker.protocol import frames, messages
 from zbroker.testing.nodes import wait_for
-from zbroker.units import Address
 
 pytestmark = pytest.mark.keyless
 

@@ -3,11 +3,11 @@
 import pytest
 from client.outbox.devices import Site, logged
 
-from zbroker.broker.health import outbox_clocks
-from zbroker.broker.health.outbox_clocks import OutboxClocks
 from zbroker.client.outbox import clock_check
-from zbroker.metadata.health.node_checks import NodeFacts
-from zbroker.metadata.health.time_checks import outbox_clock_differs
+from zbroker.core.broker.health import outbox_clocks
+from zbroker.core.broker.health.outbox_clocks import OutboxClocks
+from zbroker.core.metadata.health.node_checks import NodeFacts
+from zbroker.core.metadata.health.time_checks import outbox_clock_differs
 from zbroker.protocol.messages import Metadata, ProduceReply, ReportOutcomesReply
 
 

@@ -8,10 +8,10 @@ import pytest
 from client.outbox.devices import Site, logged
 from client.outbox.test_uploads import change_file, lose_reply, put_all
 
-from zbroker._system import LINUX
-from zbroker._system import identity as system
-from zbroker.broker.partitions.partition import Partition
-from zbroker.log import ProducerStates
+from zbroker.base.system import LINUX
+from zbroker.base.system import identity as system
+from zbroker.core.broker.partitions.partition import Partition
+from zbroker.core.log import ProducerStates
 from zbroker.protocol.batch import read_header
 
 pytestmark = pytest.mark.skipif(not LINUX, reason="the hardware is made of Linux's files")

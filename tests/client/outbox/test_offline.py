@@ -26,7 +26,7 @@ from zbroker import (
     UnsupportedVersion,
     WaitTimedOut,
 )
-from zbroker._system import WINDOWS
+from zbroker.base.system import WINDOWS
 from zbroker.client.network import sockets
 from zbroker.client.outbox import lock, outbox, store
 from zbroker.client.outbox.contents import Change, Chunk

@@ -20,7 +20,7 @@ from support.patience import PATIENCE
 from zbroker import Admin, AsyncProducer, BufferFull, Producer, WaitTimedOut
 from zbroker.backup import backup, restore
 from zbroker.client.outbox.clock_check import ClockCheck
-from zbroker.security.keys import cluster_key
+from zbroker.shared.security.keys import cluster_key
 from zbroker.testing.nodes import ClusterProcesses, free_ports, running_node, wait_for
 
 

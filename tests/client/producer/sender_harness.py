@@ -6,17 +6,17 @@ import random
 from collections.abc import Callable
 from typing import Any
 
+from zbroker.base.units import Address
 from zbroker.client.network.metadata import MetadataCache
 from zbroker.client.network.network_client import Disconnect, NetworkClient, Transmit
 from zbroker.client.producer.accumulator import Accumulator
 from zbroker.client.producer.delivery import Delivery
 from zbroker.client.producer.producer_loop import ProducerLoop
 from zbroker.client.producer.sender import SenderSettings
+from zbroker.core.log.producer_state import ProducerStates
 from zbroker.errors import MessageTooLarge, ZBrokerError
-from zbroker.log.producer_state import ProducerStates
 from zbroker.protocol import frames, messages
 from zbroker.protocol.batch import decode_records, read_header, stamp, validate_batch
-from zbroker.units import Address
 
 TOPIC, TOPIC_ID = "t", "0" * 31 + "1"
 NODE = Address("10.0.0.1", 5550)

@@ -12,7 +12,7 @@ import pytest
 from client.tracing import interrupted
 
 from zbroker import Admin, Consumer, DeliveryTimeout, Producer, Record
-from zbroker._util.gil_send import CAN_KEEP_GIL
+from zbroker.base.gil_send import CAN_KEEP_GIL
 from zbroker.client.network import sockets
 from zbroker.testing.nodes import ClusterProcesses, wait_for
 

@@ -27,7 +27,7 @@ from zbroker.client import base_client
 from zbroker.client.logger import log
 from zbroker.client.network import connection
 from zbroker.client.producer import accumulator as accumulating
-from zbroker.log.settings import LogSettings
+from zbroker.core.log.settings import LogSettings
 from zbroker.testing.nodes import wait_for
 
 

@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 from zbroker.client.logger import log
 from zbroker.client.producer.sender import MAX_IN_FLIGHT, SenderContext
 from zbroker.client.records import RecordMetadata
+from zbroker.core.log.producer_state import ProducerStates
 from zbroker.errors import (
     DeliveryTimeout,
     DiskFull,
@@ -25,7 +26,6 @@ from zbroker.errors import (
     UnknownPartition,
     UnknownTopic,
 )
-from zbroker.log.producer_state import ProducerStates
 from zbroker.protocol import messages
 from zbroker.protocol.batch import read_header
 

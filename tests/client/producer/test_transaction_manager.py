@@ -7,6 +7,7 @@ from copy import deepcopy
 import pytest
 from client.producer.sender_harness import NODE, SenderHarness
 
+from zbroker.core.transactions.coordinator import TransactionCoordinator
 from zbroker.errors import (
     ClientClosed,
     Forbidden,
@@ -18,7 +19,6 @@ from zbroker.errors import (
 )
 from zbroker.protocol import messages
 from zbroker.protocol.batch import read_header
-from zbroker.transactions.coordinator import TransactionCoordinator
 
 
 class Harness(SenderHarness):

@@ -81,7 +81,7 @@ def test_a_restart_of_the_node_neither_shortens_a_lock_nor_keeps_it_for_ever():
 @pytest.mark.slow
 def test_a_waiter_measures_the_ttl_itself_if_the_leader_cannot(monkeypatch):
     cluster, _ = one_node()
-    monkeypatch.setattr("zbroker.broker.partitions.watermark_history.WatermarkHistory.covers", lambda *_: False)
+    monkeypatch.setattr("zbroker.core.broker.partitions.watermark_history.WatermarkHistory.covers", lambda *_: False)
     waiter = Program(cluster, 1e9)
     assert Program(cluster).acquire()
     cluster.run(TTL * 2)

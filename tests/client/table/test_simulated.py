@@ -9,10 +9,10 @@ import pytest
 from client.table.simulated_table import SimulatedTable
 from simulation.scenario import Scenario
 
-from zbroker.broker.partitions.partition import partition_folder
-from zbroker.broker.requests import conditional_produce
 from zbroker.client.admin.operations import ask
 from zbroker.client.table.writer import ABSENT
+from zbroker.core.broker.partitions.partition import partition_folder
+from zbroker.core.broker.requests import conditional_produce
 from zbroker.errors import (
     Conflict,
     Forbidden,

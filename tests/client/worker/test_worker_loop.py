@@ -20,6 +20,7 @@ from zbroker import (
     UnsupportedVersion,
     job_headers,
 )
+from zbroker.base.units import Address
 from zbroker.client.logger import log
 from zbroker.client.network.metadata import MetadataCache
 from zbroker.client.network.network_client import NetworkClient, Transmit
@@ -27,7 +28,6 @@ from zbroker.client.worker.declaration import WorkerSettings
 from zbroker.client.worker.prefetch import Prefetch
 from zbroker.client.worker.worker_loop import ANSWER_GRACE, LINGER, Demand, WorkerLoop
 from zbroker.protocol import frames, messages
-from zbroker.units import Address
 
 NODE = Address("node1", 5550)
 QUEUE = messages.Queue(name="q", topics=["a", "b"], settings={"attempts": 5, "lease": "3s"})

@@ -17,7 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from client.tracing import interrupted
-from security.lab import Lab
+from shared.security.lab import Lab
 from support.patience import PATIENCE
 
 from zbroker import (

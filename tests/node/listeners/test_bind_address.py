@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 from support.tools import skip_without_ipv6
 
-from zbroker.config import NodeConfig
+from zbroker.base.units import Address
 from zbroker.errors import AddressInUse
+from zbroker.node.config import NodeConfig
 from zbroker.node.listeners import address_check, bind_address
 from zbroker.testing.nodes import free_ports
-from zbroker.units import Address
 
 NOBODYS = "203.0.113.7"
 """An address of documentation (RFC 5737): no machine has it."""

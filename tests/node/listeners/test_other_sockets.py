@@ -15,7 +15,7 @@ from zbroker.node.listeners import subscriptions
 from zbroker.node.listeners.zeromq import ZmqListener
 from zbroker.protocol import frames
 from zbroker.protocol.messages import Hello, HelloReply
-from zbroker.security.keys import cluster_key
+from zbroker.shared.security.keys import cluster_key
 from zbroker.testing.nodes import free_ports, running_node, wait_for
 
 

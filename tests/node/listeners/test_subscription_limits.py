@@ -8,7 +8,7 @@ import zmq
 from support.patience import PATIENCE
 
 from zbroker.node.listeners.subscriptions import Subscriptions
-from zbroker.security.keys import cluster_key, find_key
+from zbroker.shared.security.keys import cluster_key, find_key
 from zbroker.testing.nodes import running_node
 
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 import zmq
 
-from zbroker.broker.interfaces import RequestContext
+from zbroker.core.broker.interfaces import RequestContext
 from zbroker.node.listeners.zeromq import ZmqListener
 from zbroker.protocol.frames import Frame, decode_reply
 from zbroker.protocol.messages import ErrorReply, FetchReply, ProduceReply

@@ -16,8 +16,12 @@ import yaml
 from samples import sample
 
 import zbroker
-from zbroker import config
 from zbroker.cli.root import cli
+
+try:  # a release up to 0.22
+    from zbroker import config
+except ImportError:
+    from zbroker.node import config
 
 PACKAGE = Path(zbroker.__file__).parent
 MODULES = {
@@ -137,7 +141,7 @@ def list_yaml():
         except zbroker.ZBrokerError:
             assert known, place
             say(f"YAML {place}".strip(), known)
-    if services := find("zbroker.config.services"):
+    if services := find("zbroker.node.config.services", "zbroker.config.services"):
         say("YAML services.a", services.KEYS)
 
 
@@ -145,7 +149,7 @@ def list_http():
     source = inspect.getsource(find("zbroker.node.monitoring.http", "zbroker.node.listeners.http", "zbroker.node.http"))
     texts = [node.value for node in ast.walk(ast.parse(source)) if isinstance(node, ast.Constant)]
     say("routes of a node", sorted({text for text in texts if re.fullmatch(r"/\w+", str(text))}))
-    if console := find("zbroker.console.app"):
+    if console := find("zbroker.operations.console.app", "zbroker.console.app"):
         routes = console.Console(None, None, None)._app.routes
         say("routes of the console", [f"{max(route.methods - {'HEAD'})}{route.path}" for route in routes])
     families = find("zbroker.node.monitoring.metrics", "zbroker.node.metrics").families
@@ -153,7 +157,7 @@ def list_http():
         say(f"metric {family.samples[0].name}", [family.type, *family.samples[0].labels])
     if worker := find("zbroker.streams.worker.metrics"):
         say("metrics of a worker", worker.METRICS)
-    if gateway := find("zbroker.kafka_shared.metrics", "zbroker.kafka_metrics"):
+    if gateway := find("zbroker.shared.kafka.metrics", "zbroker.kafka_shared.metrics", "zbroker.kafka_metrics"):
         for name, (_, label) in gateway.METRICS.items():
             say(f"metric zbroker_kafka_{name}", label.split())
 
@@ -186,9 +190,9 @@ def openapi_words(part, description, followed=()):
 
 def list_web():
     """Prints the request and each response of every route of `zbroker web`."""
-    if not find("zbroker.web"):
+    if not find("zbroker.gateways.web", "zbroker.web"):
         return
-    description = yaml.safe_load((PACKAGE / "web/openapi.yaml").read_bytes())
+    description = yaml.safe_load(next(PACKAGE.glob("**/web/openapi.yaml")).read_bytes())
     for path, methods in description["paths"].items():
         shared = methods.pop("parameters", [])
         for method, operation in methods.items():
@@ -201,7 +205,7 @@ def list_web():
 def list_codes():
     log = find("zbroker.node.monitoring.event_log", "zbroker.node.event_log", "zbroker.node.logs")
     say("events of the log", getattr(log, "EVENTS", None) or log.SENTENCES)
-    if checks := find("zbroker.metadata.health.checks"):
+    if checks := find("zbroker.core.metadata.health.checks", "zbroker.metadata.health.checks"):
         say("findings", [check.code for check in (*checks.CLUSTER_CHECKS, *checks.NODE_CHECKS)])
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from zbroker.broker.health.late_drops import LateDrops
+from zbroker.core.broker.health.late_drops import LateDrops
 from zbroker.streams.events import END_OF_TIME, Events, Origin
 from zbroker.streams.task.late_keys import LateKeys
 from zbroker.streams.task.lateness import LateRecords

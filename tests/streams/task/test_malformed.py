@@ -5,7 +5,7 @@ import pytest
 from streams.apps import values
 from streams.task.test_retries import retry
 
-from zbroker.broker.health.failing_parts import FailingParts
+from zbroker.core.broker.health.failing_parts import FailingParts
 from zbroker.errors import AppFailed, InvalidApp
 from zbroker.protocol.messages import OUTCOME_ERROR_MAX, ReportOutcomes
 from zbroker.streams import App, count, mean, tumbling

@@ -3,10 +3,10 @@
 import pytest
 from streams.apps import send_at, times
 
+from zbroker.shared.topics import DAY
 from zbroker.streams import App, Timer
 from zbroker.streams.operators import key_timers
 from zbroker.streams.simulation import START
-from zbroker.topics import DAY
 
 
 def watchdog(period):

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from streams.apps import committed, send_at, values
 
+from zbroker.shared.topics import DAY
 from zbroker.streams import App, InvalidApp, State, Timer, count, distinct, greatest, total
-from zbroker.topics import DAY
 
 KINDS = ["aggregate", "function", "timer"]
 

@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING
 
 import click
 
-from zbroker._system.terminal import wait_for_input
-from zbroker._util.text import command_line
+from zbroker.base.system.terminal import wait_for_input
+from zbroker.base.text import command_line
 from zbroker.cli.errors import CommandGroup, advising_to_wait
 from zbroker.cli.formatting import (
     align_facts,
@@ -270,7 +270,7 @@ def _become_child(program: App, number: int) -> None:
     """Takes a port of its own, and stops when standard input ends: the parent has closed it, or was killed."""
     from msgspec.structs import replace
 
-    from zbroker.units import Address
+    from zbroker.base.units import Address
 
     if (http := program.settings.http) is not None:
         program.settings = replace(program.settings, http=Address(http.host, http.port + number))

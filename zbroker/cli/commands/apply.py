@@ -14,7 +14,7 @@ from zbroker.cli.terminal import log_to_stderr, print_info
 
 if TYPE_CHECKING:
     from zbroker.client.admin.batch_client import BatchClient
-    from zbroker.deploy.provision import Provision
+    from zbroker.operations.deploy.provision import Provision
 
 
 @click.command(epilog=epilog("zbroker apply resources.yaml --dry-run", "zbroker apply resources.yaml"))
@@ -31,11 +31,11 @@ def apply(file: Path, dry_run: bool, yes: bool, servers: str, timeout: float) ->
 
     New users get a key file in the folder keys beside FILE.
     """
+    from zbroker.base.units import Address
     from zbroker.client.admin.batch_client import BatchClient
-    from zbroker.deploy.resources.apply import Application, read_present
-    from zbroker.deploy.resources.file import read_resources
-    from zbroker.deploy.resources.key_files import KeyFiles
-    from zbroker.units import Address
+    from zbroker.operations.deploy.resources.apply import Application, read_present
+    from zbroker.operations.deploy.resources.file import read_resources
+    from zbroker.operations.deploy.resources.key_files import KeyFiles
 
     wanted = read_resources(file)
     terminal = DeployTerminal(yes=yes)
@@ -66,10 +66,10 @@ def apply(file: Path, dry_run: bool, yes: bool, servers: str, timeout: float) ->
 
 def _provision_of_folder(file: Path, client: BatchClient, terminal: DeployTerminal) -> Provision | None:
     """Returns the provision of the folder that this cluster is deployed from, if the file is that folder's."""
-    from zbroker.config.cluster_folders import RESOURCES, SHARED
-    from zbroker.deploy.folder import Folder
-    from zbroker.deploy.model import Contents, DeployError
-    from zbroker.deploy.provision import Provision
+    from zbroker.node.config.cluster_folders import RESOURCES, SHARED
+    from zbroker.operations.deploy.folder import Folder
+    from zbroker.operations.deploy.model import Contents, DeployError
+    from zbroker.operations.deploy.provision import Provision
 
     if file.name != RESOURCES or not (file.parent / SHARED / "cluster.yaml").exists():
         return None

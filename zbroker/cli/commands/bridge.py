@@ -15,19 +15,19 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import click
 
-from zbroker._util.service_reports import NAME_VARIABLE, REPORTS_VARIABLE, Wait, encode_report
-from zbroker._util.working_folder import working_folder
+from zbroker.base.service_reports import NAME_VARIABLE, REPORTS_VARIABLE, Wait, encode_report
+from zbroker.base.units import parse_servers
+from zbroker.base.working_folder import working_folder
 from zbroker.cli.errors import error_sentence
 from zbroker.cli.help import SectionedCommand, epilog
 from zbroker.cli.parsing import SECONDS, START, GroupName, ParsedText, TopicName, WholeNumber, client_options
 from zbroker.cli.terminal import log_to_stderr, print_error, print_info
 from zbroker.formats.escapes import unescape
 from zbroker.formats.times import now_ms, parse_time
-from zbroker.units import parse_servers
 
 if TYPE_CHECKING:
-    from zbroker.bridge.endpoint import BridgeRun
-    from zbroker.bridge.settings import BridgeSettings, End
+    from zbroker.data.bridge.endpoint import BridgeRun
+    from zbroker.data.bridge.settings import BridgeSettings, End
 
 GC_THRESHOLD = 50_000
 """Records make many tuples and no cycles. By default, Python would search them after every 700."""
@@ -36,13 +36,13 @@ CLOSING_S = 3.0
 
 
 def _read_source(text: str) -> End:
-    from zbroker.bridge.settings import parse_source
+    from zbroker.data.bridge.settings import parse_source
 
     return parse_source(text)
 
 
 def _read_sink(text: str) -> End:
-    from zbroker.bridge.settings import parse_sink
+    from zbroker.data.bridge.settings import parse_sink
 
     return parse_sink(text)
 
@@ -85,7 +85,7 @@ class _Command(SectionedCommand):
         try:
             return super().parse_args(ctx, _with_plain_upsert(args))
         except click.UsageError as problem:
-            from zbroker.bridge.settings import without_passwords
+            from zbroker.data.bridge.settings import without_passwords
 
             if (hidden := without_passwords(problem.format_message())) != problem.format_message():
                 raise click.UsageError(hidden, ctx) from None
@@ -273,8 +273,8 @@ def bridge(ctx: click.Context, /, config: Path | None, **options: Any) -> None:
 
 def read_settings(ctx: click.Context, config: Path | None, options: dict[str, Any]) -> dict[str, BridgeSettings]:
     """Returns the bridges of a command line by name. The only bridge of a command line has an empty name."""
-    from zbroker.bridge.run import check_extras
-    from zbroker.bridge.settings import BridgeSettings, OptionError, flag
+    from zbroker.data.bridge.run import check_extras
+    from zbroker.data.bridge.settings import BridgeSettings, OptionError, flag
 
     is_retry = options.pop("retry")
     # Absolute, since a file's bridges run in its folder.
@@ -308,11 +308,11 @@ def read_settings(ctx: click.Context, config: Path | None, options: dict[str, An
 
 def run_all(bridges: Mapping[str, BridgeSettings], *, retry: bool = False) -> int:
     """Runs bridges until all have ended or failed, or a signal comes. Returns the exit status."""
-    from zbroker._util.heap import HeapKeeper
-    from zbroker.bridge.endpoint import BridgeRun
-    from zbroker.bridge.run import retry_bridge, run_bridge
-    from zbroker.bridge.speed.pacing import paces_of
-    from zbroker.bridge.supervisor import Supervisor
+    from zbroker.base.heap import HeapKeeper
+    from zbroker.data.bridge.endpoint import BridgeRun
+    from zbroker.data.bridge.run import retry_bridge, run_bridge
+    from zbroker.data.bridge.speed.pacing import paces_of
+    from zbroker.data.bridge.supervisor import Supervisor
 
     jobs = {name: BridgeRun(settings, print_info, _printer(name, "warning")) for name, settings in bridges.items()}
     paces = paces_of(bridges)

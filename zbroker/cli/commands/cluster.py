@@ -36,7 +36,7 @@ from zbroker.client.empty_nodes import rebalance_hint
 from zbroker.client.reachability import down_nodes, unreachable_nodes
 from zbroker.errors import InvalidRequest, ZBrokerError
 from zbroker.formats.times import now_ms
-from zbroker.machines import count_machines, group_by_host
+from zbroker.shared.placement.machines import count_machines, group_by_host
 
 if TYPE_CHECKING:
     from zbroker import Admin
@@ -314,7 +314,7 @@ def _tables(found: ClusterDescription) -> Iterator[tuple[Sequence[str], list[lis
 
 
 def _node_row(node: NodeDescription, controls: bool, *, is_down: bool) -> list[str]:
-    from zbroker.units import Address
+    from zbroker.base.units import Address
 
     state = ["down" if is_down else "up"]
     state += ["drained"] if node.drained else []

@@ -8,9 +8,9 @@ from typing import Any
 
 import click
 
-from zbroker._system import WINDOWS
-from zbroker._util.log_limits import LogLimiter
-from zbroker._util.text import escape_text
+from zbroker.base.log_limits import LogLimiter
+from zbroker.base.system import WINDOWS
+from zbroker.base.text import escape_text
 from zbroker.cli.errors import error_sentence
 from zbroker.cli.help import epilog
 from zbroker.cli.parsing import SECONDS, check_exclusive
@@ -66,8 +66,8 @@ def deploy(yes: bool, **options: Any) -> None:
     check_exclusive(rollback=options["rollback"], package=options["package"])
     if WINDOWS:
         raise click.ClickException("this command needs Linux or macOS; on Windows, run it in WSL")
-    from zbroker.deploy.model import DeployError
-    from zbroker.deploy.run import Deployment, Options
+    from zbroker.operations.deploy.model import DeployError
+    from zbroker.operations.deploy.run import Deployment, Options
 
     stop_client_log()  # lost connections are expected while nodes restart
     deployment = Deployment(Options(**options), DeployTerminal(yes=yes))
@@ -89,7 +89,7 @@ def _print_lines(text: str) -> None:
 
 
 class DeployTerminal:
-    """See `zbroker.deploy.model.Terminal`."""
+    """See `zbroker.operations.deploy.model.Terminal`."""
 
     def __init__(self, *, yes: bool) -> None:
         self._yes = yes

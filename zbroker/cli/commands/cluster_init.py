@@ -7,12 +7,12 @@ from pathlib import Path
 
 import click
 
-from zbroker._system import WINDOWS
-from zbroker._util.text import command_line, quote_word, set_variable
+from zbroker.base.system import WINDOWS
+from zbroker.base.text import command_line, quote_word, set_variable
+from zbroker.base.units import Address, format_size
 from zbroker.cli.help import epilog
 from zbroker.cli.parsing import LocalPath, ParsedText, WholeNumber
 from zbroker.cli.terminal import print_line
-from zbroker.units import Address, format_size
 
 BY_HAND = "by-hand.txt"
 _MQTT_STEPS = (
@@ -23,7 +23,7 @@ _MQTT_STEPS = (
 
 
 def _parse_node(text: str) -> tuple[str, Address]:
-    from zbroker.config.cluster_folders import parse_node
+    from zbroker.node.config.cluster_folders import parse_node
 
     return parse_node(text)
 
@@ -72,8 +72,8 @@ def init(
     The unit runs as the user zbroker, and expects the folder at /var/lib/zbroker/NAME. It first looks for the zbroker
     command at the path that the command has now, and then in /opt/zbroker/.venv/bin, /usr/local/bin and /usr/bin.
     """
-    from zbroker.config.cluster_folders import expand_processes, name_after, write_folders
-    from zbroker.security.keys import read_cluster_key
+    from zbroker.node.config.cluster_folders import expand_processes, name_after, write_folders
+    from zbroker.shared.security.keys import read_cluster_key
 
     all_nodes = expand_processes(nodes, processes)
     if name is None:
@@ -90,7 +90,7 @@ def init(
 
 
 def _instructions(folder: Path, nodes: Sequence[tuple[str, Address]]) -> Iterator[str]:
-    from zbroker.config.cluster_folders import by_machine, program_folders
+    from zbroker.node.config.cluster_folders import by_machine, program_folders
 
     machines = by_machine(nodes)
     yield "# Here: copy each folder to its machine."
@@ -113,10 +113,10 @@ def _instructions(folder: Path, nodes: Sequence[tuple[str, Address]]) -> Iterato
 
 def _machine_instructions(nodes: Sequence[tuple[str, Address]]) -> Iterator[str]:
     """Yields the commands that start the nodes of one machine."""
-    from zbroker.config import Limits
-    from zbroker.config.addresses import PORTS_PER_NODE
-    from zbroker.config.cluster_folders import unit_name
-    from zbroker.config.paths import HOME
+    from zbroker.node.config import Limits
+    from zbroker.node.config.addresses import PORTS_PER_NODE
+    from zbroker.node.config.cluster_folders import unit_name
+    from zbroker.node.config.paths import HOME
 
     names = [name for name, _ in nodes]
     ports = ", ".join(f"{port} to {port + PORTS_PER_NODE - 1}" for _, (_, port) in nodes)

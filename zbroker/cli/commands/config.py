@@ -7,19 +7,19 @@ from typing import TYPE_CHECKING
 
 import click
 
-from zbroker._util.text import command_line
+from zbroker.base.text import command_line
+from zbroker.base.units import format_size
 from zbroker.cli.errors import CommandGroup
 from zbroker.cli.formatting import format_count
 from zbroker.cli.help import epilog
 from zbroker.cli.parsing import LocalPath
 from zbroker.cli.terminal import print_error, print_info, print_line
 from zbroker.errors import ConfigError, DataFolderError
-from zbroker.machines import better_voters
-from zbroker.units import format_size
+from zbroker.shared.placement.machines import better_voters
 
 if TYPE_CHECKING:
-    from zbroker.config import ClusterConfig, Config
-    from zbroker.mqtt_shared.settings import MqttSettings
+    from zbroker.node.config import ClusterConfig, Config
+    from zbroker.shared.mqtt.settings import MqttSettings
 
 TOPICS_MAX = 10
 """Topics that `config check` names. The others are only counted."""
@@ -52,11 +52,11 @@ def check(file: Path, apps: tuple[str, ...], only_services: bool) -> None:
     For app run, work and table lock, it checks that the .py file or the program exists. For other commands, it checks
     each option separately. It warns if other users can write to a YAML file, an env_file or a script.
     """
-    from zbroker._util.tls import server_context
-    from zbroker.config import load
-    from zbroker.kafka_shared.settings import check_installed, tls_context
+    from zbroker.base.tls import server_context
     from zbroker.node import development
+    from zbroker.node.config import load
     from zbroker.node.listeners import bind_address, ephemeral_ports
+    from zbroker.shared.kafka.settings import check_installed, tls_context
 
     found = load(file)
     development.check_config(found)
@@ -95,7 +95,7 @@ def check(file: Path, apps: tuple[str, ...], only_services: bool) -> None:
 
 def _describe_mqtt(server: MqttSettings) -> str:
     """Returns where an MQTT server listens, and which topics must exist for it."""
-    from zbroker.mqtt_shared.routes import STATE_TOPIC, routed_topics
+    from zbroker.shared.mqtt.routes import STATE_TOPIC, routed_topics
 
     topics = ", ".join([*routed_topics(server.routes), STATE_TOPIC])
     return f"the MQTT server listens on {' and '.join(map(str, server.addresses))}, and needs the topics {topics}"
@@ -132,7 +132,7 @@ def _describe_data_folder(folder: Path, node: str) -> str:
     """
     from zbroker.node.disk import data_folder_info
     from zbroker.node.disk.log_folders import read_topic_names
-    from zbroker.topics import is_internal
+    from zbroker.shared.topics import is_internal
 
     try:
         if data_folder_info.is_of_first_release(folder, data_folder_info.read_identity(folder, node)):
@@ -168,7 +168,7 @@ def init(path: Path, force: bool) -> None:
 
     PATH is the new file, or a folder for node1.yaml. It defaults to ./node1.yaml.
     """
-    from zbroker.config import template
+    from zbroker.node.config import template
 
     if path.is_dir():
         path = path / "node1.yaml"

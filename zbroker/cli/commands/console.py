@@ -7,7 +7,8 @@ import threading
 
 import click
 
-from zbroker._system.terminal import has_desktop
+from zbroker.base.system.terminal import has_desktop
+from zbroker.base.units import Address, parse_address
 from zbroker.cli.help import epilog
 from zbroker.cli.http_options import (
     FILE,
@@ -20,7 +21,6 @@ from zbroker.cli.http_options import (
 )
 from zbroker.cli.parsing import ParsedText, client_options
 from zbroker.cli.terminal import log_to_stderr, print_info
-from zbroker.units import Address, parse_address
 
 
 def _check_options(ctx: click.Context) -> None:
@@ -70,10 +70,10 @@ def console(
     shared = bool(tls_cert or behind_proxy)
     _check_options(click.get_current_context())
 
-    from zbroker._util.http_hosts import host_name
-    from zbroker.console.app import ConsoleSettings
-    from zbroker.console.server import serve
-    from zbroker.security.keys import find_key
+    from zbroker.base.http_hosts import host_name
+    from zbroker.operations.console.app import ConsoleSettings
+    from zbroker.operations.console.server import serve
+    from zbroker.shared.security.keys import find_key
 
     def on_link(link: str, is_first: bool) -> None:
         print_info(

@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from zbroker._util.extras import missing_extra
-from zbroker._util.log_limits import LogLimiter, Trouble
+from zbroker.base.extras import missing_extra
+from zbroker.base.log_limits import LogLimiter, Trouble
 from zbroker.cli import terminal
 from zbroker.cli.help import epilog
 from zbroker.cli.parsing import (
@@ -347,7 +347,7 @@ def _warning_of_foreign_values(
     output: AbstractContextManager[FormatRecords], schemas: Schemas
 ) -> Iterator[FormatRecords]:
     """Yields a table's format, which also warns if a topic's first values are in a format that hides their fields."""
-    from zbroker.schemas.foreign_values import ADVICE, format_of
+    from zbroker.shared.schemas.foreign_values import ADVICE, format_of
 
     samples = LogLimiter()
 

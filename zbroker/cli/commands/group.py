@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from zbroker._util.text import command_line
+from zbroker.base.text import command_line
 from zbroker.cli.errors import CommandGroup
 from zbroker.cli.formatting import align_facts, format_count, format_known, format_record_rate, format_seconds
 from zbroker.cli.help import epilog
@@ -158,7 +158,7 @@ def describe_lag(found: GroupDescription, max_lag: int) -> str:
 
 def _describe_unreported_app(admin: Admin, found: GroupDescription) -> str:
     """Says that the lag is unknown if the group belongs to a stream app that has not reported its positions."""
-    from zbroker.topics import app_registry
+    from zbroker.shared.topics import app_registry
 
     if found.hides_offsets or any(one.offset is not None for one in found.offsets):
         return ""

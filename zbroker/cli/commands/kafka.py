@@ -7,16 +7,16 @@ from typing import Any
 
 import click
 
-from zbroker._system import node_support
+from zbroker.base.system import node_support
+from zbroker.base.units import Address, parse_address, parse_servers
 from zbroker.cli.commands.node import LogFormat, exit_with_node, log_options
 from zbroker.cli.help import epilog
 from zbroker.cli.parsing import ParsedText, WholeNumber, client_options
 from zbroker.errors import ConfigError
-from zbroker.units import Address, parse_address, parse_servers
 
 
 def _parse_listen(text: str) -> Address:
-    from zbroker.config.addresses import http_address
+    from zbroker.node.config.addresses import http_address
 
     return http_address(text)
 
@@ -73,8 +73,8 @@ def kafka(
 
     import msgspec
 
-    from zbroker.kafka_shared import settings as kafka_settings
     from zbroker.node.monitoring import event_log, stderr_writer
+    from zbroker.shared.kafka import settings as kafka_settings
 
     kafka_settings.check_installed()
     if for_node:
@@ -87,7 +87,7 @@ def kafka(
         settings = kafka_settings.GatewaySettings(servers=parse_servers(servers), key=key, **given)
     if problem := settings.problem():
         raise ConfigError(problem)
-    from zbroker.kafka.server import run_gateway
+    from zbroker.gateways.kafka.server import run_gateway
 
     with socket.socket(fileno=for_node[0]) if for_node else kafka_settings.open_listener(settings.listen) as listener:
         stderr_writer.replace_stderr()

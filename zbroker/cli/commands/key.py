@@ -24,7 +24,7 @@ from zbroker.cli.terminal import print_info
 
 if TYPE_CHECKING:
     from zbroker import Admin
-    from zbroker.security.keys import KeyFile
+    from zbroker.shared.security.keys import KeyFile
 
 _RESTART = "run `zbroker cluster deploy`, or copy it to every node and restart them one by one"
 _file_argument = click.argument("file", type=LocalPath(), default="cluster.key")
@@ -42,14 +42,14 @@ def new(file: Path) -> None:
 
     FILE defaults to ./cluster.key. Anyone who has this file is an administrator of the cluster.
     """
-    from zbroker.security.keys import cluster_key
+    from zbroker.shared.security.keys import cluster_key
 
     cluster_key(file).write()
     print_info(f"wrote {file}; copy it to every node, beside the cluster's file with `key: {file.name}`")
 
 
 def _read_for(step: str, file: Path) -> KeyFile:
-    from zbroker.security.keys import read_cluster_key
+    from zbroker.shared.security.keys import read_cluster_key
 
     found = read_cluster_key(file)
     due = "promote" if found.next else "retire" if found.previous else "rotate"
@@ -62,7 +62,7 @@ def _read_for(step: str, file: Path) -> KeyFile:
 @_file_argument
 def rotate(file: Path) -> None:
     """Step 1 of a rotation: add the next key."""
-    from zbroker.security.keys import KeyPair, cluster_key
+    from zbroker.shared.security.keys import KeyPair, cluster_key
 
     found = _read_for("rotate", file)
     cluster_key(file, found.pair, found.servers, next=KeyPair()).write(replace=True)
@@ -75,7 +75,7 @@ def rotate(file: Path) -> None:
 @_file_argument
 def promote(file: Path) -> None:
     """Step 2 of a rotation: use the next key."""
-    from zbroker.security.keys import cluster_key
+    from zbroker.shared.security.keys import cluster_key
 
     found = _read_for("promote", file)
     cluster_key(file, found.next, found.servers, previous=found.pair).write(replace=True)
@@ -86,7 +86,7 @@ def promote(file: Path) -> None:
 @_file_argument
 def retire(file: Path) -> None:
     """Step 3 of a rotation: remove the old key."""
-    from zbroker.security.keys import cluster_key
+    from zbroker.shared.security.keys import cluster_key
 
     found = _read_for("retire", file)
     cluster_key(file, found.pair, found.servers).write(replace=True)
@@ -98,7 +98,7 @@ def retire(file: Path) -> None:
 @with_admin
 def refresh(admin: Admin, files: tuple[Path, ...]) -> None:
     """Update the cluster's public keys and addresses in users' key files."""
-    from zbroker.security.keys import read_key
+    from zbroker.shared.security.keys import read_key
 
     for file in files:
         admin.refresh_key(file)

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
-from zbroker._util.text import escape_text
+from zbroker.base.text import escape_text
 from zbroker.cli.errors import CommandGroup
 from zbroker.cli.formatting import format_count, format_seconds, format_size, format_timestamp
 from zbroker.cli.help import epilog
@@ -23,10 +23,10 @@ from zbroker.formats.escapes import escape_json
 from zbroker.protocol.restored_writers import has_restored_writer, writer_of
 
 if TYPE_CHECKING:
+    from zbroker.core.log.comparison import Comparison
+    from zbroker.core.log.segment import DamagedRange
+    from zbroker.core.log.verifier import ScannedBatch, VerificationReport
     from zbroker.formats.record_json import OutputRecord
-    from zbroker.log.comparison import Comparison
-    from zbroker.log.segment import DamagedRange
-    from zbroker.log.verifier import ScannedBatch, VerificationReport
     from zbroker.node.disk.log_folders import LogFolder
 
 METADATA_FILES = frozenset({"vote-state", "cluster-id", "disk-tokens", "snapshot", "incoming-snapshot"})
@@ -65,7 +65,7 @@ def show(path: Path, records: bool, as_json: bool) -> None:
 
 
 def _show_logs(folders: list[LogFolder], *, records: bool, as_json: bool) -> None:
-    from zbroker.log.verifier import ScannedBatch, StoredMarkers, scan_segment
+    from zbroker.core.log.verifier import ScannedBatch, StoredMarkers, scan_segment
 
     for folder in folders:
         files = folder.files
@@ -91,7 +91,7 @@ def _show_logs(folders: list[LogFolder], *, records: bool, as_json: bool) -> Non
 
 
 def _batch_line(found: ScannedBatch | DamagedRange) -> str:
-    from zbroker.log.segment import DamagedRange
+    from zbroker.core.log.segment import DamagedRange
     from zbroker.protocol.markers import read_marker
 
     if isinstance(found, DamagedRange):
@@ -140,7 +140,7 @@ def _batch_json(
 ) -> str:
     import msgspec
 
-    from zbroker.log.segment import DamagedRange
+    from zbroker.core.log.segment import DamagedRange
     from zbroker.protocol.markers import read_marker
 
     line: dict[str, Any] = {"log": folder.title, "segment": str(folder.root / segment)}
@@ -170,9 +170,9 @@ def _header_facts(batch: ScannedBatch) -> dict[str, Any]:
 def _read_records(folder: LogFolder, found: ScannedBatch | DamagedRange, outcome: str) -> list[OutputRecord] | str:
     """A batch's records as `consume --json` writes them, or a sentence that says why they cannot be read."""
     from zbroker.client.records import Record
+    from zbroker.core.log.segment import DamagedRange
+    from zbroker.core.log.set_aside import first_missing_offset
     from zbroker.formats.record_json import record_to_json
-    from zbroker.log.segment import DamagedRange
-    from zbroker.log.set_aside import first_missing_offset
     from zbroker.protocol.batch import decode_records
     from zbroker.protocol.markers import plain_header
 
@@ -258,8 +258,8 @@ class VerifiedLog(NamedTuple):
 
 def _verify(folder: LogFolder) -> VerificationReport:
     """The report on a partition, or on a single segment if that is all that was named."""
-    from zbroker.log.verifier import verify_folder
-    from zbroker.metadata.bootstrap import FOLDER as METADATA
+    from zbroker.core.log.verifier import verify_folder
+    from zbroker.core.metadata.bootstrap import FOLDER as METADATA
     from zbroker.node.disk.log_folders import read_snapshot
 
     report = verify_folder(folder.files, folder.folder)
@@ -341,7 +341,7 @@ def compare_replicas(found: list[VerifiedLog]) -> list[ReplicaPair]:
     Replicas have the same path below their arguments. If each argument has only one log, these are replicas of one
     partition, whatever their folders are called.
     """
-    from zbroker.log.comparison import LogCopy, compare_copies
+    from zbroker.core.log.comparison import LogCopy, compare_copies
 
     single = len({one.path for one in found}) == len(found)
     partitions: dict[str, list[VerifiedLog]] = {}

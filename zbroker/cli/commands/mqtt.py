@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from zbroker._util.text import escape_text
+from zbroker.base.text import escape_text
 from zbroker.cli.commands.node import LogFormat, exit_with_node, log_options
 from zbroker.cli.errors import CommandGroup
 from zbroker.cli.formatting import align_facts
@@ -17,7 +17,7 @@ from zbroker.errors import UnknownGroup, UnknownTopic
 
 if TYPE_CHECKING:
     from zbroker import Admin
-    from zbroker.mqtt.status import SessionStatus
+    from zbroker.gateways.mqtt.status import SessionStatus
 
 
 @click.group(
@@ -37,7 +37,7 @@ def init(admin: Admin) -> None:
 
     Topics that exist stay as they are. Create the topics of `mqtt_routes` with `zbroker topic create`.
     """
-    from zbroker.mqtt_shared.routes import OWN_TOPICS
+    from zbroker.shared.mqtt.routes import OWN_TOPICS
 
     for name, settings in OWN_TOPICS.items():
         is_new = admin.create_topics([name], exist_ok=True, **settings)  # type: ignore[arg-type]
@@ -53,8 +53,8 @@ def status(as_json: bool, servers: str, timeout: float) -> None:
     A clean session is saved only if it has a will. Backlogs and retained messages are up to 10 seconds old.
     """
     from zbroker.client.table.table import KeyValueTable
-    from zbroker.mqtt.status import status_of
-    from zbroker.mqtt_shared.routes import GROUP, STATE_TOPIC
+    from zbroker.gateways.mqtt.status import status_of
+    from zbroker.shared.mqtt.routes import GROUP, STATE_TOPIC
 
     try:
         with KeyValueTable(servers, STATE_TOPIC, request_timeout=timeout) as table:
@@ -147,9 +147,9 @@ def serve(
 
     import msgspec
 
-    from zbroker.mqtt.process.main import run_server
-    from zbroker.mqtt_shared.settings import MqttSettings
+    from zbroker.gateways.mqtt.process.main import run_server
     from zbroker.node.monitoring import event_log, stderr_writer
+    from zbroker.shared.mqtt.settings import MqttSettings
 
     stderr_writer.replace_stderr()
     event_log.configure(log_format, log_level)

@@ -34,7 +34,8 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeVar
 
 import click
 
-from zbroker._system.node_processes import (
+from zbroker.base.signals import handling_signals, not_ignored
+from zbroker.base.system.node_processes import (
     KILL_COMMAND,
     OWN_SESSION,
     ask_to_stop,
@@ -42,20 +43,19 @@ from zbroker._system.node_processes import (
     terminate_self,
     watch_parent,
 )
-from zbroker._system.signals import STOP_SIGNALS
-from zbroker._util.signals import handling_signals, not_ignored
-from zbroker._util.text import command_line, escape_text, set_variable
+from zbroker.base.system.signals import STOP_SIGNALS
+from zbroker.base.text import command_line, escape_text, set_variable
 from zbroker.cli.help import epilog
 from zbroker.cli.http_options import WEB_PORT
 from zbroker.cli.parsing import LocalPath, WholeNumber
 from zbroker.cli.terminal import print_error, print_info
 from zbroker.errors import ConfigError
-from zbroker.machines import SEVERAL_NODES
 from zbroker.node import development
+from zbroker.shared.placement.machines import SEVERAL_NODES
 
 if TYPE_CHECKING:
-    from zbroker.config import Config
-    from zbroker.mqtt_shared.routes import Route
+    from zbroker.node.config import Config
+    from zbroker.shared.mqtt.routes import Route
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -106,7 +106,7 @@ def run(config: Path, log_format: LogFormat, log_level: str, stop_with_stdin: bo
     `services:` again.
     """
     gc.set_threshold(0)  # while modules are loaded there is nothing to collect; the node sets its own thresholds
-    from zbroker.config import load
+    from zbroker.node.config import load
 
     _write_stderr_by_thread()
     if stop_with_stdin:
@@ -229,7 +229,7 @@ def dev(
             key = data.absolute() / DEV_KEY if keys else None
             _apply_resources(services, routes, files, write, port, key, [os.getpid()] if nodes == 1 else children)
         if nodes == 1:
-            from zbroker.config import load
+            from zbroker.node.config import load
 
             return _run_node(load(files["node1"]), log_format, log_level, files["node1"])
         return _run_cluster(files, port, log_format, log_level, children)
@@ -237,7 +237,7 @@ def dev(
 
 def _mqtt_routes(services: Path | None, *, has_server: bool) -> tuple[Route, ...] | None:
     """Returns the routes in the services' file for the MQTT server, or None if there is no server."""
-    from zbroker.config.mqtt import routes_in_file
+    from zbroker.node.config.mqtt import routes_in_file
 
     routes = () if services is None else routes_in_file(services)
     if routes and not has_server:
@@ -247,7 +247,7 @@ def _mqtt_routes(services: Path | None, *, has_server: bool) -> tuple[Route, ...
 
 def _plain_ports(nodes: int, port: int, kafka: int | None, chosen: int | None, mqtt: int | None = None) -> list[int]:
     """Returns each node's plain port. A port that was not asked for must not be in the way of anything."""
-    from zbroker._util.plain_address import PLAIN_PORT, free_port
+    from zbroker.base.plain_address import PLAIN_PORT, free_port
 
     if chosen is not None:
         return list(range(chosen, chosen + nodes)) if chosen else []
@@ -268,7 +268,7 @@ def exit_with_node() -> None:
 
 def _note_web_port(nodes: int, port: int) -> None:
     """Says if a node has the default port of `zbroker web`, where `curl` would get no sensible answer."""
-    from zbroker.config.addresses import PORTS_PER_NODE
+    from zbroker.node.config.addresses import PORTS_PER_NODE
 
     index, offset = divmod(WEB_PORT - port, PORT_STEP)
     if 0 <= index < nodes and offset < PORTS_PER_NODE:
@@ -280,7 +280,7 @@ def _note_web_port(nodes: int, port: int) -> None:
 
 def _check_services(files: Mapping[str, Path]) -> None:
     from zbroker.cli.config_files.service_check import check_services
-    from zbroker.config import load
+    from zbroker.node.config import load
 
     warnings = [warning for file in files.values() for warning in check_services(load(file))]
     for warning in dict.fromkeys(warnings):
@@ -331,7 +331,7 @@ def _write_stderr_by_thread() -> None:
 
 
 def _make_dev_key(file: Path, port: int) -> None:
-    from zbroker.security.keys import cluster_key
+    from zbroker.shared.security.keys import cluster_key
 
     if not file.exists():
         file.parent.mkdir(parents=True, exist_ok=True)
@@ -344,7 +344,7 @@ def _dev_gateway(port: int) -> dict[str, Any]:
 
 
 def _dev_config(folder: Path, port: int, keys: bool, kafka: int | None, plain: Sequence[int]) -> Config:
-    from zbroker.config import loads
+    from zbroker.node.config import loads
 
     settings = {
         "node": "node1",

@@ -12,13 +12,13 @@ from urllib.parse import urlsplit
 
 import click
 
-from zbroker._util.extras import missing_extra
+from zbroker.base.extras import missing_extra
 from zbroker.cli.help import epilog
 from zbroker.cli.parsing import GroupName, ParsedText, TopicName, client_options, parse_seconds
 from zbroker.cli.terminal import log_to_stderr, print_error, print_info
 
 if TYPE_CHECKING:
-    from zbroker.notify.destination import Destination
+    from zbroker.operations.notify.destination import Destination
 
 URLS_VARIABLE = "ZBROKER_NOTIFY"
 
@@ -148,8 +148,8 @@ def notify(
         return
 
     from zbroker.client.admin.batch_client import BatchClient
-    from zbroker.notify.context import Context, NotifySettings
-    from zbroker.notify.run import Notifier
+    from zbroker.operations.notify.context import Context, NotifySettings
+    from zbroker.operations.notify.run import Notifier
 
     log_to_stderr()
     settings = NotifySettings(
@@ -197,7 +197,7 @@ def _open_destinations(urls: Sequence[str]) -> list[Destination]:
     if importlib.util.find_spec("apprise") is None:
         raise click.ClickException(missing_extra("this command", "notify"))
 
-    from zbroker.notify.destination import BadUrl, open_destinations
+    from zbroker.operations.notify.destination import BadUrl, open_destinations
 
     if not urls and (from_variable := os.environ.get(URLS_VARIABLE, "").strip()):
         urls = [from_variable]
@@ -210,8 +210,8 @@ def _open_destinations(urls: Sequence[str]) -> list[Destination]:
 def _send_test(destinations: Sequence[Destination]) -> None:
     import socket
 
-    from zbroker.notify.messages import Message
-    from zbroker.notify.splitting import NotDelivered
+    from zbroker.operations.notify.messages import Message
+    from zbroker.operations.notify.splitting import NotDelivered
 
     text = f"This is a test of `zbroker notify` on {socket.gethostname()}. Problems will be reported here."
     has_failed = False

@@ -7,15 +7,15 @@ import socket
 
 import click
 
-from zbroker._util.plain_address import NO_SOCKET, PLAIN_PORT, PLAIN_SETTING, open_plain_port
+from zbroker.base.plain_address import NO_SOCKET, PLAIN_PORT, PLAIN_SETTING, open_plain_port
+from zbroker.base.units import Address, UnitError, parse_servers
 from zbroker.cli.commands.node import LogFormat, exit_with_node, log_options
 from zbroker.cli.help import epilog
 from zbroker.cli.parsing import ParsedText, client_options
-from zbroker.units import Address, UnitError, parse_servers
 
 
 def _parse_listen(text: str) -> Address:
-    from zbroker.config.addresses import http_address
+    from zbroker.node.config.addresses import http_address
 
     listen = http_address(text)
     if not ipaddress.ip_address(listen.host).is_loopback:
@@ -44,9 +44,9 @@ def plain(
     """
     if for_node is not None:
         exit_with_node()
+    from zbroker.gateways.plain.server import run_port
     from zbroker.node.monitoring import event_log, stderr_writer
-    from zbroker.plain.server import run_port
-    from zbroker.security.keys import find_key
+    from zbroker.shared.security.keys import find_key
 
     key = find_key(None)
     if for_node in (None, NO_SOCKET):

@@ -20,9 +20,9 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Literal
 
 import click
 
-from zbroker import units
-from zbroker._util.extras import missing_extra
-from zbroker._util.text import END_OF_INPUT
+from zbroker.base import units
+from zbroker.base.extras import missing_extra
+from zbroker.base.text import END_OF_INPUT
 from zbroker.cli.errors import error_sentence
 from zbroker.cli.formatting import format_count, format_size
 from zbroker.cli.help import SectionedCommand, epilog
@@ -320,7 +320,7 @@ def produce(
     check_file_options(how, is_csv=as_csv, is_jsonl=jsonl, is_parquet=parquet is not None)
     check_separator(separator, null)
     from zbroker import Producer, job_headers
-    from zbroker.schemas.encodings import has_packed_numbers
+    from zbroker.shared.schemas.encodings import has_packed_numbers
 
     headers = [*record_headers, *job_headers(**(delay or not_before or {}))]
     log_to_stderr()
@@ -423,7 +423,7 @@ def _look_up_topic(
 ) -> tuple[int, TopicSchema | None]:
     """Returns a topic's `max_batch` and schema. Raises unless a server answers, and has the topic and partition."""
     from zbroker.errors import Forbidden
-    from zbroker.security.rights import forbidden
+    from zbroker.shared.security.rights import forbidden
 
     with open_admin(servers, timeout) as admin:
         try:

@@ -11,16 +11,16 @@ from pathlib import Path
 
 import click
 
-from zbroker._util.extras import missing_extra
-from zbroker.archive.locations import check_location
+from zbroker.base.extras import missing_extra
+from zbroker.base.units import parse_size
 from zbroker.cli import terminal
 from zbroker.cli.help import epilog
 from zbroker.cli.parsing import LocalPath, ParsedText, check_exclusive, check_output_file, client_options
 from zbroker.cli.query_results.interruption import run_interruptibly
+from zbroker.data.archive.locations import check_location
 from zbroker.errors import InvalidRequest
 from zbroker.formats.times import now_ms, parse_time
 from zbroker.formats.zones import parse_zone
-from zbroker.units import parse_size
 
 PLOT_SUFFIXES = (".png", ".svg", ".pdf")
 
@@ -99,7 +99,7 @@ def query(
     Each topic is a table, with the columns _key, _timestamp, _partition and _offset, and a column for each field of
     its JSON values. SQL is one query in DuckDB's dialect, or - to read it from standard input.
     """
-    from zbroker.queries.query import check_extra
+    from zbroker.data.queries.query import check_extra
 
     check_exclusive(csv=as_csv, json=as_json, parquet=parquet, plot=plot)
     for name, value in {
@@ -122,7 +122,7 @@ def query(
         sql = read_sql()
     if follow:
         from zbroker.cli.query_results.following import follow_query
-        from zbroker.views.definition import Definition
+        from zbroker.data.views.definition import Definition
 
         first = "" if since is None else start or ""
         definition = Definition(sql, start=first, time_zone=time_zone or "", archive=archive or "")
@@ -132,8 +132,8 @@ def query(
 
     from zbroker.cli.query_results import query_output, query_plot
     from zbroker.client.admin.batch_client import BatchClient
-    from zbroker.queries.session import QuerySession, explaining_errors
-    from zbroker.queries.topic_table import Selection
+    from zbroker.data.queries.session import QuerySession, explaining_errors
+    from zbroker.data.queries.topic_table import Selection
 
     with printing_long_errors(), contextlib.ExitStack() as stack:
         bar = stack.enter_context(contextlib.ExitStack())

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from zbroker._util.text import command_line
+from zbroker.base.text import command_line
 from zbroker.cli.errors import CommandGroup
 from zbroker.cli.formatting import align_facts, format_count, format_known, format_timestamp
 from zbroker.cli.help import epilog
@@ -52,7 +52,7 @@ _PLACE = re.compile(r"([^/]+)/([0-9]{1,9})/([0-9]{1,18})")
 
 
 def _read_setting(text: str) -> tuple[str, str]:
-    from zbroker.queue_settings import settings_to_send
+    from zbroker.shared.queue_settings import settings_to_send
 
     name, equals, value = text.partition("=")
     if not equals:
@@ -93,7 +93,7 @@ class _DeclareCommand(click.Command):
     """Adds the queue settings to the help. They are imported only then, which keeps other help pages fast."""
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        from zbroker.queue_settings import SETTINGS, QueueSettings
+        from zbroker.shared.queue_settings import SETTINGS, QueueSettings
 
         super().format_options(ctx, formatter)
         defaults = QueueSettings().to_strings()

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from zbroker._util.text import command_line
+from zbroker.base.text import command_line
 from zbroker.cli.errors import CommandGroup
 from zbroker.cli.help import epilog
 from zbroker.cli.parsing import TopicName, json_option, with_admin
@@ -166,7 +166,7 @@ def check(admin: Admin, name: str, file: str, encoding: Encoding | None, message
 
     This changes nothing. The exit status is 1 if any records do not fit.
     """
-    from zbroker.schemas.mistakes import ignored_keywords
+    from zbroker.shared.schemas.mistakes import ignored_keywords
 
     chosen = _read_schema(admin, name, file, encoding, message)
     found = admin.check_schema(name, **chosen)
@@ -210,7 +210,7 @@ def _print_document(document: dict[str, Any]) -> None:
 
 def _read_schema(admin: Admin, name: str, file: str, encoding: Encoding | None, message: str | None) -> dict[str, Any]:
     """Returns the arguments of `Admin.check_schema` for a file. Missing options stay as the topic has them."""
-    from zbroker.config.schema_file import read_descriptor_set, read_schema
+    from zbroker.node.config.schema_file import read_descriptor_set, read_schema
     from zbroker.protocol.messages import ProtobufSchema
 
     present = _present_schema(admin, name) if encoding in (None, "protobuf") else None

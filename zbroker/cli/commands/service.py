@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from zbroker._util.text import escape_text
+from zbroker.base.text import escape_text
 from zbroker.cli.errors import CommandGroup
 from zbroker.cli.formatting import align_facts, format_known, format_seconds, format_timestamp
 from zbroker.cli.help import epilog

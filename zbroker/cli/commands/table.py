@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from zbroker._system.signals import HANG_UP, STOP_SIGNALS
-from zbroker._util.signals import handling_signals, not_ignored
+from zbroker.base.signals import handling_signals, not_ignored
+from zbroker.base.system.signals import HANG_UP, STOP_SIGNALS
 from zbroker.cli import terminal
 from zbroker.cli.errors import CommandGroup
 from zbroker.cli.help import epilog
@@ -211,7 +211,7 @@ def lock(
 
 def _run_while_held(command: Sequence[str], held: TableLock) -> int:
     """Runs a command until it ends or the lock is lost, and returns its exit status as a shell would."""
-    from zbroker._system.children import Keeper
+    from zbroker.base.system.children import Keeper
 
     environment = {**os.environ, "ZBROKER_FENCING_NUMBER": str(held.fencing_number)}
     received: list[int] = []

@@ -1,6 +1,6 @@
 """`zbroker topic`: creates, lists, describes, changes, moves and deletes topics.
 
-`zbroker.topics` knows which settings there are. The controller decides which replicas may be given up.
+`zbroker.shared.topics` knows which settings there are. The controller decides which replicas may be given up.
 """
 
 from __future__ import annotations
@@ -15,9 +15,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from zbroker._util.extras import missing_extra
-from zbroker._util.text import command_line
-from zbroker.archive.locations import check_location
+from zbroker.base.extras import missing_extra
+from zbroker.base.text import command_line
 from zbroker.cli.commands.cluster import awaited_replicas
 from zbroker.cli.errors import CommandGroup
 from zbroker.cli.formatting import align_facts, format_count, format_known, format_record_rate, format_size
@@ -49,6 +48,7 @@ from zbroker.cli.terminal import (
     progress_bar,
 )
 from zbroker.client.reachability import down_nodes
+from zbroker.data.archive.locations import check_location
 from zbroker.errors import InvalidRequest, InvalidSetting, UnknownTopic
 from zbroker.formats.times import Start
 from zbroker.protocol.view_notes import is_view_note
@@ -56,7 +56,7 @@ from zbroker.protocol.view_notes import is_view_note
 if TYPE_CHECKING:
     from zbroker import Admin
     from zbroker.client.records import ClusterDescription, PartitionDescription, TopicDescription
-    from zbroker.topics import TopicSettings
+    from zbroker.shared.topics import TopicSettings
 
 Settings = dict[str, Any]
 
@@ -71,7 +71,7 @@ _NUMBERS = ("partition", "epoch", "start", "end", "records", "size", "unpacked",
 
 def _read_setting(text: str) -> tuple[str, str]:
     """Reads `KEY=VALUE`, and checks it as far as that is possible without a server."""
-    from zbroker.topics import parse_setting
+    from zbroker.shared.topics import parse_setting
 
     name, equals, value = text.partition("=")
     if not equals:
@@ -381,7 +381,7 @@ def _merge_settings(pairs: tuple[tuple[str, str], ...], **options: int | None) -
 
 
 def _print_setting_hints(made: TopicDescription, given: Settings) -> None:
-    from zbroker.topics import SETTINGS, TopicSettings, parse_settings
+    from zbroker.shared.topics import SETTINGS, TopicSettings, parse_settings
 
     known = {name: value for name, value in made.settings.items() if name in SETTINGS}
     for sentence in find_ineffective_settings(TopicSettings(**parse_settings(known)), given):  # type: ignore[arg-type]
@@ -393,11 +393,11 @@ def find_ineffective_settings(settings: TopicSettings, given: Iterable[str]) -> 
 
     The topic keeps them all the same, since the other settings may change one day.
 
-    >>> from zbroker.topics import TopicSettings
+    >>> from zbroker.shared.topics import TopicSettings
     >>> find_ineffective_settings(TopicSettings(fsync="always"), ["partitions", "fsync_interval"])
     ['fsync_interval has no effect while fsync is always']
     """
-    from zbroker.topics import SEGMENT_SIZE_MIN
+    from zbroker.shared.topics import SEGMENT_SIZE_MIN
 
     found = []
     smallest = max(settings.max_batch, min(settings.segment_size, SEGMENT_SIZE_MIN))

@@ -10,17 +10,23 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from zbroker._system import WINDOWS
-from zbroker._system.file_names import local_name
-from zbroker._system.terminal import is_terminal
-from zbroker._util.encodings import detect_encoding
-from zbroker._util.text import command_line, format_count
+from zbroker.base.encodings import detect_encoding
+from zbroker.base.system import WINDOWS
+from zbroker.base.system.file_names import local_name
+from zbroker.base.system.terminal import is_terminal
+from zbroker.base.text import command_line, format_count
 from zbroker.cli.errors import CommandGroup
 from zbroker.cli.help import epilog
 from zbroker.cli.parsing import LocalPath, json_option, with_admin, yes_option
 from zbroker.cli.terminal import confirm, print_error, print_info, print_json, print_line, print_table
-from zbroker.deploy.resources.user_entries import expand_apps, needs_key, password_advice, read_users, user_differences
 from zbroker.errors import ConfigError
+from zbroker.operations.deploy.resources.user_entries import (
+    expand_apps,
+    needs_key,
+    password_advice,
+    read_users,
+    user_differences,
+)
 
 if TYPE_CHECKING:
     from zbroker import Admin, User
@@ -66,7 +72,7 @@ def _key_file(name: str) -> Path:
 
 
 def _describe(user: User) -> str:
-    from zbroker.security.rights import grants_of
+    from zbroker.shared.security.rights import grants_of
 
     return ", ".join(grants_of(user)) or "none"
 
@@ -78,7 +84,7 @@ def _user_with(name: str, rights: dict[str, Any]) -> User:
 
 
 def _refuse_literal_patterns(wanted: list[User], known: list[User]) -> None:
-    from zbroker.security.rights import literal_patterns
+    from zbroker.shared.security.rights import literal_patterns
 
     for sentence in literal_patterns(wanted, {one.name: one for one in known}):
         raise click.ClickException(f"nothing was changed: {sentence}")
@@ -247,8 +253,8 @@ def _read_password() -> str:
 
 def _import_passwords(admin: Admin, name: str) -> None:
     """Imports the usable lines, and fails afterwards if there are others."""
-    from zbroker.security.password_file import parse_password_file
-    from zbroker.security.rights import grants_of
+    from zbroker.shared.security.password_file import parse_password_file
+    from zbroker.shared.security.rights import grants_of
 
     try:
         with click.open_file(name, "rb") as file:
@@ -312,8 +318,8 @@ def apply(admin: Admin, file: Path, dry_run: bool, yes: bool) -> None:
 
 def _read_users_file(file: Path) -> list[User]:
     """Returns the users of `user apply`. The error for a file of resources names the command that takes it."""
-    from zbroker.config import yaml
-    from zbroker.deploy.resources.file import SECTIONS
+    from zbroker.node.config import yaml
+    from zbroker.operations.deploy.resources.file import SECTIONS
 
     content = yaml.read(file)
     try:

@@ -12,22 +12,22 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from zbroker._util.working_folder import working_folder
-from zbroker.archive.locations import check_location
+from zbroker.base.units import parse_duration, parse_size
+from zbroker.base.working_folder import working_folder
 from zbroker.cli.errors import CommandGroup, advising_to_wait, error_sentence
 from zbroker.cli.help import epilog
 from zbroker.cli.parsing import ParsedText, TopicName, client_options, wait_for_cluster_option
 from zbroker.cli.query_results.interruption import start_thread
 from zbroker.cli.terminal import log_to_stderr, print_error, print_info
+from zbroker.data.archive.locations import check_location
 from zbroker.errors import InvalidRequest
 from zbroker.formats.times import now_ms, parse_time
 from zbroker.formats.zones import parse_zone
-from zbroker.units import parse_duration, parse_size
 
 if TYPE_CHECKING:
-    from zbroker.views.definition import Definition
-    from zbroker.views.view import Messages
-    from zbroker.views.worker import Settings, Worker
+    from zbroker.data.views.definition import Definition
+    from zbroker.data.views.view import Messages
+    from zbroker.data.views.worker import Settings, Worker
 
 TICK_S = 1.0
 STOP_S = 5.0
@@ -133,7 +133,7 @@ def run(ctx: click.Context, /, **options: Any) -> None:
     raises the finding view_failing, and keeps trying.
     """
     from zbroker.cli.commands.query import read_sql
-    from zbroker.queries.query import check_extra
+    from zbroker.data.queries.query import check_extra
 
     check_extra()
     if options["sql"] == "-":
@@ -143,7 +143,7 @@ def run(ctx: click.Context, /, **options: Any) -> None:
         ctx.with_resource(working_folder(options["config"].absolute().parent))
     log_to_stderr()
 
-    from zbroker.views.worker import Worker
+    from zbroker.data.views.worker import Worker
 
     is_named = options["config"] is not None
     worker = Worker(definitions, settings, partial(_messages, is_named=is_named), error_sentence)
@@ -182,7 +182,7 @@ def read_views(ctx: click.Context, options: Mapping[str, Any]) -> tuple[dict[str
 
 
 def _messages(name: str, *, is_named: bool) -> Messages:
-    from zbroker.views.view import Messages
+    from zbroker.data.views.view import Messages
 
     prefix = f"{name}: " if name else ""
     warn_prefix = prefix if is_named else ""
@@ -191,7 +191,7 @@ def _messages(name: str, *, is_named: bool) -> Messages:
 
 def _work(worker: Worker) -> None:
     """Runs a worker in a thread, because DuckDB lets no signal through, and reports its troubles meanwhile."""
-    from zbroker.views.findings import Reporter
+    from zbroker.data.views.findings import Reporter
 
     outcome = start_thread(worker.run)
     reporter = Reporter(worker.client)
@@ -214,7 +214,7 @@ def _work(worker: Worker) -> None:
 def _report_errors(worker: Worker, *, is_named: bool) -> None:
     """Ends the command with the errors that have ended its views."""
     from zbroker.cli.commands.query import printing_long_errors
-    from zbroker.views.view import Replaced
+    from zbroker.data.views.view import Replaced
 
     errors = worker.errors
     for name, error in errors.items():

@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Any
 import click
 from click.core import ParameterSource
 
-from zbroker._util.origins import parse_origin
+from zbroker.base.origins import parse_origin
+from zbroker.base.units import Address, parse_address
 from zbroker.cli.help import epilog
 from zbroker.cli.http_options import (
     FILE,
@@ -23,10 +24,9 @@ from zbroker.cli.http_options import (
 )
 from zbroker.cli.parsing import ParsedText, client_options
 from zbroker.cli.terminal import log_to_stderr, print_info
-from zbroker.units import Address, parse_address
 
 if TYPE_CHECKING:
-    from zbroker.web.app import WebSettings
+    from zbroker.gateways.web.app import WebSettings
 
 
 def _read_settings(ctx: click.Context) -> WebSettings:
@@ -41,10 +41,10 @@ def _read_settings(ctx: click.Context) -> WebSettings:
         raise click.UsageError(f"--static: there is no folder {static}")
     check_web_extra("zbroker web")
 
-    from zbroker._util.http_hosts import host_name
-    from zbroker.security.keys import find_key
-    from zbroker.web.app import WebSettings
-    from zbroker.web.users import administrator_refused
+    from zbroker.base.http_hosts import host_name
+    from zbroker.gateways.web.app import WebSettings
+    from zbroker.gateways.web.users import administrator_refused
+    from zbroker.shared.security.keys import find_key
 
     key = find_key(None)
     anonymous_key = find_key(options["anonymous"] or "")
@@ -144,7 +144,7 @@ def web(listen: Address, tls_cert: str | None, tls_key: str | None, **_others: A
     """
     settings = _read_settings(click.get_current_context())
 
-    from zbroker.web.server import serve
+    from zbroker.gateways.web.server import serve
 
     url = f"{'https' if tls_cert else 'http'}://{listen}/"
     log_to_stderr()

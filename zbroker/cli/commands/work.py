@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING
 
 import click
 
-from zbroker._system.signals import HANG_UP, STOP_SIGNALS
-from zbroker._util.lease_limit import LEASES_MAX
-from zbroker._util.signals import handling_signals, not_ignored
+from zbroker.base.lease_limit import LEASES_MAX
+from zbroker.base.signals import handling_signals, not_ignored
+from zbroker.base.system.signals import HANG_UP, STOP_SIGNALS
 from zbroker.cli.commands.queue import set_option
 from zbroker.cli.errors import advising_to_wait
 from zbroker.cli.help import epilog
@@ -30,7 +30,7 @@ from zbroker.formats.message_parts import OmittedParts
 
 if TYPE_CHECKING:
     from zbroker import Job, QueueWorker
-    from zbroker._system.children import Child, Keeper
+    from zbroker.base.system.children import Child, Keeper
 
 REJECT_STATUS = 65
 """`EX_DATAERR` of sysexits.h: the input is wrong."""
@@ -120,7 +120,7 @@ def work(
     exits for any reason.
     """
     from zbroker import QueueWorker
-    from zbroker._system.children import Keeper
+    from zbroker.base.system.children import Keeper
 
     if concurrency + prefetch > LEASES_MAX:
         raise click.UsageError(

@@ -8,10 +8,10 @@ from typing import Any
 
 import click
 
-from zbroker.bridge.settings import BridgeSettings, OptionError, without_passwords
 from zbroker.cli.config_files.options import params_by_key, read_option, read_options
-from zbroker.config import yaml
+from zbroker.data.bridge.settings import BridgeSettings, OptionError, without_passwords
 from zbroker.errors import ConfigError
+from zbroker.node.config import yaml
 
 SHARED = ("servers", "key", "timeout")
 """The options that can hold for all bridges."""

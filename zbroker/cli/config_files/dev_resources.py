@@ -9,15 +9,15 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from zbroker._util.text import command_line
+from zbroker.base.text import command_line
 from zbroker.cli.terminal import print_error, print_info
 from zbroker.client.admin.batch_client import BatchClient
-from zbroker.config.cluster_folders import RESOURCES, SHARED
-from zbroker.deploy.resources.apply import Application, read_present
-from zbroker.deploy.resources.changes import interim
-from zbroker.deploy.resources.file import Resources, read_resources
 from zbroker.errors import NotReady, ZBrokerError
-from zbroker.mqtt_shared.routes import Route
+from zbroker.node.config.cluster_folders import RESOURCES, SHARED
+from zbroker.operations.deploy.resources.apply import Application, read_present
+from zbroker.operations.deploy.resources.changes import interim
+from zbroker.operations.deploy.resources.file import Resources, read_resources
+from zbroker.shared.mqtt.routes import Route
 
 START_S = 120.0
 POLL_S = 0.1

@@ -8,9 +8,9 @@ from typing import Any
 
 import click
 
-from zbroker.config.yaml import YamlValue
 from zbroker.errors import ConfigError
-from zbroker.security.keys import find_key
+from zbroker.node.config.yaml import YamlValue
+from zbroker.shared.security.keys import find_key
 
 
 def params_by_key(ctx: click.Context) -> dict[str, click.Parameter]:

@@ -16,21 +16,21 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from zbroker._util.path_probe import unanswered
-from zbroker._util.tls import server_context
-from zbroker._util.working_folder import working_folder
-from zbroker.bridge.settings import without_passwords
+from zbroker.base.path_probe import unanswered
+from zbroker.base.tls import server_context
+from zbroker.base.units import Address
+from zbroker.base.working_folder import working_folder
 from zbroker.cli.http_options import ServerCommand
 from zbroker.cli.programs import check_program
-from zbroker.config.addresses import PORTS_PER_NODE
-from zbroker.config.services import SUB_NEEDS_NODE, ServiceConfig
+from zbroker.data.bridge.settings import without_passwords
 from zbroker.errors import ConfigError, ZBrokerError
+from zbroker.node.config.addresses import PORTS_PER_NODE
+from zbroker.node.config.services import SUB_NEEDS_NODE, ServiceConfig
 from zbroker.node.services import launch, references
-from zbroker.security.keys import read_key
-from zbroker.units import Address
+from zbroker.shared.security.keys import read_key
 
 if TYPE_CHECKING:
-    from zbroker.config import Config
+    from zbroker.node.config import Config
 
 APP_TIMEOUT_S = 120
 _SAVED_BY_WINDOWS = re.compile(rb"\xef\xbb\xbf|\xff\xfe|[^\0]*\r\n")
@@ -232,12 +232,12 @@ def _check_bridges(service: ServiceConfig, ctx: click.Context) -> None:
 def _check_views(ctx: click.Context) -> None:
     """Checks the options and the SQL's syntax. Its names need the cluster."""
     from zbroker.cli.commands.view import read_views
-    from zbroker.queries.query import check_extra
+    from zbroker.data.queries.query import check_extra
 
     check_extra()
     import duckdb
 
-    from zbroker.queries.names import check_syntax
+    from zbroker.data.queries.names import check_syntax
 
     definitions, _ = read_views(ctx, ctx.params)
     with duckdb.connect() as connection:

@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from zbroker.cli.config_files.options import params_by_key, read_option, read_options
-from zbroker.config import yaml
+from zbroker.data.views.definition import Definition
+from zbroker.data.views.rules import check_options
 from zbroker.errors import InvalidRequest
-from zbroker.views.definition import Definition
-from zbroker.views.rules import check_options
+from zbroker.node.config import yaml
 
 if TYPE_CHECKING:
-    from zbroker.views.worker import Settings
+    from zbroker.data.views.worker import Settings
 
 OF_WORKER = ("servers", "key", "timeout", "memory", "until_end", "wait_for_cluster")
 """The options that hold for all views, since the views share their copies of topics."""
@@ -59,6 +59,6 @@ def definition_of(options: Mapping[str, Any]) -> Definition:
 
 def settings_of(options: Mapping[str, Any]) -> Settings:
     """Returns the worker's part of some options."""
-    from zbroker.views.worker import Settings
+    from zbroker.data.views.worker import Settings
 
     return Settings(**{name: options[name] for name in OF_WORKER})

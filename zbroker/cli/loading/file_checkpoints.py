@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from zbroker._util.text import quote_word
+from zbroker.base.text import quote_word
 from zbroker.cli.loading.key_spelling import Spelling
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.operations import ask

@@ -10,7 +10,7 @@ from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, BinaryIO, Protocol
 
-from zbroker._system.terminal import wait_for_input
+from zbroker.base.system.terminal import wait_for_input
 from zbroker.cli.loading.standard_input import InputStopped, is_file
 from zbroker.formats.csv_input import CsvReader
 from zbroker.formats.file_text import read_text

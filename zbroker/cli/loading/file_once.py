@@ -245,7 +245,7 @@ class OnceSender(RecordSender):
             return f"it has no key, which the compacted topic {topic.name!r} requires"
         if topic.schema is None or topic.schema.mode != "refuse":
             return ""
-        from zbroker.schemas.checker import checker_of
+        from zbroker.shared.schemas.checker import checker_of
 
         checker = checker_of(topic.schema)
         if misfits := checker.misfits(values):

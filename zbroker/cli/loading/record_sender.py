@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from zbroker import units
-from zbroker._util.log_limits import LogLimiter
+from zbroker.base import units
+from zbroker.base.log_limits import LogLimiter
 from zbroker.cli.errors import with_advice
 from zbroker.cli.formatting import format_count
 from zbroker.errors import (

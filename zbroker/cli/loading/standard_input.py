@@ -14,9 +14,9 @@ import threading
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, BinaryIO, cast
 
-from zbroker._system.signals import STOP_SIGNALS, signal_main_thread
-from zbroker._system.terminal import wait_for_input
-from zbroker._util.signals import handling_signals
+from zbroker.base.signals import handling_signals
+from zbroker.base.system.signals import STOP_SIGNALS, signal_main_thread
+from zbroker.base.system.terminal import wait_for_input
 
 SHORT_PAUSE_S = 0.05
 """A pipe that is silent for so long may stay so."""

@@ -9,16 +9,16 @@ import time
 import click
 import duckdb
 
-from zbroker._util.text import format_count
+from zbroker.base.text import format_count
 from zbroker.cli import terminal
 from zbroker.cli.query_results import query_output
 from zbroker.cli.query_results.interruption import run_interruptibly
 from zbroker.client.admin.batch_client import StreamsClient
-from zbroker.queries.session import MEMORY_BYTES, explaining_errors
-from zbroker.views.cache import Cache
-from zbroker.views.definition import Definition
-from zbroker.views.feeds import Feeds
-from zbroker.views.follow import Follower
+from zbroker.data.queries.session import MEMORY_BYTES, explaining_errors
+from zbroker.data.views.cache import Cache
+from zbroker.data.views.definition import Definition
+from zbroker.data.views.feeds import Feeds
+from zbroker.data.views.follow import Follower
 
 OTHER_LINES = 4
 """The lines of a terminal that the table's head, the summary and the cursor take."""

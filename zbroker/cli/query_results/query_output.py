@@ -14,12 +14,12 @@ from typing import Any
 
 import duckdb
 
-from zbroker._util.text import escape_text
+from zbroker.base.text import escape_text
 from zbroker.cli import terminal
+from zbroker.data.queries.json_rows import json_row, with_quoted_nan
+from zbroker.data.queries.statement import identifier
 from zbroker.formats.csv_output import text_cell
 from zbroker.formats.escapes import escape_json
-from zbroker.queries.json_rows import json_row, with_quoted_nan
-from zbroker.queries.statement import identifier
 
 ROWS_AT_ONCE = 2048
 GROUP_ROWS = 122_880

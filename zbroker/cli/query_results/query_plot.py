@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 import duckdb
 
-from zbroker._util.text import escape_text, format_count
+from zbroker.base.text import escape_text, format_count
 from zbroker.cli.query_results.query_output import are_numbers, replacing
 from zbroker.errors import InvalidRequest
 from zbroker.formats.zones import LocalZone

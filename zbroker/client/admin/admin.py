@@ -57,7 +57,7 @@ from zbroker.client.waiter import Waiter, run, thread_waiter
 from zbroker.errors import InvalidRequest, ZBrokerError, clone_error
 from zbroker.protocol.frames import HEAD_MAX, encode
 from zbroker.protocol.messages import ClusterEvent, Isolation, Message, SchemaEncoding, SchemaMode, User
-from zbroker.security.keys import KeyOption, find_key, read_key
+from zbroker.shared.security.keys import KeyOption, find_key, read_key
 
 REPLY_MARGIN = 2.0
 """Seconds beyond the timeout that the client's thread has to report the outcome."""

@@ -39,9 +39,9 @@ from zbroker.errors import Forbidden, NotReady, UnknownQueue, UnknownTopic, ZBro
 from zbroker.protocol import messages
 from zbroker.protocol.chunks import Batch, joined
 from zbroker.protocol.markers import is_blank
-from zbroker.security.read_probes import read_probes, refused_topics
-from zbroker.security.rights import forbidden
-from zbroker.topics import TRANSACTIONS_TOPIC
+from zbroker.shared.security.read_probes import read_probes, refused_topics
+from zbroker.shared.security.rights import forbidden
+from zbroker.shared.topics import TRANSACTIONS_TOPIC
 
 FRAME_MAX = 64 << 10
 """Bytes that every node takes in a frame."""

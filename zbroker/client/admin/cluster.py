@@ -13,14 +13,14 @@ from functools import partial
 from math import inf
 from time import monotonic
 
+from zbroker.base.units import Address
 from zbroker.client.admin.requests import AdminRequest, AdminRequests
 from zbroker.client.network.loop_connection import LoopConnection
 from zbroker.client.network.metadata import MetadataCache
 from zbroker.client.network.network_client import NetworkClient, ReplyOrError
 from zbroker.errors import Overloaded, ShuttingDown, ZBrokerError
 from zbroker.protocol import messages
-from zbroker.security.keys import KeyFile
-from zbroker.units import Address
+from zbroker.shared.security.keys import KeyFile
 
 REQUESTS_MAX = 500
 """Of one connection."""

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Literal
 
-from zbroker._util.text import command_line
+from zbroker.base.text import command_line
 from zbroker.client.admin.operations import Operation, ask, describe_topic, expect_reply, find_topic, metadata
 from zbroker.client.admin.requests import AdminRequest, GroupCoordinator
 from zbroker.client.network.request_size import split_partitions
@@ -36,9 +36,9 @@ from zbroker.errors import (
 )
 from zbroker.protocol import messages
 from zbroker.protocol.added_partitions import first_added_of, parse_mark
-from zbroker.protocol.lag import lag_and_deleted
-from zbroker.security.rights import forbidden
-from zbroker.topics import GROUPS_TOPIC
+from zbroker.shared.lag import lag_and_deleted
+from zbroker.shared.security.rights import forbidden
+from zbroker.shared.topics import GROUPS_TOPIC
 
 ResetTarget = (
     Literal["earliest", "latest"] | int | tuple[Literal["time", "last", "shift"], int] | Mapping[TopicPartition, int]

@@ -7,14 +7,14 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
+from zbroker.base.units import Address
 from zbroker.client.admin.disk_usage import size_of_copy
 from zbroker.client.records import MovePlan, MoveProgress, NodeShare, ServiceDescription
 from zbroker.errors import InvalidRequest
-from zbroker.machines import group_by_host
-from zbroker.placement import model, planner
 from zbroker.protocol import messages
-from zbroker.topics import is_internal
-from zbroker.units import Address
+from zbroker.shared.placement import model, planner
+from zbroker.shared.placement.machines import group_by_host
+from zbroker.shared.topics import is_internal
 
 PartitionKey = tuple[str, int]
 """A topic's id and a partition's number."""

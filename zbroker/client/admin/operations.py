@@ -11,6 +11,7 @@ from typing import Any, Literal, TypeVar, get_args
 
 import msgspec
 
+from zbroker.base.units import Address
 from zbroker.client.admin.disk_usage import disk_usage
 from zbroker.client.admin.requests import AdminRequest, Target
 from zbroker.client.logger import log
@@ -36,9 +37,8 @@ from zbroker.errors import (
     error_from_code,
 )
 from zbroker.protocol import messages
-from zbroker.security.rights import Right, forbidden
-from zbroker.topics import is_internal, no_limit_word
-from zbroker.units import Address
+from zbroker.shared.security.rights import Right, forbidden
+from zbroker.shared.topics import is_internal, no_limit_word
 
 Result = TypeVar("Result")
 Operation = Generator[list[AdminRequest], list[ReplyOrError], Result]

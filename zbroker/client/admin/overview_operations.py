@@ -12,7 +12,7 @@ from zbroker.client.admin.operations import Operation, ask, cluster_description,
 from zbroker.client.records import ClusterOverview, GroupDescription, TopicPartition
 from zbroker.errors import UnknownGroup
 from zbroker.protocol import messages
-from zbroker.topics import GROUPS_TOPIC
+from zbroker.shared.topics import GROUPS_TOPIC
 
 
 def events() -> Operation[list[messages.ClusterEvent]]:

@@ -16,7 +16,7 @@ from zbroker.client.network.routed_request import with_unknown_outcome
 from zbroker.client.records import JobDescription, QueueDescription
 from zbroker.errors import Forbidden, InvalidRequest, UnknownPartition, UnknownQueue, UnknownTopic, ZBrokerError
 from zbroker.protocol import messages
-from zbroker.queue_settings import check_queue_name, settings_to_send
+from zbroker.shared.queue_settings import check_queue_name, settings_to_send
 
 DESCRIBED_TOGETHER = 100
 """Requests of `queues` that are on their way at a time."""

@@ -12,6 +12,7 @@ from itertools import islice
 
 import msgspec
 
+from zbroker.base.units import Address
 from zbroker.client.network.backoff import RetryBackoff
 from zbroker.client.network.coordinator_locator import CoordinatorLocator, check_coordinator_reply
 from zbroker.client.network.loop_handler import LoopHandler
@@ -22,7 +23,6 @@ from zbroker.client.network.routes import AnyNode, OneNode, PartitionLeader
 from zbroker.client.records import TopicPartition
 from zbroker.errors import NotReady, ZBrokerError
 from zbroker.protocol import messages
-from zbroker.units import Address
 
 CHANGE_HEDGE_DELAY = 1.0
 """Seconds without an answer after which a change is sent to a second node. It has to reach the disks of a majority."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from zbroker.client.admin.operations import new_request_id
 from zbroker.errors import InvalidSetting, TopicExists
 from zbroker.protocol import messages
-from zbroker.topics import PARTITIONS_MAX
+from zbroker.shared.topics import PARTITIONS_MAX
 
 PROBE_PASSED = (InvalidSetting, TopicExists)
 """The answers to `manage_probe` for a user who has the right."""

@@ -10,7 +10,7 @@ from typing import Any, Literal, get_args
 
 import msgspec
 
-from zbroker._util.text import escape_text
+from zbroker.base.text import escape_text
 from zbroker.client.admin import operations
 from zbroker.client.admin.fetching import fetch_batches
 from zbroker.client.admin.operations import Operation, ask, find_topic, new_request_id
@@ -22,12 +22,12 @@ from zbroker.errors import ConfigError, InvalidSchema, OffsetOutOfRange, ZBroker
 from zbroker.protocol import messages
 from zbroker.protocol.messages import ProtobufSchema, SchemaEncoding, SchemaMode, TopicSchema
 from zbroker.protocol.unreadable import find_gap
-from zbroker.schemas import inference
-from zbroker.schemas.checker import VALUE_BYTES_MAX, Checker, checker_of, parse_document
-from zbroker.schemas.encodings import has_packed_numbers
-from zbroker.schemas.mistakes import check_mistakes, ignored_keywords
-from zbroker.schemas.models import model_schema
-from zbroker.schemas.protobuf import ProtobufChecker, protobuf_schema
+from zbroker.shared.schemas import inference
+from zbroker.shared.schemas.checker import VALUE_BYTES_MAX, Checker, checker_of, parse_document
+from zbroker.shared.schemas.encodings import has_packed_numbers
+from zbroker.shared.schemas.mistakes import check_mistakes, ignored_keywords
+from zbroker.shared.schemas.models import model_schema
+from zbroker.shared.schemas.protobuf import ProtobufChecker, protobuf_schema
 
 RECENT_RECORDS = 1000
 LARGE_BYTES_MAX = 8 << 20

@@ -7,14 +7,14 @@ from collections.abc import Collection
 
 from msgspec.structs import replace
 
-from zbroker._util.text import command_line
+from zbroker.base.text import command_line
+from zbroker.base.units import Address
 from zbroker.client.admin.operations import Operation, ask, new_request_id, optional_request
 from zbroker.client.network.node_features import NodeTooOld
 from zbroker.client.records import ServiceDescription
 from zbroker.errors import Forbidden, InvalidRequest, UnknownOperation, WaitTimedOut
 from zbroker.protocol import messages
-from zbroker.topics import did_you_mean
-from zbroker.units import Address
+from zbroker.shared.topics import did_you_mean
 
 POLL_S = 0.2
 SILENCE_S = 3.0

@@ -8,7 +8,7 @@ from zbroker.client.base_client import check_transactional_id, require
 from zbroker.client.records import ProducerDescription, TopicPartition, TransactionDescription
 from zbroker.errors import Forbidden, InvalidTransactionState, UnknownTopic, UnknownTransaction
 from zbroker.protocol import messages
-from zbroker.topics import TRANSACTIONS_TOPIC
+from zbroker.shared.topics import TRANSACTIONS_TOPIC
 
 
 def transactions(idle: bool) -> Operation[list[TransactionDescription]]:

@@ -10,17 +10,17 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from zbroker.base.units import Address, UnitError, parse_rate
 from zbroker.client.admin.operations import Operation, ask, metadata, new_request_id
 from zbroker.client.logger import log
 from zbroker.errors import InvalidRequest, UsersChanged, ZBrokerError
 from zbroker.protocol import messages
 from zbroker.protocol.frames import HEAD_MAX
 from zbroker.protocol.messages import User
-from zbroker.security.keys import KeyFile, KeyPair
-from zbroker.security.passwords import SALT_SIZE, hash_password
-from zbroker.security.rights import ALL_RIGHTS, check_user, includes, literal_patterns, uses_mqtt
-from zbroker.topics import did_you_mean
-from zbroker.units import Address, UnitError, parse_rate
+from zbroker.shared.security.keys import KeyFile, KeyPair
+from zbroker.shared.security.passwords import SALT_SIZE, hash_password
+from zbroker.shared.security.rights import ALL_RIGHTS, check_user, includes, literal_patterns, uses_mqtt
+from zbroker.shared.topics import did_you_mean
 
 Users = dict[str, User]
 Grants = str | Iterable[str]

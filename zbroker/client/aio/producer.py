@@ -36,7 +36,7 @@ from zbroker.client.records import Record, RecordMetadata
 from zbroker.client.serializers import Serializer
 from zbroker.errors import BufferFull, WaitTimedOut
 from zbroker.protocol.compression import Compression
-from zbroker.security.keys import KeyOption
+from zbroker.shared.security.keys import KeyOption
 
 if TYPE_CHECKING:
     from zbroker.client.aio.consumer import AsyncConsumer

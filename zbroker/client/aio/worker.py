@@ -11,7 +11,7 @@ from concurrent.futures import Future
 from functools import partial
 from types import TracebackType
 
-from zbroker._util.forks import exit_if_forked
+from zbroker.base.forks import exit_if_forked
 from zbroker.client.aio.bridge import LoopQueue, task_waiter
 from zbroker.client.aio.producer import AsyncDelivery
 from zbroker.client.producer.delivery import Delivery, DeliveryGroup

@@ -53,7 +53,7 @@ from zbroker.client.value_type import HasValues, Value
 from zbroker.client.waiter import Waiter, run, thread_waiter
 from zbroker.errors import ClientClosed, InvalidRequest, ZBrokerError, clone_error
 from zbroker.protocol.messages import Isolation, TopicSchema
-from zbroker.security.keys import KeyOption, find_key
+from zbroker.shared.security.keys import KeyOption, find_key
 
 BUFFER_BYTES = 32 << 20
 FETCH_BYTES = 1 << 20

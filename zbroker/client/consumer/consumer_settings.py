@@ -12,13 +12,13 @@ from typing import Any, Literal, get_args
 
 import msgspec
 
+from zbroker.base.units import to_milliseconds
 from zbroker.client.base_client import require
 from zbroker.client.python_values import from_numpy, from_pandas
 from zbroker.client.records import TopicPartition
 from zbroker.errors import InvalidRequest
 from zbroker.protocol import timestamps
 from zbroker.protocol.messages import Isolation
-from zbroker.units import to_milliseconds
 
 TimeOption = datetime.datetime | datetime.timedelta | tuple[str, int]
 StartOption = Literal["earliest", "latest"] | int | TimeOption

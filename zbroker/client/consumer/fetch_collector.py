@@ -23,8 +23,8 @@ from zbroker.client.serializers import Deserializer, deserializer
 from zbroker.errors import Diverged, OffsetOutOfRange, SerializationError, ZBrokerError, clone_error
 from zbroker.protocol.chunks import Batch
 from zbroker.protocol.messages import TopicSchema
-from zbroker.schemas.encodings import check_encoding, contradicts
-from zbroker.schemas.foreign_values import with_advice
+from zbroker.shared.schemas.encodings import check_encoding, contradicts
+from zbroker.shared.schemas.foreign_values import with_advice
 
 MAX_UNPACKED_BYTES = 8 << 20
 """Bytes, decompressed, after which a call unpacks no further batch: records may take a thousand times what their topic

@@ -24,6 +24,7 @@ from itertools import takewhile
 
 import msgspec
 
+from zbroker.base.units import Address
 from zbroker.client.consumer.consumer_settings import (
     ConsumerSettings,
     StartPosition,
@@ -41,7 +42,6 @@ from zbroker.client.topic_patterns import is_pattern, matches
 from zbroker.errors import UnknownPartition, ZBrokerError
 from zbroker.protocol import messages
 from zbroker.protocol.messages import NO_TOPICS
-from zbroker.units import Address
 
 GONE_TOPICS_KEPT = 7 * 86_400.0
 """Seconds. A topic that comes back later is read like a new topic."""

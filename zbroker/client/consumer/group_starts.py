@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from zbroker._util.text import command_line
+from zbroker.base.text import command_line
 from zbroker.client.consumer.consumer_settings import StartPosition
 from zbroker.client.consumer.fetcher import Fetcher
 from zbroker.client.logger import log
 from zbroker.client.records import TopicPartition
 from zbroker.protocol.added_partitions import first_added_of, format_mark
 from zbroker.protocol.messages import FetchOffsetsReply
-from zbroker.topics import APP_TOPIC_PREFIX
+from zbroker.shared.topics import APP_TOPIC_PREFIX
 
 
 class GroupStarts:

@@ -35,6 +35,7 @@ from typing import Any, Literal, TypeVar
 
 import msgspec
 
+from zbroker.base.units import Address
 from zbroker.client.consumer.consumer_settings import (
     ConsumerSettings,
     OffsetResetPolicy,
@@ -76,7 +77,6 @@ from zbroker.protocol.chunks import complete_end
 from zbroker.protocol.frames import subject
 from zbroker.protocol.markers import is_blank
 from zbroker.protocol.unreadable import is_void
-from zbroker.units import Address
 
 FETCH_MAX_WAIT = 0.5
 """Seconds that a fetch at the head waits for a record: nothing is pushed yet, or a new leader does not serve yet what

@@ -39,7 +39,7 @@ from functools import partial
 from itertools import zip_longest
 from typing import Literal, NamedTuple, NoReturn
 
-from zbroker._util.log_limits import LogLimiter
+from zbroker.base.log_limits import LogLimiter
 from zbroker.client.consumer.consumer_settings import StartPosition
 from zbroker.client.consumer.offset_committer import OffsetAndEpoch
 from zbroker.client.consumer.subscription import SubscriptionState

@@ -15,14 +15,14 @@ from collections import deque
 from collections.abc import Callable
 from time import monotonic
 
-from zbroker._util.gil_send import WakeupWriter
-from zbroker._util.zmq_calls import POLLIN, poll
+from zbroker.base.gil_send import WakeupWriter
+from zbroker.base.zmq_calls import POLLIN, poll
 from zbroker.client.latch import WAIT_MAX, Latch, check_real_threads, client_threads
 from zbroker.client.logger import log
 from zbroker.client.network.loop_handler import LoopHandler
 from zbroker.client.network.sockets import ClientSockets
 from zbroker.errors import ClientClosed, InternalError, ZBrokerError
-from zbroker.security.keys import KeyFile
+from zbroker.shared.security.keys import KeyFile
 
 STOP_TIMEOUT = 2.0
 """Seconds that `stop` waits for the thread's end. An `on_delivery` that does not return delays it."""

@@ -19,6 +19,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+from zbroker.base.units import Address
 from zbroker.client.network.backoff import RetryBackoff
 from zbroker.client.network.metadata import MetadataCache
 from zbroker.client.network.network_client import NetworkClient, ReplyOrError
@@ -26,7 +27,6 @@ from zbroker.client.network.routed_request import RoutedRequest
 from zbroker.client.network.routes import AnyNode
 from zbroker.errors import NotCoordinator, NotReady, RequestTimedOut, StaleMemberEpoch, ZBrokerError
 from zbroker.protocol import messages
-from zbroker.units import Address
 
 ATTEMPT_TIMEOUT = 12.0
 """Seconds that one node has to answer, since it may wait for an election. Others are asked meanwhile."""

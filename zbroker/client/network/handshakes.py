@@ -25,9 +25,9 @@ from typing import Literal
 
 import zmq
 
+from zbroker.base.units import Address
 from zbroker.errors import ConfigError, KeyRefused
-from zbroker.security.keys import KeyFile, read_key
-from zbroker.units import Address
+from zbroker.shared.security.keys import KeyFile, read_key
 
 Reason = Literal["no_key", "unwanted_key", "unknown_key", "other_cluster"]
 

@@ -12,12 +12,12 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from time import monotonic
 
-from zbroker._util.zmq_calls import POLLIN
+from zbroker.base.zmq_calls import POLLIN
 from zbroker.client.logger import log
 from zbroker.client.network.loop_handler import LoopHandler
 from zbroker.client.network.sockets import ClientSockets
 from zbroker.errors import InternalError, ZBrokerError
-from zbroker.security.keys import KeyFile
+from zbroker.shared.security.keys import KeyFile
 
 Command = Callable[[float], None]
 

@@ -8,11 +8,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Literal
 
+from zbroker.base.units import Address
 from zbroker.client.network.metadata import MetadataCache
 from zbroker.client.network.network_client import Body, NetworkClient
 from zbroker.errors import ZBrokerError
 from zbroker.protocol import messages
-from zbroker.units import Address
 
 OnPush = Callable[[Address, messages.Push, Body, float], bool | None]
 SendOutcome = Literal["sent", "refused", "sent, with messages to read"]

@@ -23,8 +23,9 @@ from collections.abc import Callable, Iterable
 
 import msgspec
 
-from zbroker._util.log_limits import USUAL_GAP_S
-from zbroker._util.text import quote_word
+from zbroker.base.log_limits import USUAL_GAP_S
+from zbroker.base.text import quote_word
+from zbroker.base.units import Address, UnitError, parse_size
 from zbroker.client.lasting_warning import LastingWarning
 from zbroker.client.lineage import ancestors_of
 from zbroker.client.logger import log
@@ -37,8 +38,7 @@ from zbroker.client.periods import stamps_records
 from zbroker.errors import Forbidden, NotReady, ServersUnreachable, UnknownTopic, ZBrokerError
 from zbroker.protocol import messages
 from zbroker.protocol.frames import CLUSTER_SUBJECT
-from zbroker.security.rights import Right, forbidden
-from zbroker.units import Address, UnitError, parse_size
+from zbroker.shared.security.rights import Right, forbidden
 
 REFRESH_INTERVAL = 30.0
 """Seconds between refreshes without an event. They notice new partitions even if an announcement was lost."""

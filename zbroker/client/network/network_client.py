@@ -31,6 +31,7 @@ from typing import TYPE_CHECKING, Literal, NamedTuple
 
 import msgspec
 
+from zbroker.base.units import Address
 from zbroker.client.network.node_features import has_feature, too_old
 from zbroker.client.network.slow_nodes import SlowNodes
 from zbroker.errors import InternalError, RequestTimedOut, ServersUnreachable, ZBrokerError
@@ -46,10 +47,9 @@ from zbroker.protocol.messages import (
     Reply,
     RestoreRecords,
 )
-from zbroker.units import Address
 
 if TYPE_CHECKING:
-    from zbroker.security.keys import KeyFile
+    from zbroker.shared.security.keys import KeyFile
 
 Body = bytes | bytearray | memoryview | None
 ReplyOrError = Reply | ZBrokerError

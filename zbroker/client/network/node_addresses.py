@@ -24,13 +24,13 @@ from math import inf
 
 import msgspec
 
-from zbroker._util.log_limits import LogLimiter
+from zbroker.base.log_limits import LogLimiter
+from zbroker.base.units import Address, UnitError, parse_address
 from zbroker.client.lasting_warning import REMIND_S
 from zbroker.client.logger import log
 from zbroker.client.network.network_client import NetworkClient
 from zbroker.errors import ServersUnreachable
 from zbroker.protocol import messages
-from zbroker.units import Address, UnitError, parse_address
 
 FALLBACK_DELAY = 1.0
 """Seconds without an answer after which the next address of a node is tried."""

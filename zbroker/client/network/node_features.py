@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from zbroker.errors import UnknownOperation, UnsupportedVersion
 from zbroker.protocol import messages
-from zbroker.security.rights import uses_mqtt
+from zbroker.shared.security.rights import uses_mqtt
 
 _NAMED_IN_HELLO_AS = {
     "rates": "queues",

@@ -34,12 +34,12 @@ from collections.abc import Callable, Sequence
 from math import inf
 from typing import Literal, Protocol
 
+from zbroker.base.units import Address
 from zbroker.client.network.backoff import RetryBackoff
 from zbroker.client.network.network_client import Body, InFlightRequest, NetworkClient, ReplyOrError
 from zbroker.client.network.node_features import feature_of
 from zbroker.errors import RequestTimedOut, ServersUnreachable, ZBrokerError, clone_error
 from zbroker.protocol import messages
-from zbroker.units import Address
 
 ATTEMPT_TIMEOUT = 5.0
 """Seconds that a node has to answer before the client reconnects to it."""

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from zbroker.base.units import Address
 from zbroker.client.network.backoff import is_leadership_change
 from zbroker.client.network.metadata import MetadataCache
 from zbroker.errors import NotLeader, NotReady, RequestTimedOut, ServersUnreachable, UnknownPartition, ZBrokerError
-from zbroker.units import Address
 
 
 class AnyNode:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from math import inf
 
-from zbroker.units import Address
+from zbroker.base.units import Address
 
 ALLOWANCE = 10.0
 """Seconds that a slow node has beyond a request's timeout."""

@@ -32,18 +32,18 @@ from time import monotonic
 
 import zmq
 
-from zbroker._util.dns import has_route, is_numeric, resolve_host
-from zbroker._util.gil_send import send_keeping_gil
-from zbroker._util.tcp_progress import TcpProgress
-from zbroker._util.zmq_calls import EVENTS, MORE, NOBLOCK, POLLIN, POLLOUT, send
+from zbroker.base.dns import has_route, is_numeric, resolve_host
+from zbroker.base.gil_send import send_keeping_gil
+from zbroker.base.tcp_progress import TcpProgress
+from zbroker.base.units import Address
+from zbroker.base.zmq_calls import EVENTS, MORE, NOBLOCK, POLLIN, POLLOUT, send
 from zbroker.client.logger import log
 from zbroker.client.network.handshakes import Handshakes, Reason, read_mechanism
 from zbroker.client.network.loop_handler import LoopHandler, SendOutcome
 from zbroker.client.network.network_client import Body, Disconnect, LinkProgress, SubjectSubscription, Transmit
 from zbroker.errors import Forbidden, KeyRefused, ZBrokerError
 from zbroker.protocol import frames, messages
-from zbroker.security.keys import KeyFile
-from zbroker.units import Address
+from zbroker.shared.security.keys import KeyFile
 from zbroker.version import __version__
 
 ZERO_COPY_MIN = 64 * 1024

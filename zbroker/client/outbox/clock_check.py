@@ -15,12 +15,12 @@ from typing import NamedTuple
 
 import msgspec
 
+from zbroker.base.units import Address
 from zbroker.client.lasting_warning import LastingWarning
 from zbroker.client.network.network_client import Body, InFlightRequest, NetworkClient, ReplyOrError
 from zbroker.errors import ZBrokerError
 from zbroker.protocol.messages import ReportOutcomes, ReportOutcomesReply
 from zbroker.protocol.timestamps import CLOCK_DIFFERENCE_MAX_MS, describe_clock_lead
-from zbroker.units import Address
 
 REPORT_AGAIN_S = 300.0
 """How often uploads renew the finding, which a node forgets after an hour, or when it restarts."""

@@ -15,7 +15,7 @@ from zbroker.protocol.outbox_epochs import FIRST_EPOCHS
 
 
 class Place(msgspec.Struct, frozen=True):
-    """Where an outbox is. `zbroker._system.identity` finds these facts."""
+    """Where an outbox is. `zbroker.base.system.identity` finds these facts."""
 
     file_number: int | None
     board_ids: dict[str, str]

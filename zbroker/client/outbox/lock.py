@@ -11,8 +11,8 @@ import os
 import time
 from pathlib import Path
 
-from zbroker._system.forks import after_fork_in_child
-from zbroker._system.locks import lock_file, remove_locked_file
+from zbroker.base.system.forks import after_fork_in_child
+from zbroker.base.system.locks import lock_file, remove_locked_file
 
 RETRY_PAUSE = 0.02
 

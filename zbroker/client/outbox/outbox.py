@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from time import monotonic
 
-from zbroker._util.text import format_count
+from zbroker.base.text import format_count
 from zbroker.client.network.connection import Connection
 from zbroker.client.outbox.outbox_loop import CLOSE_UPLOAD, OutboxLoop
 from zbroker.client.waiter import Waiter

@@ -15,7 +15,8 @@ from collections.abc import Callable
 from math import inf
 from time import time
 
-from zbroker._util.text import format_count
+from zbroker.base.text import format_count
+from zbroker.base.units import format_size
 from zbroker.client.lasting_warning import LastingWarning
 from zbroker.client.logger import log
 from zbroker.client.network.loop_handler import LoopHandler
@@ -35,8 +36,7 @@ from zbroker.client.producer.producer_loop import run_callbacks
 from zbroker.client.producer.sender import SenderSettings
 from zbroker.errors import ClientClosed, DeliveryTimeout, InvalidRequest, InvalidTopic, MessageTooLarge, ZBrokerError
 from zbroker.protocol.batch import NO_PRODUCER
-from zbroker.topics import check_name
-from zbroker.units import format_size
+from zbroker.shared.topics import check_name
 
 WRITE_BYTES = 1 << 20
 """The size from which a transaction takes no more new records, and a round no more chunks. The reserve relies on it."""

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from pathlib import Path
 
-from zbroker._util.log_limits import LogLimiter
-from zbroker._util.text import format_count, quote_word
+from zbroker.base.log_limits import LogLimiter
+from zbroker.base.text import format_count, quote_word
 from zbroker.client.logger import log
 from zbroker.client.outbox.contents import Backlog, Change
 

@@ -26,9 +26,9 @@ from typing import TypeVar
 
 import msgspec
 
-from zbroker._system import identity as system
-from zbroker._system.disk_space import allocate
-from zbroker._system.forks import after_fork_in_child
+from zbroker.base.system import identity as system
+from zbroker.base.system.disk_space import allocate
+from zbroker.base.system.forks import after_fork_in_child
 from zbroker.client.outbox.contents import Backlog, Batch, Change, Chunk, Refused, SavedRecord
 from zbroker.client.outbox.identity import Identity, Place
 from zbroker.client.outbox.lock import OutboxLock

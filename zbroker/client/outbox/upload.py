@@ -26,6 +26,7 @@ from math import inf
 
 import msgspec
 
+from zbroker.base.units import Address
 from zbroker.client.lasting_warning import LastingWarning
 from zbroker.client.logger import log
 from zbroker.client.network.backoff import RetryBackoff, is_leadership_change
@@ -49,7 +50,6 @@ from zbroker.errors import (
     ZBrokerError,
 )
 from zbroker.protocol.messages import Produce, ProduceReply
-from zbroker.units import Address
 
 ROUND_SECONDS = 2.0
 """How long a round should take. A batch that is cut off begins again, so it has to fit a short stay on a weak link."""

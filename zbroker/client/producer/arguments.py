@@ -7,12 +7,12 @@ from datetime import datetime
 from time import time_ns
 from typing import Any
 
+from zbroker.base.units import to_milliseconds
 from zbroker.client.logger import log
 from zbroker.client.python_values import FRAME_ADVICE, is_frame, to_python
 from zbroker.client.serializers import ToBytes, to_bytes
 from zbroker.errors import InvalidRequest
 from zbroker.protocol.timestamps import CLOCK_SET_MS, LIKELY_SECONDS, TIMESTAMP_MAX, check_timestamp
-from zbroker.units import to_milliseconds
 
 
 def checked_partition(given: Any) -> int:

@@ -27,13 +27,13 @@ from collections.abc import Mapping
 
 import msgspec
 
+from zbroker.base.units import Address
 from zbroker.client.network.loop_handler import SendFrames
 from zbroker.client.network.network_client import Disconnect
 from zbroker.client.producer.batch_appender import PreparedRecords
 from zbroker.client.producer.delivery import Delivery, ProducerBatch
 from zbroker.client.producer.send_window import SMALL_BATCH_MAX
 from zbroker.client.producer.sender import Sender, SenderContext
-from zbroker.units import Address
 
 RECORD_BYTES_MAX = SMALL_BATCH_MAX
 """Larger records are encoded by the client's thread, so that `send` stays quick. They may also have to wait."""

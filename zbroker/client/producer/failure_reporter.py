@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 
-from zbroker._util.log_limits import LogLimiter
+from zbroker.base.log_limits import LogLimiter
 from zbroker.client.logger import log
 from zbroker.errors import ZBrokerError
 

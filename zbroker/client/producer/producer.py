@@ -61,8 +61,8 @@ from zbroker.errors import BufferFull, InvalidRequest, InvalidTopic, WaitTimedOu
 from zbroker.protocol.batch import MAX_UNCOMPRESSED
 from zbroker.protocol.compression import CODECS, Compression
 from zbroker.protocol.messages import TopicSchema
-from zbroker.schemas.encodings import contradicts, protobuf_mismatch
-from zbroker.security.keys import KeyOption, find_key
+from zbroker.shared.schemas.encodings import contradicts, protobuf_mismatch
+from zbroker.shared.security.keys import KeyOption, find_key
 
 if TYPE_CHECKING:
     from zbroker.client.outbox.outbox import Outbox

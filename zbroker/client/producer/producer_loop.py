@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Sequence
 from types import CoroutineType
 
-from zbroker._util.gil_send import CAN_KEEP_GIL
+from zbroker.base.gil_send import CAN_KEEP_GIL
 from zbroker.client.logger import log
 from zbroker.client.network.backoff import earliest
 from zbroker.client.network.loop_handler import LoopHandler, SendFrames

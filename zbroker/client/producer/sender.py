@@ -53,6 +53,7 @@ from typing import Literal
 
 import msgspec
 
+from zbroker.base.units import Address
 from zbroker.client.network.backoff import RetryBackoff, is_leadership_change
 from zbroker.client.network.metadata import LeaderAndEpoch, MetadataCache
 from zbroker.client.network.network_client import Body, InFlightRequest, NetworkClient, ReplyOrError
@@ -82,7 +83,6 @@ from zbroker.errors import (
 from zbroker.protocol import messages
 from zbroker.protocol.batch import encode_batch, set_producer
 from zbroker.protocol.column_encoder import TimestampRuns
-from zbroker.units import Address
 
 MAX_IN_FLIGHT = 5
 """Most batches in flight per partition, counted from the oldest unacknowledged one. The broker remembers so many of a

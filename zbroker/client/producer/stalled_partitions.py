@@ -7,7 +7,7 @@ Pure, and without cost while partitions take records.
 
 from __future__ import annotations
 
-from zbroker._util.log_limits import USUAL_GAP_S
+from zbroker.base.log_limits import USUAL_GAP_S
 from zbroker.client.lasting_warning import LastingWarning
 from zbroker.client.network.metadata import MetadataCache
 

@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from zbroker._util.text import command_line
+from zbroker.base.text import command_line
 from zbroker.client.admin.fetching import fetch_batches
 from zbroker.client.admin.operations import Kind, Operation, ask, find_topic
 from zbroker.client.batch_records import records_of
@@ -32,7 +32,7 @@ from zbroker.errors import (
 )
 from zbroker.protocol import messages
 from zbroker.protocol.unreadable import describe_unreadable, unreadable_offsets
-from zbroker.security.rights import Right
+from zbroker.shared.security.rights import Right
 
 CHECK_INTERVAL = 1.0
 """Seconds for which a topic's metadata are trusted: that it is a table, and who leads it."""

@@ -11,8 +11,8 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from typing import Literal, Self, overload
 
-from zbroker._system.clocks import stopwatch
-from zbroker._util.log_limits import Trouble
+from zbroker.base.log_limits import Trouble
+from zbroker.base.system.clocks import stopwatch
 from zbroker.client.admin.admin import BaseAdmin
 from zbroker.client.admin.operations import Operation, Result
 from zbroker.client.admin.suspension import retry_if_suspended
@@ -29,8 +29,8 @@ from zbroker.client.table.reader import TableReader
 from zbroker.client.table.writer import ABSENT, TableWriter
 from zbroker.client.waiter import run, thread_waiter
 from zbroker.errors import ClientClosed, CorruptBatch, RequestTimedOut, ZBrokerError
-from zbroker.security.keys import KeyOption
-from zbroker.topics import check_name
+from zbroker.shared.security.keys import KeyOption
+from zbroker.shared.topics import check_name
 
 WATCH_BACKOFF = 0.5
 """Seconds after which a watch tries again."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from zbroker.base.units import parse_size
 from zbroker.client.admin.operations import Operation, ask
 from zbroker.client.network.routed_request import ATTEMPT_TIMEOUT
 from zbroker.client.table.reader import TableReader
@@ -21,7 +22,6 @@ from zbroker.errors import (
 )
 from zbroker.protocol import messages
 from zbroker.protocol.batch import NO_PRODUCER, encode_batch
-from zbroker.units import parse_size
 
 ABSENT = -1
 """The revision of a key without a value."""

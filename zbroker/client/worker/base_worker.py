@@ -13,7 +13,8 @@ from math import inf
 from time import monotonic
 from typing import Any, Literal
 
-from zbroker._util.lease_limit import LEASES_MAX
+from zbroker.base.lease_limit import LEASES_MAX
+from zbroker.base.units import Address
 from zbroker.client.base_client import BaseClient, parse_server_argument, require
 from zbroker.client.consumer.consumer_settings import check_seconds
 from zbroker.client.latch import check_timeout, wait_timed_out
@@ -30,12 +31,11 @@ from zbroker.client.worker.declaration import WorkerSettings
 from zbroker.client.worker.job import Job, error_text
 from zbroker.client.worker.worker_loop import CLOSE_TIMEOUT, Demand, OnDone, WorkerLoop
 from zbroker.errors import ClientClosed, InvalidRequest, ZBrokerError, clone_error
-from zbroker.queue_settings import QUEUE_TOPICS_MAX, check_queue_name, settings_to_send
-from zbroker.schemas.encodings import ENCODINGS, check_encoding
-from zbroker.schemas.foreign_values import with_advice
-from zbroker.security.keys import KeyFile, KeyOption, find_key
-from zbroker.topics import check_name
-from zbroker.units import Address
+from zbroker.shared.queue_settings import QUEUE_TOPICS_MAX, check_queue_name, settings_to_send
+from zbroker.shared.schemas.encodings import ENCODINGS, check_encoding
+from zbroker.shared.schemas.foreign_values import with_advice
+from zbroker.shared.security.keys import KeyFile, KeyOption, find_key
+from zbroker.shared.topics import check_name
 
 _COLLECTIONS = (list, tuple, set, frozenset, deque, dict)
 

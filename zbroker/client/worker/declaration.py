@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from zbroker._util.text import command_line
+from zbroker.base.text import command_line
 from zbroker.client.admin.requests import CHANGE_HEDGE_DELAY
 from zbroker.client.logger import log
 from zbroker.client.network.backoff import RetryBackoff

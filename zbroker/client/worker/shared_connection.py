@@ -11,6 +11,7 @@ from collections.abc import Callable
 from math import inf
 from typing import Any
 
+from zbroker.base.units import Address
 from zbroker.client.network.connection import Connection
 from zbroker.client.network.loop_handler import LoopHandler
 from zbroker.client.network.metadata import MetadataCache
@@ -20,8 +21,7 @@ from zbroker.client.worker.declaration import WorkerSettings
 from zbroker.client.worker.worker import QueueWorker
 from zbroker.client.worker.worker_loop import WorkerLoop
 from zbroker.errors import ClientClosed, ZBrokerError
-from zbroker.security.keys import KeyFile
-from zbroker.units import Address
+from zbroker.shared.security.keys import KeyFile
 
 
 class SharedConnection:

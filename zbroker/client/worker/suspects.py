@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import threading
 
-from zbroker._system.forks import after_fork_in_child
+from zbroker.base.system.forks import after_fork_in_child
 from zbroker.client.worker.job import Job
 
 

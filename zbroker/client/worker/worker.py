@@ -12,8 +12,8 @@ from concurrent.futures import Future
 from queue import Empty, SimpleQueue
 from types import TracebackType
 
-from zbroker._util.forks import exit_if_forked
-from zbroker._util.signals import handling_signals, not_handled
+from zbroker.base.forks import exit_if_forked
+from zbroker.base.signals import handling_signals, not_handled
 from zbroker.client.base_client import require
 from zbroker.client.latch import WAIT_MAX, Latch, check_not_client_thread
 from zbroker.client.producer.delivery import Delivery, DeliveryGroup

@@ -28,8 +28,8 @@ from math import inf
 
 import msgspec
 
-from zbroker._util.lease_limit import LEASES_MAX
-from zbroker._util.log_limits import USUAL_GAP_S, Trouble
+from zbroker.base.lease_limit import LEASES_MAX
+from zbroker.base.log_limits import USUAL_GAP_S, Trouble
 from zbroker.client.cluster_wait import ClusterWait, is_cluster_away
 from zbroker.client.held_back import open_transaction
 from zbroker.client.lasting_warning import REMIND_S

@@ -16,20 +16,20 @@ from random import SystemRandom
 
 import msgspec
 
-from zbroker._system import files as system
-from zbroker._system.flush import flush, flush_folder
-from zbroker._system.locks import lock_file
-from zbroker.broker.interfaces import ReportEvent
+from zbroker.base.system import files as system
+from zbroker.base.system.flush import flush, flush_folder
+from zbroker.base.system.locks import lock_file
+from zbroker.core.broker.interfaces import ReportEvent
+from zbroker.core.log import inventory
+from zbroker.core.log.storage import ReadFailed, without_bad_blocks
+from zbroker.core.metadata.rollback_protection import next_token
 from zbroker.errors import DataFolderError, ZBrokerError
-from zbroker.log import inventory
-from zbroker.log.storage import ReadFailed, without_bad_blocks
-from zbroker.machines import SEVERAL_NODES
-from zbroker.metadata.rollback_protection import next_token
 from zbroker.node.disk import data_folder_info
 from zbroker.node.disk.data_folder_info import FORMAT, IDENTITY, LOCK, PACKS_FORMAT, PARTIAL, Identity
 from zbroker.node.disk.disk_reserve import PACKS_NAME, PACKS_SIZE, DiskReserve
 from zbroker.node.disk.files import RealFiles
 from zbroker.node.disk.migration import folder as migration
+from zbroker.shared.placement.machines import SEVERAL_NODES
 from zbroker.version import __version__
 
 RANDOM_BITS = 31

@@ -10,19 +10,19 @@ from pathlib import Path
 
 import msgspec
 
-from zbroker._util.folder_check import describe_contents
-from zbroker.broker.partitions.partition import TOPICS_FOLDER
+from zbroker.base.folder_check import describe_contents
+from zbroker.core.broker.partitions.partition import TOPICS_FOLDER
+from zbroker.core.log import checkpoint, durable_file, file_names
+from zbroker.core.metadata.bootstrap import FOLDER as METADATA_FOLDER
+from zbroker.core.metadata.bootstrap import NAME as CLUSTER_ID
+from zbroker.core.metadata.bootstrap import LoadClusterIdentity
 from zbroker.errors import DataFolderError, ZBrokerError
-from zbroker.log import checkpoint, durable_file, file_names
-from zbroker.machines import SEVERAL_NODES
-from zbroker.metadata.bootstrap import FOLDER as METADATA_FOLDER
-from zbroker.metadata.bootstrap import NAME as CLUSTER_ID
-from zbroker.metadata.bootstrap import LoadClusterIdentity
 from zbroker.node.disk.disk_reserve import NAME as RESERVE
 from zbroker.node.disk.disk_reserve import PACKS_NAME as PACK_RESERVE
 from zbroker.node.disk.files import RealFiles
 from zbroker.node.disk.spare_files import NAME as SPARES
 from zbroker.protocol import batch
+from zbroker.shared.placement.machines import SEVERAL_NODES
 from zbroker.version import written_by
 
 FORMAT = 2

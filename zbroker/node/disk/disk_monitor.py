@@ -6,9 +6,9 @@ import contextlib
 import shutil
 import threading
 
+from zbroker.core.log import file_names, set_aside
+from zbroker.core.log.journal import frames
 from zbroker.errors import DataFolderError
-from zbroker.log import file_names, set_aside
-from zbroker.log.journal import frames
 from zbroker.node.disk.data_folder import DataFolder
 
 INTERVAL_S = 2.0

@@ -23,7 +23,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
 
-from zbroker._system import files as system
+from zbroker.base.system import files as system
 from zbroker.node.disk.spare_files import SpareFiles
 
 T = TypeVar("T")

@@ -9,7 +9,7 @@ import threading
 from collections.abc import Sequence
 from pathlib import Path
 
-from zbroker._system.files import HAS_SYNCFS, open_file
+from zbroker.base.system.files import HAS_SYNCFS, open_file
 
 FILES_MIN = 4
 """The fewest files that are worth it."""

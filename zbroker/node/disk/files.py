@@ -14,11 +14,11 @@ from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 
-from zbroker._system import files as system
-from zbroker._system.flush import flush, flush_folder
-from zbroker.log import cut_off, file_names, set_aside
-from zbroker.log.journal import frames
-from zbroker.metadata.bootstrap import FOLDER as METADATA_FOLDER
+from zbroker.base.system import files as system
+from zbroker.base.system.flush import flush, flush_folder
+from zbroker.core.log import cut_off, file_names, set_aside
+from zbroker.core.log.journal import frames
+from zbroker.core.metadata.bootstrap import FOLDER as METADATA_FOLDER
 from zbroker.node.disk.disk_reserve import FULL, DiskReserve
 from zbroker.node.disk.file_system_flush import FileSystemFlush
 from zbroker.node.limits import descriptors
@@ -69,7 +69,7 @@ class _OpenFile:
 
 
 class RealFiles:
-    """The files of a data folder, as `zbroker.log.storage.Files`.
+    """The files of a data folder, as `zbroker.core.log.storage.Files`.
 
     Args:
         root: the data folder, which must exist.

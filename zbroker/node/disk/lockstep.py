@@ -15,9 +15,9 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from typing import Any, cast
 
-from zbroker.log.files import Files
-from zbroker.log.storage import Completion, StorageRequest, execute
-from zbroker.log.write_requests import Maintenance
+from zbroker.core.log.files import Files
+from zbroker.core.log.storage import Completion, StorageRequest, execute
+from zbroker.core.log.write_requests import Maintenance
 
 REQUESTS_MAX = 64
 WORKING_MAX = 16

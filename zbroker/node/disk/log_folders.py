@@ -12,19 +12,19 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from zbroker.broker.partitions.partition import TOPICS_FOLDER
+from zbroker.core.broker.partitions.partition import TOPICS_FOLDER
+from zbroker.core.log import cut_off, file_names, inventory, set_aside
+from zbroker.core.log.cleaner.state import segment_paths
+from zbroker.core.log.files import Files
+from zbroker.core.log.journal import frames, inspection
+from zbroker.core.log.packs.view import PackedFiles, view_of
+from zbroker.core.log.segment import DamagedRange
+from zbroker.core.log.verifier import scan_segment
+from zbroker.core.metadata.bootstrap import FOLDER as METADATA
+from zbroker.core.metadata.raft import snapshot_file
+from zbroker.core.metadata.records import TopicCreated, TopicDeleted, decode
+from zbroker.core.metadata.state import ClusterState
 from zbroker.errors import DataFolderError, ZBrokerError
-from zbroker.log import cut_off, file_names, inventory, set_aside
-from zbroker.log.cleaner.state import segment_paths
-from zbroker.log.files import Files
-from zbroker.log.journal import frames, inspection
-from zbroker.log.packs.view import PackedFiles, view_of
-from zbroker.log.segment import DamagedRange
-from zbroker.log.verifier import scan_segment
-from zbroker.metadata.bootstrap import FOLDER as METADATA
-from zbroker.metadata.raft import snapshot_file
-from zbroker.metadata.records import TopicCreated, TopicDeleted, decode
-from zbroker.metadata.state import ClusterState
 from zbroker.node.disk.data_folder_info import IDENTITY
 from zbroker.node.disk.files import RealFiles
 from zbroker.protocol.batch import decode_records

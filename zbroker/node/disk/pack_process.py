@@ -16,10 +16,10 @@ from typing import IO
 
 import msgspec
 
-from zbroker._system.node_processes import OWN_GROUP, start_python
-from zbroker._system.priority import lower_priority
-from zbroker.log.packs.encoder import Slice, encode_slice
-from zbroker.log.packs.file import Border
+from zbroker.base.system.node_processes import OWN_GROUP, start_python
+from zbroker.base.system.priority import lower_priority
+from zbroker.core.log.packs.encoder import Slice, encode_slice
+from zbroker.core.log.packs.file import Border
 from zbroker.version import __version__
 
 IDLE_S = 10.0

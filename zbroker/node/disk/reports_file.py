@@ -11,8 +11,8 @@ from pathlib import Path
 
 import msgspec
 
-from zbroker._system.flush import flush_folder, write_durably
-from zbroker.broker.health.report_saver import SavedReports
+from zbroker.base.system.flush import flush_folder, write_durably
+from zbroker.core.broker.health.report_saver import SavedReports
 
 FILE = "reports.json"
 CLOSE_TIMEOUT_S = 2.0

@@ -16,9 +16,9 @@ from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
 
-from zbroker._system.files import allocated_bytes, create_allocated
-from zbroker._system.flush import flush, flush_folder
-from zbroker.log import file_names
+from zbroker.base.system.files import allocated_bytes, create_allocated
+from zbroker.base.system.flush import flush, flush_folder
+from zbroker.core.log import file_names
 
 NAME = "spares"
 SMALL = 4 << 10

@@ -29,11 +29,11 @@ from collections import deque
 from collections.abc import Callable
 from queue import SimpleQueue
 
-from zbroker._system.sleeps import count_sleeps
-from zbroker._system.waiting import Waker
-from zbroker.log import file_names
-from zbroker.log.files import Files
-from zbroker.log.storage import Completion, Lane, StorageRequest, execute
+from zbroker.base.system.sleeps import count_sleeps
+from zbroker.base.system.waiting import Waker
+from zbroker.core.log import file_names
+from zbroker.core.log.files import Files
+from zbroker.core.log.storage import Completion, Lane, StorageRequest, execute
 from zbroker.node.disk import lockstep
 from zbroker.node.disk.file_system_flush import FileSystemFlush
 from zbroker.protocol.batch import Buffer

@@ -22,9 +22,9 @@ from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from typing import Literal, NamedTuple
 
-from zbroker._system.sockets import tcp_info
-from zbroker._util.log_limits import LogLimiter
-from zbroker.broker.interfaces import ReportEvent
+from zbroker.base.log_limits import LogLimiter
+from zbroker.base.system.sockets import tcp_info
+from zbroker.core.broker.interfaces import ReportEvent
 from zbroker.node.limits import descriptors
 from zbroker.node.limits.descriptors import Allowance
 

@@ -18,8 +18,8 @@ import time
 from collections.abc import Callable
 from typing import NamedTuple, TypeVar
 
-from zbroker._system import descriptors as system
-from zbroker.broker.interfaces import ReportEvent
+from zbroker.base.system import descriptors as system
+from zbroker.core.broker.interfaces import ReportEvent
 from zbroker.node.listeners.acceptor import BACKLOG
 
 T = TypeVar("T")

@@ -14,7 +14,7 @@ import threading
 import time
 from collections.abc import Callable
 
-from zbroker._system.sockets import COUNTS_BYTES
+from zbroker.base.system.sockets import COUNTS_BYTES
 from zbroker.node.limits.connection_limiter import Connection, close_connection, inspect_connection
 
 BYTES_A_SECOND = 1 << 20

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from zbroker._system.memory import resident_bytes, trim_heap
+from zbroker.base.system.memory import resident_bytes, trim_heap
 from zbroker.node.limits import descriptors
 
 SPARE_BYTES = 256 << 20

@@ -10,9 +10,9 @@ import socket
 
 import zmq
 
+from zbroker.base.units import Address
 from zbroker.node.listeners.zap import require_zap
-from zbroker.security.keys import KeyFile
-from zbroker.units import Address
+from zbroker.shared.security.keys import KeyFile
 
 BACKLOG = 1024
 """Connections that may wait at a port to be accepted."""

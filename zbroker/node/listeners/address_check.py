@@ -9,12 +9,12 @@ from __future__ import annotations
 import threading
 from collections.abc import Sequence
 
-from zbroker._util.dns import is_numeric, resolve_host
-from zbroker.broker.interfaces import ReportEvent
-from zbroker.config import NodeConfig
-from zbroker.machines import LOCALHOST, plain_host
+from zbroker.base.dns import is_numeric, resolve_host
+from zbroker.core.broker.interfaces import ReportEvent
+from zbroker.node.config import NodeConfig
 from zbroker.node.listeners import bind_address
 from zbroker.node.listeners.bind_address import ANY, ANY_IPV4
+from zbroker.shared.placement.machines import LOCALHOST, plain_host
 
 
 def start_check(node: NodeConfig, others: Sequence[NodeConfig], listen: str, report: ReportEvent) -> None:

@@ -20,16 +20,16 @@ import ipaddress
 import socket
 from typing import Literal
 
-from zbroker._system.sockets import ipv4_addresses
-from zbroker._util import listening
-from zbroker._util.dns import is_numeric
-from zbroker.config import Config, NodeConfig
+from zbroker.base import listening
+from zbroker.base.dns import is_numeric
+from zbroker.base.system.sockets import ipv4_addresses
+from zbroker.base.units import Address
 from zbroker.errors import AddressInUse, ConfigError
-from zbroker.machines import SEVERAL_NODES
+from zbroker.node.config import Config, NodeConfig
 from zbroker.node.disk.data_folder_info import stays_open
 from zbroker.node.listeners import ephemeral_ports
-from zbroker.security.keys import KeyFile, read_cluster_key
-from zbroker.units import Address
+from zbroker.shared.placement.machines import SEVERAL_NODES
+from zbroker.shared.security.keys import KeyFile, read_cluster_key
 
 Setting = Literal["listen", "http"]
 

@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable
 from typing import NamedTuple
 
-from zbroker.broker.throttle import Throttle
+from zbroker.core.broker.throttle import Throttle
 from zbroker.node.limits.connection_limiter import close_connection, inspect_connection
 from zbroker.node.listeners.zap import KEY_SIZE
 from zbroker.protocol.frames import CLUSTER_SUBJECT

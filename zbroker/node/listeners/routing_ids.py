@@ -21,7 +21,7 @@ from random import SystemRandom
 
 import zmq
 
-from zbroker._system.memory import c_library
+from zbroker.base.system.memory import c_library
 from zbroker.node.listeners.zap import ZapHandler
 
 RANDOM_ID_MIN = 16

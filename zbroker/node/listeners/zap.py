@@ -23,7 +23,7 @@ from typing import NamedTuple, Protocol
 import zmq
 from zmq.utils import z85
 
-from zbroker.security.keys import KeyFile
+from zbroker.shared.security.keys import KeyFile
 
 ENDPOINT = "inproc://zeromq.zap.01"
 """Where libzmq looks for the handler of a context."""

@@ -16,11 +16,11 @@ from math import inf
 
 import zmq
 
-from zbroker._system import sockets
-from zbroker._system.node_support import HAS_PRODUCTION_NODE
-from zbroker._util.log_limits import LogLimiter
-from zbroker._util.zmq_calls import MORE, NOBLOCK, POLLIN, poll, send
-from zbroker.broker.interfaces import ReportEvent, RequestContext
+from zbroker.base.log_limits import LogLimiter
+from zbroker.base.system import sockets
+from zbroker.base.system.node_support import HAS_PRODUCTION_NODE
+from zbroker.base.zmq_calls import MORE, NOBLOCK, POLLIN, poll, send
+from zbroker.core.broker.interfaces import ReportEvent, RequestContext
 from zbroker.errors import InvalidRequest, Overloaded, ZBrokerError
 from zbroker.node.limits.connection_limiter import Connection, close_connection, inspect_connection
 from zbroker.node.limits.flood_guard import FloodGuard
@@ -35,7 +35,7 @@ from zbroker.protocol import frames as wire
 from zbroker.protocol.batch import Buffer
 from zbroker.protocol.frames import Frame
 from zbroker.protocol.messages import ClusterChange, ErrorReply, FetchReply, ProduceReply, Push, Reply
-from zbroker.security.keys import KeyFile
+from zbroker.shared.security.keys import KeyFile
 
 REPLIES_MAX = 1000
 """Replies that may wait for one client before more are dropped."""

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from datetime import UTC, datetime
 from typing import Any, Literal
 
-from zbroker._util.text import CONTROL, escape_text, format_count, quote_word
+from zbroker.base.text import CONTROL, escape_text, format_count, quote_word
 from zbroker.node.monitoring import stderr_writer
 
 LogFormat = Literal["human", "json"]

@@ -18,11 +18,11 @@ from http import HTTPStatus
 
 import msgspec
 
-from zbroker._util.http_hosts import host_name, is_this_machine
-from zbroker._util.http_server import BACKLOG, Handler, HttpPort
-from zbroker._util.log_limits import LogLimiter
-from zbroker.broker.interfaces import ReportEvent
-from zbroker.metadata.health.checks import without_data
+from zbroker.base.http_hosts import host_name, is_this_machine
+from zbroker.base.http_server import BACKLOG, Handler, HttpPort
+from zbroker.base.log_limits import LogLimiter
+from zbroker.core.broker.interfaces import ReportEvent
+from zbroker.core.metadata.health.checks import without_data
 from zbroker.node.listeners import bind_address
 from zbroker.node.monitoring.metrics import NodeMetrics, exposition
 

@@ -11,10 +11,10 @@ from typing import Any
 
 import msgspec
 
-from zbroker._system.memory import resident_bytes
-from zbroker.broker.broker import Broker
-from zbroker.broker.coordinator.group_service import GroupLag
-from zbroker.metadata.health.queue_report import QueueReport
+from zbroker.base.system.memory import resident_bytes
+from zbroker.core.broker.broker import Broker
+from zbroker.core.broker.coordinator.group_service import GroupLag
+from zbroker.core.metadata.health.queue_report import QueueReport
 from zbroker.node.listeners.zeromq import ZmqListener
 from zbroker.node.peers.peer_transport import ZmqPeerTransport
 from zbroker.protocol.messages import Finding, ServiceCopy

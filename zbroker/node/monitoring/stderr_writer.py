@@ -14,7 +14,7 @@ import threading
 from collections.abc import Callable
 from queue import SimpleQueue
 
-from zbroker._system.readiness import wait_until_ready
+from zbroker.base.system.readiness import wait_until_ready
 from zbroker.protocol.batch import Buffer
 
 QUEUE_MAX = 10_000

@@ -15,10 +15,10 @@ import socket
 from collections.abc import Callable, Sequence
 from typing import Literal, NamedTuple
 
-from zbroker._system.sockets import CONNECTING
-from zbroker._util.listening import socket_address
+from zbroker.base.listening import socket_address
+from zbroker.base.system.sockets import CONNECTING
+from zbroker.base.units import Address
 from zbroker.node.limits import descriptors
-from zbroker.units import Address
 
 PAUSE_MIN_MS = 2
 """The first pause between two probes. A process that ends may close its connections a moment before its port."""

@@ -6,7 +6,7 @@ to another node by now.
 
 from __future__ import annotations
 
-from zbroker.units import Address
+from zbroker.base.units import Address
 
 SWITCH_MS = 1000
 """How long this node tries one address before it tries the other."""

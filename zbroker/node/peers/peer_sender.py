@@ -15,18 +15,18 @@ from typing import Literal, get_args
 
 import zmq
 
-from zbroker._system.node_support import HAS_PRODUCTION_NODE
-from zbroker._util.dns import is_numeric
-from zbroker._util.zmq_calls import MORE, NOBLOCK, send
-from zbroker.broker.cluster.pauses import ALLOWANCE_MAX_MS
-from zbroker.broker.interfaces import KEY_ADVICE, PeerLane
+from zbroker.base.dns import is_numeric
+from zbroker.base.system.node_support import HAS_PRODUCTION_NODE
+from zbroker.base.units import Address
+from zbroker.base.zmq_calls import MORE, NOBLOCK, send
+from zbroker.core.broker.cluster.pauses import ALLOWANCE_MAX_MS
+from zbroker.core.broker.interfaces import KEY_ADVICE, PeerLane
 from zbroker.node.listeners.zeromq import COPY_MAX
 from zbroker.node.peers.failure_detector import FailureDetector, PeerEvent, Probe
 from zbroker.node.peers.peer_address import PeerAddress
 from zbroker.node.peers.resolver import Resolution, Resolver
 from zbroker.protocol.batch import Buffer
-from zbroker.security.keys import KeyFile
-from zbroker.units import Address
+from zbroker.shared.security.keys import KeyFile
 
 Lane = Literal["control", "data"]
 LANES: tuple[Lane, ...] = get_args(Lane)

@@ -19,9 +19,10 @@ from typing import Literal
 
 import zmq
 
-from zbroker._system.waiting import InnerSelector
-from zbroker._util.zmq_calls import NOBLOCK, POLLIN, poll
-from zbroker.broker.interfaces import PeerLane
+from zbroker.base.system.waiting import InnerSelector
+from zbroker.base.units import Address
+from zbroker.base.zmq_calls import NOBLOCK, POLLIN, poll
+from zbroker.core.broker.interfaces import PeerLane
 from zbroker.node.limits import descriptors
 from zbroker.node.listeners import bind_address
 from zbroker.node.listeners.acceptor import attach
@@ -31,8 +32,7 @@ from zbroker.node.peers.peer_sender import HANDSHAKE_MS, LANES, PORT_OFFSETS, La
 from zbroker.node.peers.resolver import Resolver
 from zbroker.protocol.batch import FLUSH_MARK_AT, MAGIC, Buffer, crc32c
 from zbroker.protocol.frames import Frame
-from zbroker.security.keys import KeyFile
-from zbroker.units import Address
+from zbroker.shared.security.keys import KeyFile
 
 FRAMES_MAX = 80
 """The most frames of a message: the envelope, the head and the batches of an append, with some to spare."""

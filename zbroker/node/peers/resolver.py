@@ -14,7 +14,7 @@ import time
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from zbroker._util.dns import resolve_host
+from zbroker.base.dns import resolve_host
 
 CLOSE_S = 0.2
 """How long `close` waits for pending threads. One that hangs longer ends when the system's resolver gives up."""

@@ -1,4 +1,4 @@
-"""The processes of `services:` on one node. `zbroker.broker.services` decides where `one_of` services run.
+"""The processes of `services:` on one node. `zbroker.core.broker.services` decides where `one_of` services run.
 
 supervisor   all services of the node: reloads, grants and the stop
 lifecycle    the state machine of one service

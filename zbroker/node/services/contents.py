@@ -13,7 +13,7 @@ from pathlib import Path
 from queue import SimpleQueue
 from typing import IO
 
-from zbroker.config.services import ServiceConfig
+from zbroker.node.config.services import ServiceConfig
 from zbroker.node.services import references
 
 SCAN_INTERVAL_S = 5.0

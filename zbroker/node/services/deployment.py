@@ -7,8 +7,8 @@ import time
 from collections.abc import Iterable
 from pathlib import Path
 
-from zbroker._system.locks import lock_file
-from zbroker.config.paths import DEPLOY_STATE, HOME
+from zbroker.base.system.locks import lock_file
+from zbroker.node.config.paths import DEPLOY_STATE, HOME
 
 LOOK_INTERVAL_S = 2.0
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import signal
 from typing import NamedTuple
 
-from zbroker._util.service_reports import BRIEF_RUN_S, FAILING_ENDS, FAILING_WINDOW_S, RECOVERED_S
+from zbroker.base.service_reports import BRIEF_RUN_S, FAILING_ENDS, FAILING_WINDOW_S, RECOVERED_S
 
 
 class Exit(NamedTuple):

@@ -14,9 +14,9 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from zbroker._system.flush import flush_folder, write_durably
-from zbroker.broker.interfaces import ReportEvent
-from zbroker.config.schedule import check_schedule
+from zbroker.base.system.flush import flush_folder, write_durably
+from zbroker.core.broker.interfaces import ReportEvent
+from zbroker.node.config.schedule import check_schedule
 from zbroker.node.services.schedule import LastRun
 
 FILE = "services.json"

@@ -12,11 +12,11 @@ from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime, tzinfo
 from pathlib import Path
 
-from zbroker._util.path_probe import unanswered
-from zbroker._util.posix_zone import posix_zone
-from zbroker._util.service_reports import NAME_VARIABLE, REPORTS_VARIABLE
-from zbroker.config import Config
-from zbroker.config.services import ServiceConfig, read_env_file
+from zbroker.base.path_probe import unanswered
+from zbroker.base.posix_zone import posix_zone
+from zbroker.base.service_reports import NAME_VARIABLE, REPORTS_VARIABLE
+from zbroker.node.config import Config
+from zbroker.node.config.services import ServiceConfig, read_env_file
 from zbroker.node.services import references
 
 ZBROKER = (sys.executable, "-P", "-m", "zbroker")

@@ -26,13 +26,13 @@ from collections.abc import Callable
 from datetime import tzinfo
 from typing import Literal, NamedTuple
 
-from zbroker.broker.interfaces import ReportEvent
-from zbroker.config.services import ServiceConfig
-from zbroker.metadata.health.service_checks import FailingService
+from zbroker.base.units import format_duration
+from zbroker.core.broker.interfaces import ReportEvent
+from zbroker.core.metadata.health.service_checks import FailingService
+from zbroker.node.config.services import ServiceConfig
 from zbroker.node.restart_loop import next_pause
 from zbroker.node.services.history import Exit, History
 from zbroker.node.services.schedule import LastRun, Schedule
-from zbroker.units import format_duration
 
 PAUSE_MAX_S = 30.0
 START_MAX_S = 30.0

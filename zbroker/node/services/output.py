@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections import deque
 from typing import NamedTuple
 
-from zbroker._util.service_reports import Wait, decode_certificate_report, decode_report
-from zbroker._util.text import escape_text
-from zbroker.broker.interfaces import ReportEvent
+from zbroker.base.service_reports import Wait, decode_certificate_report, decode_report
+from zbroker.base.text import escape_text
+from zbroker.core.broker.interfaces import ReportEvent
 
 LINE_MAX = 2000
 """Bytes of a line. The rest is cut off."""

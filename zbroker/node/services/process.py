@@ -14,10 +14,10 @@ import time
 from collections.abc import Callable, Mapping
 from contextlib import closing
 
-from zbroker._system.children import Child, Keeper
-from zbroker._util.path_probe import Probe
-from zbroker.config.services import ServiceConfig
+from zbroker.base.path_probe import Probe
+from zbroker.base.system.children import Child, Keeper
 from zbroker.errors import ConfigError
+from zbroker.node.config.services import ServiceConfig
 from zbroker.node.services import launch
 from zbroker.node.services.contents import Contents
 from zbroker.node.services.output import Output

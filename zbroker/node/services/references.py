@@ -13,7 +13,7 @@ from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 if TYPE_CHECKING:
-    from zbroker.config.services import ServiceConfig
+    from zbroker.node.config.services import ServiceConfig
 
 SCRIPTS = (
     ".py", ".pyz", ".sh", ".bash", ".awk", ".js", ".mjs", ".cjs", ".ts", ".rb", ".pl", ".php", ".lua", ".R", ".jl",

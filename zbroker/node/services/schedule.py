@@ -13,8 +13,8 @@ from typing import Annotated
 import msgspec
 from msgspec.structs import replace
 
-from zbroker.config.schedule import next_time
-from zbroker.config.services import SERVICES_MAX
+from zbroker.node.config.schedule import next_time
+from zbroker.node.config.services import SERVICES_MAX
 
 CLOCK_RESET_S = 3 * 3600
 """A clock that goes back by less is being corrected, and repeats no run. A clock that goes back by more was reset."""

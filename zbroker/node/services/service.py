@@ -14,11 +14,11 @@ from contextlib import closing
 from datetime import UTC
 from typing import NamedTuple
 
-from zbroker._system.children import Keeper
-from zbroker._util.text import escape_text
-from zbroker.broker.interfaces import ReportEvent
-from zbroker.config.services import ServiceConfig
-from zbroker.metadata.health.service_checks import FailingService
+from zbroker.base.system.children import Keeper
+from zbroker.base.text import escape_text
+from zbroker.core.broker.interfaces import ReportEvent
+from zbroker.core.metadata.health.service_checks import FailingService
+from zbroker.node.config.services import ServiceConfig
 from zbroker.node.services import launch
 from zbroker.node.services.contents import Contents, is_outdated
 from zbroker.node.services.last_runs import LastRuns

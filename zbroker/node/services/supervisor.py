@@ -13,12 +13,12 @@ from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 from queue import SimpleQueue
 
-from zbroker._system.children import Keeper
-from zbroker.broker.interfaces import ReportEvent
-from zbroker.config import Config, load, needing_restart
-from zbroker.config.services import ServiceConfig
+from zbroker.base.system.children import Keeper
+from zbroker.core.broker.interfaces import ReportEvent
+from zbroker.core.metadata.health.service_checks import FailingService
 from zbroker.errors import ConfigError
-from zbroker.metadata.health.service_checks import FailingService
+from zbroker.node.config import Config, load, needing_restart
+from zbroker.node.config.services import ServiceConfig
 from zbroker.node.services import launch
 from zbroker.node.services.contents import Contents
 from zbroker.node.services.last_runs import LastRuns

@@ -13,12 +13,12 @@ from decimal import Decimal
 from numbers import Real
 from typing import Any, Literal, NotRequired, TypedDict, TypeGuard
 
+from zbroker.base.units import format_duration
 from zbroker.errors import InvalidApp
 from zbroker.streams.aggregates import Field, getter
 from zbroker.streams.malformed import blame_record
 from zbroker.streams.operators.key_clocks import UNSET_CLOCK_MAX, is_unset
 from zbroker.streams.values import from_numpy
-from zbroker.units import format_duration
 
 Side = Literal["above", "below", "within"]
 Zone = Literal[Side, "near"]

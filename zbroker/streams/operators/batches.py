@@ -5,7 +5,7 @@ from __future__ import annotations
 import importlib
 from typing import Any, Literal
 
-from zbroker._util.extras import missing_extra
+from zbroker.base.extras import missing_extra
 from zbroker.errors import InvalidApp
 from zbroker.streams.events import Events, EventsFailed, Origin
 from zbroker.streams.frames import to_frame

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from itertools import repeat
 
+from zbroker.shared.topics import DAY, HOUR, SECOND
 from zbroker.streams.events import END_OF_TIME, NO_TIME, Events
 from zbroker.streams.operators.base import Context
 from zbroker.streams.operators.key_clocks import UNSET_CLOCK_MAX, is_unset
-from zbroker.topics import DAY, HOUR, SECOND
 
 
 class Gate:

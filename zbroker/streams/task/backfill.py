@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from zbroker._util.text import command_line
+from zbroker.base.text import command_line
 from zbroker.errors import InvalidApp
 from zbroker.streams.task.commit_log import read_progress
 from zbroker.streams.task.edits import has_records_between

@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 
 from zbroker.protocol.messages import OUTCOME_ERROR_MAX
-from zbroker.schemas.foreign_values import ADVICE, looks_like
+from zbroker.shared.schemas.foreign_values import ADVICE, looks_like
 from zbroker.streams.codec import Partial, unpack
 from zbroker.streams.events import Origin
 from zbroker.streams.malformed import blames_record

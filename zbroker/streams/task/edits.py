@@ -15,9 +15,10 @@ from zlib import crc32
 
 import msgspec
 
-from zbroker._util.text import command_line
+from zbroker.base.text import command_line
 from zbroker.errors import InvalidApp
 from zbroker.protocol import messages
+from zbroker.shared.topics import app_errors
 from zbroker.streams.events import END_OF_TIME, Origin
 from zbroker.streams.lineage import has_replaced_updates, lateness_of, own_lateness
 from zbroker.streams.task.commit_log import read_progress
@@ -30,7 +31,6 @@ from zbroker.streams.task.scheduler import Scheduler
 from zbroker.streams.task.update_rules import has_lasting_effect, repeats_rows
 from zbroker.streams.task.watermarks import Marker
 from zbroker.streams.topology import SINK, Pipeline, Stage, StageInput, commit_log_topic, has_updates, is_app_topic
-from zbroker.topics import app_errors
 
 WAY_TO_KEEP = (
     "to keep the results, leave the pipeline as it was, and add a second pipeline with its own topic for what is new"

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import re
 
+from zbroker.base.units import parse_duration
 from zbroker.streams.task.progress import unmarked
 from zbroker.streams.topology import Stage
-from zbroker.units import parse_duration
 
 _GRACE = re.compile(r"(?:, )?\bgrace=(\w+)(?=[,)])")
 

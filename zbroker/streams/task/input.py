@@ -23,9 +23,9 @@ from zbroker.protocol.messages import ProtobufSchema
 from zbroker.protocol.runs import Run, join_runs
 from zbroker.protocol.timestamps import LIKELY_SECONDS, TIMESTAMP_MAX
 from zbroker.protocol.unreadable import find_gap
-from zbroker.schemas.encodings import check_encoding, contradicts
-from zbroker.schemas.foreign_values import ADVICE, JSON_NULL, NULL_ADVICE, format_of
-from zbroker.schemas.protobuf import decoder_of
+from zbroker.shared.schemas.encodings import check_encoding, contradicts
+from zbroker.shared.schemas.foreign_values import ADVICE, JSON_NULL, NULL_ADVICE, format_of
+from zbroker.shared.schemas.protobuf import decoder_of
 from zbroker.streams.codec import unpack
 from zbroker.streams.events import NO_TIME, Events, Origin
 from zbroker.streams.functions import Function, event_time

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections import Counter
 from datetime import UTC, datetime, timedelta
 
+from zbroker.base.units import format_duration
 from zbroker.protocol.timestamps import CLOCK_DIFFERENCE_MAX_MS, TIMESTAMP_MAX
+from zbroker.shared.topics import DAY, HOUR
 from zbroker.streams.events import END_OF_TIME, NO_TIME, Events, Origin
 from zbroker.streams.operators.key_clocks import UNSET_CLOCK_MAX
 from zbroker.streams.task.late_keys import LateKeys, show_key
-from zbroker.topics import DAY, HOUR
-from zbroker.units import format_duration
 
 
 class LateRecords:

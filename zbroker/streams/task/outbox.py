@@ -27,7 +27,7 @@ from math import inf
 
 import msgspec
 
-from zbroker._util.text import format_count
+from zbroker.base.text import format_count
 from zbroker.client.lineage import Lineage
 from zbroker.errors import (
     AppFailed,
@@ -42,13 +42,13 @@ from zbroker.protocol import messages
 from zbroker.protocol.batch import NO_PRODUCER, Buffer, read_header, set_producer
 from zbroker.protocol.chunks import Batch
 from zbroker.protocol.restored_writers import writer_of
+from zbroker.shared.topics import DAY, is_repartition_topic
 from zbroker.streams.state_store import Changes
 from zbroker.streams.task.commit_log import OUTPUT, CommitLog, TaskMigrated, encode_records
 from zbroker.streams.task.partition import RemotePartition, unreadable_topics
 from zbroker.streams.task.progress import OutputProgress, Skip, Undelivered, failure
 from zbroker.streams.task.scheduler import TOPIC_GONE, Scheduler
 from zbroker.streams.topology import is_app_topic
-from zbroker.topics import DAY, is_repartition_topic
 
 SLOTS = 5
 """The most commits whose outputs wait for one partition. The task processes nothing while so many do."""

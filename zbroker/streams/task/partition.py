@@ -6,15 +6,15 @@ import contextlib
 from collections.abc import Callable, Collection
 from typing import Any, TypeVar
 
+from zbroker.base.units import parse_size
 from zbroker.errors import Forbidden, InvalidApp, InvalidBatch, InvalidRequest
 from zbroker.protocol import messages
 from zbroker.protocol.batch import Buffer, PayloadRecord
 from zbroker.protocol.chunks import Batch, Grouping, checked_fetch, single_batches
 from zbroker.protocol.runs import Run, join_runs
-from zbroker.security.read_probes import read_probes, refused_topics
-from zbroker.security.rights import ADMIN, ANONYMOUS, Right, forbidden
+from zbroker.shared.security.read_probes import read_probes, refused_topics
+from zbroker.shared.security.rights import ADMIN, ANONYMOUS, Right, forbidden
 from zbroker.streams.task.scheduler import Scheduler
-from zbroker.units import parse_size
 
 FETCH_BYTES = 4 << 20
 PRODUCE_TIMEOUT_MS = 4000

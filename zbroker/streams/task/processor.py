@@ -23,7 +23,7 @@ from math import inf, nextafter
 from operator import attrgetter
 from typing import Any, NamedTuple
 
-from zbroker._util.log_limits import LogLimiter
+from zbroker.base.log_limits import LogLimiter
 from zbroker.errors import AppFailed, MessageTooLarge, SerializationError
 from zbroker.streams.codec import Partial
 from zbroker.streams.events import END_OF_TIME, NO_TIME, Events, EventsFailed, Origin

@@ -9,7 +9,7 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
-from zbroker._util.log_limits import LogLimiter
+from zbroker.base.log_limits import LogLimiter
 from zbroker.client.key_tally import KeyTally
 from zbroker.errors import AppFailed
 from zbroker.streams.events import NO_TIME

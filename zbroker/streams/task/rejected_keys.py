@@ -6,8 +6,8 @@ from collections.abc import Iterable
 from itertools import count
 from typing import NamedTuple
 
+from zbroker.shared.topics import DAY
 from zbroker.streams.events import Origin
-from zbroker.topics import DAY
 
 IN_A_ROW = 10
 """Fewer malformed records of one key may be a sensor that warms up."""

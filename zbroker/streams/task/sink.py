@@ -21,8 +21,8 @@ from zbroker.formats.row_versions import NULL_KEY
 from zbroker.protocol import messages
 from zbroker.protocol.batch import HEADER_SIZE, PayloadRecord, encode_batch
 from zbroker.protocol.timestamps import TIMESTAMP_MAX
-from zbroker.schemas.checker import checker_of
-from zbroker.schemas.encodings import check_encoding, contradicts, protobuf_mismatch
+from zbroker.shared.schemas.checker import checker_of
+from zbroker.shared.schemas.encodings import check_encoding, contradicts, protobuf_mismatch
 from zbroker.streams.codec import Partial, new_packer, unpack
 from zbroker.streams.events import NO_TIME, Events, EventsFailed, Origin, apply
 from zbroker.streams.lineage import has_windows, last_steps

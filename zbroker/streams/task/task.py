@@ -19,9 +19,10 @@ from zlib import crc32
 
 import msgspec
 
-from zbroker._util.text import command_line
+from zbroker.base.text import command_line
 from zbroker.errors import AppFailed, ZBrokerError
 from zbroker.protocol import messages
+from zbroker.shared.topics import app_errors
 from zbroker.streams.events import NO_TIME
 from zbroker.streams.operators.base import Halt
 from zbroker.streams.state_store import Changes, LocalStore, LocalStoreDamaged, StateStore
@@ -63,7 +64,6 @@ from zbroker.streams.task.scheduler import TOPIC_GONE, Host, Scheduler
 from zbroker.streams.task.sink import Sink
 from zbroker.streams.task.table_writers import TableWriter, table_writers
 from zbroker.streams.topology import Pipeline, Stage, is_app_topic
-from zbroker.topics import app_errors
 
 TaskState = Literal["restoring", "running", "stopping", "closed", "failed"]
 TaskEvent = Literal["restored", "stop", "stopped", "migrated", "error"]

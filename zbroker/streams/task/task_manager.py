@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping
 from functools import partial
 from math import inf
 
-from zbroker._util.log_limits import USUAL_GAP_S, Trouble
+from zbroker.base.log_limits import USUAL_GAP_S, Trouble
 from zbroker.errors import AppFailed
 from zbroker.streams.lineage import has_hidden_updates
 from zbroker.streams.operators.base import Halt

@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Mapping, Sequence
 
-from zbroker._util.text import escape_text
+from zbroker.base.text import escape_text
 from zbroker.errors import ZBrokerError
 from zbroker.streams.operators.join_tally import MANY
 from zbroker.streams.task.commit_log import read_progress

@@ -10,10 +10,10 @@ from prometheus_client import CollectorRegistry
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from zbroker._util.metrics_port import open_metrics_port
+from zbroker.base.metrics_port import open_metrics_port
+from zbroker.base.units import Address
 from zbroker.streams.task.task import Task
 from zbroker.streams.task.task_manager import TaskManager
-from zbroker.units import Address
 
 METRICS: dict[str, tuple[str, Callable[[Task], float]]] = {
     "running": ("1 once the task's state is restored", lambda task: task.state == "running"),

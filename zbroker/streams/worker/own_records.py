@@ -13,7 +13,7 @@ from typing import Any
 
 import msgspec
 
-from zbroker._util.text import command_line
+from zbroker.base.text import command_line
 from zbroker.client.batch_records import records_of
 from zbroker.client.lineage import Lineage
 from zbroker.errors import Forbidden, InvalidApp, InvalidRecord

@@ -21,7 +21,7 @@ from typing import Any
 
 import msgspec
 
-from zbroker._util.text import command_line, format_count
+from zbroker.base.text import command_line, format_count
 from zbroker.client.cluster_wait import is_cluster_away
 from zbroker.client.lineage import Lineage
 from zbroker.client.records import APP_NOTES, GroupDescription
@@ -38,6 +38,7 @@ from zbroker.errors import (
 from zbroker.formats.row_versions import RESULTS, WINDOWS
 from zbroker.protocol import messages
 from zbroker.protocol.batch import DECODE_ERRORS, NO_PRODUCER, PayloadRecord, set_producer
+from zbroker.shared.topics import MIB, app_errors
 from zbroker.streams.tables import check_table, retention_warning, table_topics, topic_command
 from zbroker.streams.task.backfill import Ends, plan_backfill, present_ends
 from zbroker.streams.task.commit_log import encode_records
@@ -65,7 +66,6 @@ from zbroker.streams.worker.own_records import (
     remember_writers,
     task_writers,
 )
-from zbroker.topics import MIB, app_errors
 from zbroker.version import __version__
 
 REGISTRY = "pipelines"

@@ -6,8 +6,8 @@ import contextlib
 import threading
 from collections.abc import Callable, Iterator
 
-from zbroker._system.signals import STOP_SIGNALS, signal_main_thread
-from zbroker._util.signals import handling_signals, not_ignored
+from zbroker.base.signals import handling_signals, not_ignored
+from zbroker.base.system.signals import STOP_SIGNALS, signal_main_thread
 from zbroker.streams.worker.host import log
 
 INTERRUPT_AFTER = 7.0

@@ -21,7 +21,7 @@ from functools import cache
 from pathlib import Path
 from zlib import crc32
 
-from zbroker._system.file_names import local_name
+from zbroker.base.system.file_names import local_name
 from zbroker.errors import AppFailed
 from zbroker.streams.state_store import LocalStoreDamaged
 from zbroker.streams.task.progress import FORMAT, StateFormat

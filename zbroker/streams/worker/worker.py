@@ -12,17 +12,18 @@ from typing import Any
 
 import msgspec
 
-from zbroker._system.file_names import local_name
-from zbroker._util.forks import exit_if_forked
-from zbroker._util.local_state import local_state_folder
-from zbroker._util.service_reports import NAME_VARIABLE
+from zbroker.base.forks import exit_if_forked
+from zbroker.base.local_state import local_state_folder
+from zbroker.base.service_reports import NAME_VARIABLE
+from zbroker.base.system.file_names import local_name
+from zbroker.base.units import Address
 from zbroker.client.admin.batch_client import StreamsClient
 from zbroker.client.consumer.consumer import Consumer
 from zbroker.client.outcomes import OutcomeReports, Totals, reporting_outcomes
 from zbroker.client.part_names import APP_PREFIX
 from zbroker.client.records import APP_NOTE
-from zbroker.protocol.lag import BY_HAND_NOTE
 from zbroker.protocol.messages import PartOutcomes
+from zbroker.shared.lag import BY_HAND_NOTE
 from zbroker.streams.task.progress import Outcomes, TaskSettings
 from zbroker.streams.task.task_manager import TaskManager
 from zbroker.streams.topology import Pipeline
@@ -32,7 +33,6 @@ from zbroker.streams.worker.membership import Membership
 from zbroker.streams.worker.program import program_digest
 from zbroker.streams.worker.registry import check_program, plan_backfills, provide_error_topic, register
 from zbroker.streams.worker.stuck import StuckWatch
-from zbroker.units import Address
 
 FULL_COLLECTION_THRESHOLD = 100
 """A transaction's state looks long-lived to Python. At the default of 10, searches take up to a tenth of the time."""

@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from zbroker.broker.partitions.partition import partition_folder
+from zbroker.base.units import Address
 from zbroker.client.consumer.consumer_settings import (
     ConsumerSettings,
     StartPosition,
@@ -35,6 +35,7 @@ from zbroker.client.producer.accumulator import Accumulator
 from zbroker.client.producer.producer_loop import ProducerLoop
 from zbroker.client.producer.sender import SenderSettings
 from zbroker.client.records import Headers, RecordMetadata, TopicPartition
+from zbroker.core.broker.partitions.partition import partition_folder
 from zbroker.errors import (
     Diverged,
     OffsetOutOfRange,
@@ -50,7 +51,6 @@ from zbroker.testing.simulator.cluster import BASE_PORT, CLUSTER_KEY, USER_KEY, 
 from zbroker.testing.simulator.errors import InvariantViolated
 from zbroker.testing.simulator.history import History, Poll, ReportedEnd, Send
 from zbroker.testing.simulator.timeline import MS, SECOND
-from zbroker.units import Address
 
 REQUEST_TIMEOUT = 1.5
 """Seconds within which a node has to answer."""

@@ -1,6 +1,6 @@
 """A whole cluster in one thread: production brokers in simulated time, over simulated disks and a simulated network.
 
-A machine has a disk and a clock, and stays; processes come and go on it. The broker is `zbroker.broker.Broker` as it is
+A machine has a disk and a clock, and stays; processes come and go on it. The broker is the class `Broker` as it is
 shipped, and this module simulates what surrounds it in a node: storage, sockets and time. Your test decides what goes
 wrong. An `Observer` sees every step, and may check it.
 
@@ -27,14 +27,15 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from copy import deepcopy
 from typing import Any, Literal, NamedTuple, Protocol
 
-from zbroker.broker.broker import Broker
-from zbroker.broker.interfaces import BrokerSettings, PeerLane, RequestContext
+from zbroker.base.units import Address, parse_address
+from zbroker.core.broker.broker import Broker
+from zbroker.core.broker.interfaces import BrokerSettings, PeerLane, RequestContext
+from zbroker.core.log.flushed_ends import SaveFlushedEnds
+from zbroker.core.log.journal.requests import JournalRequest, RemoveJournal, WriteFrame
+from zbroker.core.log.packs.packer import PackTools
+from zbroker.core.log.storage import Completion, StorageRequest
+from zbroker.core.log.write_requests import Truncate, TruncateFully, Write
 from zbroker.errors import ZBrokerError
-from zbroker.log.flushed_ends import SaveFlushedEnds
-from zbroker.log.journal.requests import JournalRequest, RemoveJournal, WriteFrame
-from zbroker.log.packs.packer import PackTools
-from zbroker.log.storage import Completion, StorageRequest
-from zbroker.log.write_requests import Truncate, TruncateFully, Write
 from zbroker.node.peers.peer_address import PeerAddress
 from zbroker.protocol import frames as wire
 from zbroker.protocol.batch import Buffer
@@ -48,7 +49,6 @@ from zbroker.testing.simulator.disk import (
 from zbroker.testing.simulator.disk_logs import DiskLog, DiskLogs, StoredBatch
 from zbroker.testing.simulator.network import Network
 from zbroker.testing.simulator.timeline import MS, SECOND, Timeline, Trace
-from zbroker.units import Address, parse_address
 
 TICK_US = 100 * MS
 RECONNECT_US = 100 * MS

@@ -14,7 +14,7 @@ import os
 import random
 from collections.abc import Callable, Iterator, Sequence
 
-from zbroker.log.storage import Completion, StorageRequest, execute
+from zbroker.core.log.storage import Completion, StorageRequest, execute
 from zbroker.protocol.batch import Buffer
 
 BLOCK, PAGE = 512, 4096
@@ -172,7 +172,7 @@ def _rename(
 
 
 class SimulatedDisk:
-    """`zbroker.log.storage.Files` on a disk that fails when it is told to.
+    """`zbroker.core.log.storage.Files` on a disk that fails when it is told to.
 
     Args:
         rng: decides what a power loss leaves; seed it.
@@ -471,7 +471,7 @@ def _used(folder: SimulatedFolder) -> int:
 
 
 class SimulatedStorage:
-    """`zbroker.log.storage.Storage` over a simulated disk, in steps.
+    """`zbroker.core.log.storage.Storage` over a simulated disk, in steps.
 
     Requests of one owner's write lane run in order; others run in any order. Completions are delivered later, in any
     order but for those of one owner's lane.

@@ -10,15 +10,15 @@ from bisect import bisect_left
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from zbroker.log import durable_file, file_names
-from zbroker.log.files import Files
-from zbroker.log.leader_epochs import MAGIC, decode
-from zbroker.log.packs.requests import ExchangePacked
-from zbroker.log.packs.view import PackedFiles
-from zbroker.log.recovery import RecoveredLog
-from zbroker.log.segment import ScanCursor, scan_file
-from zbroker.log.storage import Completion
-from zbroker.log.write_requests import (
+from zbroker.core.log import durable_file, file_names
+from zbroker.core.log.files import Files
+from zbroker.core.log.leader_epochs import MAGIC, decode
+from zbroker.core.log.packs.requests import ExchangePacked
+from zbroker.core.log.packs.view import PackedFiles
+from zbroker.core.log.recovery import RecoveredLog
+from zbroker.core.log.segment import ScanCursor, scan_file
+from zbroker.core.log.storage import Completion
+from zbroker.core.log.write_requests import (
     DeleteFolder,
     Maintenance,
     Recover,

@@ -29,8 +29,12 @@ def reroute(routes):
 
 
 def let_days_pass(file):
-    from zbroker.broker.coordinator import group_shard
-    from zbroker.metadata.cluster_clock import ClusterClock
+    try:  # a release up to 0.22
+        from zbroker.broker.coordinator import group_shard
+        from zbroker.metadata.cluster_clock import ClusterClock
+    except ImportError:
+        from zbroker.core.broker.coordinator import group_shard
+        from zbroker.core.metadata.cluster_clock import ClusterClock
 
     advance = ClusterClock.advance
 

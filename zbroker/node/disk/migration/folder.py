@@ -19,21 +19,21 @@ from pathlib import Path
 
 import msgspec
 
-from zbroker.broker.interfaces import ReportEvent
-from zbroker.broker.partitions.partition import TOPICS_FOLDER
+from zbroker.base.units import format_size
+from zbroker.core.broker.interfaces import ReportEvent
+from zbroker.core.broker.partitions.partition import TOPICS_FOLDER
+from zbroker.core.log import checkpoint, durable_file, file_names, producer_state
+from zbroker.core.log.cleaner import state as cleaner_state
+from zbroker.core.log.files import Files
+from zbroker.core.metadata import bootstrap, rollback_protection
+from zbroker.core.metadata.bootstrap import FOLDER as METADATA_FOLDER
+from zbroker.core.metadata.raft import snapshot_file, vote_state
 from zbroker.errors import DataFolderError, InvalidRecord, UnsupportedAttribute
-from zbroker.log import checkpoint, durable_file, file_names, producer_state
-from zbroker.log.cleaner import state as cleaner_state
-from zbroker.log.files import Files
-from zbroker.metadata import bootstrap, rollback_protection
-from zbroker.metadata.bootstrap import FOLDER as METADATA_FOLDER
-from zbroker.metadata.raft import snapshot_file, vote_state
 from zbroker.node.disk.data_folder_info import FIRST_CLUSTER_ID
 from zbroker.node.disk.migration import records
 from zbroker.node.disk.migration.segments import STAGED, SegmentConverter, stage_file
 from zbroker.protocol import first_batch
-from zbroker.topics import GROUPS_TOPIC
-from zbroker.units import format_size
+from zbroker.shared.topics import GROUPS_TOPIC
 
 _RENAMED = {FIRST_CLUSTER_ID: bootstrap.NAME, "ballot": vote_state.NAME, "incoming": snapshot_file.INCOMING}
 """Today's names of the small files in the metadata's folder."""

@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 from msgspec import msgpack
 
-from zbroker.groups import records as group_records
+from zbroker.core.groups import records as group_records
 from zbroker.protocol.batch import DECODE_ERRORS, decode_records, encode_batch, read_header, stamp
 
 Recode = Callable[[bytes | None, bytes], bytes]

@@ -12,15 +12,15 @@ from collections.abc import Callable
 
 import msgspec
 
-from zbroker.log import checkpoint, durable_file, file_names
-from zbroker.log.checkpoint import Checkpoint, SegmentInfo
-from zbroker.log.cleaner import state as cleaner_state
-from zbroker.log.damage import merge_ranges
-from zbroker.log.derived_state import UNSAVED
-from zbroker.log.files import Files
-from zbroker.log.segment import CHUNK, DamagedRange, ScanCursor, read_leniently, scan, valid_header_at
-from zbroker.log.torn_writes import has_unwritten_blocks
-from zbroker.metadata.bootstrap import FOLDER as METADATA_FOLDER
+from zbroker.core.log import checkpoint, durable_file, file_names
+from zbroker.core.log.checkpoint import Checkpoint, SegmentInfo
+from zbroker.core.log.cleaner import state as cleaner_state
+from zbroker.core.log.damage import merge_ranges
+from zbroker.core.log.derived_state import UNSAVED
+from zbroker.core.log.files import Files
+from zbroker.core.log.segment import CHUNK, DamagedRange, ScanCursor, read_leniently, scan, valid_header_at
+from zbroker.core.log.torn_writes import has_unwritten_blocks
+from zbroker.core.metadata.bootstrap import FOLDER as METADATA_FOLDER
 from zbroker.protocol import first_batch
 
 STAGED = ".migrated"

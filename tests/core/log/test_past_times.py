@@ -1,0 +1,114 @@
+"""What a log says of earlier times: the newest record that it has removed, and where it ended at a moment."""
+
+import errno
+import random
+
+import pytest
+from core.log.world import SMALL, World
+from msgspec.structs import replace
+
+NOW = 1_800_000_000_000
+DAY = 86_400_000
+YEAR = 365 * DAY
+
+
+def delete_before(world, offset):
+    world.log.retention.remembers_times = True
+    world.log.retention.delete_before("token", offset)
+    world.run()
+    assert world.log.start_offset == offset
+    return world.log.removed_until
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_the_removed_time_is_that_of_the_newest_removed_record(seed):
+    rng = random.Random(seed)
+    world = World(None, seed)
+    world.open()
+    times = []
+    for _ in range(12):
+        for _ in range(rng.randrange(1, 15)):
+            batch = [NOW - DAY + len(times) * 1000 + rng.randrange(30_000) for _ in range(rng.randrange(1, 4))]
+            world.fill(1, timestamps=batch, wall=NOW)
+            times += batch
+        start = rng.randrange(world.log.start_offset, len(times)) + 1
+        assert delete_before(world, start) == max(times[:start])
+        if rng.random() < 0.3:
+            world.close()
+        if rng.random() < 0.5 or world.log.state == "closed":
+            world.crash()
+        assert world.log.removed_until == max(times[:start])
+
+
+def test_retention_remembers_the_time_too(world):
+    world.open(replace(SMALL, retention=1000))
+    world.log.retention.remembers_times = True
+    world.fill(25, time=0, timestamps=[NOW - DAY], wall=NOW)
+    world.log.retention.delete_old_segments(25, 5000)
+    world.run()
+    assert (world.log.start_offset > 0, world.log.removed_until) == (True, NOW - DAY)
+
+
+@pytest.mark.parametrize(
+    ("timestamp", "arrival", "expected"),
+    [(NOW + 70 * YEAR, NOW, NOW), (NOW, 60_000, NOW), (60_000, NOW, 60_000)],
+    ids=["device ahead", "node in 1970", "device in 1970"],
+)
+def test_wrong_clocks(simulated, timestamp, arrival, expected):
+    simulated.fill(3, timestamps=[timestamp], wall=arrival)
+    assert delete_before(simulated, 2) == expected
+
+
+def test_an_older_deletion_counts_as_recent_as_the_next_removed_batch_arrived(simulated):
+    simulated.fill(5, timestamps=[NOW - YEAR], wall=NOW)
+    simulated.log.retention.delete_before("token", 2)
+    simulated.run()
+    assert simulated.log.removed_until is None
+    assert delete_before(simulated, 4) == NOW
+
+
+def test_an_unreadable_segment_is_deleted_and_its_time_is_not_known(simulated, monkeypatch):
+    simulated.fill(25, timestamps=[NOW], wall=NOW)
+
+    def fail(path, *_):
+        raise OSError(errno.EIO, "bad block", path)
+
+    monkeypatch.setattr(simulated.files, "read", fail)
+    assert delete_before(simulated, 20) is None
+
+
+def past_end(world, *, ago, run_time, wall, limit=None):
+    limit = world.log.end_offset if limit is None else limit
+    world.log.reader.find_past_end("token", limit, ago=ago, run_time=run_time, wall=wall)
+    (event,) = world.run()
+    assert event.error is None
+    return event.offset
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_the_past_end_is_exact_while_the_run_time_has_kept_running(seed):
+    rng = random.Random(seed)
+    world = World(None, seed)
+    world.open()
+    run_times = sorted(rng.randrange(10_000) for _ in range(60))
+    for run_time in run_times:
+        world.fill(1, records=2, time=run_time, timestamps=None, wall=rng.randrange(1000))
+    world.crash()
+    start = 2 * rng.randrange(30)
+    delete_before(world, start)
+    for moment in [0, *rng.sample(run_times, 5), *rng.sample(range(10_000), 5), 10_001]:
+        limit = 2 * rng.randrange(30, 61)
+        expected = 2 * sum(run_time < moment for run_time in run_times)
+        found = past_end(world, ago=11_000 - moment, run_time=11_000, wall=0, limit=limit)
+        assert found == max(start, min(expected, limit))
+
+
+@pytest.mark.parametrize(
+    ("wall", "expected"),
+    [(NOW + 9000 + DAY, 10), (NOW + 9000 + 2500, 7), (NOW + 9000, 4), (0, 4)],
+    ids=["down for a day", "down for a moment", "clock stood still", "clock in 1970"],
+)
+def test_the_time_for_which_the_cluster_was_down_counts_if_the_clock_shows_it(simulated, wall, expected):
+    for second in range(10):
+        simulated.fill(1, time=second * 1000, wall=NOW + second * 1000)
+    assert past_end(simulated, ago=5000, run_time=2000, wall=wall) == expected

@@ -1,0 +1,117 @@
+"""Share consumers in clusters whose nodes fail, or are too old."""
+
+import contextlib
+import os
+import signal
+from collections import Counter
+from pathlib import Path
+
+import pytest
+from gateways.kafka.kafka_clients import RawClient, RawShare, batch, gateway_pid, share_consumer
+from gateways.kafka.programs import java, running
+from released.releases import SECOND, Release
+from released.test_rolling_upgrade import TODAY, MixedCluster
+from support.patience import PATIENCE
+
+from zbroker import Producer
+from zbroker.gateways.kafka.errors import Code
+from zbroker.gateways.kafka.share_session import ACCEPT
+from zbroker.testing.nodes import ClusterProcesses, wait_for
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+JOBS = Path(__file__).parent / "consumers" / "Jobs.java"
+
+
+def test_records_stay_with_their_consumer_when_the_coordinator_is_killed(tmp_path):
+    with ClusterProcesses(tmp_path, kafka={}) as cluster:
+        cluster.admin.create_topic("jobs", partitions=1)
+        coordinator = cluster.admin.declare_queue("jobs", "jobs", lease="10m").coordinator
+        cluster.wait_until_healed()
+        node = next(node for node in cluster.nodes.values() if node.name != coordinator)
+        gateway_pid(node)
+        with RawClient(node.kafka, node.key) as raw:
+            wait_for(lambda: raw.produce("jobs", batch(b"a", b"b", b"c")).error_code == 0, PATIENCE)
+            share = RawShare(raw, "jobs", "jobs")
+            assert share.take(2) == {0: 1, 1: 1}
+            cluster.kill(coordinator)
+            code = wait_for(
+                lambda: (code := share.acknowledge({0: ACCEPT})) != Code.REQUEST_TIMED_OUT and [code], PATIENCE
+            )
+            assert code == [0]
+            assert share.take(1) == {2: 1}
+            assert share.acknowledge({1: ACCEPT, 2: ACCEPT}) == 0
+        assert cluster.admin.describe_queue("jobs").leased == 0
+
+
+@pytest.mark.soak
+@pytest.mark.keyless("Java does not log in here")
+@pytest.mark.parametrize("fault", ["node killed", "node frozen", "gateway killed"])
+def test_no_job_is_lost_while_every_node_fails_in_turn(tmp_path, fault):
+    with ClusterProcesses(tmp_path, kafka={}) as cluster, contextlib.ExitStack() as stack:
+        cluster.admin.create_topic("jobs", partitions=3)
+        cluster.admin.declare_queue("jobs", "jobs", lease="10s", attempts=20)
+        bootstrap = ",".join(node.kafka for node in cluster.nodes.values())
+        producer = stack.enter_context(Producer(cluster.servers))
+        consumer = stack.enter_context(share_consumer(bootstrap, "", "jobs", "jobs", socket_timeout_ms=15_000))
+        stack.enter_context(running(tmp_path / "java", *java(), JOBS, bootstrap, "jobs"))
+        sent, taken = [], []
+
+        def work(new):
+            for _ in range(new):
+                producer.send("jobs", str(len(sent)), partition=len(sent) % 3)
+                sent.append(len(sent))
+            for record in consumer.poll(0.1):
+                taken.append(f"{int(record.value())} {record.delivery_count()}")
+                consumer.acknowledge(record)
+            return taken[:], (tmp_path / "java").read_text().splitlines()
+
+        def wait_for_progress():
+            before = work(0)
+            wait_for(lambda: all(len(new) > len(old) + 50 for new, old in zip(work(20), before, strict=True)), PATIENCE)
+
+        def is_empty():
+            work(0)
+            found = cluster.admin.describe_queue("jobs")
+            return found.waiting + found.delayed + found.leased + found.dead == 0
+
+        for node in cluster.nodes.values():
+            wait_for_progress()
+            former = gateway_pid(node)
+            os.kill(node.pid if "node" in fault else former, signal.SIGKILL if "killed" in fault else signal.SIGSTOP)
+            wait_for_progress()
+            if "node" in fault:
+                cluster.restart(node.name)
+            wait_for(lambda node=node, former=former: gateway_pid(node) != former, PATIENCE)
+            cluster.wait_until_healed()
+        producer.flush()
+        wait_for(is_empty, PATIENCE)
+        deliveries = [line for lines in work(0) for line in lines]
+        assert {int(line.split()[0]) for line in deliveries} == set(sent)
+        assert Counter(deliveries).most_common(1)[0][1] == 1, "a job is repeated only as another attempt"
+        assert not [node.name for node in cluster.nodes.values() if "Traceback" in node.log.read_text()]
+
+
+@pytest.mark.long
+@pytest.mark.tools
+@pytest.mark.processes
+@pytest.mark.keyless("it is about feature levels")
+def test_a_member_is_refused_beside_an_old_node_and_joins_once_it_is_upgraded(tmp_path):
+    def join():
+        return wait_for(try_joining, PATIENCE)
+
+    def try_joining():
+        # While one of the two nodes is down, the gateway has no controller, and turns its clients away.
+        with contextlib.suppress(EOFError, ConnectionError), RawClient(cluster.nodes["node1"].kafka) as raw:
+            return raw.ask("ShareGroupHeartbeat", group_id="g", member_id="m", subscribed_topic_names=["jobs"])
+
+    (tmp_path / "old").mkdir()
+    with contextlib.closing(MixedCluster(tmp_path, 2, session_timeout="5s", kafka={})) as cluster:
+        cluster.spawn("node1", TODAY)
+        cluster.spawn("node2", Release(SECOND, tmp_path / "old").folder)
+        wait_for(cluster._all_serve, PATIENCE)
+        refusal = wait_for(lambda: (reply := join()).error_code != Code.COORDINATOR_NOT_AVAILABLE and reply, PATIENCE)
+        assert (refusal.error_code, "node2" in refusal.error_message) == (Code.UNSUPPORTED_VERSION, True)
+        wait_for(lambda: refusal.error_message in cluster.nodes["node1"].said(), PATIENCE)
+        cluster.stop("node2")
+        cluster.bring_back("node2", TODAY)
+        wait_for(lambda: join().error_code == 0, PATIENCE)

@@ -1,3 +1,0 @@
-"""The fixtures of the archive's tests."""
-
-from archive.conftest import admin, archive, bridge, name, run, servers, shared_node, topic  # noqa: F401

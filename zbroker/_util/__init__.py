@@ -1,1 +1,0 @@
-"""Small helpers that both the nodes and the clients use."""

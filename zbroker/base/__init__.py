@@ -1,0 +1,1 @@
+"""Helpers that know nothing of topics or nodes. `system` has what differs between operating systems."""

@@ -1,1 +1,0 @@
-"""The sink and the source `parquet:`, which write and replay an archive of `zbroker.archive`."""

@@ -1,0 +1,57 @@
+"""The controller's wait until a topic's replicas have applied a change of its settings.
+
+A change is committed once a majority of the voters has it. But records are flushed and checked as each replica's own
+metadata say. So the answer waits for the replicas, and names those that are late. Never delays the change itself.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+from zbroker.core.metadata.quorum import MetadataQuorum
+
+WAIT_MS = 2000
+"""How long an answer waits for the replicas, besides the allowance."""
+
+OnApplied = Callable[[list[str]], None]
+"""Is given the nodes that are not known to have applied the change."""
+
+
+class _Wait(NamedTuple):
+    nodes: set[str]
+    end: int
+    deadline: int
+    on_applied: OnApplied
+
+
+class LateReplicas:
+    """The answers that wait at one controller."""
+
+    def __init__(self, quorum: MetadataQuorum) -> None:
+        self._quorum = quorum
+        self._waits: list[_Wait] = []
+
+    def when_applied(self, topic_name: str, on_applied: OnApplied, now: int) -> None:
+        """Calls `on_applied` once a topic's replicas have applied all committed changes, or the wait is over."""
+        end = self._quorum.changed_below
+        topic = self._quorum.cluster_state.topic_by_name(topic_name)
+        nodes = {node for partition in (topic.partitions if topic else ()) for node in partition.replicas}
+        self._waits.append(_Wait(nodes, end, now + WAIT_MS + self._quorum.allowance, on_applied))
+        self.advance(now)
+
+    def advance(self, now: int) -> None:
+        """Ends the waits that are over. Call this after a node has answered, and as time passes."""
+        if not self._waits:
+            return
+        waits, self._waits = self._waits, []
+        for wait in waits:
+            late = [node for node in sorted(wait.nodes) if self._is_late(node, wait.end)]
+            if late and now < wait.deadline:
+                self._waits.append(wait._replace(nodes=set(late)))
+            else:
+                wait.on_applied(late)
+
+    def _is_late(self, node: str, end: int) -> bool:
+        # A node that is down applies all metadata before it takes a role again.
+        return self._quorum.cluster_state.is_up(node) and self._quorum.applied_by(node) < end

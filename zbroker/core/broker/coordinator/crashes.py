@@ -1,0 +1,17 @@
+"""Whether a coordinator's state may come from a disk image.
+
+A start from images of running machines looks exactly like a start after a power cut. zbroker's clients can tell the
+difference by what they have read and written. Kafka's clients cannot, so the coordinators distrust them after both.
+"""
+
+from __future__ import annotations
+
+from zbroker.core.broker.partitions.partition import Partition
+from zbroker.core.metadata.controller.unused_epochs import SKIPPED_MIN
+
+
+def follows_crash_of_all(partition: Partition, *, had_clean_shutdown: bool) -> bool:
+    """Returns whether all replicas have restarted since a partition's last record, and its leader has crashed."""
+    log = partition.log
+    skipped = partition.replica.epoch - log.epoch_at(log.end_offset - 1)
+    return skipped > SKIPPED_MIN and not had_clean_shutdown

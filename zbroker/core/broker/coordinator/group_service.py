@@ -1,0 +1,317 @@
+"""Requests of consumer groups: finds a group's coordinator, and takes each request to the partition with the group.
+
+Owns what coordinators know of topics. Never decides anything about a group.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from typing import NamedTuple
+
+from zbroker.core.broker.backlog import ITEM_US
+from zbroker.core.broker.cluster.controller_channel import ControllerChannel
+from zbroker.core.broker.coordinator.group_shard import GroupShard
+from zbroker.core.broker.coordinator.offset_audit import OffsetAudit
+from zbroker.core.broker.coordinator.service import CoordinatorService, Requester
+from zbroker.core.broker.health.late_drops import LateDrops
+from zbroker.core.broker.interfaces import BrokerSettings, Check, OnMarked, ReportEvent, RequestContext
+from zbroker.core.broker.partitions.partition import Partition
+from zbroker.core.broker.partitions.replica_manager import ReplicaManager
+from zbroker.core.broker.request_channel import RequestChannel
+from zbroker.core.groups import offsets, pending_offsets, stopped_apps
+from zbroker.core.groups.classic import CLASSIC
+from zbroker.core.groups.coordinator import GroupRequest
+from zbroker.core.groups.expiry import OffsetsRetention
+from zbroker.core.groups.records import TOPIC, OffsetValue
+from zbroker.core.groups.state import Group
+from zbroker.core.groups.topic_catalog import CatalogTopic, TopicCatalog
+from zbroker.core.groups.validation import check_group
+from zbroker.core.metadata.quorum import MetadataQuorum
+from zbroker.errors import NotReady, UnknownPartition, UnknownTopic, ZBrokerError
+from zbroker.protocol.messages import (
+    CommitOffsets,
+    FetchOffsets,
+    FindCoordinator,
+    GroupHeartbeat,
+    ListGroups,
+    ListGroupsReply,
+)
+from zbroker.protocol.peer_messages import Marker, Unfinished
+from zbroker.protocol.unreadable import VOID
+from zbroker.protocol.view_notes import is_final_rows_note
+from zbroker.shared.lag import WAIT_BELIEVED_MS, lag_and_deleted
+
+LAGS_MAX = 10_000
+"""Positions for which lag is computed."""
+
+
+class GroupLag(NamedTuple):
+    """How far a group is behind in one partition that is led here."""
+
+    group: str
+    topic: str
+    partition: int
+    lag: int
+    deleted: int
+    waiting: int = 0
+    """The part of the lag that its reader holds back on purpose."""
+
+
+class GroupService(CoordinatorService[GroupShard]):
+    """What one node does for groups.
+
+    Attributes:
+        commits: positions committed by requests here.
+        late_drops: what stream apps have reported with their commits.
+        check_transaction: set by the broker.
+    """
+
+    check_transaction: Check
+
+    def __init__(
+        self,
+        settings: BrokerSettings,
+        quorum: MetadataQuorum,
+        controller_channel: ControllerChannel,
+        replica_manager: ReplicaManager,
+        *,
+        request_channel: RequestChannel,
+        audit: OffsetAudit,
+        had_clean_shutdown: Callable[[], bool],
+        report: ReportEvent,
+    ) -> None:
+        super().__init__(
+            settings, quorum, replica_manager, request_channel, topic=TOPIC, kind="group",
+            creates_with=controller_channel,
+        )  # fmt: skip
+        self._had_clean_shutdown = had_clean_shutdown
+        self.commits = 0
+        self.late_drops = LateDrops()
+        self._controller_channel = controller_channel
+        self._audit = audit
+        self._report = report
+        self._views: dict[str, CatalogTopic] = {}
+        self._catalog = TopicCatalog()
+        self._stale: dict[str, None] = {}
+        """Topics whose view is out of date."""
+        self._nodes_stale = False
+
+    # Requests ---
+
+    def find_coordinator(self, to: RequestContext, request: FindCoordinator, now: int, _wall: int) -> None:
+        """Answers with the coordinator of a group, once there is one."""
+        check_group(request.group)
+        self._add_lookup(to, request.group, now)
+
+    def handle(self, to: RequestContext, request: GroupRequest, now: int, wall: int) -> None:
+        """Takes a request to the coordinator of its group, which answers it now or later."""
+        check_group(request.group)
+        self._refresh_catalog()
+        requester = Requester(to)
+        if isinstance(request, GroupHeartbeat):
+            # A member's own count of its session runs on while nodes pause, so then only the next tick is awaited.
+            wait_max = 1 if self._quorum.allowance else self._settings.wait_max
+            request.max_wait = min(request.max_wait, wait_max)
+        if isinstance(request, CommitOffsets):
+            self._add_known_epochs(request)
+        if isinstance(request, CommitOffsets | FetchOffsets) and not offsets.are_topics_known(request, self._catalog):
+            self._handle_when_caught_up(to, request, now, wall)
+        else:
+            self._find_shard(request.group, now).handle(requester, request, now, wall)
+        if isinstance(request, CommitOffsets):
+            self.commits += len(request.offsets)
+            if request.dropped_late:
+                self.late_drops.add(request.group, now, request.late_cause)
+
+    def _add_known_epochs(self, request: CommitOffsets) -> None:
+        """Fills in the missing leader epochs that this node's replicas know. That spares `OffsetAudit` a write."""
+        topic_ids = self._quorum.cluster_state.topic_ids
+        for each in request.offsets:
+            if each.leader_epoch < 0:
+                partition = self._replica_manager.find(each.topic_id or topic_ids.get(each.topic, ""), each.partition)
+                if partition is not None and partition.log.start_offset < each.offset <= partition.high_watermark:
+                    each.leader_epoch = partition.log.epoch_at(each.offset - 1)
+
+    def apply_marker(self, group: str, marker: Marker, done: OnMarked, now: int, wall: int) -> None:
+        """Ends the offsets that a transaction has pending in a group. `done` is told once that is on disk."""
+        try:
+            self._find_shard(group, now).apply_marker(group, marker, done, now, wall)
+        except ZBrokerError as error:
+            done(error)
+
+    def pending(self) -> list[tuple[Unfinished, int]]:
+        """The transactions that have offsets pending in the groups that are coordinated here, and their numbers."""
+        led = (shard.state for shard in self.shards() if shard.coordinator is not None)
+        return [each for state in led for each in pending_offsets.transactions_in(state)]
+
+    def list_groups(self, to: RequestContext, request: ListGroups, now: int, wall: int) -> None:
+        """The groups of one partition are asked for."""
+        requester = Requester(to)
+        self._refresh_catalog()
+        topic = self._quorum.cluster_state.topic_by_name(TOPIC)
+        if to.client in self._request_channel.releases.first:
+            self._request_channel.reply(to, self._all_groups())
+            return
+        if topic is None:
+            raise UnknownTopic(f"there is no topic {TOPIC}: no group has been used yet")
+        if request.partition >= len(topic.partitions):
+            raise UnknownPartition(f"{TOPIC} has {len(topic.partitions)} partitions")
+        shard = self._led_shard(topic, request.partition, "the groups")
+        shard.handle(requester, request, now, wall)
+
+    def _all_groups(self) -> ListGroupsReply:
+        """The groups of every partition that is led here, which is what the first release's clients ask for."""
+        found = []
+        for shard in self.shards():
+            if shard.coordinator is not None:
+                found += shard.coordinator.listings()
+            elif shard.partition.leads:
+                raise NotReady("this node is still reading the groups that it coordinates")
+        return ListGroupsReply(groups=sorted(found, key=lambda listing: listing.group))
+
+    def _handle_when_caught_up(
+        self, to: RequestContext, request: CommitOffsets | FetchOffsets, now: int, wall: int
+    ) -> None:
+        """Takes a request with a topic that is not known here: it may have been made a moment ago."""
+        requester, client = Requester(to), to.client
+
+        def caught_up(error: ZBrokerError | None) -> None:
+            try:
+                if error is not None:
+                    raise error
+                self._refresh_catalog()
+                self._find_shard(request.group, now).handle(requester, request, now, wall)
+            except ZBrokerError as refused:
+                self._respond(requester, refused)
+
+        # All requests that have waited for the controller come back in one turn.
+        call, cost = self._request_channel.backlog.call, ITEM_US * offsets.count_named(request)
+        self._controller_channel.when_caught_up(lambda error: call(client, partial(caught_up, error), cost), now)
+
+    # Partitions ---
+
+    def attach_shard(self, partition: Partition) -> None:
+        """A partition of `__groups` is opened here."""
+        GroupShard(
+            partition, catalog=lambda: self._catalog, respond=self._respond, park=self._park,
+            on_loaded=self._on_shard_loaded, on_missing_epoch=self._audit.add, report=self._report,
+            had_clean_shutdown=self._had_clean_shutdown,
+            check_transaction=lambda *question: self.check_transaction(*question),
+            offsets_retention=OffsetsRetention(self._settings.offsets_retention, self._settings.max_offsets_retention),
+            feature_level=lambda: self._quorum.cluster_state.feature_level,
+        )  # fmt: skip
+
+    def _on_shard_loaded(self, shard: GroupShard, now: int) -> None:
+        self._audit.add_topics(shard, self._quorum.cluster_state.topics)
+        self.complete_lookups(now)
+
+    # Topics and time ---
+
+    def on_metadata(self, touched: Iterable[str], *, nodes: bool) -> None:
+        """Topics or nodes changed."""
+        self._stale.update(dict.fromkeys(touched))
+        self._nodes_stale = self._nodes_stale or nodes
+
+    def _refresh_catalog(self) -> None:
+        """Tells the coordinators which topics have changed."""
+        if not self._stale and not self._nodes_stale:
+            return
+        metadata = self._quorum.cluster_state
+        renewed, changed, deleted = self._nodes_stale, False, False
+        for topic_id in self._stale:
+            topic, before = metadata.topics.get(topic_id), self._views.get(topic_id)
+            if topic is None:
+                deleted = self._views.pop(topic_id, None) is not None or deleted
+                continue
+            leaders = tuple(each.leader for each in topic.partitions)
+            retention = topic.settings.retention if topic.settings.deletes else None
+            view = CatalogTopic(topic_id, topic.name, leaders, topic.restoring, retention)
+            if before != view:
+                self._views[topic_id] = view
+                renewed = True
+                changed = (
+                    changed
+                    or before is None
+                    or len(before.leaders) != len(leaders)
+                    or before.restoring != view.restoring
+                )
+        for shard in self.shards():
+            if shard.coordinator is not None:
+                self._audit.add_topics(shard, self._stale)
+        self._stale, self._nodes_stale = {}, False
+        changed = changed or deleted
+        if not (renewed or changed):
+            return
+        self._catalog = TopicCatalog(self._views.values(), metadata.racks())
+        for shard in self.shards():
+            shard.on_topics_changed(self._catalog, changed=changed, deleted=deleted)
+
+    def on_tick(self, now: int, wall: int) -> None:
+        """About every 100 ms, before the partitions'."""
+        self._refresh_catalog()
+        self.complete_lookups(now)
+        self._audit.on_tick(now, wall)
+
+    # What others may know ---
+
+    def count(self) -> tuple[int, int, int]:
+        """Groups and members coordinated here, and targets made since the start."""
+        led = [each.coordinator for each in self.shards() if each.coordinator is not None]
+        return (
+            sum(len(each.state.groups) for each in led),
+            sum(len(each.sessions) for each in led),
+            sum(each.rebalances for each in self.shards()),
+        )
+
+    def lags(self) -> list[GroupLag]:
+        """Returns how far groups are behind in the partitions led here, as far as this node knows their offsets."""
+        found: list[GroupLag] = []
+        for shard in self.shards():
+            for group in shard.state.groups.values():
+                for topic_id in group.offsets:
+                    found += self._lags_in(group, topic_id)
+                    if len(found) >= LAGS_MAX:
+                        return found
+        return found
+
+    def apps_without_workers(self) -> list[str]:
+        """Returns the missing stream apps that have unread records in a partition that is led here, in order."""
+        run_time = self._quorum.cluster_clock.run_time
+        states = [shard.state for shard in self.shards()]
+        groups = (state.groups[app] for app in self._catalog.apps for state in states if app in state.groups)
+        return [group.name for group in groups if stopped_apps.is_missing(group, run_time) and self._is_behind(group)]
+
+    def _is_behind(self, group: Group) -> bool:
+        return any(one.lag or one.deleted for topic_id in group.offsets for one in self._lags_in(group, topic_id))
+
+    def _lags_in(self, group: Group, topic_id: str) -> Iterator[GroupLag]:
+        positions = group.offsets[topic_id]
+        if 0 in positions and is_final_rows_note(positions[0].metadata):
+            return
+        first_added = offsets.first_added(group, topic_id)
+        for number, partition in self._replica_manager.partitions.get(topic_id, {}).items():
+            if not partition.serves or not (number in positions or 0 < first_added <= number):
+                continue
+            offset = positions[number].offset if number in positions else 0
+            end = partition.high_watermark
+            lag, deleted = lag_and_deleted(partition.topic, offset, partition.log.start_offset, end)
+            if partition.log.removed_until == VOID:
+                deleted = 0
+            if offset >= partition.log.producers.end_before_markers(end):
+                lag = deleted = 0  # a client that commits behind its last record stays before the transaction's marker
+            elif deleted and not lag and _is_read(group, (topic_id, number)):
+                deleted = 0  # Kafka's clients go on behind deleted records, but commit only with their next record
+            waiting = _waiting(positions.get(number), self._quorum.cluster_clock.run_time)
+            yield GroupLag(group.name, partition.topic, number, lag, deleted, 0 if deleted else min(lag, waiting))
+
+
+def _waiting(position: OffsetValue | None, run_time: int) -> int:
+    if position is None or run_time - position.run_time > WAIT_BELIEVED_MS:
+        return 0
+    return max(0, position.waits_until - position.offset)
+
+
+def _is_read(group: Group, partition: tuple[str, int]) -> bool:
+    """Returns whether a member has a partition. Only a gateway knows the partitions of its classic members."""
+    return any(partition in member.assigned or member.value.assignor == CLASSIC for member in group.members.values())

@@ -1,0 +1,341 @@
+"""What this node finds wrong with its cluster and with itself: kept up to date, told to the others, and logged.
+
+Owns when a finding is told in the log: once it has lasted for a while, again every so often, and when it is over. What
+is wrong, `zbroker.core.metadata.health.checks` says.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from zbroker.base.log_limits import LogLimiter, Trouble
+from zbroker.core.broker.cluster.peer_connections import PeerConnections
+from zbroker.core.broker.health.disk_space import DiskSpace
+from zbroker.core.broker.health.disk_stalls import DiskStallDetector
+from zbroker.core.broker.health.dropping_bridges import DroppingBridges
+from zbroker.core.broker.health.failed_bridges import FailedBridges
+from zbroker.core.broker.health.failing_parts import FailingParts
+from zbroker.core.broker.health.limit_usage import LimitUsage
+from zbroker.core.broker.health.outbox_clocks import OutboxClocks
+from zbroker.core.broker.health.peer_clocks import PeerClocks
+from zbroker.core.broker.health.readiness import Readiness
+from zbroker.core.broker.health.schema_violations import SchemaViolations
+from zbroker.core.broker.interfaces import BrokerSettings, PeerTransport, ReportEvent
+from zbroker.core.broker.partitions.replica_manager import ReplicaManager
+from zbroker.core.log.damage import merge_ranges, subtract_ranges
+from zbroker.core.log.journal import frames
+from zbroker.core.log.lost_offsets import recent_losses
+from zbroker.core.metadata.health.checks import CLUSTER_CHECKS, NODE_CHECKS, for_other_nodes, run_checks
+from zbroker.core.metadata.health.cluster_checks import ClusterFacts
+from zbroker.core.metadata.health.fault_tolerance import FaultTolerance, fault_tolerance, rack_losses
+from zbroker.core.metadata.health.node_checks import (
+    ENOUGH_FREE,
+    DamagedPartition,
+    DuplicateName,
+    NodeFacts,
+    OtherClusterNode,
+    UnfinishedTransaction,
+)
+from zbroker.core.metadata.quorum import MetadataQuorum
+from zbroker.core.metadata.rollback_protection import FORGOTTEN
+from zbroker.errors import DiskFull, LimitReached
+from zbroker.protocol.messages import Finding
+from zbroker.protocol.peer_messages import Handshake
+from zbroker.shared.topics import is_internal
+
+if TYPE_CHECKING:
+    from zbroker.core.broker.coordinator.transaction_shard import TransactionShard
+
+REPORT_AFTER_MS = 5000
+"""How long a finding lasts before the log tells of it: a node that is started again is none."""
+RESTART_MS = 60_000
+"""The same for the findings that every ordinary restart has: the node opens its logs, and then catches up.
+Only then does it find out whether the records that it has set aside were resent."""
+REBOOT_MS = 180_000
+"""The same for a node that was stopped in order: a small machine takes minutes to boot."""
+ROLLING_CHANGE_MS = 300_000
+"""The same for files that differ, and for the voters that they name: the nodes get new files one after the other."""
+REPORT_AGAIN_MS = 600_000
+
+
+class _ActiveFinding(msgspec.Struct):
+    """A finding that is there, and what decides its lines in the log."""
+
+    finding: Finding
+    trouble: Trouble
+    seen_at: int = 0
+
+    def is_over(self, now: int) -> bool:
+        """Returns whether an absent finding is solved. A queue's findings also vanish while its coordinator changes."""
+        may_return = self.trouble.is_logged and self.finding.code.startswith("queue_")
+        return not may_return or now >= self.seen_at + RESTART_MS
+
+
+class HealthMonitor:
+    """All findings that one node knows of.
+
+    Attributes:
+        facts: what this node knows by itself, as of the last second.
+    """
+
+    def __init__(
+        self,
+        settings: BrokerSettings,
+        quorum: MetadataQuorum,
+        peers: PeerConnections,
+        peer_transport: PeerTransport,
+        readiness: Readiness,
+        replica_manager: ReplicaManager,
+        disk_space: DiskSpace,
+        disk_stalls: DiskStallDetector,
+        report: ReportEvent,
+    ) -> None:
+        self.facts = NodeFacts(node=settings.node)
+        self.transaction_shards: Callable[[], Iterable[TransactionShard]] = tuple
+        self.limit_usage = LimitUsage(settings.session_timeout)
+        self.schema_violations = SchemaViolations()
+        self.peer_clocks = PeerClocks()
+        self.outbox_clocks = OutboxClocks()
+        self.failing_parts = FailingParts()
+        self.dropping_bridges = DroppingBridges()
+        self.failed_bridges = FailedBridges()
+        self._settings = settings
+        self._quorum = quorum
+        self._peers = peers
+        self._peer_transport = peer_transport
+        self._readiness = readiness
+        self._replica_manager = replica_manager
+        self._disk_space = disk_space
+        self._disk_stalls = disk_stalls
+        self._report = report
+        self._malformed = 0
+        self._waited_at = -RESTART_MS
+        """When this node last waited to serve."""
+        self._log_limiter = LogLimiter(REPORT_AGAIN_MS)
+        self._checked_at: tuple[object, ...] = ()
+        self._cluster_findings: list[Finding] = []
+        self._tolerance = FaultTolerance(0, "")
+        self._rack_losses: dict[str, str] = {}
+        self._active: dict[tuple[str, str], _ActiveFinding] = {}
+        self._can_lose = -1
+        self._can_lose_line = Trouble(grace=REPORT_AFTER_MS)
+
+    def findings(self) -> list[Finding]:
+        """What is wrong now, the worst first: with the cluster, with this node, and what other nodes say of theirs."""
+        heard = {name: self._peers.by_name[name] for name in self._peers.alive()}
+        handshakes = {name: peer.handshake for name, peer in heard.items() if peer.handshake}
+        self._update_peer_facts(handshakes)
+        found = self._check_node()
+        if not self.facts.waiting_for:  # else its metadata may be of the past
+            controller = self._readiness.live_controller()
+            starts = tuple((name, peer.incarnation) for name, peer in heard.items())
+            seen = (self._quorum.applied_offset, controller, starts, self.facts.is_deployed)
+            if seen != self._checked_at:  # a look at all partitions is for when something has changed
+                self._checked_at = seen
+                self._check_cluster(controller, handshakes)
+            found = [*self._cluster_findings, *found]
+        found = found + [each for handshake in handshakes.values() for each in handshake.findings]
+        once: dict[tuple[str, str], Finding] = {}  # several nodes may say the same
+        for each in found:
+            once.setdefault((each.code, each.subject), each)
+            if each.code == "other_disk":
+                once.setdefault(("waiting", each.subject), each)  # that is for what it waits
+        return sorted(dict.fromkeys(once.values()), key=lambda finding: not finding.unhealthy)
+
+    def tolerance(self) -> FaultTolerance:
+        """How many more machines can be lost now, as of the last `findings`."""
+        if self.facts.waiting_for:
+            return FaultTolerance(0, f"{self.facts.node} does not serve yet")
+        return self._tolerance
+
+    def rack_losses(self) -> dict[str, str]:
+        """Returns what the loss of each rack would stop, as of the last `findings`; nothing if that is unknown."""
+        return {} if self.facts.waiting_for else self._rack_losses
+
+    def _check_node(self) -> list[Finding]:
+        """What this node finds wrong by itself; the others hear at once of what is new or over."""
+        before, found = self._peers.findings, run_checks(NODE_CHECKS, self.facts)
+        sent = self._peers.findings = for_other_nodes(found)
+        if [(each.code, each.subject) for each in sent] != [(each.code, each.subject) for each in before]:
+            self._peers.handshake_all()
+        return found
+
+    def on_serving(self) -> None:
+        """This node waits for nothing any more."""
+        self.facts.waiting_for = ""
+        self._check_node()
+
+    def on_set_aside(self, folders: Iterable[str]) -> None:
+        """Takes the names of the folders with records that this node has set aside."""
+        topics = self._quorum.cluster_state.topics
+        others = {frames.FOLDER: "any topic in the damaged journal"}
+        owners = {folder: folder.partition("-")[0] for folder in folders}
+        self.facts.set_aside = {
+            folder: topics[owner].name if owner in topics else others.get(owner, owner)
+            for folder, owner in owners.items()
+        }
+
+    def _update_peer_facts(self, handshakes: Mapping[str, Handshake]) -> None:
+        """What the links to other nodes show."""
+        conflicts, nodes = self._peers.identity_conflicts, self._quorum.cluster_state.nodes
+        self.facts.duplicate_names = [
+            DuplicateName(name, str(rival.rightful_address), str(rival.address), rival.copied)
+            for name, rival in conflicts.duplicates.items()
+            if rival.are_both_alive
+        ]
+        self.facts.foreign_nodes = {
+            name: OtherClusterNode(str(stranger.address), stranger.topics)
+            for name, stranger in conflicts.foreign_nodes.items()
+        }
+        self.facts.topics = self._peers.topic_count
+        self.facts.misdirected = {node: sorted(seekers) for node, seekers in conflicts.misdirected.items()}
+        self.facts.first_release = sorted(conflicts.first_release)
+        self.facts.never_joined = {
+            name: self._peer_transport.connection_problem(name)
+            for name in self._settings.peers
+            if nodes and name not in nodes and name not in handshakes and name not in conflicts.foreign_nodes
+            if not self._was_removed(name)
+        }
+
+    def _was_removed(self, node: str) -> bool:
+        """Returns whether a command has removed the disk on which a node was last heard."""
+        handshake = self._peers.by_name[node].handshake
+        return handshake is not None and self._quorum.cluster_state.disk_tokens.get(handshake.disk_id) == FORGOTTEN
+
+    def _check_cluster(self, controller: str | None, handshakes: Mapping[str, Handshake]) -> None:
+        quorum = self._quorum
+        facts = ClusterFacts(
+            quorum.cluster_state, controller, self._settings.voters, handshakes,
+            quorum.voter_set.missing(list(handshakes)), self._readiness.quorum_loss_advice(), self.facts.is_deployed,
+            self._peers.frame_limits(members=()),
+        )  # fmt: skip
+        self._cluster_findings = run_checks(CLUSTER_CHECKS, facts)
+        self._peers.topic_count = sum(not is_internal(each.name) for each in quorum.cluster_state.topics.values())
+        self._tolerance = fault_tolerance(quorum.cluster_state)
+        self._rack_losses = {} if controller is None else rack_losses(quorum.cluster_state)
+        if controller is None:
+            self._tolerance = FaultTolerance(0, "there is no controller")
+
+    def _update_disk_facts(self) -> None:
+        facts, disk_space = self.facts, self._disk_space
+        logs = [self._quorum.replica.log, *self._replica_manager.refused_logs]
+        refusals = [log.limit_error for log in logs if log.limit_error]
+        # Full although there is room: it is inodes that are missing, and the refusal says so.
+        has_free_space = disk_space.free is not None and disk_space.free >= ENOUGH_FREE
+        facts.disk_full = not has_free_space and any(isinstance(refusal, DiskFull) for refusal in refusals)
+        limits = [str(refusal) for refusal in refusals if has_free_space or isinstance(refusal, LimitReached)]
+        facts.limit_reached = limits[0] if limits else ""
+        facts.disk_stalled = self._disk_stalls.seconds > 0
+        facts.disk_free, facts.disk_full_in = disk_space.free, disk_space.full_in
+        # That takes a look at every log, and matters only while the disk fills.
+        is_filling = disk_space.full_in is not None or (disk_space.free is not None and not has_free_space)
+        facts.disk_used = self._replica_manager.total_size() if is_filling else 0
+
+    def _damaged_partitions(self) -> Iterator[DamagedPartition]:
+        for partition in self._replica_manager:
+            log = partition.log
+            if not log.damaged or not partition.leads:
+                continue
+            # Unreadable records may be intact, so `limit_reached` reports them, and offers no deletion.
+            if ranges := merge_ranges(subtract_ranges(log.damaged, log.read_retries.unreadable), log.start_offset):
+                topic = self._quorum.cluster_state.topics.get(partition.topic_id)
+                if topic is not None:
+                    # A log that has lost only segments still knows their epochs.
+                    is_folder_lost = ranges[0][1] <= log.first_offset and log.epoch_at(log.first_offset - 1) < 0
+                    replicas = topic.partitions[partition.number].replicas
+                    others = tuple(node for node in replicas if node != self.facts.node)
+                    yield DamagedPartition(
+                        topic.name, partition.number, ranges[0][0], ranges[-1][1], is_folder_lost, other_replicas=others
+                    )
+
+    def _lost_partitions(self) -> Iterator[DamagedPartition]:
+        run_time = self._quorum.cluster_clock.run_time
+        for partition in self._replica_manager:
+            for lost in recent_losses(partition.log.lost, run_time):
+                yield DamagedPartition(
+                    partition.topic, partition.number, lost.first, lost.behind, is_reused=lost.is_reused
+                )
+
+    def _unfinished_transactions(self, now: int) -> Iterator[UnfinishedTransaction]:
+        topics = self._quorum.cluster_state.topics
+        for shard in self.transaction_shards():
+            for name in shard.coordinator.unfinished if shard.coordinator else ():
+                found = shard.transactions[name]
+                age = max(0, shard.partition.cluster_clock.stamp_at(now) - found.started)
+                names = sorted(topics[topic_id].name for topic_id in found.partitions if topic_id in topics)
+                yield UnfinishedTransaction(age, name, found.state, found.timeout, names)
+
+    def on_second(self, now: int, waiting_for: str, *, is_stopping: bool) -> None:
+        """Once a second: tells the log what is new, what lasts, and what is over.
+
+        Args:
+            waiting_for: what this node waits for, empty where it serves.
+            is_stopping: whether this node stops. It loses sight of problems then, which does not solve them.
+        """
+        self.facts.waiting_for = waiting_for
+        if waiting_for:
+            self._waited_at = now
+        self._update_disk_facts()
+        floors = self._replica_manager.floors
+        self.facts.queues, self.facts.held_partitions = list(floors.reports()), floors.held_partitions()
+        self.facts.damaged = sorted(self._damaged_partitions())
+        self.facts.lost = sorted(self._lost_partitions())
+        self.facts.transactions = list(self._unfinished_transactions(now))
+        self.facts.used_limits = self.limit_usage.nearly_used_up(self._quorum.cluster_state, now)
+        self.facts.schema_violations = self.schema_violations.reports(self._quorum.cluster_state, now)
+        self.facts.outbox_clocks = self.outbox_clocks.differing(now)
+        present = {(finding.code, finding.subject): finding for finding in self.findings()}
+        present.pop(("waiting", self.facts.node), None)  # that is told already, more often
+        ended = [key for key, known in self._active.items() if key not in present and known.is_over(now)]
+        for key in () if is_stopping else ended:
+            over = self._active.pop(key)
+            if over.trouble.is_logged:
+                self._report_finding("finding_over", over.finding)
+        for key, finding in present.items():
+            known = self._active.setdefault(key, _ActiveFinding(finding, Trouble(remind=REPORT_AGAIN_MS)))
+            known.finding = finding
+            known.seen_at = now
+            known.trouble.grace = self._report_after_ms(finding, now)
+            if known.trouble.note(now):
+                self._report_finding("finding", finding)
+        self._report_tolerance(now)
+        self._report_strangers(now)
+
+    def _report_after_ms(self, finding: Finding, now: int) -> int:
+        is_stopped = finding.code == "node_down" and self._quorum.cluster_state.fenced.get(finding.subject) == "stopped"
+        if is_stopped:
+            return REBOOT_MS
+        if finding.code in ("files_differ", "services_differ", "not_voting"):
+            return ROLLING_CHANGE_MS
+        if finding.code == "no_leader" and now < self._waited_at + RESTART_MS:
+            return RESTART_MS  # the other machines may still be booting
+        return RESTART_MS if finding.code in ("waiting", "not_in_sync", "records_set_aside") else REPORT_AFTER_MS
+
+    def _report_strangers(self, now: int) -> None:
+        """The ports for nodes are PULL sockets, so a plain PUSH can connect and sees no error."""
+        malformed, port = self._peers.dropped["malformed"], self._settings.port
+        if malformed > self._malformed and self._log_limiter.admits("wrong_socket", now):
+            self._malformed = malformed
+            fault = "and is no node: perhaps a plain PUSH"
+            self._report("wrong_socket", peer="a program", port=f"{port + 2} or {port + 3}", fault=fault)
+
+    def _report_tolerance(self, now: int) -> None:
+        """Says what the cluster can lose, once that has been so for a while; of a single node nobody expects any."""
+        if len(self._quorum.cluster_state.nodes) < 2 or self.facts.waiting_for:
+            return
+        present = self.tolerance()
+        if present.machines != self._can_lose:
+            self._can_lose = present.machines
+            self._can_lose_line.end(now)
+        if self._can_lose_line.note(now):
+            self._report("can_lose", machines=present.machines, number=present.in_words, because=present.reason)
+
+    def _report_finding(self, event: str, finding: Finding) -> None:
+        remedy = f": `{finding.command}`" if finding.command else ""
+        self._report(
+            event, code=finding.code, subject=finding.subject, sentence=finding.sentence,
+            command=finding.command, remedy=remedy,
+        )  # fmt: skip

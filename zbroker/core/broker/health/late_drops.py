@@ -1,0 +1,97 @@
+"""Decides from the reports of their workers which apps drop late records. Times are monotonic ms."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from itertools import pairwise
+
+from zbroker.base.text import escape_text
+
+DROPS = 3
+"""So many drops show how often an app drops records, and thus how long its finding has to last."""
+APART_MS = 30_000
+"""Reports that are closer count as one drop, such as those of one upload."""
+GAP_MAX_MS = 2 * 3_600_000
+"""The longest that a finding outlasts its last drop. A device that uploads every hour keeps it going."""
+QUIET_MIN_MS = 300_000
+APPS_MAX = 1000
+SHARED_MAX = 100
+"""The most apps in a handshake."""
+_TOTAL = re.compile(r"\. Dropped records: ([0-9]{1,18}), of ")
+
+
+class LateDrops:
+    """The times of each app's latest drops, and a cause. All nodes keep them, since any may be the next coordinator."""
+
+    def __init__(self) -> None:
+        self._times: dict[str, list[int]] = {}
+        self._causes: dict[str, str] = {}
+
+    def add(self, app: str, now: int, cause: str = "") -> None:
+        """Notes that an app has dropped records. An older worker names no cause."""
+        times = self._times.get(app, [])
+        if not times or now >= times[-1] + APART_MS:
+            times.append(now)
+            self._causes[app] = escape_text(cause)
+        elif _total(cause) > _total(self._causes.get(app, "")):
+            self._causes[app] = escape_text(cause)
+        self._keep(app, times[-DROPS:])
+
+    def ages(self, now: int) -> dict[str, list[int]]:
+        """Returns the ages of the latest apps' drops, for the other nodes."""
+        latest = list(self._times.items())[-SHARED_MAX:]
+        return {app: [now - time for time in times] for app, times in latest}
+
+    def causes(self) -> dict[str, str]:
+        """Returns the causes that are known of the latest apps' drops."""
+        return {app: cause for app in list(self._times)[-SHARED_MAX:] if (cause := self._causes.get(app))}
+
+    def on_handshake(self, ages: Mapping[str, list[int]], now: int, causes: Mapping[str, str] | None = None) -> None:
+        """Takes a peer's longer or newer series. Series are not merged, or a delayed handshake would add drops."""
+        for app, series in ages.items():
+            times = [now - age for age in series[-DROPS:]]
+            # Nodes would keep reviving a series for each other if they took it just before its end.
+            if not times or not _lasts(times, now + APART_MS):
+                continue
+            known = self._times.get(app, [])
+            # A series that comes back from a peer seems newer by its time in transit.
+            is_newer = len(times) == len(known) and times[-1] >= known[-1] + APART_MS // 2
+            if is_newer or len(times) > len(known):
+                self._keep(app, times)
+                self._causes.pop(app, None)
+            if causes and app in causes:
+                own = self._causes.get(app)
+                is_current = times[-1] > self._times[app][-1] - APART_MS // 2
+                if not own or (is_current and _total(causes[app]) > _total(own)):
+                    self._causes[app] = causes[app]
+
+    def _keep(self, app: str, times: list[int]) -> None:
+        self._times.pop(app, None)
+        self._times[app] = times
+        if len(self._times) > APPS_MAX:
+            del self._times[next(iter(self._times))]
+
+    def dropping_apps(self, now: int) -> list[str]:
+        """Returns the apps that drop records, and forgets those that have stopped. Call it regularly."""
+        self._times = {app: times for app, times in self._times.items() if _lasts(times, now)}
+        self._causes = {app: cause for app, cause in self._causes.items() if app in self._times}
+        return sorted(self._times)
+
+
+def _total(cause: str) -> int:
+    """Returns how many records a worker's text covers. Of the reports of one drop, the fullest is shown."""
+    found = _TOTAL.search(cause)
+    return int(found[1]) if found else 0
+
+
+def _lasts(times: list[int], now: int) -> bool:
+    return now < times[-1] + _quiet_needed(times)
+
+
+def _quiet_needed(times: list[int]) -> int:
+    """Returns after how long without a drop a series is over. Rare drops need longer, or their finding would flap."""
+    if len(times) < DROPS:
+        return GAP_MAX_MS
+    longest = max(later - earlier for earlier, later in pairwise(times))
+    return min(max(QUIET_MIN_MS, 2 * longest), GAP_MAX_MS)

@@ -1,0 +1,81 @@
+"""Asks the controller for changes of the partitions that are led here: of their ISR, or for another leader.
+
+Owns which of these requests are not answered yet. Never decides which replicas are in sync: a `Leader` does.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+
+from zbroker.core.broker.cluster.controller_channel import ControllerChannel, OnResult
+from zbroker.core.broker.partitions.partition import Partition
+from zbroker.core.replication.follower_progress import FollowerProgress
+from zbroker.core.replication.leader import Leader
+from zbroker.protocol.features import LINKS_LEVEL
+from zbroker.protocol.peer_messages import ChangeIsr, ReplaceLeader
+
+Leadership = tuple[str, int, int]
+"""Topic id, partition, leader epoch."""
+
+
+class IsrManager:
+    """One node's requests."""
+
+    def __init__(
+        self, node: str, incarnation: int, controller_channel: ControllerChannel, feature_level: Callable[[], int]
+    ) -> None:
+        self._feature_level = feature_level
+        self._node, self._incarnation = node, incarnation
+        self._controller_channel = controller_channel
+        self._confirming: set[Leadership] = set()
+        """Leaderships whose ISR is being confirmed."""
+        self._resigning: set[Leadership] = set()
+        """Leaderships that cannot go on, and for which another is asked for."""
+
+    def on_tick(self, partition: Partition, eligible: Collection[str], now: int) -> None:
+        """Asks for what a partition needs by now.
+
+        Args:
+            eligible: nodes that are registered and not fenced.
+        """
+        leader, epoch = partition.leader, partition.replica.epoch
+        leadership = (partition.topic_id, partition.number, epoch)
+        if leader is not None and partition.state in ("open", "stopping"):
+            wanted = leader.isr_to_propose(eligible, now)
+            if wanted is not None:
+                self._change_isr(partition, wanted, lambda _: partition.on_isr_answer(wanted), now)
+            elif leader.proposed is None and leadership not in self._confirming:
+                self._confirm_isr(partition, leader, leadership, now)
+        if partition.replica.has_resigned and leadership not in self._resigning:
+            self._resigning.add(leadership)
+            request = ReplaceLeader(topic_id=partition.topic_id, partition=partition.number, epoch=epoch)
+            self._controller_channel.ask(request, lambda _: self._resigning.discard(leadership), now)
+
+    def _confirm_isr(self, partition: Partition, leader: Leader, leadership: Leadership, now: int) -> None:
+        """Proposes the present ISR if it has shrunk, a member has restarted, or a follower has to leave the ELR."""
+        appointed = partition.replica.leader_and_isr
+        if appointed is None:
+            return
+        is_due = partition.isr_unconfirmed and all(map(leader.has_caught_up, appointed.unverified))
+        if is_due or any(node in self._ineligible(leader.followers) for node in leader.elr):
+            self._confirming.add(leadership)
+            verified = appointed.unverified if is_due else ()
+            self._change_isr(partition, appointed.isr, lambda _: self._confirming.discard(leadership), now, verified)
+
+    def _ineligible(self, followers: Mapping[str, FollowerProgress]) -> list[str]:
+        """Returns the followers that wait for permission to discard committed records."""
+        if self._feature_level() < LINKS_LEVEL:
+            return []
+        return [node for node, follower in followers.items() if follower.needs_resync]
+
+    def _change_isr(
+        self, partition: Partition, isr: Collection[str], on_result: OnResult, now: int, verified: Collection[str] = ()
+    ) -> None:
+        followers = {} if partition.leader is None else partition.leader.followers
+        members = {node: followers[node].incarnation if node in followers else 0 for node in isr}
+        members[self._node] = self._incarnation
+        request = ChangeIsr(
+            topic_id=partition.topic_id, partition=partition.number, epoch=partition.replica.epoch,
+            version=partition.version, isr=members, verified=list(verified), ineligible=self._ineligible(followers),
+        )  # fmt: skip
+        self._controller_channel.ask(request, on_result, now)

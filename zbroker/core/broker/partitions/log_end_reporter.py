@@ -1,0 +1,78 @@
+"""Reports the log ends of leaderless partitions to the controller.
+
+A log is reported once it is open and its replica knows that there is no leader, so that nothing is appended any more.
+Each incarnation repeats the report until the metadata have it. `unclean_recovery` and `log_comparison` decide
+what follows.
+"""
+
+from __future__ import annotations
+
+from zbroker.core.broker.cluster.controller_channel import ControllerChannel
+from zbroker.core.broker.interfaces import BrokerSettings
+from zbroker.core.broker.partitions.partition import Partition
+from zbroker.core.broker.partitions.replica_manager import ReplicaManager
+from zbroker.core.metadata.controller.unclean_recovery import reported_log_end
+from zbroker.core.metadata.quorum import MetadataQuorum
+from zbroker.core.metadata.records import UNCLEAN_RECOVERY_LEVEL, VERIFIED_LOGS_LEVEL
+from zbroker.protocol.peer_messages import LogCondition, LogEnd, ReportLogEnds
+
+LOGS_MAX = 1000
+"""Logs that one message speaks of."""
+
+
+class LogEndReporter:
+    """The reports of one node."""
+
+    def __init__(
+        self,
+        settings: BrokerSettings,
+        quorum: MetadataQuorum,
+        controller_channel: ControllerChannel,
+        replica_manager: ReplicaManager,
+    ) -> None:
+        self._settings = settings
+        self._quorum = quorum
+        self._controller_channel = controller_channel
+        self._replica_manager = replica_manager
+        self._is_reporting = False
+
+    def report_new(self, now: int) -> None:
+        """Says what the metadata do not have yet: about every 100 ms, and once a node that starts has its logs open."""
+        metadata = self._quorum.cluster_state
+        if self._is_reporting or metadata.feature_level < UNCLEAN_RECOVERY_LEVEL:
+            return
+        if not metadata.is_up(self._settings.node):
+            return
+        request = ReportLogEnds(incarnation=self._settings.incarnation, logs=[])
+        for partition in self._replica_manager.leaderless:
+            log_end = self._log_end(partition)
+            if log_end is None:
+                continue
+            request.logs.append(log_end)
+            if metadata.feature_level >= VERIFIED_LOGS_LEVEL:
+                # A leader that may lack tombstones makes every replica that is behind it discard its whole log.
+                is_damaged = partition.replica.is_damaged or partition.log.cleaner.state.is_assumed
+                request.conditions.append(LogCondition(partition.log.last_epoch, is_damaged))
+            if len(request.logs) == LOGS_MAX:
+                break
+        if request.logs:
+            self._is_reporting = True
+            self._controller_channel.ask(request, lambda _: self._on_reported(), now)
+
+    def _on_reported(self) -> None:
+        self._is_reporting = False
+
+    def _log_end(self, partition: Partition) -> LogEnd | None:
+        """How far a log goes, if that is to be said."""
+        metadata, log = self._quorum.cluster_state, partition.log
+        appointed = partition.replica.leader_and_isr
+        if appointed is None or appointed.leader is not None or partition.replica.state != "idle":
+            return None
+        topic = metadata.topics.get(partition.topic_id)
+        if topic is None or log.written_offset != log.end_offset:
+            return None
+        state = topic.partitions[partition.number]
+        if state.epoch != appointed.epoch or reported_log_end(metadata, state, self._settings.node) is not None:
+            return None
+        end = log.end_offset
+        return LogEnd(partition.topic_id, partition.number, state.epoch, end, log.epoch_at(end - 1))

@@ -1,0 +1,60 @@
+"""Pushes what is committed of one partition to its subscribers.
+
+A transaction's batches are never pushed, nor any beyond the last stable offset. A beacon goes out instead, and
+subscribers fetch.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from zbroker.core.broker.first_release import BATCH_EPOCH, BEACON_EPOCH, EARLY_BATCH_EPOCH, PushForAll
+from zbroker.core.broker.interfaces import ClientTransport
+from zbroker.core.replication.replica import Replica
+from zbroker.protocol.batch import Buffer, read_header
+from zbroker.protocol.frames import subject
+
+
+class PushPublisher:
+    """One partition's subject and the head that its pushes have."""
+
+    def __init__(self, transport: ClientTransport, topic_id: str, topic: str, number: int) -> None:
+        self._transport = transport
+        self._subject = subject(topic, number)
+        self._head = PushForAll(topic_id=topic_id, partition=number)
+        self.extra_beacons = 0
+        """How many more times batches are followed by a beacon, for a reader of the first release."""
+
+    @property
+    def has_subscribers(self) -> bool:
+        """Whether the partition has subscribers."""
+        return self._transport.has_subscribers(self._subject)
+
+    def publish(self, replica: Replica, batches: Iterable[Buffer | None]) -> None:
+        """Pushes batches in order, if there are subscribers; None: only where the partition begins and ends."""
+        if not self._transport.has_subscribers(self._subject):
+            return
+        head = self._head
+        head.leader_epoch, head.high_watermark = replica.epoch, replica.high_watermark
+        head.log_start_offset, head.replicated_end = replica.log.start_offset, -1
+        if replica.log.producers.transactions:
+            batches = self._hold_back(replica, batches)
+        batch_epoch = EARLY_BATCH_EPOCH if self.extra_beacons else BATCH_EPOCH
+        for batch in batches:
+            head.epoch = BEACON_EPOCH if batch is None else batch_epoch
+            self._transport.publish(self._subject, head, batch)
+        if head.epoch == EARLY_BATCH_EPOCH and self.extra_beacons:
+            self.extra_beacons -= 1
+            head.epoch = BEACON_EPOCH
+            self._transport.publish(self._subject, head)
+
+    def _hold_back(self, replica: Replica, batches: Iterable[Buffer | None]) -> list[Buffer | None]:
+        """Ends the head at the last stable offset, and leaves the batches that anybody may read, or else a beacon."""
+        head, end = self._head, replica.high_watermark
+        head.high_watermark = stable = replica.log.last_stable_offset(end)
+        if stable < end:
+            head.replicated_end = end
+        headers = ((batch, read_header(batch)) for batch in batches if batch is not None)
+        return [batch for batch, header in headers if header.next_offset <= stable and not header.is_transactional] or [
+            None
+        ]

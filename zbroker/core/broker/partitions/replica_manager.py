@@ -1,0 +1,558 @@
+"""Opens, appoints and closes this node's partitions as the committed metadata say.
+
+Owns which partitions are open here, and their way to the disk and to the other nodes. Acts on the metadata only once
+they show this incarnation as up; before that they describe an earlier one. The controller chooses leaders and replicas.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
+
+import msgspec
+
+from zbroker.core.broker.cluster.controller_channel import ControllerChannel
+from zbroker.core.broker.cluster.peer_connections import PeerConnections
+from zbroker.core.broker.interfaces import BrokerSettings, ClientTransport, ReportEvent
+from zbroker.core.broker.partitions.bundler import Bundler
+from zbroker.core.broker.partitions.cleanup_scheduler import CleanupScheduler
+from zbroker.core.broker.partitions.isr_manager import IsrManager
+from zbroker.core.broker.partitions.pacer import Pacer
+from zbroker.core.broker.partitions.pack_scheduler import PackScheduler
+from zbroker.core.broker.partitions.partition import TOPICS_FOLDER, Partition, partition_folder
+from zbroker.core.broker.partitions.retention_floors import RetentionFloors
+from zbroker.core.broker.partitions.tick_scheduler import TickScheduler
+from zbroker.core.broker.quotas import FetchQuota, MemoryQuota
+from zbroker.core.log import flushed_ends
+from zbroker.core.log.checkpoint_scheduler import CheckpointScheduler
+from zbroker.core.log.flushed_ends import SaveFlushedEnds
+from zbroker.core.log.log import Log
+from zbroker.core.log.packs.packer import PackTools
+from zbroker.core.log.storage import Completion, Storage
+from zbroker.core.log.write_requests import DeleteFolder, delete_folder
+from zbroker.core.metadata.changed_partitions import ChangedPartitions
+from zbroker.core.metadata.controller import unclean_recovery
+from zbroker.core.metadata.quorum import MetadataQuorum
+from zbroker.core.metadata.state import ClusterState, PartitionState, TopicState
+from zbroker.core.replication.follower_link import FollowerLink
+from zbroker.core.replication.replica import LeaderAndIsr
+from zbroker.errors import MalformedMessage, ZBrokerError
+from zbroker.protocol.features import LAZY_FILES_LEVEL, PACKS_LEVEL, REMOVED_TIMES_LEVEL
+from zbroker.protocol.frames import Frame
+from zbroker.protocol.peer_messages import AppendEntries, AppendEntriesReply, Bundle, BundleReply, unbundle
+from zbroker.shared.topics import GROUPS_TOPIC, QUEUES_TOPIC, TRANSACTIONS_TOPIC
+
+RUN_TIMES_UNRECORDED = 60
+"""After so many saves of the run time, an idle node records the end of its metadata log all the same."""
+
+
+class _AwaitedTopic(msgspec.Struct):
+    """A topic whose partitions are awaited that this node is to lead; those below `leading_below` take records."""
+
+    topic_id: str
+    on_leading: Callable[[TopicState | None], None]
+    deadline: int
+    leading_below: int = 0
+
+
+class ReplicaManager:
+    """The partitions of one node.
+
+    Attributes:
+        partitions: by topic id and number.
+        retries: those to open now that could not be opened when they should, since files of an earlier one were being
+            deleted.
+        leaderless: those without a leader in the metadata applied here.
+        bundler: sends the partitions' messages to other nodes; within `with bundler:`, many in one.
+        links: the way from the leaders here to each other node.
+        checkpoints: the checkpoints of the partitions' logs and of the metadata log.
+    """
+
+    def __init__(
+        self,
+        settings: BrokerSettings,
+        quorum: MetadataQuorum,
+        peers: PeerConnections,
+        controller_channel: ControllerChannel,
+        *,
+        storage: Storage,
+        transport: ClientTransport,
+        clock: Callable[[], int],
+        report: ReportEvent,
+        on_failed: Callable[[ZBrokerError], None],
+        attach: Callable[[Partition], None],
+        pack_tools: PackTools,
+        free_bytes: Callable[[], int | None],
+    ) -> None:
+        """
+        Args:
+            clock: monotonic, µs.
+            on_failed: told why a partition failed, which is the end of the node.
+            attach: given each partition of an internal topic before it is opened.
+            free_bytes: returns the disk's free space, or None if that is not known.
+        """
+        self.partitions: dict[str, dict[int, Partition]] = {}
+        self.retries = ChangedPartitions()
+        self._controller_channel = controller_channel
+        self._postponed = ChangedPartitions()
+        """Those that are tried again once another partition has changed."""
+        self.leaderless: dict[Partition, None] = {}
+        self.memory_quota = MemoryQuota(settings.memory_max // 2)
+        self.fetch_quota = FetchQuota(
+            unread_bytes=transport.unread_bytes, per_client=settings.unread_max, total=settings.memory_max // 2
+        )
+        self._by_folder: dict[str, Partition] = {}
+        """Partitions by their log's folder: where completions go."""
+        self._scheduler = TickScheduler(self._by_folder)
+        self._all_settled = PartitionCheck(self._by_folder, lambda each: each.replica.is_settled)
+        self._all_finished = PartitionCheck(self._by_folder, lambda each: each.state != "stopping")
+        self._all_closed = PartitionCheck(self._by_folder, lambda each: each.state in ("closed", "deleted", "failed"))
+        self.checkpoints = CheckpointScheduler(storage, settings.incarnation, settings.checkpoint_round)
+        self.checkpoints.add(quorum.replica.log, partial(_metadata_needed_below, quorum))
+        self._isr_manager = IsrManager(
+            settings.node, settings.incarnation, controller_channel, lambda: quorum.cluster_state.feature_level
+        )
+        self._subscribed: dict[Partition, None] = {}
+        """Partitions that may have subscribers."""
+        self._deleting_folders: set[str] = set()
+        """Folders that are being deleted: nothing is opened there before they are gone."""
+        self.links: dict[str, FollowerLink] = {}
+        self._awaited: dict[str, list[_AwaitedTopic]] = {}
+        """By topic id."""
+        self._is_closing = False
+        self._feature_level = 0
+        self.pacer = Pacer()
+        self.floors = RetentionFloors(settings.node, quorum, peers)
+        self._cleanup = CleanupScheduler(quorum, controller_channel, self.floors)
+        self._packs = PackScheduler(free_bytes)
+        self._pack_tools = pack_tools
+        self._settings = settings
+        self._quorum = quorum
+        self._peers = peers
+        self.bundler = Bundler(peers.send, lambda: quorum.cluster_state.feature_level)
+        self._storage = storage
+        self._transport = transport
+        self._clock = clock
+        self._report = report
+        self._on_failed = on_failed
+        self._attach = attach
+
+    def __iter__(self) -> Iterator[Partition]:
+        return iter(list(self._by_folder.values()))
+
+    def __len__(self) -> int:
+        return len(self._by_folder)
+
+    def find(self, topic_id: str, number: int) -> Partition | None:
+        """The partition, where it is kept here."""
+        return self.partitions.get(topic_id, {}).get(number)
+
+    @property
+    def settled(self) -> bool:
+        """Whether every partition has carried out its newest appointment."""
+        return self._all_settled.passes
+
+    @property
+    def finished(self) -> bool:
+        """Whether no partition that stops has anything left to finish."""
+        return self._all_finished.passes
+
+    def blocks_startup(self) -> bool:
+        """Whether a partition has no leader only because what this node says of its log is not decided on yet."""
+        node, metadata = self._settings.node, self._quorum.cluster_state
+        return any(
+            unclean_recovery.waits_only_for(metadata, metadata.topics[topic_id].partitions[number], node)
+            for topic_id, partitions in self.partitions.items()
+            for number in partitions
+        )
+
+    # Metadata ---
+
+    def apply_metadata(self, changed: Mapping[str, set[int] | None], now: int) -> None:
+        """Makes what is kept here be as the metadata say of some topics, or of some partitions of them."""
+        metadata = self._quorum.cluster_state
+        if metadata.feature_level > self._feature_level:
+            self._feature_level = metadata.feature_level
+            for partition in self:
+                partition.resume_ticks()
+                self._apply_feature_level(partition.log)
+        for topic_id, numbers in changed.items():
+            topic = metadata.topics.get(topic_id)
+            if topic is None:
+                self._delete(topic_id, now)
+                continue
+            for number in range(len(topic.partitions)) if numbers is None else sorted(numbers):
+                self._apply_partition(metadata, topic, number, now)
+        self._complete_awaited(changed)
+
+    def _apply_partition(self, metadata: ClusterState, topic: TopicState, number: int, now: int) -> None:
+        partitions, state = self.partitions.setdefault(topic.topic_id, {}), topic.partitions[number]
+        partition = partitions.get(number)
+        if self._settings.node not in state.replicas:
+            if partition is not None:  # moved elsewhere, and a committed record says so
+                del partitions[number]
+                self._delete_partition(partition, now)
+            return
+        if partition is None:
+            if self._is_closing:  # nothing would close it again
+                return
+            folder = partition_folder(topic.topic_id, number)
+            if folder in self._deleting_folders or folder in self._by_folder:  # the earlier replica is not gone yet
+                self._postponed.add(topic.topic_id, number)
+                return
+            if self.pacer.defers(partial(self._open_deferred, topic.topic_id, number)):
+                return
+            partition = self._open(topic, number, now)
+            partitions[number] = partition
+        if (partition.settings, partition.restoring) != (topic.settings, topic.restoring):
+            partition.alter(topic.settings, restoring=topic.restoring)
+        if partition.schema != topic.schema:
+            partition.schema = topic.schema
+            partition.checker = None
+        if state.leader is None:
+            self.leaderless[partition] = None
+        else:
+            self.leaderless.pop(partition, None)
+        partition.isr_unconfirmed = unclean_recovery.needs_isr_confirmation(metadata, topic, state)
+        partition.lost_from = 0 if state.unclean else state.lost_from
+        overruled = self._quorum.overruled_partitions
+        if (topic.topic_id, partition.number) in overruled:
+            overruled.remove((topic.topic_id, partition.number))
+            partition.replica.is_overruled = True
+        leadership = _leader_and_isr(metadata, state, self._quorum.applied_offset)
+        partition.apply_leadership(leadership, state.version, now)
+
+    def _open_deferred(self, topic_id: str, number: int, now: int) -> None:
+        if topic_id in self._quorum.cluster_state.topics:
+            self.apply_metadata({topic_id: {number}}, now)
+
+    def close_unknown(self, now: int) -> None:
+        """Closes the replicas that a snapshot does not have on this node, and leaves their files.
+
+        Only an applied record deletes files. After a quorum loss, a snapshot may be older than a move to this node.
+        """
+        for topic_id, partitions in list(self.partitions.items()):
+            topic = self._quorum.cluster_state.topics.get(topic_id)
+            states = [] if topic is None else topic.partitions
+            if topic is None:
+                del self.partitions[topic_id]
+            for number, partition in list(partitions.items()):
+                if number >= len(states) or self._settings.node not in states[number].replicas:
+                    del partitions[number]
+                    self._report("set_aside", partition=partition.name, folder=partition.log.folder)
+                    partition.stop(now)
+                    self._on_life_changed(partition)
+
+    def _open(self, topic: TopicState, number: int, now: int) -> Partition:
+        settings = self._settings
+        partition = Partition(
+            node=settings.node, topic_id=topic.topic_id, topic=topic.name, number=number,
+            settings=topic.settings, session_timeout=settings.session_timeout,
+            storage=self._storage, transport=self._transport,
+            send=self.bundler.send_append, answer=self.bundler.send_reply,
+            links=self._link, report=self._report, memory_quota=self.memory_quota,
+            cluster_clock=self._quorum.cluster_clock, clock=self._clock, on_woken=self._scheduler.wake,
+            when_caught_up=self._controller_channel.when_caught_up, allowance=lambda: self._quorum.allowance,
+        )  # fmt: skip
+        if topic.name in (GROUPS_TOPIC, QUEUES_TOPIC, TRANSACTIONS_TOPIC):
+            self._attach(partition)
+        self._by_folder[partition.log.folder] = partition
+        self._scheduler.wake(partition)
+        self.checkpoints.add(partition.log)
+        self._apply_feature_level(partition.log)
+        partition.open(now)
+        return partition
+
+    def _apply_feature_level(self, log: Log) -> None:
+        if self._feature_level >= LAZY_FILES_LEVEL:
+            log.make_lazy()
+        log.retention.remembers_times = self._feature_level >= REMOVED_TIMES_LEVEL
+        if self._feature_level >= PACKS_LEVEL:
+            log.packer.tools = self._pack_tools
+
+    def _link(self, node: str) -> FollowerLink:
+        return self.links.setdefault(node, FollowerLink())
+
+    def _is_alive(self, node: str) -> bool:
+        return node in self._peers.alive()
+
+    def _tick_links(self, now: int) -> None:
+        is_any_full = any(link.is_full(now) for link in self.links.values())
+        fastest_speed = max((link.speed for link in self.links.values()), default=0.0)
+        for node, link in self.links.items():
+            link.pauses_alone = node == self._peers.only_paused
+            link.allowance = self._quorum.allowance
+            link.copies_yield = is_any_full
+            link.fastest_speed = fastest_speed
+            link.wake_waiting(now)
+            link.on_tick(now, partial(self._is_alive, node))
+
+    def _delete(self, topic_id: str, now: int) -> None:
+        for partition in self.partitions.pop(topic_id, {}).values():
+            if not self.pacer.defers(partial(self._delete_partition, partition)):
+                self._delete_partition(partition, now)
+        if not any(partition.topic_id == topic_id for partition in self._by_folder.values()):
+            self._delete_folder(f"{TOPICS_FOLDER}/{topic_id}")
+
+    def _delete_folder(self, path: str) -> None:
+        self._deleting_folders.add(path)
+        delete_folder(self._storage, path)
+
+    def _delete_partition(self, partition: Partition, now: int) -> None:
+        if partition.state == "open":
+            self._deleting_folders.add(partition.log.folder)
+            partition.delete(now)
+            self._on_life_changed(partition)
+
+    def stop(self, partitions: Iterable[Partition], now: int) -> None:
+        """Partitions finish what pends, and close."""
+        for partition in partitions:
+            partition.stop(now)
+            self._on_life_changed(partition)
+
+    def close(self, now: int) -> None:
+        """Stops all partitions, and opens no more."""
+        self._is_closing = True
+        self.stop(self, now)
+
+    @property
+    def closed(self) -> bool:
+        """Whether nothing is open any more."""
+        return self._all_closed.passes
+
+    # Messages of peers ---
+
+    def on_append_entries(self, sender: str, message: AppendEntries, batches: Sequence[Frame], now: int) -> None:
+        """A leader sends; where the partition is not kept here yet, it is told to try again."""
+        partition = self.find(message.topic_id, message.partition)
+        if partition is None:
+            answer = AppendEntriesReply(
+                topic_id=message.topic_id, partition=message.partition, epoch=message.epoch,
+                session=message.session, status="not_ready",
+            )  # fmt: skip
+            self.bundler.send_reply(sender, answer)
+        elif partition.state == "open":
+            partition.on_append_entries(sender, message, batches, now)
+
+    def on_append_entries_reply(self, sender: str, incarnation: int, message: AppendEntriesReply, now: int) -> None:
+        """A follower answers."""
+        partition = self.find(message.topic_id, message.partition)
+        if partition is not None:
+            partition.on_append_entries_reply(sender, incarnation, message, now)
+            link = self.links.get(sender)
+            if link is not None:
+                link.wake_waiting(now)
+
+    def on_bundle(self, sender: str, bundle: Bundle, frames: Sequence[Frame], now: int) -> None:
+        """Takes a leader's appends to several partitions."""
+        try:
+            appends = unbundle(bundle, frames)
+        except MalformedMessage:
+            self._peers.dropped["malformed"] += 1
+            return
+        with self.bundler:
+            for message, batches in appends:
+                self.on_append_entries(sender, message, batches, now)
+
+    def on_bundle_reply(self, sender: str, incarnation: int, bundle: BundleReply, now: int) -> None:
+        """Takes a follower's replies for several partitions."""
+        with self.bundler:
+            for reply in bundle.replies:
+                self.on_append_entries_reply(sender, incarnation, reply, now)
+
+    # Events and time ---
+
+    def on_event(self, completion: Completion, now: int) -> bool:
+        """A storage request is done; whether it was of a partition's."""
+        if isinstance(completion.request, SaveFlushedEnds):
+            self.checkpoints.on_saved(completion)
+            if completion.error is not None:
+                self._report("storage_request_failed", folder=flushed_ends.NAME, error=str(completion.error))
+            return True
+        owner = completion.request.owner
+        partition = self._by_folder.get(owner)
+        if partition is None:
+            if owner not in self._deleting_folders:
+                return False
+            if not isinstance(completion.request, DeleteFolder):
+                return True  # a read that came late: the folder is there still
+            self._deleting_folders.discard(owner)
+            if completion.error is not None:
+                self._report("storage_request_failed", folder=owner, error=str(completion.error))
+            self._retry_postponed()
+            return True
+        state, role = partition.state, partition.replica.state
+        partition.on_event(completion, now)
+        self._packs.on_event(partition, now)
+        if partition.state != state or partition.replica.state != role:
+            self._on_life_changed(partition)
+        return True
+
+    def on_tick(self, now: int, wall: int) -> None:
+        """About every 100 ms."""
+        metadata = self._quorum.cluster_state
+        eligible = [node for node in metadata.nodes if metadata.is_up(node)]
+        self.fetch_quota.on_tick()
+        self.floors.on_tick(now)
+        self._tick_links(now)
+        partitions = self._scheduler.due_for_tick(now)
+        if urgent := [each for each in partitions if each.log.packer.is_urgent]:
+            self._packs.offer(urgent, now)
+        for partition in partitions:
+            before = partition.state
+            partition.on_tick(now, wall)
+            if partition.state != before:
+                self._on_life_changed(partition)
+            # At rest, all replicas are in sync. The leader may still have to notice that it awaits none of them.
+            if not partition.is_idle or (partition.leader is not None and partition.leader.awaited):
+                self._isr_manager.on_tick(partition, eligible, now)
+            if partition.is_idle:
+                self._scheduler.suspend(partition)
+        self.checkpoints.on_tick(now)
+        self._complete_awaited(list(self._awaited), now)
+
+    @property
+    def refused_logs(self) -> list[Log]:
+        """The logs that the disk, or a limit of the system, refuses something; they are never at rest."""
+        logs = [partition.log for partition in self._scheduler.awake]
+        return [log for log in logs if log.full or log.limit_error]
+
+    def total_size(self) -> int:
+        """Returns the bytes that all logs here take on disk."""
+        return sum(partition.log.stored_size for partition in self._by_folder.values())
+
+    def on_subscribe(self, partition: Partition | None) -> None:
+        """A client subscribed to a partition; None: to what may be the beginning of several names."""
+        self._subscribed.update(dict.fromkeys(self._by_folder.values() if partition is None else [partition]))
+
+    def publish_beacons(self) -> None:
+        """Every partition led here that has subscribers sends a beacon."""
+        for partition in list(self._subscribed):
+            if not partition.beacon():
+                del self._subscribed[partition]
+
+    def on_second(self, now: int, *, has_controller: bool) -> None:
+        """Once a second: retention, rates, compaction and packing."""
+        partitions = self._scheduler.due_for_second()
+        self._cleanup.on_second(partitions, now, has_controller=has_controller)
+        self._packs.offer(partitions, now)
+        self._peers.lacking_bytes = self._packs.lacking_bytes()
+        for partition in partitions:
+            if not partition.on_second(now):
+                self._scheduler.settle(partition)
+
+    # Within ---
+
+    def _on_life_changed(self, partition: Partition) -> None:
+        """A partition changed: what follows from that for the node."""
+        self._subscribed[partition] = None  # a subscriber may have waited for it to be led here
+        if partition.state == "failed":
+            assert partition.error is not None
+            self._on_failed(partition.error)
+        elif partition.state == "closed" and self.find(partition.topic_id, partition.number) is None:
+            self._forget(partition)
+        elif partition.state == "deleted":
+            self._forget(partition)
+            self._delete_folder(partition.log.folder)
+            topic_id = partition.topic_id
+            others = any(other.topic_id == topic_id for other in self._by_folder.values())
+            if not others and topic_id not in self.partitions:
+                self._delete_folder(f"{TOPICS_FOLDER}/{topic_id}")
+        self._retry_postponed()
+        self._complete_awaited([partition.topic_id])
+
+    def _retry_postponed(self) -> None:
+        """A partition changed, or its files are gone: those that could not be opened may be able to."""
+        self.retries.merge(self._postponed)
+        self._postponed.clear()
+
+    # Topics that are awaited ---
+
+    def when_leading(self, topic_id: str, on_leading: Callable[[TopicState | None], None], deadline: int) -> None:
+        """Calls back once every partition of a topic that this node is to lead takes records.
+
+        Args:
+            on_leading: is given the topic, None if it was deleted meanwhile.
+            deadline: when it is called at the latest; ms, monotonic.
+        """
+        self._awaited.setdefault(topic_id, []).append(_AwaitedTopic(topic_id, on_leading, deadline))
+        self._complete_awaited([topic_id])
+
+    def _complete_awaited(self, topic_ids: Iterable[str], now: int = 0) -> None:
+        """Partitions or metadata of these topics changed, or time passed."""
+        for each in [each for topic_id in topic_ids for each in self._awaited.pop(topic_id, ())]:
+            topic = self._quorum.cluster_state.topics.get(each.topic_id)
+            if topic is None or now >= each.deadline or self._is_leading(each, topic):
+                each.on_leading(topic)
+            else:
+                self._awaited.setdefault(each.topic_id, []).append(each)
+
+    def _is_leading(self, awaited: _AwaitedTopic, topic: TopicState) -> bool:
+        """Whether the wait is over. Each partition is looked at until it takes records, and then no more."""
+        while awaited.leading_below < len(topic.partitions):
+            if topic.partitions[awaited.leading_below].leader == self._settings.node:
+                partition = self.find(topic.topic_id, awaited.leading_below)
+                if partition is None or not (
+                    partition.leads or partition.replica.has_resigned or partition.log.limit_error
+                ):
+                    return False
+            awaited.leading_below += 1
+        return True
+
+    def _forget(self, partition: Partition) -> None:
+        self._by_folder.pop(partition.log.folder, None)
+        self._scheduler.forget(partition)
+        self._cleanup.forget(partition)
+        self._packs.forget(partition)
+        self.checkpoints.remove(partition.log)
+        self.leaderless.pop(partition, None)
+        self._subscribed.pop(partition, None)
+
+
+def _metadata_needed_below(quorum: MetadataQuorum) -> int:
+    """Returns the offset from which on the metadata log only advances the run time, which may be lost without harm."""
+    written = quorum.replica.log.written_offset
+    if quorum.applied_offset != written:
+        return written
+    return written - (written - quorum.changed_below) % RUN_TIMES_UNRECORDED
+
+
+def _leader_and_isr(metadata: ClusterState, state: PartitionState, applied: int) -> LeaderAndIsr:
+    """What the metadata say of a partition, as its replicas take it: only those that are up are sent to."""
+    return LeaderAndIsr(
+        epoch=state.epoch,
+        leader=state.leader,
+        isr=state.isr,
+        replicas={node: metadata.nodes[node].incarnation for node in state.replicas if metadata.is_up(node)},
+        elr=list(state.elr),
+        metadata_offset=applied,
+        unclean=state.unclean,
+        unverified=state.unverified,
+        unverified_epoch=state.unverified_epoch,
+    )
+
+
+class PartitionCheck:
+    """Whether something holds of every partition, asked after everything that happens.
+
+    Thousands of partitions are opened or closed together. So one of which it does not hold is kept, and looked at
+    first.
+    """
+
+    def __init__(self, partitions: Mapping[str, Partition], holds: Callable[[Partition], bool]) -> None:
+        """
+        Args:
+            partitions: by folder, in the order in which they get there; changed by its owner.
+        """
+        self._partitions = partitions
+        self._holds = holds
+        self._failing: Partition | None = None
+
+    @property
+    def passes(self) -> bool:
+        """Whether it holds of them all."""
+        last = self._failing
+        if last is None or self._partitions.get(last.log.folder) is not last or self._holds(last):
+            others = reversed(list(self._partitions.values()))
+            self._failing = next((each for each in others if not self._holds(each)), None)
+        return self._failing is None

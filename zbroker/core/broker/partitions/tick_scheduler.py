@@ -1,0 +1,92 @@
+"""Which of the partitions that a node keeps are told the time, and when: at a cost that follows what is busy.
+
+======== ============================================== ============================================================
+state    a partition is told the time                   while
+======== ============================================== ============================================================
+awake    about every 100 ms, and every second           something is under way in it
+calming  when it is due, and every second               it has come to rest, and has still to tell or to count
+at rest  when it is due; and every second `IDLE_CHECKED_MAX`   nothing happens in it but that records grow old
+         of them in turn
+======== ============================================== ============================================================
+
+Records alone do not wake a follower or an only replica that has just had some (`Partition.is_flowing`).
+
+Owns each partition's state, and the order of what is due. Never decides whether a partition is at rest.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from heapq import heappop, heappush
+
+from zbroker.core.broker.partitions.partition import Partition
+
+IDLE_CHECKED_MAX = 256
+"""Partitions at rest that are looked at every second."""
+
+
+class TickScheduler:
+    """Chooses the partitions that get the next tick."""
+
+    def __init__(self, partitions: Mapping[str, Partition]) -> None:
+        """
+        Args:
+            partitions: all that there are, by their folders; changed by its owner.
+        """
+        self._partitions = partitions
+        self.awake: dict[Partition, None] = {}
+        self._settling: dict[Partition, None] = {}
+        self._idle_round: list[Partition] = []
+        self._due: list[tuple[int, str]] = []
+        """A heap of times, each with the folder of a partition that is or was due then."""
+        self._next: dict[str, int] = {}
+        """The earliest of those times by folder: each partition stands in the heap once, as a rule."""
+
+    def wake(self, partition: Partition) -> None:
+        """A partition was at rest, and something happens to it."""
+        self.awake[partition] = None
+
+    def suspend(self, partition: Partition) -> None:
+        """Nothing happens to a partition, before it is due at least."""
+        self.awake.pop(partition, None)
+        self._settling[partition] = None
+        if partition.due is not None:
+            self._schedule(partition)
+
+    def _schedule(self, partition: Partition) -> None:
+        folder, due = partition.log.folder, partition.due
+        if due is not None and due < self._next.get(folder, due + 1):
+            self._next[folder] = due
+            heappush(self._due, (due, folder))
+
+    def settle(self, partition: Partition) -> None:
+        """A partition has nothing left to tell or to count."""
+        self._settling.pop(partition, None)
+
+    def forget(self, partition: Partition) -> None:
+        """A partition is gone."""
+        self.awake.pop(partition, None)
+        self._settling.pop(partition, None)
+
+    def due_for_tick(self, now: int) -> list[Partition]:
+        """The partitions that get a tick now."""
+        while self._due and self._due[0][0] <= now:
+            at, folder = heappop(self._due)
+            if self._next.get(folder) == at:
+                del self._next[folder]
+            partition = self._partitions.get(folder)
+            if partition is None or not partition.is_idle or partition.due is None:
+                continue
+            if partition.due <= now:
+                partition.resume_ticks()
+            else:
+                self._schedule(partition)
+        return list(self.awake)
+
+    def due_for_second(self) -> list[Partition]:
+        """The partitions that get the tick of each second."""
+        if not self._idle_round:
+            self._idle_round = list(self._partitions.values())[::-1]
+        some = [self._idle_round.pop() for _ in range(min(IDLE_CHECKED_MAX, len(self._idle_round)))]
+        kept = [each for each in some if self._partitions.get(each.log.folder) is each]
+        return list(self.awake | self._settling | dict.fromkeys(kept))

@@ -1,0 +1,100 @@
+"""Clients' requests to declare and to delete queues, on their way to the controller.
+
+Each is first decided here, on metadata that are as new as the request. So the rights go by what the queue is now, an
+older controller is never sent what it cannot read, and only a request that will succeed raises the feature level.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from zbroker.core.broker.cluster.controller_channel import ControllerChannel
+from zbroker.core.broker.cluster.controller_service import ControllerResult, ControllerService
+from zbroker.core.broker.interfaces import RequestContext, SendReply
+from zbroker.core.broker.partitions.retention_floors import RetentionFloors
+from zbroker.core.broker.requests.admin_handler import CONTROLLER_TIMEOUT_MS, AdminHandler
+from zbroker.core.broker.requests.authorizer import Authorizer
+from zbroker.core.metadata.controller import queues
+from zbroker.core.metadata.quorum import MetadataQuorum
+from zbroker.errors import NotReady, ZBrokerError
+from zbroker.protocol.features import level_of
+from zbroker.protocol.messages import DeclareQueue, DeclareQueueReply, DeleteQueue
+from zbroker.protocol.peer_messages import ControllerRequest, RaiseFeatureLevel
+from zbroker.shared.security.rights import describable
+
+
+class QueueChanges:
+    """Takes one node's clients' changes of queues to the controller."""
+
+    def __init__(
+        self,
+        quorum: MetadataQuorum,
+        controller: ControllerService,
+        controller_channel: ControllerChannel,
+        admin: AdminHandler,
+        *,
+        authorizer: Authorizer,
+        floors: RetentionFloors,
+        reply: SendReply,
+    ) -> None:
+        self._quorum = quorum
+        self._controller = controller
+        self._controller_channel = controller_channel
+        self._admin = admin
+        self._authorizer = authorizer
+        self._floors = floors
+        self._reply = reply
+
+    def handle(self, to: RequestContext, request: DeclareQueue | DeleteQueue, now: int, wall: int) -> None:
+        """Answers once the change holds here."""
+
+        def change() -> None:
+            state = self._quorum.cluster_state
+            self._authorizer.check_queue(self._authorizer.as_of_now(to.principal), request)
+            records = self._controller.decisions[type(request)](state, "", request)
+            if isinstance(request, DeleteQueue):
+                self._admin.change_cluster(to, request, now, wall)
+            elif not records:
+                self._answer(to, request, now)
+            elif state.feature_level >= (level := level_of(request)):
+                declare()
+            else:
+                self._controller.check_controller_knows(level)
+                self._ask(to, RaiseFeatureLevel(level=level), declare, now)
+
+        declare = partial(self._ask, to, request, partial(self._answer, to, request, now), now)
+        self._controller_channel.when_caught_up(partial(self._go_on, to, change), now)
+
+    def _ask(self, to: RequestContext, request: ControllerRequest, then: Callable[[], None], now: int) -> None:
+        def decided(result: ControllerResult) -> None:
+            self._go_on(to, then, result.error)
+
+        self._controller_channel.ask(
+            request, decided, now, timeout=CONTROLLER_TIMEOUT_MS, spares_reserve=not to.principal.admin
+        )
+
+    def _go_on(self, to: RequestContext, step: Callable[[], None], error: ZBrokerError | None) -> None:
+        """Takes the next step of a request, unless the last one has failed."""
+        try:
+            if error is not None:
+                raise error
+            step()
+        except ZBrokerError as refusal:
+            self._reply(to, refusal)
+
+    def _answer(self, to: RequestContext, request: DeclareQueue | DeleteQueue, now: int) -> None:
+        """Waits for the cursors that start at a partition's end: a record sent before they are set would be no job."""
+        state = self._quorum.cluster_state
+        queue = queues.find_queue(state, request.queue)
+        described = queues.describe_queue(state, queue, describable(to.principal))
+        reply = DeclareQueueReply(queue=described, warnings=queues.warnings_of(state, described))
+        late = NotReady(
+            f"queue {queue.name!r} is declared, and has yet to learn where its topics end; declare it again",
+            outcome_unknown=True,
+        )
+        topic_ids = [state.topic_ids.get(name, "") for name in getattr(request, "topics", ())]
+        self._floors.when_started(
+            queue, topic_ids, lambda is_started: self._reply(to, reply if is_started else late),
+            now + CONTROLLER_TIMEOUT_MS,
+        )  # fmt: skip

@@ -1,0 +1,275 @@
+"""Slows users that have a rate: a token bucket for each user's writes, and one for its reads.
+
+What is over the rate waits here, and the partitions of a user's clients take turns. Clients have only a few requests
+unanswered, so waiting slows them down. Nothing waits until its client would give up on the node: it is given up here
+before, in a way that makes the client ask again, and its turn is kept. A request is never split: it may leave its
+bucket in debt.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Hashable, Iterator, Mapping
+from itertools import count
+from math import ceil
+from typing import Literal, NamedTuple
+
+from zbroker.core.broker.quotas import MemoryQuota
+from zbroker.protocol.messages import Slowed, User
+
+Direction = Literal["write", "read"]
+
+REQUEST_BYTES = 1024
+"""What a request counts as at least. Thousands of tiny ones cost a node more than a large one."""
+USER_SHARE = 4
+"""One user's waiting batches take at most one of so many parts of the memory for all users'."""
+LATE_MS = 20
+"""How long after a refusal a write counts as sent before it. Clients pause for longer before they try again."""
+EXPIRE_MS = 50
+"""The time between two looks for requests that have waited too long."""
+TURN_KEPT_MS = 10_000
+"""How long a lane that was given up keeps its turn. Else one far back would never get to the front in time."""
+SLOWED_MS = 100
+"""A user counts as slowed once it has waited so long, and for over a tenth of the time. Short waits are usual."""
+REPORTED_MS = 60_000
+"""How long a node's status names a user after it was slowed."""
+
+
+class Request(NamedTuple):
+    """A request of a user with a rate.
+
+    Attributes:
+        cost: bytes that it counts as. `size`: bytes of memory that it holds while it waits.
+        deadline: when it is given up, monotonic ms.
+        start: carries it out. `give_up`: answers it without that; None if it has to be carried out in any case.
+    """
+
+    cost: int
+    size: int
+    deadline: int
+    start: Callable[[], None]
+    give_up: Callable[[], None] | None
+
+
+class _Lane:
+    """One client's requests for one partition. Behind one that is given up, all are: records stay in order.
+
+    Attributes:
+        refusals: of requests for which there was no room. They are sent late, or the client would be back at once.
+        turn: the lane with the lowest one is next.
+    """
+
+    __slots__ = ("deadline", "refusals", "turn", "waiting")
+
+    def __init__(self) -> None:
+        self.waiting: deque[Request] = deque()
+        self.refusals: list[Callable[[], None]] = []
+        self.turn = 0
+        self.deadline = 0
+        """That of the first refusal."""
+
+
+class Bucket:
+    """One user's writes or reads. It holds a second's worth of bytes.
+
+    Attributes:
+        slowed_ms: for how long the user has been held back in all.
+        slowed_at: when it last was, monotonic ms.
+        now: the time of the last call.
+    """
+
+    def __init__(self, rate: int, memory: MemoryQuota, active: dict[Bucket, None]) -> None:
+        self.rate = rate
+        self.slowed_ms = 0
+        self.slowed_at: int | None = None
+        self._tokens = float(rate)
+        self.now = self._expire_at = self._size = self._waited = 0
+        self._memory, self._active = memory, active
+        self._lanes: dict[Hashable, _Lane] = {}
+        self._turns: dict[Hashable, _Lane] = {}
+        """The lanes with waiting requests, the next one first."""
+        self._numbers = count()
+        self._kept_turns: dict[Hashable, tuple[int, int]] = {}
+        """Of lanes that were given up: the turn, and until when it is kept."""
+        self._is_sorted = True
+        self._refused_at: dict[Hashable, int] = {}
+        self._is_stale = False
+        self._pushes_off_until = 0
+
+    @property
+    def due(self) -> int | None:
+        """When a waiting request can start, monotonic ms."""
+        if not self._lanes:
+            return None
+        return self.now + (0 if self._is_stale else max(0, ceil(-self._tokens * 1000 / self.rate)))
+
+    def add(self, name: Hashable, request: Request, now: int) -> None:
+        """Starts a request now, or later in its lane's order, or gives it up."""
+        self._advance(now)
+        if request.size and request.give_up and now < self._refused_at.get(name, -LATE_MS) + LATE_MS:
+            request.give_up()
+            return
+        if self._tokens >= 0 and not self._lanes:
+            self._start(request)
+            return
+        self._active[self] = None
+        lane, memory = self._lanes.setdefault(name, _Lane()), self._memory
+        is_full = self._size + request.size > memory.limit // USER_SHARE or memory.used + request.size > memory.limit
+        if not lane.refusals and not (is_full and request.size):
+            if not lane.waiting:
+                self._line_up(name, lane)
+            lane.waiting.append(request)
+            self._hold(request.size)
+        elif request.give_up is None:
+            self._give_up(name)
+            request.start()
+        else:
+            lane.deadline = lane.deadline if lane.refusals else request.deadline
+            lane.refusals.append(request.give_up)
+
+    def take(self, size: int) -> None:
+        """Corrects the cost of a request that has started."""
+        self._tokens = min(self._tokens - size, self.rate)
+
+    def take_push(self, size: int, now: int, pause_ms: int) -> bool:
+        """Counts a pushed batch. False: the user is over its rate, and is to get no more for `pause_ms`."""
+        self._advance(now)
+        self._tokens -= size
+        if self._tokens < 0:
+            self._active[self], self._pushes_off_until = None, now + pause_ms
+        return self._tokens >= 0
+
+    def on_user_changed(self, rate: int) -> None:
+        """What waits is given up at the next tick: its rights are checked again when it comes back."""
+        if rate and rate != self.rate:
+            self.rate, self._tokens = rate, min(max(self._tokens, 0.0), rate)
+        self._is_stale = bool(self._lanes)
+
+    def on_tick(self, now: int) -> None:
+        """Starts what the rate allows, and gives up what has waited too long."""
+        self._advance(now)
+        if not self._is_sorted and self._tokens >= 0:
+            self._turns, self._is_sorted = dict(sorted(self._turns.items(), key=lambda item: item[1].turn)), True
+        while self._turns and self._tokens >= 0 and not self._is_stale:
+            lane = self._turns.pop(name := next(iter(self._turns)))
+            request = lane.waiting.popleft()
+            if lane.waiting:
+                self._line_up(name, lane)
+            elif not lane.refusals:
+                del self._lanes[name]
+            self._hold(-request.size)
+            self._start(request)
+        ends_all = self._is_stale or (self._tokens >= 0 and not self._turns)
+        if ends_all or now >= self._expire_at:
+            self._expire_at, self._is_stale = now + EXPIRE_MS, False
+            self._refused_at = {name: at for name, at in self._refused_at.items() if now < at + LATE_MS}
+            self._kept_turns = {name: kept for name, kept in self._kept_turns.items() if now < kept[1]}
+            for name, lane in list(self._lanes.items()):
+                if ends_all or now >= (lane.waiting[0].deadline if lane.waiting else lane.deadline):
+                    self._give_up(name)
+        if not self._lanes and now >= self._pushes_off_until:
+            self._active.pop(self, None)
+
+    def _line_up(self, name: Hashable, lane: _Lane) -> None:
+        kept = self._kept_turns.pop(name, None)
+        lane.turn = kept[0] if kept else next(self._numbers)
+        self._turns[name] = lane
+        self._is_sorted &= not kept
+
+    def _advance(self, now: int) -> None:
+        passed = max(0, now - self.now)
+        self.now += passed
+        self._tokens = min(self._tokens + passed * self.rate / 1000, self.rate)
+        if self not in self._active:
+            self._waited = max(0, self._waited - ceil(passed / 10))
+            return
+        self._waited = min(self._waited + passed, 2 * SLOWED_MS)
+        if self._waited >= SLOWED_MS:
+            self.slowed_ms, self.slowed_at = self.slowed_ms + passed, self.now
+
+    def _start(self, request: Request) -> None:
+        self._tokens -= request.cost
+        request.start()
+
+    def _hold(self, size: int) -> None:
+        self._size += size
+        self._memory.used += size
+
+    def _give_up(self, name: Hashable) -> None:
+        lane = self._lanes.pop(name)
+        if self._turns.pop(name, None):
+            self._kept_turns[name] = lane.turn, self.now + TURN_KEPT_MS
+        self._refused_at[name] = self.now
+        for request in lane.waiting:
+            self._hold(-request.size)
+            (request.give_up or request.start)()
+        for refuse in lane.refusals:
+            refuse()
+
+
+class Limits(NamedTuple):
+    """A user with a rate, and its buckets."""
+
+    user: User
+    write: Bucket
+    read: Bucket
+
+
+class Throttle:
+    """The buckets of all users with a rate, on one node.
+
+    Attributes:
+        users: by name; empty in most clusters. A user whose rate is gone stays until nothing of it waits.
+        by_key: the read buckets, by public key.
+    """
+
+    def __init__(self, memory_max: int) -> None:
+        self.users: dict[str, Limits] = {}
+        self.by_key: dict[str, Bucket] = {}
+        self._memory = MemoryQuota(memory_max)
+        self._active: dict[Bucket, None] = {}
+        self._ended: list[str] = []
+
+    @property
+    def due(self) -> int | None:
+        """When `on_tick` is wanted, monotonic ms."""
+        if not self._active:
+            return None
+        return min((due for bucket in self._active if (due := bucket.due) is not None), default=None)
+
+    def on_users(self, users: Mapping[str, User]) -> None:
+        """Takes the committed users."""
+        self._ended = []
+        for name, limits in self.users.items():
+            if (user := users.get(name) or User(name=name)) != limits.user:
+                self.users[name] = limits._replace(user=user)
+                limits.write.on_user_changed(user.rate)
+                limits.read.on_user_changed(user.rate)
+            if not user.rate:
+                self._ended.append(name)
+        for name, user in users.items():
+            if user.rate and name not in self.users:
+                self.users[name] = Limits(user, *(Bucket(user.rate, self._memory, self._active) for _ in range(2)))
+        self.by_key = {key: one.read for one in self.users.values() if one.user.rate for key in one.user.keys}
+
+    def on_tick(self, now: int) -> None:
+        """About every 100 ms, and when it is `due`."""
+        for bucket in list(self._active):
+            bucket.on_tick(now)
+        while self._ended and self.users[self._ended[-1]].write.due is None:
+            del self.users[self._ended.pop()]
+
+    def buckets(self) -> Iterator[tuple[str, Direction, Bucket]]:
+        """Each bucket with its user's name and its direction."""
+        for name, limits in self.users.items():
+            yield name, "write", limits.write
+            yield name, "read", limits.read
+
+    def slowed(self, asker: User, now: int) -> list[Slowed]:
+        """Who was held back lately. Only an administrator learns of others."""
+        return [
+            Slowed(user=name, direction=direction, ago=max(0, now - bucket.slowed_at))
+            for name, direction, bucket in self.buckets()
+            if bucket.slowed_at is not None and now - bucket.slowed_at < REPORTED_MS
+            if asker.admin or asker.name == name
+        ]

@@ -1,0 +1,576 @@
+"""Decides on the groups of one partition of `__groups`: a request comes in, records and responses go out.
+
+Owns which members a group has, and when each request is answered. The coordinator applies a decision's records as it
+makes them, so the next decision sees them. Its owner appends the records, and responds once they are committed
+(`result`). Nothing here waits, and nothing is undone. When the leadership or an append is lost, the owner drops the
+coordinator and its state, and builds both again from the log.
+
+=========================================== ==========================================================================
+on                                          effect
+=========================================== ==========================================================================
+heartbeat at epoch 0, from an unknown id    the member joins with the next target, and is then answered
+the same, under a known instance            the new member replaces the instance's former one, which is fenced
+heartbeat of a member                       the session is renewed; the member's earlier heartbeat is answered
+  ...that does not know its assignment      answered with the assignment
+  ...with partitions that it has released   those partitions go to the members that wait for them
+  ...with another subscription              a new target is due
+  ...that knows everything                  held until something changes, or its `wait` is over
+heartbeat of an unknown member, or of a     `member_fenced`
+newer epoch
+leave (-1)                                  the member is removed; a new target is due
+leave for a restart (-2)                    a static member keeps its place for its session, but not what it releases
+a session or a release times out            the member is removed; a new target is due
+topics are created, deleted or extended     a new target is due in the groups that subscribe to them
+  ...so that patterns cost too much         the members with the costliest ones are removed
+all nodes have crashed (`follows_crash`)    Kafka's consumers are removed; see `doubted_members`
+the last member leaves                      the group is empty from that moment on
+=========================================== ==========================================================================
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from zbroker.core.admin_reserve import RESERVE_ADVICE, users_share
+from zbroker.core.groups import classic, expiry, offsets, pending_offsets, rebalance
+from zbroker.core.groups.abandoned_groups import AbandonedGroups
+from zbroker.core.groups.coordinator_result import CoordinatorResult, Requester
+from zbroker.core.groups.description import describe, list_entry
+from zbroker.core.groups.doubted_members import DoubtedMembers
+from zbroker.core.groups.records import GroupKey, GroupRecord, GroupValue
+from zbroker.core.groups.sessions import MemberSession, Sessions
+from zbroker.core.groups.state import Group, GroupsState, Member, TopicIdPartition, member_size
+from zbroker.core.groups.target_assignments import GroupRuntime, TargetAssignments, new_member, with_subscription
+from zbroker.core.groups.topic_catalog import TopicCatalog
+from zbroker.core.groups.validation import check_heartbeat
+from zbroker.errors import GroupNotEmpty, InvalidRequest, MemberFenced, Overloaded, UnknownGroup
+from zbroker.protocol.messages import (
+    CommitOffsets,
+    CommitOffsetsReply,
+    DeleteGroup,
+    DeleteGroupReply,
+    DescribeGroup,
+    FetchOffsets,
+    FetchOffsetsReply,
+    GroupHeartbeat,
+    GroupHeartbeatReply,
+    GroupListing,
+    ListGroups,
+    ListGroupsReply,
+)
+from zbroker.protocol.peer_messages import Marker
+
+GroupRequest = GroupHeartbeat | CommitOffsets | FetchOffsets | DescribeGroup | DeleteGroup
+
+MEMBERS_MAX = 5_000
+"""Members of one group."""
+SHARD_MEMBERS_MAX = 50_000
+"""Members of all groups of one partition of the internal topic."""
+SHARD_GROUPS_MAX = 10_000
+"""Groups of one partition of the internal topic."""
+SHARD_BYTES_MAX = 64 << 20
+"""Memory of their members and positions. Beyond it, only what needs no more is taken."""
+NEARLY_FULL = 0.8
+"""The share of these two limits beyond which unused groups are kept only for the shortest retention."""
+COMPARISONS_MAX = 50_000
+"""What it may cost to match the different subscriptions of one group; see `TopicCatalog.cost`."""
+STRAY_PARTITIONS_MAX = 1_000
+"""Partitions that are remembered as reported by a member that does not hold them."""
+
+
+class GroupCoordinator:
+    """See the module.
+
+    Attributes:
+        state: the groups; only this coordinator changes it.
+        result: what was decided, for the owner to take after each call.
+        keeps_generations: all nodes can read a `ClassicGeneration`; set by the owner.
+        keeps_protocol_types: the same for its `protocol_type`.
+        remembers_expiry: the same for an `ExpiredRecord`.
+        stores_first_added: the same for `OffsetValue.first_added`.
+        spares_reserve: the request at hand may not use the administrators' reserve; set by the owner.
+    """
+
+    def __init__(self, state: GroupsState, catalog: TopicCatalog, now: int, *, follows_crash: bool = False) -> None:
+        self.state = state
+        self.result = CoordinatorResult(state)
+        self.keeps_generations = False
+        self.keeps_protocol_types = False
+        self.remembers_expiry = False
+        self.stores_first_added = True
+        self.spares_reserve = False
+        self.sessions = Sessions(now)
+        self.targets = TargetAssignments(self.result, self.sessions, catalog, self._is_too_costly)
+        self._abandoned = AbandonedGroups(state, self.result)
+        self._doubted = DoubtedMembers(state, self.result, self.sessions, self._expel) if follows_crash else None
+        for group in state.groups.values():
+            for name, member in group.members.items():
+                session = self.sessions.add(group.name, name, member.value.session_timeout)
+                self.targets.update_release_deadline(session, member)
+            if group.members:
+                self.targets.request(group.name)
+
+    def take_waiting(self) -> list[Requester]:
+        """Takes out all requests that are held."""
+        return [*self.targets.take_joining(), *self.sessions.take_waiting()]
+
+    def handle(
+        self, requester: Requester, request: GroupRequest | ListGroups, now: int, run_time: int, wall: int,
+        *, number: int = -1,
+    ) -> None:  # fmt: skip
+        """Takes a request, which is answered now or later; raises why it is refused. `number`: see `commit`."""
+        match request:
+            case GroupHeartbeat():
+                self.heartbeat(requester, request, now, run_time)
+            case CommitOffsets():
+                self.commit(requester, request, run_time, wall, number)
+            case FetchOffsets():
+                self.fetch_offsets(requester, request)
+            case DescribeGroup():
+                self.describe(requester, request, now)
+            case DeleteGroup():
+                self.delete(requester, request)
+            case ListGroups():
+                self.list_groups(requester)
+
+    # Heartbeats ---
+
+    def heartbeat(self, requester: Requester, request: GroupHeartbeat, now: int, run_time: int) -> None:
+        """Takes a heartbeat, which is answered now or later.
+
+        Raises:
+            InvalidRequest, MemberFenced, Overloaded, and what the result's `refusal` is: with a sentence.
+        """
+        self.sessions.advance(now)
+        check_heartbeat(request)
+        if self._doubted is not None:
+            self._doubted.before_request(request, run_time)
+        group = self.state.groups.get(request.group)
+        member = None if group is None else group.members.get(request.member_id)
+        if group is not None and member is not None and member.value.assignor == classic.CLASSIC:
+            self._keep_generation(group, request)
+        if request.member_epoch < 0:
+            self._leave(requester, request, group, member, run_time)
+        elif member is not None and group is not None:
+            self._heartbeat(requester, request, group, member)
+        elif request.member_epoch == 0:
+            self._join(requester, request, group)
+        else:
+            error = _fenced(request.group, request.member_id)
+            if request.instance_id is not None:  # after a gap, the member cannot know whether it has a successor
+                error.details.update(instance_taken=group is not None and request.instance_id in group.instances)
+            raise error
+        self.targets.make_due()
+
+    def _keep_generation(self, group: Group, request: GroupHeartbeat) -> None:
+        if request.classic_members is None or not self.keeps_generations:
+            return
+        protocol_type = request.protocol_type if self.keeps_protocol_types else ""
+        if (generation := classic.generation_of(request.classic_members, protocol_type)) != group.classic_generation:
+            self.result.check_writable()
+            record = GroupRecord(GroupKey(group.name), GroupValue(group.epoch, group.assignor, None, generation))
+            self._check_memory(self.state.growth(record))
+            self.result.write(record)
+
+    def _heartbeat(self, requester: Requester, request: GroupHeartbeat, group: Group, member: Member) -> None:
+        if request.member_epoch > member.epoch:
+            raise _fenced(request.group, request.member_id)
+        classic.check_same_protocol(request, member)
+        owned = _flat_owned(request)
+        released = owned is not None and rebalance.newly_released(member, owned, request.member_epoch)
+        resubscribes = bool(request.subscribed_topics) and with_subscription(request, member.value) != member.value
+        if released or resubscribes:
+            self.result.check_writable()
+        if resubscribes:
+            self._check_subscription(request, group, member)
+        session = self.targets.session(group, member)
+        self.targets.answer_pending(session, group, member)
+        session.kafka_member = request.kafka_member
+        if request.classic_members is not None and member.value.assignor == classic.CLASSIC:
+            session.classic_members = request.classic_members
+        if resubscribes:
+            self.result.write_member(group, member.id, with_subscription(request, member.value))
+            self.targets.request(group.name)
+            member = group.members[request.member_id]
+        self.sessions.on_heartbeat(session, member.value.session_timeout)
+        if released:
+            self.targets.release(group, member, released)
+            member = group.members[request.member_id]
+        if self._needs_assignment(session, member, request.member_epoch, owned):
+            self.targets.send_assignment(requester, session, group, member)
+        elif request.max_wait:
+            wait = min(request.max_wait, member.value.session_timeout // 2)
+            self.sessions.hold_heartbeat(session, requester, wait)
+        else:
+            self.result.answer(requester, self.targets.make_reply(group, member))
+
+    def _needs_assignment(
+        self, session: MemberSession, member: Member, epoch: int, owned: frozenset[TopicIdPartition] | None
+    ) -> bool:
+        """Whether a member is to be told its assignment now: it was not, or seems not to have heard."""
+        unheard = epoch < member.epoch or session.told_version != session.assignment_version
+        if owned is not None and owned != session.reported_owned:
+            holds = member.assigned.keys() | member.releasing.keys()
+            session.reported_owned = owned if len(owned) <= len(holds) + STRAY_PARTITIONS_MAX else owned & holds
+            return unheard or not member.assigned.keys() <= owned <= holds
+        return unheard
+
+    # Joining ---
+
+    def _join(self, requester: Requester, request: GroupHeartbeat, group: Group | None) -> None:
+        self.result.check_writable()
+        if not request.subscribed_topics:
+            raise InvalidRequest("a member joins with the topics that it subscribes to, found none")
+        runtime = self.targets.runtimes.get(request.group)
+        classic.check_join(request, group, (other for _, other in runtime.joining.values()) if runtime else ())
+        former = None if group is None else group.instances.get(request.instance_id or "")
+        self._check_subscription(request, group, None if group is None else group.members.get(former or ""))
+        if request.instance_id is not None:
+            self._replace_instance_join(request)
+            if group is not None and former is not None:
+                self._replace_static_member(requester, request, group, group.members[former])
+                return
+        self._check_limits(request.group, group)
+        self._replace_own_join(request)
+        self.targets.runtime(request.group).joining[request.member_id] = (requester, request)
+        self.targets.request(request.group)
+
+    def _check_limits(self, name: str, group: Group | None) -> None:
+        runtime = self.targets.runtimes.get(name, GroupRuntime())
+        there = len(runtime.joining) + (0 if group is None else len(group.members))
+        if there >= MEMBERS_MAX:
+            raise Overloaded(f"group {name!r} has {there} members, and takes no more")
+        self._check_count(len(self.sessions), SHARD_MEMBERS_MAX, "members")
+        if group is None and name not in self.targets.runtimes:
+            self._check_count(self._group_count(), SHARD_GROUPS_MAX, "groups")
+
+    def _check_count(self, count: int, limit: int, what: str) -> None:
+        if count >= limit:
+            raise Overloaded(f"{count} {what} are coordinated here: no more are")
+        if self.spares_reserve and count >= users_share(limit):
+            raise Overloaded(f"{count} {what} are coordinated here; {RESERVE_ADVICE}")
+
+    def _check_subscription(self, request: GroupHeartbeat, group: Group | None, replaced: Member | None) -> None:
+        """That there is memory for a member's subscription, and time to match it whenever the topics change."""
+        self._check_memory(member_size(new_member(request)) - member_size(None if replaced is None else replaced.value))
+        catalog = self.targets.catalog
+        if not catalog.cost(request.subscribed_topics):
+            return
+        runtime = self.targets.runtimes.get(request.group, GroupRuntime())
+        members = () if group is None else group.members.values()
+        others = {tuple(member.value.subscribed_topics) for member in members if member is not replaced}
+        others |= {tuple(joining.subscribed_topics) for _, joining in runtime.joining.values()}
+        cost = sum(map(catalog.cost, others | {tuple(request.subscribed_topics)}))
+        if cost > COMPARISONS_MAX:
+            raise InvalidRequest(
+                f"subscribed_topics: the patterns of group {request.group!r} would take {cost:,} comparisons with "
+                f"the names of topics, expected at most {COMPARISONS_MAX:,}; use fewer patterns, or ones that do not "
+                "begin with *"
+            )
+
+    def _costs(self, name: str) -> dict[tuple[str, ...], int]:
+        """What each of the different subscriptions of a group's members costs with today's topics."""
+        group = self.state.groups.get(name)
+        members = () if group is None else group.members.values()
+        different = dict.fromkeys(tuple(member.value.subscribed_topics) for member in members)
+        return {topics: self.targets.catalog.cost(topics) for topics in different}
+
+    def _is_too_costly(self, name: str) -> bool:
+        return sum(self._costs(name).values()) > COMPARISONS_MAX
+
+    def _expel_costly(self, name: str, run_time: int) -> None:
+        """Removes the members whose patterns cost most. When they join again, they are told why."""
+        costs = self._costs(name)
+        total, dropped = sum(costs.values()), set()
+        for topics in sorted(costs, key=costs.__getitem__, reverse=True):
+            if total > COMPARISONS_MAX:
+                total -= costs[topics]
+                dropped.add(topics)
+        if name in self.targets.runtimes:
+            self.targets.request(name)
+        group = self.state.groups.get(name)
+        for member in [] if group is None else list(group.members.values()):
+            if group is not None and tuple(member.value.subscribed_topics) in dropped:
+                self._expel(self.targets.session(group, member), "its patterns fit too many topics", run_time)
+
+    def _check_memory(self, growth: int) -> None:
+        limit = users_share(SHARD_BYTES_MAX) if self.spares_reserve else SHARD_BYTES_MAX
+        if growth > 0 and self.state.size + growth > limit:
+            raise Overloaded(
+                f"the members and offsets that are coordinated here take {self.state.size >> 20} MiB: no more are "
+                "taken; delete groups that are not needed"
+            )
+
+    def _group_count(self) -> int:
+        return len(self.state.groups) + sum(name not in self.state.groups for name in self.targets.runtimes)
+
+    def _replace_own_join(self, request: GroupHeartbeat) -> None:
+        """Of two requests of one member that both ask to be in the later one counts."""
+        runtime = self.targets.runtimes.get(request.group)
+        earlier = None if runtime is None else runtime.joining.pop(request.member_id, None)
+        if earlier is not None:
+            self.result.answer(
+                earlier[0], Overloaded(f"member {request.member_id!r} has sent another request since this one")
+            )
+
+    def _replace_instance_join(self, request: GroupHeartbeat) -> None:
+        """Of two that join under one instance the later one does."""
+        runtime = self.targets.runtimes.get(request.group)
+        if runtime is None:
+            return
+        for name, (requester, other) in list(runtime.joining.items()):
+            if other.instance_id == request.instance_id and name != request.member_id:
+                del runtime.joining[name]
+                self.result.answer(requester, _fenced(request.group, name))
+
+    def _replace_static_member(
+        self, requester: Requester, request: GroupHeartbeat, group: Group, former: Member
+    ) -> None:
+        """A static member is back under another id: it has what it had, but for what it was giving back."""
+        self._replace_own_join(request)
+        self._end_session(group.name, former.id)
+        free = list(former.releasing)
+        value = with_subscription(request, former.value)
+        value = msgspec.structs.replace(value, epoch=max(group.epoch, former.epoch), releasing={})
+        target = self.targets.target(group.name)
+        if target is not None and former.id in target.by_member:
+            wanted = target.by_member[request.member_id] = target.by_member.pop(former.id)
+            target.by_partition.update(dict.fromkeys(wanted, request.member_id))
+        self.result.write_member(group, former.id, None)
+        self.result.write_member(group, request.member_id, value)
+        session = self.sessions.add(group.name, request.member_id, value.session_timeout)
+        session.kafka_member = request.kafka_member
+        before = former.value
+        if (value.subscribed_topics, value.assignor, value.rack) != (
+            before.subscribed_topics, before.assignor, before.rack,
+        ):  # fmt: skip
+            self.targets.request(group.name)
+        self.targets.send_assignment(requester, session, group, group.members[request.member_id])
+        self.targets.reconcile_owners(group, free)
+
+    # Leaving ---
+
+    def _leave(
+        self, requester: Requester, request: GroupHeartbeat, group: Group | None, member: Member | None, run_time: int
+    ) -> None:
+        runtime = self.targets.runtimes.get(request.group)
+        if runtime is not None and request.member_id in runtime.joining:
+            earlier, _ = runtime.joining.pop(request.member_id)
+            self.result.answer(earlier, _fenced(request.group, request.member_id))
+        if group is not None and member is not None:
+            self.result.check_writable()
+            if request.member_epoch == -2 and member.value.instance_id is not None:
+                self._suspend_static_member(group, member)
+            else:
+                self._remove(group, member, run_time)
+        epoch = 0 if group is None else group.epoch
+        self.result.answer(requester, GroupHeartbeatReply(member_epoch=-1, group_epoch=epoch))
+
+    def _suspend_static_member(self, group: Group, member: Member) -> None:
+        """A static member restarts: it keeps its place for its session, and holds nothing that it was to release."""
+        session = self.targets.session(group, member)
+        self.targets.answer_pending(session, group, member)
+        self.sessions.on_heartbeat(session, member.value.session_timeout)
+        session.is_restarting = True
+        self.targets.release(group, member, list(member.releasing))
+
+    def _remove(self, group: Group, member: Member, run_time: int) -> None:
+        """A member is out; what it held is free, and the last one leaves an empty group."""
+        self._end_session(group.name, member.id)
+        free = [*member.assigned, *member.releasing]
+        self.result.write_member(group, member.id, None)
+        runtime = self.targets.runtime(group.name)
+        if runtime.target is not None:
+            for partition in runtime.target.by_member.pop(member.id, {}):
+                if runtime.target.by_partition.get(partition) == member.id:
+                    del runtime.target.by_partition[partition]
+        if group.members or runtime.joining:
+            self.targets.reconcile_owners(group, free)
+            self.targets.request(group.name)
+        else:
+            value = GroupValue(group.epoch + 1, group.assignor, run_time, group.classic_generation)
+            self.result.write(GroupRecord(GroupKey(group.name), value))
+            self.targets.forget(group.name)
+
+    def _end_session(self, group: str, member: str) -> None:
+        session = self.sessions.remove(group, member)
+        if session is not None and session.pending is not None:
+            self.result.answer(session.pending.requester, _fenced(group, member))
+            session.pending = None
+
+    # Positions and people ---
+
+    def commit(self, requester: Requester, request: CommitOffsets, run_time: int, wall: int, number: int = -1) -> None:
+        """Commits positions, or holds them for the transaction of that `number`. Raises as `offsets.commit` does."""
+        self.result.check_writable()
+        if self._doubted is not None:
+            self._doubted.before_request(request, run_time)
+        group = self.state.groups.get(request.group)
+        if group is None:
+            self._check_count(len(self.state.groups), SHARD_GROUPS_MAX, "groups")
+        records, refused = offsets.commit(
+            group, request, self.targets.catalog, run_time, wall, stores_first_added=self.stores_first_added
+        )
+        if request.transaction:
+            assert number >= 0, "the transaction's coordinator is asked first"
+            records = list(pending_offsets.hold(group, records, request, number))
+        elif group is not None and group.pending:
+            records += list(pending_offsets.replaced(group, records, request))
+        if self.state.size > users_share(SHARD_BYTES_MAX) // 2:  # one request cannot add the other half
+            self._check_memory(sum(map(self.state.growth, records)))
+        self.result.write_commit(records)
+        self.result.answer(requester, CommitOffsetsReply(refused=refused))
+
+    def apply_marker(self, name: str, marker: Marker, run_time: int) -> None:
+        """Ends the offsets that a transaction has pending in a group. Raises the result's `refusal`."""
+        if name in self.state.groups:
+            self.result.check_writable()
+            self.result.write_commit(list(pending_offsets.end(self.state.groups[name], marker, run_time)))
+
+    def fetch_offsets(self, requester: Requester, request: FetchOffsets) -> None:
+        """Answers with positions. Raises `NotReady` while one that is named is pending."""
+        group = self.state.groups.get(request.group)
+        found = offsets.fetch(group, request.partitions, self.targets.catalog)
+        expired = expiry.expired_partitions(self.state, request.group, self.targets.catalog)
+        reply = FetchOffsetsReply(offsets=found, expired=expired, keeps_first_added=True)
+        reply.has_deleted_offsets = expiry.has_deleted_offsets(self.state, request.group, self.targets.catalog)
+        if group is not None and group.pending:
+            if request.partitions is None:
+                reply.pending = pending_offsets.partitions_of(group, self.targets.catalog)
+            else:
+                pending_offsets.check_stable(group, ((each.topic_id, each.partition) for each in found))
+        self.result.answer(requester, reply)
+
+    def describe(self, requester: Requester, request: DescribeGroup, now: int) -> None:
+        """Answers with a group for people."""
+        self.sessions.advance(now)
+        runtime = self.targets.runtimes.get(request.group, GroupRuntime())
+        reply = describe(
+            self._find_group(request.group), runtime.target, self.sessions, self.targets.catalog,
+            pending=runtime.due_at is not None, rebalances=runtime.rebalances,
+        )  # fmt: skip
+        self.result.answer(requester, reply)
+
+    def list_groups(self, requester: Requester) -> None:
+        """Answers with all groups, for people."""
+        self.result.answer(requester, ListGroupsReply(groups=self.listings()))
+
+    def listings(self) -> list[GroupListing]:
+        """All groups, by name."""
+        targets = self.targets
+        return [
+            list_entry(group, targets.target(name), self.sessions, pending=targets.is_due(name))
+            for name, group in sorted(self.state.groups.items())
+        ]
+
+    def delete(self, requester: Requester, request: DeleteGroup) -> None:
+        """Forgets a group without members."""
+        group = self._find_group(request.group)
+        runtime = self.targets.runtimes.get(request.group)
+        if group.members or (runtime is not None and runtime.joining):
+            raise GroupNotEmpty(
+                f"group {request.group!r} has {len(group.members)} members; stop them first", members=len(group.members)
+            )
+        if group.pending:
+            raise GroupNotEmpty(
+                f"group {request.group!r} has offsets in an open transaction; see `zbroker transaction list`", members=0
+            )
+        self.result.check_writable()
+        for record in [*offsets.delete_group(group), *expiry.forget(self.state, group.name)]:
+            self.result.write(record)
+        self.result.answer(requester, DeleteGroupReply())
+
+    def _find_group(self, name: str) -> Group:
+        group = self.state.groups.get(name)
+        if group is None:
+            why = ": it was unused for so long that its offsets have expired" if name in self.state.expired else ""
+            raise UnknownGroup(f"there is no group {name!r}{why}")
+        return group
+
+    # Time ---
+
+    def on_tick(self, now: int, run_time: int) -> None:
+        """About every 100 ms: answers heartbeats that were held long enough, and removes members that were silent."""
+        self.sessions.advance(now)
+        for session in self.sessions.expired_waits():
+            group = self.state.groups[session.group]
+            self._answer_expired_wait(session, group, group.members[session.member])
+        refusal = self.result.refusal
+        if refusal is not None:
+            for requester in self.targets.take_joining():
+                self.result.answer(requester, refusal)
+            return
+        if self._doubted is not None:
+            self._doubted.remove_recognized(run_time)
+        for session in self.sessions.expired():
+            self._expel(session, "silent", run_time)
+        self._abandoned.on_tick(run_time)
+        for session in self.sessions.overdue_releases():
+            self._expel(session, "did not release", run_time)
+        if self.targets.too_costly:
+            self._expel_costly(self.targets.too_costly.popitem()[0], run_time)
+        self.targets.make_due()
+
+    def _expel(self, session: MemberSession, reason: str, run_time: int) -> None:
+        """Removes a member that did not ask for it."""
+        group = self.state.groups[session.group]
+        member = group.members[session.member]
+        client = member.value.instance_id or member.value.client_id or member.id
+        self.result.report(
+            "group_member_out", group=group.name, member=member.id, reason=reason, members=len(group.members) - 1,
+            client=client, is_expected=reason == "silent",
+        )  # fmt: skip
+        self._remove(group, member, run_time)
+        if reason == "silent":
+            self._abandoned.on_silent(group, client, run_time)
+
+    def _answer_expired_wait(self, session: MemberSession, group: Group, member: Member) -> None:
+        """Answers a heartbeat without news. A member that seems not to know its assignment is sent it again."""
+        if session.reported_owned is not None and not member.assigned.keys() <= session.reported_owned:
+            assert session.pending is not None
+            requester, session.pending = session.pending.requester, None
+            self.targets.send_assignment(requester, session, group, member)
+        else:
+            self.targets.answer_pending(session, group, member)
+
+    def expire_offsets(self, run_time: int, retention: expiry.OffsetsRetention) -> None:
+        """Deletes the groups that have been unused for too long, and the offsets in topics that are gone."""
+        if self.result.refusal is not None:
+            return
+        catalog, result = self.targets.catalog, self.result
+        deletions = list(expiry.of_deleted_topics(self.state, catalog))
+        remembered = expiry.remember_deleted(deletions, run_time) if self.remembers_expiry else []
+        for record in [*remembered, *deletions]:
+            result.write(record)
+        for unused_for, group in expiry.unused_groups(self.state, catalog, run_time, retention.shortest):
+            lifetime = expiry.lifetime(group, catalog, retention, is_remembered=self.remembers_expiry)
+            if unused_for >= lifetime or self._is_nearly_full():
+                self._expire(group, run_time)
+        for record in expiry.beyond_limit(self.state):
+            result.write(record)
+
+    def _is_nearly_full(self) -> bool:
+        """Whether unused groups have to make room, so that they do not keep new groups out for a year."""
+        return max(len(self.state.groups) / SHARD_GROUPS_MAX, self.state.size / SHARD_BYTES_MAX) > NEARLY_FULL
+
+    def _expire(self, group: Group, run_time: int) -> None:
+        expired = expiry.remember(group, run_time)
+        # These come first: if only a part of the records is stored, no offset is gone without a trace.
+        for remembered in expired if self.remembers_expiry else ():
+            self.result.write(remembered)
+        for record in offsets.delete_group(group):
+            self.result.write(record)
+        self.result.report("group_forgotten", group=group.name, offsets=len(expired))
+
+
+def _flat_owned(request: GroupHeartbeat) -> frozenset[TopicIdPartition] | None:
+    if request.owned is None:
+        return None
+    return frozenset((each.topic_id, number) for each in request.owned for number in each.partitions)
+
+
+def _fenced(group: str, member: str) -> MemberFenced:
+    return MemberFenced(
+        f"member {member!r} is not in group {group!r}, or not any more: its session ended, or another took its name; "
+        "it joins again under another id"
+    )

@@ -1,0 +1,152 @@
+"""What compaction has done to one replica's log: the file `compaction`.
+
+It says how far the log is compacted, since when tombstones wait, below which offset some have been removed, and which
+swap of segments is under way, so that a crash leaves either the old segments or the new one. If the file is damaged,
+everything is compacted again, and any tombstone counts as removed.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from zbroker.core.log import durable_file, file_names
+from zbroker.core.log.checkpoint import Checkpoint, SegmentInfo
+from zbroker.core.log.files import Files
+from zbroker.core.log.packs.view import remove_packed_form
+
+MAGIC = b"ZBCM"
+HORIZONS_MAX = 16
+"""How many horizons are remembered at most."""
+
+
+class TombstoneHorizon(msgspec.Struct, array_like=True, frozen=True):
+    """The tombstones below an offset were compacted at this run time (ms), at which their grace began."""
+
+    below: int
+    since: int
+
+
+class SegmentSwap(msgspec.Struct, array_like=True, frozen=True):
+    """A new segment and the segments that it replaces, by their base offsets. Its own is that of the first of them.
+
+    When this is saved, the new segment is on disk under a temporary name.
+    """
+
+    new_segment: SegmentInfo
+    replaced: list[int]
+
+    def finish(self, files: Files, folder: str) -> None:
+        """Puts the new segment in place of the old ones; repeated after a crash, it does what is left to do.
+
+        First the old indexes go. Then the new file is renamed, which replaces the first old one, and the other old
+        files go.
+        """
+        for base in self.replaced:
+            durable_file.remove_caches(files, folder, base)
+        path = file_names.path(folder, self.new_segment.base_offset, file_names.LOG)
+        temporary = path + file_names.TEMPORARY
+        if files.size(temporary) >= 0:
+            files.rename(temporary, path)
+        remove_packed_form(files, path)
+        for base in self.replaced:
+            if base != self.new_segment.base_offset:
+                durable_file.remove(files, file_names.path(folder, base, file_names.LOG))
+        durable_file.flush_folder(files, folder)
+
+    def apply_to(self, checkpoint: Checkpoint) -> None:
+        """Lets a checkpoint that names the old segments name the new one."""
+        gone = {*self.replaced}
+        kept = [row for row in checkpoint.segments if row.base_offset not in gone]
+        if len(kept) < len(checkpoint.segments):
+            checkpoint.segments = sorted([*kept, self.new_segment], key=lambda row: row.base_offset)
+
+
+class CleanerState(msgspec.Struct, array_like=True):
+    """The file's body.
+
+    Attributes:
+        first_dirty_offset: this replica has compacted everything below it.
+        compacted_below: below it records may be missing, because a later record with the same key replaced them: here,
+            or in the log that this one was copied from. The log cannot be truncated to such an offset, only fully: a
+            truncation would discard the later records as well.
+        tombstone_count: how many tombstones and markers are left below `first_dirty_offset`; -1: not known.
+        tombstone_horizons: since when they wait, in order.
+        tombstones_removed_below: tombstones below it may be missing, removed here or in the log that this one was
+            copied from.
+        copied_in_epoch: the leader epoch in which the log was last truncated fully and copied from a leader that lacked
+            tombstones below `tombstones_removed_below`; else -1.
+        swap: the swap of segments that is under way.
+        restart_offset: the offset at which the log begins again, while a full truncation is under way; else -1.
+    """
+
+    first_dirty_offset: int = 0
+    compacted_below: int = 0
+    tombstone_count: int = 0
+    tombstone_horizons: list[TombstoneHorizon] = []
+    tombstones_removed_below: int = 0
+    copied_in_epoch: int = -1
+    swap: SegmentSwap | None = None
+    restart_offset: int = -1
+
+    @property
+    def is_assumed(self) -> bool:
+        """Whether this stands in for a damaged file, so that the log may be less compacted than it says."""
+        return self.tombstone_count < 0
+
+    def tombstones_removable_below(self, run_time: int, grace: int) -> int:
+        """The offset below which the grace of all tombstones is over, 0 where there is none.
+
+        >>> state = CleanerState(tombstone_count=1, tombstone_horizons=[])
+        >>> state.tombstone_horizons.extend([TombstoneHorizon(5, 100), TombstoneHorizon(9, 150)])
+        >>> state.tombstones_removable_below(run_time=210, grace=100)
+        5
+        """
+        if not self.tombstone_count:
+            return 0
+        return max((each.below for each in self.tombstone_horizons if run_time - each.since >= grace), default=0)
+
+    def after_compaction(self, first_dirty_offset: int, tombstone_count: int, run_time: int) -> CleanerState:
+        """The state once everything below an offset has been compacted again."""
+        oldest = self.tombstones_removed_below
+        horizons = [each for each in self.tombstone_horizons if oldest < each.below <= first_dirty_offset]
+        if not horizons or horizons[-1].below < first_dirty_offset:
+            horizons.append(TombstoneHorizon(first_dirty_offset, run_time))
+        if len(horizons) > HORIZONS_MAX:
+            del horizons[-2]  # its tombstones wait as long as the newest
+        return msgspec.structs.replace(
+            self, first_dirty_offset=first_dirty_offset, tombstone_count=tombstone_count, tombstone_horizons=horizons
+        )
+
+    def encode(self) -> bytes:
+        """The file's bytes."""
+        return durable_file.encode(MAGIC, msgspec.msgpack.encode(self))
+
+
+_decode = msgspec.msgpack.Decoder(CleanerState).decode
+
+
+def load(files: Files, folder: str) -> CleanerState | None:
+    """The file's state, None where it is damaged. A log without the file was never compacted.
+
+    Raises:
+        UnsupportedVersion: a newer version of zbroker wrote it.
+    """
+    path = f"{folder}/{file_names.CLEANER_STATE}"
+    if files.size(path) < 0:
+        return CleanerState()
+    return durable_file.load_as(files, path, MAGIC, _decode)
+
+
+def segment_paths(files: Files, folder: str) -> list[tuple[int, str]]:
+    """Base offsets and paths of a closed log's segments, as they are once an interrupted swap is finished."""
+    bases = file_names.offsets(files.list(folder), file_names.LOG)
+    paths = {base: file_names.path(folder, base, file_names.LOG) for base in bases}
+    known = load(files, folder)
+    if known is not None and known.swap is not None:
+        new = known.swap.new_segment.base_offset
+        for base in known.swap.replaced:
+            if base != new:
+                paths.pop(base, None)
+        if new in paths and files.size(paths[new] + file_names.TEMPORARY) >= 0:
+            paths[new] += file_names.TEMPORARY
+    return list(paths.items())

@@ -1,0 +1,323 @@
+"""Decides which segment of a log is packed next, and in which steps. It stores nothing, and does no I/O.
+
+========== ================================================ ==========
+state      on                                               next
+========== ================================================ ==========
+idle       `start`                                          encoding
+encoding   enough slices for a write, or the last slice     writing
+encoding   damage, or the bytes do not shrink by half       discarding
+writing    more slices follow                               encoding
+writing    the file is finished                             ready
+ready      a checkpoint names the segment as sealed         exchanging
+exchanging the files are exchanged                          idle
+any        an error, or `abort`; a write or exchange ends   discarding
+           first
+discarding no temporary file is left                        idle
+========== ================================================ ==========
+
+Packs have no flush marks, by which recovery tells damage from a torn write. So the exchange waits for a checkpoint,
+behind which recovery begins.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import NamedTuple
+
+import msgspec
+
+from zbroker.core.log.checkpointer import Checkpointer
+from zbroker.core.log.damage import merge_ranges
+from zbroker.core.log.events import LogEvent, PackingDelayed
+from zbroker.core.log.log_view import LogView
+from zbroker.core.log.os_errors import LIMIT_ERRORS
+from zbroker.core.log.packs.encoder import PACK_BYTES, Slice, encode_slice
+from zbroker.core.log.packs.forms import PackWriter
+from zbroker.core.log.packs.requests import DiscardPacked, Encode, EncodeSlice, ExchangePacked, WritePacked
+from zbroker.core.log.segment import Segment
+from zbroker.core.log.storage import Completion, StorageRequest
+from zbroker.errors import DataDamaged, DiskFull, ZBrokerError
+
+WRITE_BYTES = 512 << 10
+"""So many packed bytes are written together. Before each write, they must be at most half of the plain bytes, so a
+segment of large batches costs one read and no write."""
+RETRY_MS = 1000
+"""The pause after a first error. It doubles with each further error, because every try wears the disk."""
+FULL_DISK_RETRY_MAX_MS = 60_000
+
+
+class PackTools(msgspec.Struct, frozen=True):
+    """What a node gives its logs to pack with.
+
+    Attributes:
+        encode: encodes a slice, and yields the processor to other work.
+        encode_urgently: encodes a slice that something waits for.
+        raise_format: see `WritePacked`.
+        pack_bytes: see `encoder.PACK_BYTES`. Simulations lower it.
+    """
+
+    encode: Encode = encode_slice
+    encode_urgently: Encode = encode_slice
+    raise_format: Callable[[], None] = lambda: None
+    pack_bytes: int = PACK_BYTES
+
+
+class _Retry(NamedTuple):
+    """When to try again, and the pause after the next error."""
+
+    at: int = 0
+    pause: int = RETRY_MS
+
+
+class _Job(msgspec.Struct):
+    """The packing of one segment.
+
+    Attributes:
+        slices: those that are not written yet.
+        request: the outstanding request; None while the file is ready for the exchange.
+        packed_size: the size of the finished file; 0 before.
+    """
+
+    segment: Segment
+    writer: PackWriter
+    tools: PackTools
+    slices: list[Slice] = []
+    request: StorageRequest | None = None
+    has_file: bool = False
+    packed_size: int = 0
+    is_aborted: bool = False
+
+
+class Packer:
+    """Packs the sealed, committed segments of one log, one at a time.
+
+    Attributes:
+        tools: None until the cluster's feature level allows packs.
+        is_urgent: a copy or a restore waits until this log's backlog is packed.
+        hurries: something on this node waits for packing, so the next slices are encoded urgently.
+        is_ready: a finished file waits for `make_exchange`. The log asks after every write, so this is no property.
+        saved_bytes: by how much the packed segments are smaller than their plain forms.
+    """
+
+    def __init__(self, log: LogView, checkpointer: Checkpointer) -> None:
+        self._log = log
+        self._checkpointer = checkpointer
+        self.tools: PackTools | None = None
+        self.is_urgent = False
+        self.hurries = False
+        self.is_ready = False
+        self.saved_bytes = 0
+        self._job: _Job | None = None
+        self._waiting: list[Segment] = []
+        """The sealed segments that are neither packed nor known to stay plain, in order."""
+        self._staying_plain: set[int] = set()
+        self._retries: dict[int, _Retry] = {}
+        """By base offset, so that a bad block in one segment does not hold up the others."""
+        self._full_disk_retry = _Retry()
+
+    # Which segments ---
+
+    def on_sealed(self, segment: Segment) -> None:
+        """Notes that a segment has got a successor."""
+        if segment.size and not segment.packed_size:
+            self._waiting.append(segment)
+
+    def on_segments_replaced(self) -> None:
+        """Takes over the segments that recovery, a truncation, retention or compaction has left."""
+        segments = self._log.segments
+        sealed = {segment.base_offset: segment for segment in segments[:-1]}
+        self.saved_bytes = sum(segment.size - segment.packed_size for segment in segments if segment.packed_size)
+        self._staying_plain.intersection_update(sealed)
+        self._retries = {base: retry for base, retry in self._retries.items() if base in sealed}
+        self._waiting = []
+        for base, segment in sealed.items():
+            if base not in self._staying_plain:
+                self.on_sealed(segment)
+
+    def on_truncation_refused(self, copies: list[Segment]) -> None:
+        """Notes a segment that a truncation has unpacked before it was refused, from the request's segments."""
+        plain = {copy.base_offset for copy in copies if not copy.packed_size}
+        for segment in self._log.segments:
+            if segment.base_offset in plain:
+                segment.packed_size = 0
+        self.on_segments_replaced()
+
+    @property
+    def has_work(self) -> bool:
+        """Whether a segment may have to be packed, now or later."""
+        return bool(self._waiting) and self.tools is not None and not self._log.settings.compact
+
+    def backlog(self, from_offset: int, high_watermark: int) -> int:
+        """Returns how many committed segments that end beyond an offset wait to be packed.
+
+        A segment that has met another error than a full disk does not count, since waiting for it might never end.
+        """
+        return sum(each.base_offset not in self._retries for each in self._iter_packable(from_offset, high_watermark))
+
+    def _iter_packable(self, from_offset: int, high_watermark: int) -> Iterator[Segment]:
+        """Yields the waiting segments that are committed and have no known damage, the newest first."""
+        if not self.has_work:
+            return
+        for segment in reversed(self._waiting):
+            base, end = segment.base_offset, segment.end_offset
+            if end <= from_offset:
+                return
+            if end <= high_watermark and not any(first < end and base < behind for first, behind in self._log.damaged):
+                yield segment
+
+    # Steps ---
+
+    @property
+    def is_running(self) -> bool:
+        """Whether a segment is being packed."""
+        return self._job is not None
+
+    @property
+    def is_writing(self) -> bool:
+        """Whether a request that changes the temporary file is outstanding."""
+        return self._job is not None and isinstance(self._job.request, WritePacked | DiscardPacked)
+
+    def start(self, high_watermark: int, now: int) -> bool:
+        """Begins to pack a segment. Returns False if no segment can be packed now.
+
+        The newest segment goes first, because it stays longest. If the disk is full, the smallest does.
+        """
+        log = self._log
+        if self.is_running or log.state != "open" or log.is_truncating or now < self._full_disk_retry.at:
+            return False
+        packable = self._iter_packable(log.start_offset, high_watermark)
+        due = (each for each in packable if now >= self._retries.get(each.base_offset, _Retry()).at)
+        segment = min(due, key=lambda each: each.size, default=None) if self._full_disk_retry.at else next(due, None)
+        if segment is None or self.tools is None:
+            return False
+        self._job = _Job(segment, PackWriter(log.folder, segment), self.tools)
+        self._encode(self._job)
+        return True
+
+    def make_exchange(self) -> ExchangePacked | None:
+        """Returns the maintenance request for the finished file, or None if a checkpoint has to come first."""
+        job = self._job
+        assert job is not None
+        if job.segment.end_offset > self._checkpointer.sealed_below:
+            return None
+        self.is_ready = False
+        job.request = ExchangePacked(owner=self._log.folder, lane="flush", base=job.segment.base_offset)
+        return job.request
+
+    def on_checkpoint_refused(self, now: int) -> None:
+        """Gives up a file that waits for a checkpoint, since the checkpoint may need its room."""
+        job = self._job
+        if job is not None and self.is_ready and job.segment.end_offset > self._checkpointer.sealed_below:
+            self._wait_for_room(now)
+            self._discard(job)
+
+    def abort(self) -> None:
+        """Stops packing the present segment, because it may change or go. An exchange that is under way ends first."""
+        job = self._job
+        if job is not None:
+            job.is_aborted = True
+            if job.request is None or isinstance(job.request, EncodeSlice):
+                self._discard(job)
+
+    def on_deleting(self, bases: list[int]) -> None:
+        """Stops packing the present segment if it is among those that retention deletes."""
+        if self._job is not None and self._job.segment.base_offset in bases:
+            self.abort()
+
+    def on_log_failed(self) -> None:
+        """Forgets the present segment. The next start removes its temporary file."""
+        self._job = None
+        self.is_ready = False
+
+    def on_done(self, completion: Completion, now: int) -> LogEvent | None:
+        """Takes the result of one of `PACK_REQUESTS`, and submits the next request."""
+        job, request, error = self._job, completion.request, completion.error
+        if job is None or request is not job.request:
+            return None  # the slice of an aborted job
+        job.request = None
+        if isinstance(request, DiscardPacked):
+            self._job = None
+        elif isinstance(request, ExchangePacked) and error is None:
+            self._on_exchanged(job)
+        elif isinstance(request, ExchangePacked) and error is not None and not isinstance(error, LIMIT_ERRORS):
+            return self._log.fail(error)
+        elif job.is_aborted:
+            self._discard(job)
+        elif error is not None:
+            return self._on_error(job, error, now)
+        elif isinstance(request, EncodeSlice):
+            self._on_encoded(job, completion.result)
+        elif completion.result:
+            job.packed_size = completion.result
+            self.is_ready = True
+        else:
+            self._encode(job)
+        return None
+
+    def _encode(self, job: _Job) -> None:
+        job.request = EncodeSlice(
+            owner=self._log.folder, lane="pack", segment=job.segment, pack_bytes=job.tools.pack_bytes,
+            start=job.slices[-1].end if job.slices else job.writer.end,
+            encode=job.tools.encode_urgently if self.hurries else job.tools.encode,
+        )  # fmt: skip
+        self._log.submit(job.request)
+
+    def _on_encoded(self, job: _Job, found: Slice | list[tuple[int, int]]) -> None:
+        if not isinstance(found, Slice):
+            undeleted = merge_ranges(found, self._log.start_offset)  # deleting is how damaged records are given up
+            self._log.damaged = merge_ranges([*self._log.damaged, *undeleted])
+            self._leave_plain(job)
+            return
+        job.slices.append(found)
+        is_last = found.end.position >= job.segment.size
+        if not is_last and found.end.at - job.writer.end.at < WRITE_BYTES:
+            self._encode(job)
+        elif 2 * found.end.at > found.end.position:
+            self._leave_plain(job)
+        else:
+            self._write(job, is_last=is_last)
+
+    def _write(self, job: _Job, *, is_last: bool) -> None:
+        job.request = WritePacked(
+            owner=self._log.folder, lane="compaction", writer=job.writer, slices=job.slices, is_last=is_last,
+            raise_format=job.tools.raise_format,
+        )  # fmt: skip
+        job.slices = []
+        job.has_file = True
+        self._log.submit(job.request)
+
+    def _on_exchanged(self, job: _Job) -> None:
+        job.segment.packed_size = job.packed_size
+        self.saved_bytes += job.segment.size - job.packed_size
+        self._waiting = [each for each in self._waiting if each is not job.segment]
+        self._full_disk_retry = _Retry()
+        self._job = None
+
+    def _on_error(self, job: _Job, error: OSError | ZBrokerError, now: int) -> LogEvent | None:
+        if isinstance(error, DataDamaged):
+            self._leave_plain(job)
+            return None
+        if isinstance(error, DiskFull):
+            self._wait_for_room(now)
+        else:
+            pause = self._retries.get(job.segment.base_offset, _Retry()).pause
+            self._retries[job.segment.base_offset] = _Retry(now + pause, 2 * pause)
+        self._discard(job)
+        return PackingDelayed(str(error))
+
+    def _wait_for_room(self, now: int) -> None:
+        pause = self._full_disk_retry.pause
+        self._full_disk_retry = _Retry(now + pause, min(2 * pause, FULL_DISK_RETRY_MAX_MS))
+
+    def _leave_plain(self, job: _Job) -> None:
+        self._staying_plain.add(job.segment.base_offset)
+        self._waiting = [each for each in self._waiting if each is not job.segment]
+        self._discard(job)
+
+    def _discard(self, job: _Job) -> None:
+        self.is_ready = False
+        if job.has_file:
+            job.request = DiscardPacked(owner=self._log.folder, lane="compaction", writer=job.writer)
+            self._log.submit(job.request)
+        else:
+            self._job = None

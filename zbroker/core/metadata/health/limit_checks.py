@@ -1,0 +1,58 @@
+"""The check of the limits that all users share. `checks` has its row.
+
+The cluster does not store who has made a queue, topic, group or transactional id. So a name counts for the user whose
+right fits it most closely: `robot7-12` for the user with `robot7*`, and not for a user with `*`.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator
+
+from zbroker.core.admin_reserve import users_share
+from zbroker.core.metadata.health.node_checks import NodeFacts
+from zbroker.core.metadata.health.problem import Problem
+from zbroker.protocol.messages import User
+from zbroker.shared.security.rights import Right
+
+USERS_NAMED_MAX = 3
+
+
+def limit_used_up(facts: NodeFacts) -> Iterator[Problem]:
+    """Yields the limits of which users who are no administrators have little or nothing left."""
+    for each in facts.used_limits:
+        yield Problem(
+            each.what,
+            f"{each.what}: {each.used:,} of {each.limit:,} are in use, and from {users_share(each.limit):,} on only "
+            f"administrators get more; {each.largest_user}. Delete what is not needed, or take the right away",
+            each.command,
+        )
+
+
+def largest_user(users: Iterable[User], right: Right, weights: Iterable[tuple[str, int]]) -> str:
+    """Returns a clause that says which user has most of a limit.
+
+    Args:
+        right: the right that it takes to make one of the things.
+        weights: the name of each thing, and how much of the limit it takes.
+    """
+    holders: dict[str, list[str]] = {}
+    for user in users:
+        for grant in () if user.admin else getattr(user, right):
+            holders.setdefault(grant, []).append(user.name)
+    lengths = sorted({len(grant) - 1 for grant in holders if grant.endswith("*")}, reverse=True)
+    by_grant: Counter[str] = Counter()
+    for name, weight in weights:
+        fitting = (name, *(name[:length] + "*" for length in lengths))
+        by_grant[next((grant for grant in fitting if grant in holders), "")] += weight
+    by_users: Counter[tuple[str, ...]] = Counter()
+    for grant, weight in by_grant.items():
+        if grant and weight:
+            by_users[tuple(sorted(holders[grant]))] += weight
+    if not by_users:
+        return "administrators have made them"
+    names, weight = by_users.most_common(1)[0]
+    who = " or ".join(map(repr, names[:USERS_NAMED_MAX]))
+    if len(names) > USERS_NAMED_MAX:
+        who += " or another with the same right"
+    return f"by their names, {weight / by_grant.total():.0%} belong to user {who}"

@@ -1,0 +1,475 @@
+"""The unfinished jobs of one partition of a queue: its cursor, pages and leases, and the next job of each key.
+
+Only this module changes them, so it also tracks what has to be written. Pages stay packed as they are stored, and
+further facts about their jobs are kept in bit masks. A page has one timer per kind of entry, not one per job.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, insort
+from collections import OrderedDict
+from collections.abc import Iterator
+from heapq import heappush
+from typing import Any
+
+import msgspec
+
+from zbroker.core.queues.discards import Discards
+from zbroker.core.queues.ledger import Ledger
+from zbroker.core.queues.records import (
+    DEAD,
+    ENTRY,
+    EXPIRED,
+    KIND,
+    CursorValue,
+    Entry,
+    ErrorValue,
+    Lease,
+    PageValue,
+    StoredPartition,
+    partition_tag,
+)
+from zbroker.protocol.batch import EncodedRecord
+
+ERRORS_MAX = 10_000
+"""The most dead jobs of a queue whose error messages are kept."""
+ERROR_BYTES = 1000
+"""The most bytes that are kept of an error message."""
+EPOCHS_KEPT = 8
+NEVER = 1 << 63
+JOB_US = 8
+"""The estimated cost of changing one entry, in microseconds."""
+PAGE_US = 30
+"""The estimated cost of looking at all entries of a page, in microseconds."""
+
+
+class Page(msgspec.Struct, gc=False):
+    """The jobs that are set aside among 64 offsets. In a mask, bit n stands for the nth of these offsets.
+
+    Attributes:
+        ready: the jobs that any worker can take now.
+        suspect: the jobs that could be taken now, but may have crashed earlier workers. These are not in `ready`.
+        wakes: for each kind of entry, the time of the page's timer.
+    """
+
+    data: bytes = b""
+    present: int = 0
+    dead: int = 0
+    leased: int = 0
+    ready: int = 0
+    suspect: int = 0
+    wakes: tuple[int, ...] = (NEVER, NEVER, NEVER)
+
+
+def offsets_in(number: int, mask: int) -> Iterator[int]:
+    """Yields the offsets in a page's mask, in ascending order."""
+    while mask:
+        bit = mask & -mask
+        mask ^= bit
+        yield (number << 6) + bit.bit_length() - 1
+
+
+class PartitionJobs:
+    """The unfinished jobs of one partition.
+
+    Attributes:
+        stored_id: identifies the topic in the stored records.
+        cursor: None until the leader has reported where the queue begins.
+        leases: each lease with its worker, by offset.
+        numbers: the page numbers, sorted.
+        ready: the numbers of pages that may have ready jobs, in the order in which they became ready.
+        suspects: the same for suspect jobs.
+        due: the topic's partitions that may have ready or suspect jobs. This partition adds itself.
+        keys: by key hash, the sorted offsets of the jobs before the cursor that are neither finished nor dead.
+        aside: the number of jobs in pages that are not leased.
+        dead: how many of the `aside` jobs are dead.
+        waiting: how many of the `aside` jobs are ready or suspect.
+    """
+
+    def __init__(self, ledger: Ledger, stored_id: str, number: int) -> None:
+        self.ledger = ledger
+        self.stored_id = stored_id
+        self.number = number
+        self.tag = partition_tag(ledger.queue_id, stored_id, number)
+        self.cursor: CursorValue | None = None
+        self.leases: dict[int, tuple[Lease, Any]] = {}
+        self.pages: dict[int, Page] = {}
+        self.numbers: list[int] = []
+        self.errors: dict[int, str] = {}
+        self.discards = Discards(ledger)
+        self.ready: OrderedDict[int, None] = OrderedDict()
+        self.suspects: OrderedDict[int, None] = OrderedDict()
+        self.due: OrderedDict[Any, None] = OrderedDict()
+        self.keys: dict[int, list[int]] = {}
+        self.aside = 0
+        self.dead = 0
+        self.waiting = 0
+        self._leased_keys: set[int] = set()
+        self._changed_pages: dict[int, None] = {}
+        self._changed_errors: dict[int, None] = {}
+        self._new_timers: dict[tuple[int, int], None] = {}
+        self._is_cursor_changed = False
+
+    # The cursor ---
+
+    def set_cursor(self, cursor: CursorValue | None) -> None:
+        """Sets the cursor and marks it for writing. Also call this after changing the cursor in place."""
+        self.cursor = cursor
+        self._is_cursor_changed = True
+        self.ledger.changed[self] = None
+
+    def advance(self, cursor: CursorValue, offset: int, epoch: int) -> None:
+        """Moves the cursor to an offset. `epoch` is the leader epoch of the record before that offset."""
+        if epoch > (cursor.epochs[-1][0] if cursor.epochs else -1):
+            cursor.epochs = (*cursor.epochs[1 - EPOCHS_KEPT :], (epoch, cursor.offset))
+        cursor.offset = offset
+        cursor.epoch = epoch
+        self.set_cursor(cursor)
+
+    def first_aside(self, first: int = 0) -> int:
+        """Returns the lowest offset from `first` on whose job is in a page and not leased, or `NEVER`."""
+        for at in range(bisect_left(self.numbers, first >> 6), len(self.numbers)):
+            page = self.pages[self.numbers[at]]
+            for offset in offsets_in(self.numbers[at], page.present & ~page.leased):
+                if offset >= first:
+                    return offset
+        return NEVER
+
+    def numbers_from(self, number: int, count: int) -> list[int]:
+        """Returns up to `count` page numbers, starting at `number`."""
+        at = bisect_left(self.numbers, number)
+        return self.numbers[at : at + count]
+
+    # Changes to a job ---
+
+    def entry(self, offset: int) -> Entry | None:
+        """Returns a job's entry, or None if the job is not in a page."""
+        page = self.pages.get(offset >> 6)
+        bit = 1 << (offset & 63)
+        if page is None or not page.present & bit:
+            return None
+        entries_before = (page.present & (bit - 1)).bit_count()
+        return Entry(*ENTRY.unpack_from(page.data, entries_before * ENTRY.size))
+
+    def lease(self, lease: Lease, worker: object) -> None:
+        """Records that a worker holds a job. The job is either new or from a page."""
+        offset = lease.offset
+        self.leases[offset] = lease, worker
+        if lease.key:
+            self._withdraw_key(lease.key)
+            self._enter_key(lease.key, offset)
+            self._leased_keys.add(lease.key)
+        page = self.pages.get(offset >> 6)
+        if page is None:
+            return
+        bit = 1 << (offset & 63)
+        if page.present & bit:
+            self._withdraw(page, bit)
+            page.leased |= bit
+            self.aside -= 1
+
+    def can_lease(self, lease: Lease) -> bool:
+        """Returns whether a stored lease is consistent with the pages. A crash can leave a partial write."""
+        entry = self.entry(lease.offset)
+        return (
+            self.cursor is not None
+            and lease.offset < self.cursor.offset
+            and lease.offset not in self.leases
+            and (entry is None or (not entry.is_dead and entry.attempts == lease.attempt - 1))
+        )
+
+    def is_leased(self, key: int) -> bool:
+        """Returns whether a worker holds a job with this key."""
+        return key in self._leased_keys
+
+    def set_aside(self, offset: int, flags: int, attempts: int, due: int, key: int) -> None:
+        """Puts a job in any state into its page, as waiting or dead. `Entry` describes the arguments."""
+        number = offset >> 6
+        bit = 1 << (offset & 63)
+        is_dead = flags & KIND == DEAD
+        page = self.pages.get(number)
+        if page is None:
+            page = self._add_page(number, Page())
+        self._end_lease(offset)
+        self._replace(number, page, offset, ENTRY.pack(offset & 63, flags, attempts, due, key))
+        page.present |= bit
+        self.aside += 1
+        if is_dead:
+            page.dead |= bit
+            self.dead += 1
+        if key and is_dead:
+            self._leave_key(key, offset)
+        elif key:
+            self._enter_key(key, offset)
+        if is_dead or due > self.ledger.reached[flags & KIND]:
+            self._set_timer(number, page, flags & KIND, due)
+        elif not key:
+            self._offer(number, page, bit, flags, attempts)
+        if key:
+            self._offer_key(key)
+
+    def bury(self, offset: int, attempts: int, key: int, error: str, died: int) -> None:
+        """Marks a job as dead since the run time `died`."""
+        ledger = self.ledger
+        self.set_aside(offset, DEAD, attempts, died, key)
+        error = error.encode(errors="replace")[:ERROR_BYTES].decode(errors="ignore")
+        ledger.dead_error = error
+        if error and ledger.errors < ERRORS_MAX:
+            ledger.errors += 1
+            self.errors[offset] = error
+            self._changed_errors[offset] = None
+
+    def finish(self, offset: int) -> None:
+        """Removes a job in any state, and frees its key."""
+        key = self._end_lease(offset)
+        if self.pages and (entry := self.entry(offset)) is not None:
+            number = offset >> 6
+            key = entry.key
+            page = self.pages[number]
+            self._replace(number, page, offset, b"")
+            if not page.present:
+                del self.pages[number]
+                del self.numbers[bisect_left(self.numbers, number)]
+                self.ready.pop(number, None)
+                self.suspects.pop(number, None)
+                self.ledger.pages -= 1
+        if key:
+            self._leave_key(key, offset)
+            self._offer_key(key)
+
+    def discard_waiting(self, offset: int, epoch: int) -> bool:
+        """Discards a job that the cursor has not reached. Returns False if it was discarded before."""
+        self.ledger.changed[self] = None
+        self.ledger.budget -= JOB_US
+        return self.discards.add(offset, epoch)
+
+    def walk(self, first: int = 0, stop: int = NEVER, *, dead: bool = False) -> Iterator[list[int]]:
+        """Yields, page by page, the offsets of the jobs in pages that are not leased, or only of the dead jobs.
+
+        The caller may change any job between two pages.
+        """
+        number = first >> 6
+        while (at := bisect_left(self.numbers, number)) < len(self.numbers) and self.numbers[at] << 6 < stop:
+            number = self.numbers[at]
+            page = self.pages[number]
+            self.ledger.budget -= 2
+            mask = page.dead if dead else page.present & ~page.leased
+            yield [offset for offset in offsets_in(number, mask) if first <= offset < stop]
+            number += 1
+
+    def _end_lease(self, offset: int) -> int:
+        """Ends a job's lease, if it has one. Returns the lease's key, or 0."""
+        held = self.leases.pop(offset, None)
+        if held is None:
+            return 0
+        lease, _ = held
+        self._leased_keys.discard(lease.key)
+        return lease.key
+
+    def _add_page(self, number: int, page: Page) -> Page:
+        self.pages[number] = page
+        insort(self.numbers, number)
+        self.ledger.pages += 1
+        return page
+
+    def _replace(self, number: int, page: Page, offset: int, entry: bytes) -> None:
+        """Replaces or removes the entry of an offset, and clears the offset from all masks and counts."""
+        ledger = self.ledger
+        data = page.data
+        bit = 1 << (offset & 63)
+        at = (page.present & (bit - 1)).bit_count() * ENTRY.size
+        after = at
+        if page.present & bit:
+            after += ENTRY.size
+            page.present ^= bit
+            self._withdraw(page, bit)
+            if page.leased & bit:
+                page.leased ^= bit
+            else:
+                self.aside -= 1
+            if page.dead & bit:
+                page.dead ^= bit
+                self.dead -= 1
+                if self.errors.pop(offset, None):
+                    ledger.errors -= 1
+                    self._changed_errors[offset] = None
+        page.data = data[:at] + entry + data[after:]
+        ledger.pages_bytes += len(entry) - (after - at)
+        ledger.budget -= JOB_US
+        ledger.changed[self] = None
+        self._changed_pages[number] = None
+
+    # Which job is next ---
+
+    def next_ready(self, *, suspect: bool) -> int | None:
+        """Returns the offset of the next job to lease from a page. With `suspect`, suspects come first."""
+        for numbers in (self.suspects, self.ready) if suspect else (self.ready,):
+            while numbers:
+                number = next(iter(numbers))
+                page = self.pages[number]
+                mask = page.ready if numbers is self.ready else page.suspect
+                if mask:
+                    return (number << 6) + (mask & -mask).bit_length() - 1
+                del numbers[number]
+        return None
+
+    def is_suspect(self, flags: int, attempts: int) -> bool:
+        """Returns whether a job with these flags and attempts may be crashing its workers."""
+        return bool(flags & EXPIRED) and attempts >= self.ledger.settings.attempts // 2
+
+    def _offer(self, number: int, page: Page, bit: int, flags: int, attempts: int) -> None:
+        if (page.ready | page.suspect) & bit:
+            return
+        if flags & EXPIRED and self.is_suspect(flags, attempts):
+            page.suspect |= bit
+            self.suspects[number] = None
+        else:
+            page.ready |= bit
+            self.ready[number] = None
+        self.waiting += 1
+        self.due[self] = None
+
+    def _withdraw(self, page: Page, bit: int) -> None:
+        if (page.ready | page.suspect) & bit:
+            page.ready &= ~bit
+            page.suspect &= ~bit
+            self.waiting -= 1
+
+    def _offer_key(self, key: int) -> None:
+        """Offers a key's first job, if it is due and the key is free."""
+        offsets = self.keys.get(key)
+        if offsets and key not in self._leased_keys and (entry := self.entry(offsets[0])) is not None:
+            number = offsets[0] >> 6
+            kind = entry.flags & KIND
+            if entry.time <= self.ledger.reached[kind]:
+                self._offer(number, self.pages[number], 1 << entry.slot, entry.flags, entry.attempts)
+            else:  # its timer may have fired already, if a clock was set back since
+                self._set_timer(number, self.pages[number], kind, entry.time)
+
+    def _withdraw_key(self, key: int) -> None:
+        offsets = self.keys.get(key)
+        if offsets and (page := self.pages.get(offsets[0] >> 6)) is not None:
+            self._withdraw(page, 1 << (offsets[0] & 63))
+
+    def _enter_key(self, key: int, offset: int) -> None:
+        offsets = self.keys.setdefault(key, [])
+        at = bisect_left(offsets, offset)
+        if at == len(offsets) or offsets[at] != offset:
+            if at == 0:
+                self._withdraw_key(key)
+            offsets.insert(at, offset)
+            self.ledger.keyed += 1
+
+    def _leave_key(self, key: int, offset: int) -> None:
+        offsets = self.keys.get(key, [])
+        at = bisect_left(offsets, offset)
+        if at < len(offsets) and offsets[at] == offset:
+            del offsets[at]
+            self.ledger.keyed -= 1
+            if not offsets:
+                del self.keys[key]
+
+    # Time ---
+
+    def review(self, number: int) -> None:
+        """Offers the jobs of a page that are due, discards those that are dead for too long, and sets its timers."""
+        page = self.pages[number]
+        reached = self.ledger.reached
+        self.ledger.budget -= PAGE_US
+        page.wakes = (NEVER, NEVER, NEVER)
+        wakes = [NEVER, NEVER, NEVER]
+        busy = page.leased | page.ready | page.suspect
+        for slot, flags, attempts, due, key in ENTRY.iter_unpack(page.data):
+            kind = flags & KIND
+            if due > reached[kind]:
+                if due < wakes[kind]:
+                    wakes[kind] = due
+            elif not busy >> slot & 1:
+                self.ledger.budget -= 1
+                if kind == DEAD:
+                    self.finish((number << 6) + slot)
+                elif key:
+                    self._offer_key(key)
+                else:
+                    self._offer(number, page, 1 << slot, flags, attempts)
+        for kind, due in enumerate(wakes):
+            self._set_timer(number, page, kind, due)
+
+    def _set_timer(self, number: int, page: Page, kind: int, due: int) -> None:
+        """Sets a page's timer. Only `write_pages` adds it to the heap, so filling a page adds one timer."""
+        if due < page.wakes[kind]:
+            page.wakes = (*page.wakes[:kind], due, *page.wakes[kind + 1 :])
+            self.ledger.changed[self] = None
+            self._new_timers[number, kind] = None
+
+    # Storing ---
+
+    def load(self, stored: StoredPartition) -> Iterator[None]:
+        """Loads the stored state in steps, and drops jobs at or after the cursor. Call `review` afterwards."""
+        self.cursor = stored.cursor
+        ledger = self.ledger
+        end = 0 if stored.cursor is None else stored.cursor.offset
+        self.errors = stored.errors
+        self.discards.load(stored.discards)
+        if self.discards.count_before(end):
+            ledger.changed[self] = None
+        ledger.errors += len(self.errors)
+        ledger.dead_error = next(reversed(self.errors.values()), ledger.dead_error)
+        for number in sorted(stored.pages):
+            data = stored.pages.pop(number)
+            page = self._add_page(number, Page(data))
+            for slot, flags, _, _, key in ENTRY.iter_unpack(data):
+                page.present |= 1 << slot
+                if flags & KIND == DEAD:
+                    page.dead |= 1 << slot
+                elif key:
+                    self._enter_key(key, (number << 6) + slot)
+                    ledger.budget -= 2
+            self.aside += page.present.bit_count()
+            self.dead += page.dead.bit_count()
+            ledger.pages_bytes += len(data)
+            ledger.budget -= PAGE_US
+            yield
+        for offsets in self.walk(end):
+            for offset in offsets:
+                self.finish(offset)
+            yield
+        for offset in list(self.errors):
+            entry = self.entry(offset)
+            if entry is None or not entry.is_dead:
+                del self.errors[offset]
+                ledger.errors -= 1
+                ledger.changed[self] = None
+                self._changed_errors[offset] = None
+            ledger.budget -= 2
+            yield
+
+    def write_pages(self, records: list[EncodedRecord]) -> None:
+        """Adds the records of the errors and pages that have changed."""
+        ledger = self.ledger
+        place = (self.stored_id, self.number)
+        for offset in self._changed_errors:
+            text = self.errors.get(offset)
+            records.append(ledger.record("error", (*place, offset), ErrorValue(text) if text else None))
+        for number in self._changed_pages:
+            page = self.pages.get(number)
+            records.append(ledger.record("page", (*place, number), None if page is None else PageValue(page.data)))
+        for number, kind in self._new_timers:
+            if (page := self.pages.get(number)) is not None and page.wakes[kind] != NEVER:
+                heappush(ledger.timers[kind], (page.wakes[kind], self.tag, number))
+        self._changed_errors = {}
+        self._changed_pages = {}
+        self._new_timers = {}
+
+    def write_cursor(self, records: list[EncodedRecord]) -> None:
+        """Adds the cursor's record if it has changed, and then those of the discards.
+
+        In the other order, a partial write could remove a mark that the stored cursor has not passed.
+        """
+        place = (self.stored_id, self.number)
+        if self._is_cursor_changed:
+            self._is_cursor_changed = False
+            records.append(self.ledger.record("cursor", place, self.cursor))
+        if self.discards.offsets:
+            self.discards.remove(0, NEVER if self.cursor is None else self.cursor.offset)
+        self.discards.write(place, records)

@@ -1,0 +1,113 @@
+"""The state that all parts of one queue share: the time, counts, timers, and pending writes and answers."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+
+from zbroker.core.queues.pace import Pace
+from zbroker.core.queues.records import DEAD, encode
+from zbroker.errors import ZBrokerError
+from zbroker.protocol.batch import EncodedRecord
+from zbroker.protocol.features import FEATURE_LEVEL
+from zbroker.protocol.messages import Reply
+from zbroker.shared.queue_settings import QueueSettings
+
+PAGES_BYTES_MAX = 128 << 20
+PAGE_BYTES = 550
+"""What a page takes in memory besides its entries."""
+KEYED_MAX = 100_000
+"""The most jobs that have or wait for their key's turn."""
+SLICE_US = 4000
+"""The budget of one step of the coordinator, in estimated microseconds. Remaining work waits for the next step."""
+
+Requester = Any
+"""Identifies the request to answer. Its type is up to the caller."""
+
+
+class Moment(msgspec.Struct, gc=False):
+    """The clocks and conditions at the start of a step. Times are in ms.
+
+    Attributes:
+        now: the monotonic time.
+        wall: the time since the epoch.
+        run_time: a lower bound of how long the cluster has been running.
+        stamp: an upper bound of the same.
+        serial: the end offset of the log of `__queues`, plus `first_serial`.
+        refusal: the reason why nothing can be appended at present, or None.
+        feature_level: the cluster's feature level, which determines the kinds of record that all nodes can read.
+        first_serial: drawn at random by each new coordinator. Offsets alone would repeat after a disk image.
+    """
+
+    now: int = 0
+    wall: int = 0
+    run_time: int = 0
+    stamp: int = 0
+    serial: int = 0
+    refusal: ZBrokerError | None = None
+    feature_level: int = FEATURE_LEVEL
+    first_serial: int = 0
+
+
+class Ledger:
+    """The shared state of one queue.
+
+    Attributes:
+        budget: the microseconds that are left in this step.
+        reached: for each kind of entry, the time up to which entries are due.
+        timers: for each kind of entry, a heap of times, each with a partition's tag and a page's number.
+        pages: the number of pages in all partitions.
+        pages_bytes: the size of their entries.
+        keyed: the number of jobs that hold or wait for a key.
+        errors: the number of stored error messages.
+        discards: the number of discard marks.
+        requests: how many requests of workers have come. It tells whether a read was sent after a request.
+        changed: the partitions that have something to write.
+        answers: the replies to send once the records written so far are committed.
+        events: names and facts for the node's log.
+    """
+
+    def __init__(self, queue_id: str, random: Callable[[], float]) -> None:
+        self.queue_id = queue_id
+        self.name = ""
+        self.settings = QueueSettings()
+        self.random = random
+        self.moment = Moment()
+        self.budget = 0
+        self.reached = (0, 0, 0)
+        self.timers: list[list[tuple[int, int, int]]] = [[] for _ in range(DEAD + 1)]
+        self.pages = 0
+        self.pages_bytes = 0
+        self.keyed = 0
+        self.errors = 0
+        self.discards = 0
+        self.requests = 0
+        self.outcomes: Counter[str] = Counter()
+        self.lost_at: int | None = None
+        self.pace = Pace()
+        self.dead_error = ""
+        self.changed: dict[Any, None] = {}
+        self.answers: list[tuple[Requester, Reply | ZBrokerError]] = []
+        self.events: list[tuple[str, dict[str, Any]]] = []
+
+    def begin(self, moment: Moment) -> None:
+        """Begins a step, with a fresh budget."""
+        self.moment = moment
+        self.budget = SLICE_US
+        self.reached = (moment.run_time, moment.wall, moment.run_time - self.settings.keep_dead)
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the limits on pages or keyed jobs are reached. No cursor may advance then."""
+        return self.pages_bytes + self.pages * PAGE_BYTES >= PAGES_BYTES_MAX or self.keyed >= KEYED_MAX
+
+    def record(self, kind: str, place: tuple[str | int, ...], value: msgspec.Struct | None) -> EncodedRecord:
+        """Returns a record of this queue for `__queues`."""
+        return encode((kind, self.queue_id, *place), value)
+
+    def report(self, event: str, **facts: Any) -> None:
+        """Adds an event for the node's log."""
+        self.events.append((event, {"queue": self.name, **facts}))

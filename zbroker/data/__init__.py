@@ -1,0 +1,1 @@
+"""Tools that copy, archive and query the records of topics."""

@@ -1,0 +1,50 @@
+"""Keeps a retry from repeating what the copy itself delivers.
+
+A copy that starts goes on behind its last label in the sink. So it reads the records again that it has set aside since,
+and delivers those that fit by now.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from zbroker import Admin, Record
+from zbroker.client.admin.partition_history import PartitionHistory, find_topic
+from zbroker.client.lineage import Lineage
+from zbroker.client.records import Headers
+from zbroker.data.bridge.copy.labels import SOURCE_HEADER, inherited_headers, label_prefix, source_label
+from zbroker.protocol import messages
+
+
+class RetriedCopies:
+    """The copies of one source partition, read back from the sink's end as far as needed."""
+
+    def __init__(self, source: Admin, name: str, sink: Admin, sink_topic: messages.Topic, partition: int) -> None:
+        self._partition = partition
+        self._lineage = Lineage(find_topic(source, name), partition)
+        self._unread = self._offsets(PartitionHistory(sink, sink_topic, partition))
+        self._newest = self._oldest = next(self._unread, -1)
+        self._copied = {self._newest}
+
+    def _offsets(self, sink: PartitionHistory) -> Iterator[int]:
+        for record in sink.records_before(sink.end):
+            label = source_label(record)
+            if label and label.topic_id in self._lineage.shared_ends and label.partition == self._partition:
+                yield label.offset
+
+    def claim(self, original: Record) -> bool:
+        """Returns whether the sink lacks a record. It counts as delivered from then on."""
+        while self._oldest > original.offset:
+            self._oldest = next(self._unread, -1)
+            self._copied.add(self._oldest)
+        is_missing = original.offset not in self._copied
+        self._copied.add(original.offset)
+        return is_missing
+
+    def headers(self, original: Record) -> Headers:
+        """Returns the headers of a record's copy. Only the newest copy gets a label, or the bridge would go back."""
+        if original.offset < self._newest:
+            return inherited_headers(original)
+        self._newest = original.offset
+        prefix = label_prefix(self._lineage.first_written_in(original.offset), self._partition)
+        return (*inherited_headers(original), (SOURCE_HEADER, b"%b%d" % (prefix, original.offset)))

@@ -1,0 +1,297 @@
+"""Puts a bridge together from its settings, checks what can be checked before its first message, and runs it."""
+
+from __future__ import annotations
+
+import contextlib
+import importlib.util
+import itertools
+import threading
+from collections.abc import Iterator
+from concurrent.futures import Future, wait
+from typing import Any
+
+from zbroker import TopicDescription, TopicPartition
+from zbroker.base.extras import missing_extra
+from zbroker.client.admin.batch_client import BatchClient
+from zbroker.client.admin.partition_history import find_topic
+from zbroker.client.outcomes import OutcomeReports, Totals, reporting_outcomes
+from zbroker.client.topic_patterns import is_pattern, matches
+from zbroker.data.bridge.copy.sink import TopicSink
+from zbroker.data.bridge.drop_reports import reported_name, reporting_drops
+from zbroker.data.bridge.endpoint import TICK_S, Away, BridgeError, BridgeRun, Sink, Stopped
+from zbroker.data.bridge.inbound.source import Source
+from zbroker.data.bridge.inbound.topic_retry import retry_into_topic
+from zbroker.data.bridge.inbound.topic_writer import TopicWriter, describe_for_writing, sink_cluster
+from zbroker.data.bridge.outbound.empty_period import explain_empty_period
+from zbroker.data.bridge.outbound.other_members import has_abandoned_partitions
+from zbroker.data.bridge.outbound.shared_group import watching_group
+from zbroker.data.bridge.outbound.source_watch import watching_source
+from zbroker.data.bridge.outbound.topic_reader import TopicReader, wait_for_sink
+from zbroker.data.bridge.set_aside.own_topic import find_own_topic, own_topic
+from zbroker.data.bridge.settings import BridgeSettings
+from zbroker.data.bridge.speed.pacing import Pace
+from zbroker.data.bridge.zeromq.newest_sink import NewestSink
+from zbroker.data.bridge.zeromq.pub_sink import PubSink
+from zbroker.data.bridge.zeromq.sinks import PushSink, ReqSink
+from zbroker.data.bridge.zeromq.sources import PullSource, RepSource, SubSource
+from zbroker.errors import ClientClosed, UnknownGroup, UnknownTopic, ZBrokerError
+from zbroker.protocol.messages import PartOutcomes, ReportOutcomes
+
+LIBRARIES = {"mqtt": "paho", "parquet": "pyarrow", "sql": "sqlalchemy"}
+"""The kinds of end that need the extra of the same name, and what that installs."""
+
+
+def check_extras(settings: BridgeSettings) -> None:
+    """Raises `BridgeError` if a library is missing."""
+    kind = settings.outside.kind
+    if kind in LIBRARIES and importlib.util.find_spec(LIBRARIES[kind]) is None:
+        raise BridgeError(missing_extra("this bridge", kind))
+
+
+def run_bridge(job: BridgeRun) -> None:
+    """Runs a bridge to its end, or until the job is stopped. Raises if it cannot go on."""
+    settings = job.settings
+    with (
+        BatchClient(settings.servers, settings.timeout, key=settings.key) as admin,
+        _reporting(job),
+        reporting_drops(job),
+        contextlib.suppress(Stopped),
+    ):
+        if settings.source.kind == "topic":
+            with watching_source(job, admin):
+                _run_out_of_topics(job, admin)
+        else:
+            _run_into_topic(job, admin)
+
+
+def retry_bridge(job: BridgeRun) -> None:
+    """Delivers the records that a bridge has set aside, and ends. Raises if it cannot go on."""
+    settings = job.settings
+    with BatchClient(settings.servers, settings.timeout, key=settings.key) as admin, contextlib.suppress(Stopped):
+        if settings.errors_to is None:
+            find_own_topic(job, admin)
+            settings = job.settings
+        if settings.errors_to is None:
+            problem = f"nothing is retried: there is no topic {own_topic(settings)} to which this user may write"
+            if not job.name:  # in a file, the retry may be meant for another bridge
+                raise BridgeError(f"{problem}; give the --group, --errors-to and --key of the running bridge")
+            job.say(problem)
+        elif settings.sink.kind == "topic":
+            retry_into_topic(job, admin)
+        else:
+            from zbroker.data.bridge.sql.retry import retry_into_table
+
+            retry_into_table(job, admin)
+            _report_retry(job, admin)
+    if job.stopping.is_set():
+        job.unfinished = "the retry was stopped; repeat the command for the other records"
+    elif job.set_aside:
+        job.unfinished = f"records that still do not fit, and are in {settings.errors_to!r} again: {job.set_aside}"
+
+
+def _report_retry(job: BridgeRun, admin: BatchClient) -> None:
+    """Ends the warning about the bridge's own topic for errors, if the retry has left no record there."""
+    topic = own_topic(job.settings)
+    if topic and topic == job.settings.errors_to and not (job.stopping.is_set() or job.set_aside):
+        # A retry without records counts too, since a node may have missed the retry that has delivered them.
+        part = PartOutcomes(reported_name(job), retried=max(1, job.messages))
+        with contextlib.suppress(ZBrokerError):  # the warning then ends after a day
+            admin.report_outcomes([ReportOutcomes(topic=topic, parts=[part])])
+
+
+@contextlib.contextmanager
+def _reporting(job: BridgeRun) -> Iterator[None]:
+    """Tells the nodes how many messages go to `--errors-to`, for the finding `bridge_failing`."""
+    settings = job.settings
+    if settings.errors_to is None and own_topic(settings) is None:
+        yield
+        return
+    name = reported_name(job)
+    earlier = job.messages  # the runs before a failure have reported theirs
+
+    def count() -> Totals:
+        if (topic := job.settings.errors_to) is None:
+            return {}
+        failed = job.set_aside
+        taken = job.messages - earlier + failed
+        # Nobody has chosen the bridge's own topic, so nobody would look there without a finding.
+        key = job.last_key if topic == own_topic(settings) else ""
+        outcomes = PartOutcomes(
+            name, taken=taken, malformed=failed, error=job.last_error, rejected_key=key, keys=job.tally.take()
+        )
+        return {(topic, name): outcomes}
+
+    servers, key = sink_cluster(settings)
+    with BatchClient(servers, settings.timeout, key=key) as client, reporting_outcomes(client, OutcomeReports(), count):
+        yield
+
+
+def _run_into_topic(job: BridgeRun, admin: BatchClient) -> None:
+    settings = job.settings
+    with contextlib.closing(_new_source(job)) as source:
+        topic = _listen_until_described(job, source, admin)
+        errors = None
+        if (errors_to := settings.errors_to) is not None:
+            errors = job.persist(lambda: describe_for_writing(admin, errors_to), "cluster")
+        admin.close()
+        linger_ms = 0 if settings.source.kind == "rep" else 5
+        with contextlib.closing(TopicWriter(job, topic, linger_ms=linger_ms, errors=errors)) as writer:
+            try:
+                _store_until_stopped(job, source, writer)
+            except Stopped:
+                job.unfinished = f"the last messages were not stored in {settings.sink} within --timeout"
+    with contextlib.suppress(ClientClosed):
+        writer.check()
+
+
+def _listen_until_described(job: BridgeRun, source: Source, admin: BatchClient) -> TopicDescription:
+    """Returns the sink's topic. A thread waits for the cluster, so that the source can listen meanwhile."""
+    described: Future[TopicDescription] = Future()
+    attempts = itertools.count()
+
+    def describe() -> TopicDescription:
+        has_waited = next(attempts) > 0
+        while not job.stopping.is_set():
+            try:
+                return describe_for_writing(admin, job.settings.sink.address)
+            except UnknownTopic as error:
+                if not has_waited:
+                    raise
+                # A cluster that was away may be about to be restored, and ending now would drop the buffer.
+                job.wait_out(Away(str(error)), "no topic")
+        raise Stopped
+
+    def ask() -> TopicDescription:
+        topic = describe()
+        source.ask_cluster(admin)
+        return topic
+
+    def wait_for_cluster() -> None:
+        try:
+            described.set_result(job.persist(ask, "cluster"))
+        except Exception as error:
+            described.set_exception(error)
+
+    threading.Thread(target=wait_for_cluster, name="zbroker-bridge-start", daemon=True).start()
+    while not described.done():
+        try:
+            if not source.listen():
+                wait([described], TICK_S)
+        except Away as error:
+            job.wait_out(error)
+    job.waits.on_success("no topic")
+    return described.result()
+
+
+def _store_until_stopped(job: BridgeRun, source: Source, writer: TopicWriter) -> None:
+    source.open(writer)
+    while not job.stopping.is_set():
+        try:
+            source.step()
+        except Away as error:
+            job.wait_out(error)
+        writer.check()
+    source.finish()
+
+
+def _new_source(job: BridgeRun) -> Source:
+    kind = job.settings.source.kind
+    if kind == "mqtt":
+        from zbroker.data.bridge.mqtt.source import MqttSource
+
+        return MqttSource(job)
+    if kind == "parquet":
+        from zbroker.data.bridge.parquet.source import ParquetSource
+
+        with job.calling("source"):
+            return ParquetSource(job)
+    return {"sub": SubSource, "pull": PullSource, "rep": RepSource}[kind](job)
+
+
+def _run_out_of_topics(job: BridgeRun, admin: BatchClient) -> None:
+    settings = job.settings
+    topics = job.persist(lambda: _check_source(settings, admin), "cluster")
+    if settings.sink.kind == "parquet":
+        from zbroker.data.bridge.parquet.sink import ParquetSink
+
+        if not topics:
+            _warn_of_no_topic(job)
+        ParquetSink(job, admin).run()
+        return
+    read: set[TopicPartition] = set()
+    while True:
+        read.update(_deliver(job, admin, topics))
+        if job.stopping.is_set() or job.unfinished:
+            return
+        if settings.group is None:
+            explain_empty_period(job, admin, topics)
+            return
+        if not has_abandoned_partitions(job, admin, topics, read):
+            return
+        job.say(f"a member has left the group {settings.group!r} with unread partitions; this bridge reads them")
+        if settings.speed is not None:
+            job.pace = Pace(settings.speed)  # the first clock has passed their records
+
+
+def _deliver(job: BridgeRun, admin: BatchClient, topics: list[str]) -> list[TopicPartition]:
+    """Delivers records until the end, or until the job is stopped. Returns the partitions that the bridge had then."""
+    settings = job.settings
+    sink = _new_sink(job, admin)
+    try:
+        wait_for_sink(job, lambda: sink.open(topics))
+        if not topics:
+            _warn_of_no_topic(job)
+        start: Any = settings.start
+        if isinstance(sink, PubSink) and settings.last_values:
+            start = sink.load_last_values() or "earliest"
+        elif start is None:
+            start = "earliest" if sink.keeps_positions else "latest"
+        reader = TopicReader(job, admin, sink, start, lambda: _warn_if_missing(job, admin))
+    except (Stopped, ZBrokerError):
+        sink.close()
+        raise
+    with watching_group(job, admin):
+        return reader.run()
+
+
+def _check_source(settings: BridgeSettings, admin: BatchClient) -> list[str]:
+    """The topics that the source has now. Raises if one is missing, or the user may not read it or use the group."""
+    name = settings.source.address
+    if is_pattern(name):
+        topics = [topic.name for topic in admin.topics() if matches([name], topic.name)]
+    else:
+        with_leader = [part.partition for part in find_topic(admin, name).partitions if part.leader]
+        admin.offsets(name, partitions=with_leader[:1] or [0])
+        topics = [name]
+    if settings.group is not None:
+        with contextlib.suppress(UnknownGroup):
+            admin.committed(settings.group)
+    return topics
+
+
+def _warn_if_missing(job: BridgeRun, admin: BatchClient) -> None:
+    with contextlib.suppress(UnknownTopic):
+        if _check_source(job.settings, admin):
+            return
+    _warn_of_no_topic(job)
+
+
+def _warn_of_no_topic(job: BridgeRun) -> None:
+    job.warn(f"there is no topic {job.settings.source.address!r}; the bridge waits until one is created")
+
+
+def _new_sink(job: BridgeRun, admin: BatchClient) -> Sink:
+    kind = job.settings.sink.kind
+    if kind == "topic":
+        return TopicSink(job, admin)
+    if kind == "mqtt":
+        from zbroker.data.bridge.mqtt.sink import MqttSink
+
+        return MqttSink(job)
+    if kind == "sql":
+        from zbroker.data.bridge.sql.sink import SqlSink
+
+        return SqlSink(job, admin)
+    if kind == "pub":
+        return NewestSink(job) if job.settings.newest else PubSink(job, admin)
+    return {"push": PushSink, "req": ReqSink}[kind](job)

@@ -1,0 +1,70 @@
+"""Keeps track of the records that make no row, on their way to `--errors-to`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from time import monotonic
+
+from zbroker import Delivery, Record
+from zbroker.client.admin.batch_client import BatchClient
+from zbroker.client.topic_patterns import matches
+from zbroker.data.bridge.endpoint import BridgeError, BridgeRun
+from zbroker.data.bridge.inbound.topic_writer import describe_for_writing, open_error_topic
+
+Place = tuple[str, int, int]
+"""A record's topic, partition and offset."""
+
+
+class SqlMisfits:
+    """Sends each record once, however long the topic takes and however often the record's transaction is repeated."""
+
+    def __init__(self, job: BridgeRun, admin: BatchClient, name: str) -> None:
+        settings = job.settings
+        if matches([settings.source.address], name):
+            raise BridgeError(f"{settings.source} reads {name!r} too; choose another --errors-to")
+        self._topic = open_error_topic(job, describe_for_writing(admin, name), settings.servers, settings.key)
+        self._sent: dict[Place, Delivery] = {}
+
+    def close(self) -> None:
+        self._topic.close()
+
+    def store(self, misfits: Sequence[tuple[Record, str]], timeout: float) -> bool:
+        """Sends records with the reasons why they make no row. Returns whether all are stored within the timeout."""
+        for record, reason in misfits:
+            place = place_of(record)
+            if place in self._sent:
+                continue
+            delivery = self._topic.send(record, reason, _problem(place))
+            if delivery is None:
+                return False
+            self._sent[place] = delivery
+        return self.wait(timeout)
+
+    def wait(self, timeout: float) -> bool:
+        """Returns whether all that was sent is stored within the timeout."""
+        deadline = monotonic() + timeout
+        return all(
+            self._topic.wait(delivery, max(0.0, deadline - monotonic()), _problem(place))
+            for place, delivery in self._sent.items()
+        )
+
+    def forget(self, places: Iterable[Place]) -> None:
+        """Forgets that records were sent, once the table's positions are past them."""
+        for place in places:
+            self._sent.pop(place, None)
+
+    def forget_all(self) -> None:
+        self._sent.clear()
+
+
+def _problem(place: Place) -> str:
+    return f"{describe(place)} makes no row"
+
+
+def place_of(record: Record) -> Place:
+    return record.topic, record.partition, record.offset
+
+
+def describe(place: Place) -> str:
+    topic, partition, offset = place
+    return f"offset {offset} of {topic}/{partition}"

@@ -1,0 +1,266 @@
+"""The positions of the sink `sql:`, in a table next to its rows.
+
+A position only changes if it still has the value that this bridge has read. So of two bridges that write the same
+records, one commits and the other rolls back. That also settles a commit whose answer was lost.
+
+A table has a position for each topic in which its records were first written; see `zbroker.client.positions`. The
+column `fingerprint` names its own offset, since older bridges and people change `next_offset` alone.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Sequence
+from typing import Literal
+
+import msgspec
+import sqlalchemy as sa
+from sqlalchemy import exc
+
+from zbroker import Record, TopicPartition
+from zbroker.client.admin.batch_client import BatchClient
+from zbroker.client.admin.partition_history import PartitionHistory
+from zbroker.client.lineage import Lineage
+from zbroker.client.positions import Position, furthest, position_after
+from zbroker.data.bridge.endpoint import BridgeRun, PositionsMoved
+from zbroker.data.bridge.outbound.resuming import find_open_topic, resume
+from zbroker.data.bridge.set_aside.own_topic import own_topic
+from zbroker.data.bridge.sql.database import create_if_missing
+from zbroker.protocol.messages import Topic
+
+POSITIONS = sa.Table(
+    "zbroker_positions",
+    sa.MetaData(),
+    sa.Column("table_name", sa.String(255), primary_key=True),
+    sa.Column("topic_id", sa.String(64), primary_key=True),
+    sa.Column("partition_number", sa.Integer, primary_key=True, autoincrement=False),
+    sa.Column("topic", sa.String(255), nullable=False),
+    sa.Column("next_offset", sa.BigInteger, nullable=False),
+    sa.Column("fingerprint", sa.Text),
+)
+ADD_FINGERPRINT = f"ALTER TABLE {POSITIONS.name} ADD COLUMN fingerprint TEXT"
+REFILL = f"to refill the table, stop the bridge, drop the table and delete its rows in {POSITIONS.name}"
+
+Place = tuple[str, int]
+"""A topic's id, and a partition."""
+
+
+class Positions:
+    """The positions of one table. The caller owns the transactions.
+
+    Attributes:
+        exist: whether the database had any position for the table when `load` last looked.
+        topics: by name, as `starts` has last found them.
+    """
+
+    def __init__(self, job: BridgeRun, admin: BatchClient) -> None:
+        self._job = job
+        self._admin = admin
+        self._stored_name = ""
+        """The table's name in `POSITIONS`: as the first bridge wrote it."""
+        self._has_fingerprints = False
+        self._loaded: dict[Place, Position] = {}
+        self._lineages: dict[tuple[str, int], Lineage] = {}
+        self._stored: dict[tuple[str, int], dict[str, Position]] = {}
+        """By partition and topic id: the positions as this bridge has read or written them."""
+        self._moved: dict[tuple[str, int, str], Position] = {}
+        """The positions that the last `move` has written."""
+        self._overtaken: list[tuple[str, int, str]] = []
+        """The positions that it has deleted."""
+        self._topic_names: dict[str, str] = {}
+        """Of the loaded positions, by topic id."""
+        self.exist = False
+        self.topics: dict[str, Topic] = {}
+
+    def create(self, connection: sa.Connection) -> None:
+        """Creates the table of positions, or adds what the table of an older version lacks."""
+        create_if_missing(POSITIONS, connection)
+        if _has_fingerprints(connection):
+            return
+        if connection.dialect.name != "postgresql":
+            connection.execute(sa.text(ADD_FINGERPRINT))
+            return
+        try:
+            with connection.begin_nested():
+                connection.execute(sa.select(sa.func.set_config("lock_timeout", "1s", True)))
+                connection.execute(sa.text(ADD_FINGERPRINT))
+        except exc.DBAPIError as error:
+            if error.connection_invalidated:
+                raise
+            if not _has_fingerprints(connection):  # another bridge may have been faster
+                self._job.warn(
+                    f"{POSITIONS.name} is in use or belongs to another user, and lacks the column by which the bridge "
+                    f"notices a source that has lost records; its owner can run `{ADD_FINGERPRINT}`"
+                )
+
+    def load(self, connection: sa.Connection, table: str) -> None:
+        """Reads the positions for `starts`, which asks the cluster and so belongs in no transaction."""
+        create_if_missing(POSITIONS, connection)
+        self._has_fingerprints = _has_fingerprints(connection)
+        self._stored_name = _stored_name(connection, table)
+        columns = POSITIONS.c
+        fingerprint = columns.fingerprint if self._has_fingerprints else sa.null()
+        query = sa.select(columns.topic_id, columns.partition_number, columns.next_offset, fingerprint, columns.topic)
+        rows = connection.execute(query.where(columns.table_name == self._stored_name)).all()
+        self._topic_names = {row.topic_id: row.topic for row in rows}
+        self._loaded = {
+            (topic_id, number): _decode(topic_id, offset, text) for topic_id, number, offset, text, _ in rows
+        }
+        self.exist = bool(self._loaded)
+
+    def lost_from(self, tp: TopicPartition, lineage: Lineage) -> int | None:
+        """Returns the offset from which the table has records that a restore has lost.
+
+        Returns None if it has none, or if an unrelated topic of the same name has filled the table too.
+        """
+        ends = [(one.offset, lineage.shared_ends.get(one.topic_id)) for one in self._loaded_of(tp)]
+        lost = [end for offset, end in ends if end is not None and offset > end]
+        return None if any(end is None for _, end in ends) else min(lost, default=None)
+
+    def remove(self, connection: sa.Connection, tp: TopicPartition) -> None:
+        """Deletes a partition's loaded positions, or raises `PositionsMoved` if another bridge was faster."""
+        place = {"table_name": self._stored_name, "topic": tp.topic, "partition_number": tp.partition}
+        for position in self._loaded_of(tp):
+            unchanged = POSITIONS.delete().filter_by(**place, topic_id=position.topic_id, next_offset=position.offset)
+            if connection.execute(unchanged).rowcount != 1:
+                raise PositionsMoved
+
+    def forget(self, tp: TopicPartition) -> None:
+        """Takes note that the transaction of `remove` is committed."""
+        for position in self._loaded_of(tp):
+            del self._loaded[position.topic_id, tp.partition]
+            if all(topic_id != position.topic_id for topic_id, _ in self._loaded):
+                del self._topic_names[position.topic_id]
+
+    def _loaded_of(self, tp: TopicPartition) -> list[Position]:
+        """Returns the loaded positions in a partition of all topics that have had its name."""
+        return [one for (topic_id, number), one in self._loaded.items() if (self._topic_names[topic_id], number) == tp]
+
+    def starts(self, partitions: Sequence[TopicPartition]) -> dict[TopicPartition, int | Literal["earliest"]]:
+        """Returns where to read on.
+
+        A table without a position gets all records, even from a group that has filled another table before.
+        """
+        topics = {name: find_open_topic(self._admin, name) for name in sorted({tp.topic for tp in partitions})}
+        self.topics |= topics
+        starts: dict[TopicPartition, int | Literal["earliest"]] = {}
+        for tp in partitions:
+            lineage = self._lineages[tp] = Lineage(topics[tp.topic], tp.partition)
+            places = [(topic_id, tp.partition) for topic_id in lineage.shared_ends]
+            stored = self._stored[tp] = {place[0]: self._loaded[place] for place in places if place in self._loaded}
+            if stored:
+                history = PartitionHistory(self._admin, topics[tp.topic], tp.partition)
+                advice = f"; {REFILL}" if self._job.settings.upsert_key else ""
+                offset = resume(self._job, history, [furthest(stored, lineage)], advice)
+                assert offset is not None
+                starts[tp] = offset
+            elif self._job.settings.start in (None, "earliest"):
+                starts[tp] = "earliest"
+        return starts
+
+    def next_offset(self, tp: TopicPartition) -> int | None:
+        """Returns the table's position in a partition that `starts` was asked for, if it has a position."""
+        stored = self._stored[tp]
+        return furthest(stored, self._lineages[tp]).offset if stored else None
+
+    def is_recreated(self, tp: TopicPartition) -> bool:
+        """Returns whether the loaded positions under a topic's name all belong to unrelated, earlier topics."""
+        topic_ids = {topic_id for topic_id, name in self._topic_names.items() if name == tp.topic}
+        return bool(topic_ids) and topic_ids.isdisjoint(self._lineages[tp].shared_ends)
+
+    def has_other_topic(self, topic: str) -> bool:
+        """Returns whether the loaded positions show that a topic with another name has filled the table too."""
+        settings = self._job.settings
+        own = (topic, settings.errors_to, own_topic(settings))  # a retry has its position in the topic for errors
+        return any(name not in own for name in self._topic_names.values())
+
+    def have_gone_back(self, connection: sa.Connection) -> bool:
+        """Returns whether the database has an earlier position than this bridge knows, as after its restore.
+
+        A position that is missing or cannot be read does not count, since the restore may still be under way.
+        """
+        columns = POSITIONS.c
+        query = sa.select(columns.topic_id, columns.partition_number, columns.next_offset)
+        try:
+            with connection.begin_nested():
+                rows = connection.execute(query.where(columns.table_name == self._stored_name)).all()
+        except exc.DBAPIError as error:
+            if error.connection_invalidated:
+                raise
+            return False
+        known = {(one.topic_id, tp[1]): one.offset for tp, stored in self._stored.items() for one in stored.values()}
+        return any(offset < known.get((topic_id, number), 0) for topic_id, number, offset in rows)
+
+    def move(self, connection: sa.Connection, records: Sequence[Record]) -> None:
+        """Moves the positions past the records, or raises `PositionsMoved` if another bridge was faster."""
+        runs: dict[tuple[str, int, str], list[Record]] = {}
+        for record in records:
+            topic_id = self._lineages[record.topic, record.partition].first_written_in(record.offset)
+            runs.setdefault((record.topic, record.partition, topic_id), []).append(record)
+        self._moved = {}
+        for (topic, partition, topic_id), run in sorted(runs.items()):
+            before = self._stored[topic, partition].get(topic_id)
+            after = self._moved[topic, partition, topic_id] = position_after(run, topic_id, before)
+            self._write(connection, TopicPartition(topic, partition), before, after)
+        self._overtaken = [place for place in self._later_positions() if place not in self._moved]
+        for _, partition, topic_id in self._overtaken:
+            place = {"table_name": self._stored_name, "topic_id": topic_id, "partition_number": partition}
+            connection.execute(POSITIONS.delete().filter_by(**place))
+
+    def _later_positions(self) -> Iterator[tuple[str, int, str]]:
+        """Yields the positions in later topics than those just moved, which only `--on-diverged` leaves behind.
+
+        They would count as the furthest, and so every start would go back again.
+        """
+        for topic, partition, topic_id in self._moved:
+            oldest_first = list(self._lineages[topic, partition].shared_ends)
+            for later in oldest_first[oldest_first.index(topic_id) + 1 :]:
+                if later in self._stored[topic, partition]:
+                    yield topic, partition, later
+
+    def _write(self, connection: sa.Connection, tp: TopicPartition, before: Position | None, after: Position) -> None:
+        place = {"table_name": self._stored_name, "topic_id": after.topic_id, "partition_number": tp.partition}
+        values: dict[str, object] = {"next_offset": after.offset}
+        if self._has_fingerprints:
+            values["fingerprint"] = msgspec.json.encode(after).decode()
+        if before is None:
+            try:
+                connection.execute(POSITIONS.insert().values(**place, **values, topic=tp.topic))
+            except exc.IntegrityError:
+                raise PositionsMoved from None
+            return
+        unchanged = (POSITIONS.c[name] == value for name, value in {**place, "next_offset": before.offset}.items())
+        if connection.execute(POSITIONS.update().where(*unchanged).values(**values)).rowcount != 1:
+            raise PositionsMoved
+
+    def committed(self) -> None:
+        """Takes note that the transaction of the last `move` is committed."""
+        for (topic, partition, topic_id), position in self._moved.items():
+            self._stored[topic, partition][topic_id] = position
+        for topic, partition, topic_id in self._overtaken:
+            self._stored[topic, partition].pop(topic_id, None)
+
+
+def _has_fingerprints(connection: sa.Connection) -> bool:
+    return any(column["name"] == "fingerprint" for column in sa.inspect(connection).get_columns(POSITIONS.name))
+
+
+def _decode(topic_id: str, offset: int, fingerprint: str | None) -> Position:
+    with contextlib.suppress(msgspec.MsgspecError):
+        position = msgspec.json.decode(fingerprint or "", type=Position)
+        if (position.topic_id, position.offset) == (topic_id, offset):
+            return position
+    return Position(topic_id, offset)
+
+
+def _stored_name(connection: sa.Connection, written: str) -> str:
+    """The name under which a table has positions. With a second one, it would get every row again."""
+    dialect = connection.dialect
+
+    def identity(text: str) -> bytes:
+        schema, _, name = text.rpartition(".")
+        whole = f"{schema or dialect.default_schema_name}.{name}".encode()
+        return whole.lower() if dialect.name == "sqlite" else whole
+
+    names = sorted(connection.scalars(sa.select(POSITIONS.c.table_name).distinct()))
+    return written if written in names else next((one for one in names if identity(one) == identity(written)), written)

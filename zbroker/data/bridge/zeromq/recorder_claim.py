@@ -1,0 +1,32 @@
+"""Keeps a command that was given twice from recording a feed twice."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import os
+from collections.abc import Iterator
+
+from zbroker.base.system.claims import claiming
+from zbroker.data.bridge.endpoint import BridgeError
+from zbroker.data.bridge.settings import BridgeSettings
+
+
+@contextlib.contextmanager
+def claiming_feed(settings: BridgeSettings, cluster_id: str) -> Iterator[None]:
+    """Holds the claim. Raises `BridgeError` if a bridge on this machine stores the same messages in the same topic."""
+    with claiming(_name_of(settings, cluster_id)) as is_free:
+        if not is_free:
+            raise BridgeError(
+                f"another bridge on this machine records {settings.source} in {settings.sink}, so each message would "
+                "be stored twice; keep that bridge, or stop it first"
+            )
+        yield
+
+
+def _name_of(settings: BridgeSettings, cluster_id: str) -> str:
+    address = settings.source.address.replace("//localhost:", "//127.0.0.1:")
+    if address.startswith("ipc://"):
+        address = os.path.abspath(address.removeprefix("ipc://"))
+    feed = (address, sorted(settings.subscribe), cluster_id, settings.sink.address)
+    return f"zbroker-recorder-{hashlib.sha256(ascii(feed).encode()).hexdigest()}"

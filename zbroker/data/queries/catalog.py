@@ -1,0 +1,202 @@
+"""Gives topics the names and the columns by which a query asks for them, and binds the query."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any, NamedTuple
+
+import duckdb
+
+from zbroker.base.text import format_count
+from zbroker.data.archive.columns import ColumnType, Layout
+from zbroker.data.queries import corrections
+from zbroker.data.queries.basis import field_columns
+from zbroker.data.queries.corrections import NUMBER, QueryType, has_column
+from zbroker.data.queries.expressions import Expressions, column_of
+from zbroker.data.queries.pitfalls import Pitfalls
+from zbroker.data.queries.scope import Rows, Scope
+from zbroker.data.queries.sql_errors import first_line
+from zbroker.data.queries.statement import Node, TablePath, identifier, may_use, nodes_in, rename_table, syntax_nodes
+from zbroker.data.queries.views import create_view
+from zbroker.errors import InvalidRequest
+from zbroker.formats.record_json import VALUE
+
+_NAMES_OF_DUCKDB = frozenset(("temp", "system", "memory", "main", "information_schema", "pg_catalog"))
+_TESTS_FOR_NAN = re.compile(r"\b(isnan|isfinite)\s*\(", re.IGNORECASE)
+_IS_ROUNDED = (
+    f"case when abs({NUMBER}) >= {2**53} and not regexp_matches({VALUE}, '[.eE]') "
+    f"then try_cast(regexp_extract({VALUE}, '-?[0-9]+') as hugeint) <> try_cast({NUMBER} as hugeint) end"
+)
+
+
+class View(NamedTuple):
+    """The query for a topic's rows, and its columns, both with the corrected types."""
+
+    rows: str
+    layout: Layout
+
+
+def corrected_view(rows: str, stored: Layout, declared: Mapping[str, ColumnType]) -> View:
+    """Returns a topic's rows with the types that its schema declares."""
+    layout = corrections.corrected_layout(stored, declared)
+    return View(corrections.corrected_rows(rows, stored, layout, declared), layout)
+
+
+class Catalog:
+    """The views of one query."""
+
+    def __init__(self, connection: duckdb.DuckDBPyConnection) -> None:
+        self._connection = connection
+        self._views: dict[TablePath, View] = {}
+        self._with_number: list[TablePath] = []
+
+    def add(
+        self,
+        path: TablePath,
+        rows: str,
+        stored: Layout,
+        declared: Mapping[str, ColumnType],
+        chosen: Mapping[str, QueryType] | None = None,
+    ) -> View:
+        """Creates or replaces a topic's view, with the schema's types and then the types chosen for the query."""
+        corrected = corrected_view(rows, stored, declared)
+        self._views[path] = View(*corrections.with_types(corrected.rows, corrected.layout, chosen or {}))
+        self._with_number = [other for other in self._with_number if other != path]
+        create_view(self._connection, _free_path(path), self._views[path].rows)
+        return self._views[path]
+
+    def view_names(self) -> list[str]:
+        """Returns the names of the views in SQL."""
+        return list(map(_name, self._views))
+
+    def bind(self, sql: str, parameters: Any) -> duckdb.DuckDBPyRelation:
+        """Returns a query's result.
+
+        Only a query that fails without `_number` gets that column. So the column changes neither `select *`, nor a
+        query that has a field or an alias of that name.
+        """
+        for path in self._views:
+            if _free_path(path) != path:
+                sql = rename_table(sql, path, _free_path(path))
+        try:
+            return self._bind(sql, parameters)
+        except duckdb.BinderException as error:
+            cause = first_line(error)
+            if "VARCHAR" in cause and VALUE in sql and "No function matches" in cause:
+                raise InvalidRequest(f"{cause} {VALUE} is text, and {NUMBER} has its numbers") from None
+            if NUMBER not in cause.casefold():
+                raise
+        self._add_numbers()
+        return self._bind(sql, parameters)
+
+    def notes(self, sql: str, parameters: Any, scopes: Mapping[str, Scope]) -> Iterator[str]:
+        """Yields what the user has to know about the types in a bound query."""
+        layouts = {_name(path): view.layout for path, view in self._views.items()}
+        expressions = Expressions(self._connection, parameters)
+        nodes = syntax_nodes(self._connection, sql)
+        pitfalls = Pitfalls(nodes, expressions, layouts)
+        yield from pitfalls.notes()
+        for table, layout in layouts.items():
+            # A sum or a mean shows its NaN, and is spared the scan.
+            if doubles := pitfalls.compared_doubles(table, layout):
+                rows = scopes[layout.topic].narrowed(f"from {table}")
+                yield from self._nan_notes(layout, rows, doubles, expressions)
+        if any(node.get("show_type") == "DESCRIBE" for node in nodes):
+            for layout in layouts.values():
+                if has_column(layout, VALUE) and not has_column(layout, NUMBER):
+                    yield f"a query of {layout.topic} can also name {NUMBER}, which is {VALUE} as a double"
+        for path in self._with_number:
+            layout = self._views[path].layout
+            rows = scopes[layout.topic].narrowed(f"from {_name(path)}")
+            if _shows_each_key(nodes):
+                rows = _of_keys_with_numbers(rows)
+            yield from self._number_notes(layout, rows, sql)
+
+    def _count(self, rows: Rows, conditions: Iterable[str]) -> tuple[int, ...]:
+        counts = ", ".join(f"count_if({condition})" for condition in conditions)
+        return tuple(self._connection.execute(f"select {counts} from ({rows.sql})", rows.parameters).fetchall()[0])
+
+    def _nan_notes(self, layout: Layout, rows: Rows, doubles: list[Node], expressions: Expressions) -> Iterator[str]:
+        names = {column.name.casefold(): column.name for column in layout.columns} | {NUMBER: NUMBER}
+        columns = {expressions.text(double): names.get(column_of(double)) for double in doubles}
+        rows = Rows(rows.sql, rows.parameters | expressions.parameters_of(doubles))
+        # In the query, a condition may guard a cast against errors.
+        counts = self._count(rows, (f"try(isnan({text}))" for text in columns))
+        for (text, column), count in zip(columns.items(), counts, strict=True):
+            if count and column:
+                yield _describe_nan_column(layout.topic, column, count)
+            elif count:
+                yield _describe_nan(f"{text} of {layout.topic}", text, count)
+
+    def _number_notes(self, layout: Layout, rows: Rows, sql: str) -> Iterator[str]:
+        topic = layout.topic
+        fields = field_columns(layout)
+        is_object = "false"
+        if fields and not any(may_use(sql, name) for name in fields):
+            has_field = " or ".join(f"{identifier(name)} is not null" for name in fields)
+            is_object = f"{VALUE} is null and ({has_field})"
+        conditions = (f"{NUMBER} is null and {VALUE} is not null", f"isnan({NUMBER})", _IS_ROUNDED, is_object)
+        others, nans, rounded, objects = self._count(rows, conditions)
+        column = f"the column {NUMBER!r} of {topic}"
+        if objects:
+            yield f"{column} is null in place of {format_count(objects, 'object')}, whose fields have their own columns"
+        if others:
+            yield f"{column} is null in place of {format_count(others, 'value')} of another type, kept in {VALUE}"
+        if nans and not _TESTS_FOR_NAN.search(sql):
+            yield _describe_nan_column(topic, NUMBER, nans)
+        if rounded:
+            yield f"{column} rounds {format_count(rounded, 'large integer')}; write try_cast({VALUE} as hugeint)"
+
+    def _bind(self, sql: str, parameters: Any) -> duckdb.DuckDBPyRelation:
+        result = self._connection.sql(sql, params=parameters)
+        _ = result.columns  # has DuckDB check all names now
+        return result
+
+    def _add_numbers(self) -> None:
+        for path, view in self._views.items():
+            is_plain = has_column(view.layout, VALUE) or not view.layout.columns
+            if is_plain and not has_column(view.layout, NUMBER):
+                create_view(self._connection, _free_path(path), corrections.with_number(view.rows, view.layout))
+                if has_column(view.layout, VALUE):
+                    self._with_number.append(path)
+
+
+def _shows_each_key(nodes: list[Node]) -> bool:
+    """Returns whether a query is grouped by key, so that its result shows which keys have no number."""
+    selects = [node for node in nodes if node.get("type") == "SELECT_NODE"]
+    if len(selects) != 1:
+        return False
+    (select,) = selects
+    is_grouped = len(select["group_sets"]) == 1 or select["aggregate_handling"] == "FORCE_AGGREGATES"
+    may_hide_keys = select["having"] or NUMBER in map(column_of, nodes_in(select["where_clause"]))
+    return is_grouped and not may_hide_keys and "_key" in map(column_of, select["select_list"])
+
+
+def _of_keys_with_numbers(rows: Rows) -> Rows:
+    keys = f"select distinct _key from ({rows.sql}) where {NUMBER} is not null"
+    sql = f"from ({rows.sql}) one semi join ({keys}) numeric_keys on one._key is not distinct from numeric_keys._key"
+    return Rows(sql, rows.parameters)
+
+
+def _describe_nan_column(topic: str, column: str, count: int) -> str:
+    written = column if column == NUMBER else identifier(column)
+    return _describe_nan(f"the column {column!r} of {topic}", written, count)
+
+
+def _describe_nan(subject: str, written: str, count: int) -> str:
+    return (
+        f"{subject} is NaN in {format_count(count, 'record')}, and NaN counts as greater than every number; "
+        f"add `where isfinite({written})`"
+    )
+
+
+def _free_path(path: TablePath) -> TablePath:
+    """Returns the path of a topic's view. DuckDB would look for `temp.hall1` among its temporary tables."""
+    if len(path) > 1 and path[0].casefold() in _NAMES_OF_DUCKDB:
+        return (f"topics of {path[0]}", *path[1:])
+    return path
+
+
+def _name(path: TablePath) -> str:
+    return ".".join(map(identifier, _free_path(path)))

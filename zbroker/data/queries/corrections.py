@@ -1,0 +1,160 @@
+"""The SQL that corrects stored columns while a query reads them, since files never change. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import Literal
+
+import msgspec
+
+from zbroker.data.archive.columns import PLAIN_TYPES, Column, ColumnType, Layout
+from zbroker.data.queries.statement import identifier, literal
+from zbroker.formats.record_json import VALUE
+
+QueryType = ColumnType | Literal["huge"]
+"""`huge` has unsigned numbers as signed integers of 128 bits, so that a difference may be negative."""
+
+NUMBER = "_number"
+"""The column that has `_value` as a double."""
+
+_INTEGERS = {"integer": "bigint", "unsigned": "ubigint"}
+_NUMBER = r'^\s*"?([-+]?(?:(?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d+)?|nan|NaN|inf|[iI]nfinity))"?\s*$'
+
+
+def has_column(layout: Layout, name: str) -> bool:
+    """Returns whether a field has a column whose name SQL takes for this lower-case name."""
+    return any(column.name.casefold() == name for column in layout.columns)
+
+
+def number_in(text: str) -> str:
+    """Returns an expression for the number in a text, or null. A cast alone would also take `1_0` and `INF`."""
+    return f"try_cast(regexp_extract({text}, {literal(_NUMBER)}, 1) as double)"
+
+
+def with_number(rows: str, layout: Layout) -> str:
+    """Returns rows with the column `_number`."""
+    # Older files have the byte order mark and the NULs that `plain_text` drops. A binary integer keeps its NULs.
+    is_binary = rf"regexp_full_match({VALUE}, if(strlen({VALUE}) in (4, 8), '[-0-9\s]+\x00\x00+', '.\x00+'))"
+    text = f"if(suffix({VALUE}, chr(0)) and not {is_binary}, rtrim({VALUE}, chr(0)), {VALUE})"
+    number = number_in(f"ltrim({text}, chr(65279))") if has_column(layout, VALUE) else "null::double"
+    return f"select *, {number} as {NUMBER} from ({rows})"
+
+
+def corrected_layout(layout: Layout, declared: Mapping[str, ColumnType]) -> Layout:
+    """Returns a layout with the types of the topic's present schema.
+
+    A double does not become an integer, which would lose older fractions. `json` also stands for several types.
+    Whether a column is unsigned or a time is left to `with_types`.
+    """
+    columns = []
+    for column in layout.columns:
+        wanted = declared.get(column.field, column.type)
+        if wanted != column.type:
+            wanted = PLAIN_TYPES.get(wanted, wanted)
+        is_kept = wanted == "json" or (column.type, wanted) == ("double", "integer")
+        columns.append(column if is_kept else msgspec.structs.replace(column, type=wanted))
+    return msgspec.structs.replace(layout, columns=tuple(columns))
+
+
+def corrected_rows(rows: str, stored: Layout, corrected: Layout, declared: Collection[str] = ()) -> str:
+    """Returns rows with the corrected types. Values move between their column and `_misfits`, and none is lost.
+
+    Args:
+        declared: the fields whose misfits are converted even if their column keeps its type.
+    """
+    nested = [identifier(column.name) for column in stored.columns if column.type == "json"]
+    if nested:
+        repairs = ", ".join(f"{_valid_json(name)} as {name}" for name in nested)
+        rows = f"select * replace ({repairs}) from ({rows})"
+    for old, new in zip(stored.columns, corrected.columns, strict=True):
+        if old != new:
+            rows = _with_type(rows, old, new.type)
+        elif old.field in declared and old.type != "json":
+            rows = _with_misfits(rows, old)
+    return rows
+
+
+def with_types(rows: str, layout: Layout, types: Mapping[str, QueryType]) -> tuple[str, Layout]:
+    """Returns rows and their layout with other types for some fields. A double among these has only whole numbers."""
+    columns = []
+    casts = []
+    for column in layout.columns:
+        name = identifier(column.name)
+        chosen = types.get(column.field, column.type)
+        wanted: ColumnType = "unsigned" if chosen == "huge" else chosen
+        if (column.type, wanted) == ("double", "integer"):
+            casts.append(f"try_cast({name} as bigint) as {name}")  # a row outside the query's period may have a NaN
+        elif wanted != column.type:
+            rows = _with_type(rows, column, wanted)
+        if chosen == "huge":
+            casts.append(f"{name}::hugeint as {name}")
+        columns.append(msgspec.structs.replace(column, type=wanted))
+    if casts:
+        rows = f"select * replace ({', '.join(casts)}) from ({rows})"
+    return rows, msgspec.structs.replace(layout, columns=tuple(columns))
+
+
+def may_add_misfits(stored: Layout, converted: Layout) -> bool:
+    """Returns whether a stored value may not fit its column's new type."""
+    changes = {(old.type, new.type) for old, new in zip(stored.columns, converted.columns, strict=True) if old != new}
+    return bool(changes - {("double", "integer")})
+
+
+def _misfit_of(column: Column) -> str:
+    """Returns an expression for a column's entry in `_misfits`, as JSON."""
+    pointer = "/" + column.field.replace("~", "~0").replace("/", "~1")
+    return f"json_extract(_misfits, {literal(pointer)})"
+
+
+def _with_type(rows: str, column: Column, wanted: ColumnType) -> str:
+    name = identifier(column.name)
+    if {column.type, wanted} == {"integer", "unsigned"}:  # much faster than by way of text
+        misfit = _converted(f"({_misfit_of(column)} ->> '$')", wanted)
+        return _with_value(rows, column, f"coalesce(try_cast({name} as {_INTEGERS[wanted]}), {misfit})")
+    stored = f"{name}::varchar"
+    if column.type == "time":  # as Protobuf's JSON has it, with 0, 3 or 6 decimals
+        text = f"strftime(make_timestamp(epoch_us({name})), '%Y-%m-%dT%H:%M:%S.%fZ')"
+        stored = rf"regexp_replace({text}, '(\.000)?000Z', 'Z')"
+    if column.type == "double":
+        stored = rf"regexp_replace({stored}, '\.0$', '')"
+    return _with_value(rows, column, _converted(f"coalesce({stored}, {_misfit_of(column)} ->> '$')", wanted))
+
+
+def _with_misfits(rows: str, column: Column) -> str:
+    """Returns rows in which a column also has the misfits that convert to its type, such as "2.55" among numbers."""
+    converted = _converted(f"({_misfit_of(column)} ->> '$')", column.type)
+    return _with_value(rows, column, f"coalesce({identifier(column.name)}, {converted})")
+
+
+def _with_value(rows: str, column: Column, value: str) -> str:
+    name = identifier(column.name)
+    # In a patch, null removes the entry.
+    patch = f"json_object({literal(column.field)}, {name})"
+    patched = f"nullif(json_merge_patch(coalesce(_misfits, '{{}}'), {patch})::varchar, '{{}}')"
+    misfits = f"if(({name} is null) = ({value} is null), _misfits, {patched})"
+    return f"select * replace ({value} as {name}, {misfits} as _misfits) from ({rows})"
+
+
+def _converted(text: str, wanted: ColumnType) -> str:
+    """Returns an expression for a text as another type; null if that would change the value."""
+    whole = rf"regexp_extract({text}, '^(-?\d+)(\.0*)?$', 1)"
+    match wanted:
+        case "double":
+            is_rounded = f"try_cast({whole} as hugeint) <> try_cast({number_in(text)} as hugeint)"
+            return f"if({is_rounded}, null, {number_in(text)})"
+        case "integer" | "unsigned":
+            return f"try_cast({whole} as {_INTEGERS[wanted]})"
+        case "time":
+            return f"try_cast({text} as timestamptz)"
+        case "boolean":
+            return f"(case {text} when 'true' then true when 'false' then false end)"
+    return text
+
+
+def _valid_json(name: str) -> str:
+    r"""Returns an expression that repairs older files, which have `\xb0` for a byte that is not UTF-8.
+
+    A control character, which JSON cannot contain, stands in for escaped backslashes meanwhile.
+    """
+    repaired = rf"replace(replace(replace({name}, '\\', chr(1)), '\x', '\\x'), chr(1), '\\')"
+    return rf"if(contains({name}, '\x'), {repaired}, {name})"

@@ -1,0 +1,138 @@
+"""Has DuckDB bind or compute single expressions of a query's syntax tree."""
+
+from __future__ import annotations
+
+import copy
+import json
+import re
+from collections.abc import Mapping
+from typing import Any
+
+import duckdb
+
+from zbroker.data.queries.statement import Node, nodes_in, syntax_tree
+
+CLOCK_NAMES = frozenset(("current_date", "current_timestamp", "localtimestamp"))
+"""DuckDB parses these names as columns, and reads the clock if there is no such column."""
+
+_CLOCK_FUNCTIONS = CLOCK_NAMES | {"now", "today", "ago", "get_current_timestamp", "current_localtimestamp"}
+_CLOCK_CALLS = sorted({*_CLOCK_FUNCTIONS, "age", "current_localtime", "get_current_time", "transaction_timestamp"})
+_CLOCK_WORDS = sorted({*CLOCK_NAMES, "current_time", "localtime"})
+_CLOCK_TEXT = re.compile(rf"\b(({'|'.join(_CLOCK_CALLS)})\s*\(|({'|'.join(_CLOCK_WORDS)})\b)", re.IGNORECASE)
+_PURE_FUNCTION = re.compile(
+    r"[-+*/]|\|\||to_\w+|make_\w+|date_?(add|trunc|part)|epoch\w*|trunc|strptime|timezone|time_bucket|last_day|year"
+)
+
+
+class Expressions:
+    """The expressions of one query.
+
+    Args:
+        parameters: the values for the query's placeholders.
+    """
+
+    def __init__(self, connection: duckdb.DuckDBPyConnection, parameters: Any = None) -> None:
+        self._connection = connection
+        pairs = parameters.items() if isinstance(parameters, Mapping) else enumerate(_listed(parameters), 1)
+        self._parameters = {str(name).casefold(): value for name, value in pairs}
+
+    def text(self, expression: Node) -> str:
+        """Returns an expression as SQL."""
+        tree = syntax_tree(self._connection, "select 1")
+        tree["statements"][0]["node"]["select_list"] = [expression | {"alias": ""}]
+        rows = self._connection.execute("select json_deserialize_sql(?)", [json.dumps(tree)]).fetchall()
+        return str(rows[0][0]).removeprefix("SELECT ")
+
+    def value(self, sql: str, expression: Node | list[Node]) -> Any:
+        """Returns the first value of a query that contains an expression's text; None if the query fails.
+
+        If the failure matters, the user's own query reports it.
+        """
+        try:
+            rows = self._connection.execute(sql, self.parameters_of(expression)).fetchall()
+        except duckdb.InterruptException:
+            raise
+        except duckdb.Error:
+            return None
+        return rows[0][0] if rows else None
+
+    def error(self, sql: str, expression: Node) -> duckdb.Error | None:
+        """Returns the error of a query that contains an expression's text; None if the query works."""
+        try:
+            self._connection.execute(sql, self.parameters_of(expression)).fetchall()
+        except duckdb.InterruptException:
+            raise
+        except duckdb.Error as error:
+            return error
+        return None
+
+    def parameters_of(self, expression: Node | list[Node]) -> dict[str, Any]:
+        """Returns the values for an expression's placeholders."""
+        used = {node["identifier"].casefold() for node in nodes_in(expression) if node.get("class") == "PARAMETER"}
+        return {name: value for name, value in self._parameters.items() if name in used}
+
+    def constant(self, expression: Node) -> Any:
+        """Returns a placeholder's value, or a literal's text."""
+        if expression["class"] == "PARAMETER":
+            return self._parameters.get(expression["identifier"].casefold())
+        return expression.get("literal", {}).get("text")
+
+    def time(self, expression: Node, suffix: str = "") -> int | None:
+        """Returns an expression's time in ms; None unless the time is known to be the same for all rows.
+
+        Args:
+            suffix: SQL that is applied to the expression first, such as a cast.
+        """
+        if not all(map(_is_constant, nodes_in(expression))):
+            return None
+        sql = f"select epoch_ms((({self.text(expression)}){suffix})::timestamptz)"
+        time: int | None = self.value(sql, expression)
+        return time
+
+
+def reads_clock(expression: Node) -> bool:
+    """Returns whether an expression's value depends on when the query runs."""
+    return any(function_of(node) in _CLOCK_FUNCTIONS or column_of(node) in CLOCK_NAMES for node in nodes_in(expression))
+
+
+def may_read_clock(sql: str) -> bool:
+    """Returns whether a query's result may depend on when it runs. The text decides, since a PIVOT has no tree."""
+    return _CLOCK_TEXT.search(sql) is not None
+
+
+def function_of(node: Node) -> str:
+    """Returns the name of the function or operator that a node calls, in lower case; empty for other nodes."""
+    return str(node.get("function_name", "")).lower()
+
+
+def column_of(node: Node) -> str:
+    """Returns the name of the column that a node refers to, in lower case; empty for other nodes."""
+    return str(node["column_names"][-1]).casefold() if node.get("class") == "COLUMN_REF" else ""
+
+
+def arguments_of(node: Node) -> list[Node]:
+    """Returns the arguments of a call."""
+    return [argument["expression"] for argument in node.get("arguments", ())]
+
+
+def unqualified(expression: Node) -> Node:
+    """Returns an expression without the names of tables before its columns."""
+    bare = copy.deepcopy(expression)
+    for column in filter(column_of, nodes_in(bare)):
+        del column["column_names"][:-1]
+    return bare
+
+
+def column_named(name: str) -> Node:
+    """Returns a node that refers to a column."""
+    return {"class": "COLUMN_REF", "type": "COLUMN_REF", "column_names": [name]}
+
+
+def _listed(parameters: Any) -> list[Any]:
+    return list(parameters) if isinstance(parameters, list | tuple) else []
+
+
+def _is_constant(node: Node) -> bool:
+    if node.get("class") == "FUNCTION":
+        return function_of(node) in _CLOCK_FUNCTIONS or bool(_PURE_FUNCTION.fullmatch(function_of(node)))
+    return node.get("class") in (None, "CONSTANT", "PARAMETER", "CAST", "TYPE") or column_of(node) in CLOCK_NAMES

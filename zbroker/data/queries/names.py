@@ -1,0 +1,92 @@
+"""Finds the topics that a query names, and explains a mistake in its syntax or its names."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+
+import duckdb
+
+from zbroker.data.queries.catalog import Catalog
+from zbroker.data.queries.expressions import Expressions
+from zbroker.data.queries.sql_errors import TypeMismatch, first_line, message_of, quoting_hints
+from zbroker.data.queries.statement import Node, TablePath, table_paths
+from zbroker.data.queries.topic_table import TopicTable
+from zbroker.errors import InvalidRequest, UnknownTopic
+from zbroker.shared.schemas.foreign_values import ADVICE
+from zbroker.shared.topics import closest_names
+
+NAMES_SHOWN = 50
+
+
+def check_syntax(connection: duckdb.DuckDBPyConnection, sql: str) -> None:
+    """Raises `InvalidRequest` if DuckDB cannot parse a query."""
+    try:
+        connection.extract_statements(sql)
+    except duckdb.ParserException as error:
+        raise InvalidRequest(message_of(error, quoting_hints(connection, sql))) from None
+
+
+def topics_by_path(connection: duckdb.DuckDBPyConnection, sql: str, topics: list[str]) -> dict[TablePath, str | None]:
+    """Returns the topic for each table that a query reads; None for a table that is no topic."""
+    paths = {path: _topic_at(path, topics) for path in table_paths(connection, sql, topics)}
+    _check_case(filter(None, paths.values()))
+    return paths
+
+
+@contextlib.contextmanager
+def explaining_topics(unknown: Sequence[TablePath], topics: list[str]) -> Iterator[None]:
+    """Raises `UnknownTopic` if DuckDB misses one of the tables that are no topics."""
+    try:
+        yield
+    except duckdb.CatalogException as error:
+        missing = [".".join(path) for path in unknown if ".".join(path) in str(error)]
+        if not missing:
+            raise
+        raise unknown_topic(missing[0], topics) from None
+
+
+def unknown_topic(name: str, topics: list[str]) -> UnknownTopic:
+    """Returns the error for a table that is no topic."""
+    return UnknownTopic(f"there is no topic {name!r}; choose one of {closest_names(name, topics)}")
+
+
+@contextlib.contextmanager
+def explaining_columns(
+    tables: Mapping[str, TopicTable], catalog: Catalog, nodes: list[Node], expressions: Expressions
+) -> Iterator[None]:
+    """Raises `InvalidRequest`, with the topics' columns or their types, if DuckDB cannot bind a query."""
+    try:
+        yield
+    except duckdb.BinderException as error:
+        if "column" not in first_line(error).lower():
+            mismatch = TypeMismatch(error, expressions, catalog.view_names())
+            raise InvalidRequest(mismatch.message(nodes)) from None
+        columns = [
+            f"; {topic} has the columns {listed(table.layout.star_names())}"
+            + (f"; {ADVICE[table.foreign_format]}" if table.foreign_format else "")
+            for topic, table in tables.items()
+        ]
+        raise InvalidRequest(first_line(error).rstrip("!.") + "".join(columns)) from None
+
+
+def listed(names: list[str]) -> str:
+    """Returns the first names as one text."""
+    more = f" and {len(names) - NAMES_SHOWN} more" if len(names) > NAMES_SHOWN else ""
+    return (", ".join(names[:NAMES_SHOWN]) or "(none)") + more
+
+
+def _topic_at(path: TablePath, topics: list[str]) -> str | None:
+    """Returns the topic that a table's name means. As in SQL, letter case counts only if it has to."""
+    name = ".".join(path)
+    if name in topics:
+        return name
+    similar = [topic for topic in topics if topic.casefold() == name.casefold()]
+    return similar[0] if len(similar) == 1 else None
+
+
+def _check_case(topics: Iterable[str]) -> None:
+    seen: dict[str, str] = {}
+    for topic in topics:
+        if seen.setdefault(topic.casefold(), topic) != topic:
+            raise InvalidRequest(f"DuckDB cannot tell {topic} from {seen[topic.casefold()]}; use two queries")

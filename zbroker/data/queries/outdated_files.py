@@ -1,0 +1,168 @@
+"""Finds the archived files whose columns were not filled with the topic's present schema, and decodes them again.
+
+A schema applies to stored records too, but a file never changes. So a query takes such a file's records from `_raw`,
+and treats them like records of the log.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import pyarrow as pa
+import pyarrow.compute as pc
+import pyarrow.parquet as pq
+
+from zbroker.base.text import format_count
+from zbroker.client.records import Record
+from zbroker.data.archive.columns import Layout
+from zbroker.data.archive.conversion import Converter
+from zbroker.data.archive.files import DataFile, Footer, schema_digest
+from zbroker.data.archive.folders import TopicFiles
+from zbroker.data.archive.log_reader import PIECE_BYTES, PIECE_RECORDS
+from zbroker.data.archive.store import ArchiveError
+from zbroker.data.queries.corrections import NUMBER
+from zbroker.data.queries.live_files import LiveFiles
+from zbroker.formats.record_json import VALUE
+from zbroker.formats.values import is_protobuf
+from zbroker.protocol.messages import TopicSchema
+
+_RECORD_COLUMNS = ("_offset", "_timestamp", "_raw_key", "_raw", "_headers")
+
+
+@dataclass
+class OutdatedFiles:
+    """The files that a query needs, and whose columns may differ from what the topic would answer.
+
+    Attributes:
+        schema: the topic's present schema, if it has a schema and the cluster answers.
+        decodable: the files whose records are decoded again.
+        copies: for each decoded file, the temporary files that the query reads in its place.
+        without_bytes, without_schema: the files whose stored columns have to do.
+        former_columns: the columns that keep their stored values, since the schema no longer has their fields.
+    """
+
+    schema: TopicSchema | None = None
+    decodable: list[DataFile] = field(default_factory=list)
+    copies: dict[DataFile, list[str]] = field(default_factory=dict)
+    without_bytes: list[DataFile] = field(default_factory=list)
+    without_schema: list[DataFile] = field(default_factory=list)
+    former_columns: set[str] = field(default_factory=set)
+
+    def decode(
+        self, archive: TopicFiles, file: DataFile, converter: Converter, declared: Collection[str], folder: Path
+    ) -> None:
+        """Copies a file's records into a temporary folder, with the `declared` fields of the present schema."""
+        layout = converter.layout
+        undeclared = [
+            column.name for column in layout.columns if column.field not in declared and column.field != VALUE
+        ]
+        (folder / file.name).mkdir(exist_ok=True)
+        with archive.reading(file.name) as source, contextlib.closing(LiveFiles(folder / file.name)) as copy:
+            kept = [name for name in undeclared if name in source.schema_arrow.names]
+            for piece in _pieces(source, [*_RECORD_COLUMNS, layout.arrival, *kept]):
+                first = 0
+                for table in converter.tables(_records(piece, layout, file.partition), file.generation):
+                    stored = piece.slice(first, len(table)).select(kept)
+                    copy.add(self._with_former_fields(table, stored))
+                    first += len(table)
+        self.copies[file] = copy.paths
+
+    def _with_former_fields(self, table: pa.Table, stored: pa.Table) -> pa.Table:
+        """Returns a table with stored values in place of its nulls, so that a removed field keeps its history."""
+        columns = dict(zip(table.column_names, table.columns, strict=True))
+        for name, values in zip(stored.column_names, stored.columns, strict=True):
+            decoded = columns.get(name, pa.nulls(len(table), values.type))
+            columns[name] = pc.coalesce(decoded, values)
+            if columns[name].null_count < decoded.null_count:
+                self.former_columns.add(name)
+        return pa.table(columns)
+
+    def notes(self, layout: Layout, is_used: Callable[[str], bool]) -> Iterator[str]:
+        """Yields what the user has to know about the columns that a query uses."""
+        uses_value = is_used(VALUE) or is_used(NUMBER)
+        uses_any = uses_value or any(is_used(column.name) for column in layout.columns)
+        # A map in MessagePack has the same fields with any schema.
+        if self.without_bytes and (uses_any if is_protobuf(self.schema) else uses_value):
+            yield _describe(self.without_bytes, layout, "--no-raw left no bytes to decode with the present schema")
+        if self.without_schema and uses_any:
+            yield _describe(self.without_schema, layout, "the query has no Protobuf schema from the cluster")
+        for name in sorted(filter(is_used, self.former_columns)):
+            yield f"the schema of {layout.topic} no longer has the field {name!r}, so only older files have its values"
+
+
+def find_outdated(
+    archive: TopicFiles,
+    partitions: Mapping[int, Sequence[DataFile]],
+    schema: TopicSchema | None,
+    is_needed: Callable[[DataFile], bool],
+) -> OutdatedFiles:
+    """Returns the outdated files among those that a query needs."""
+    found = OutdatedFiles(schema)
+    encoding = "json" if schema is None else schema.encoding
+    digest = schema_digest(schema)
+    for files in partitions.values():
+        if encoding == "json" and not _begins_or_ends_with_protobuf(archive, files):
+            continue  # which spares most topics a look into each file
+        for file in filter(is_needed, files):
+            footer = archive.footer(file)
+            if footer.encoding == "protobuf" and not is_protobuf(schema):
+                found.without_schema.append(file)
+            elif encoding != "json" and (footer.encoding, footer.schema_digest) != (encoding, digest):
+                with archive.reading(file.name) as source:
+                    if "_raw" in source.schema_arrow.names:
+                        found.decodable.append(file)
+                    elif not _has_only_json_objects(source, footer):
+                        found.without_bytes.append(file)
+    return found
+
+
+def _begins_or_ends_with_protobuf(archive: TopicFiles, files: Sequence[DataFile]) -> bool:
+    for file in {*files[:1], *files[-1:]}:
+        with contextlib.suppress(ArchiveError, OSError):  # only a query that needs the file fails
+            if archive.footer(file).encoding == "protobuf":
+                return True
+    return False
+
+
+def _has_only_json_objects(source: pq.ParquetFile, footer: Footer) -> bool:
+    """Returns whether all of a file's values are known to be JSON objects, which keep their fields with any schema."""
+    return footer.encoding != "protobuf" and VALUE not in source.schema_arrow.names
+
+
+def _pieces(source: pq.ParquetFile, columns: Sequence[str]) -> Iterator[pa.Table]:
+    """Yields those of some columns that a file has, in pieces of about the size in which the log is read."""
+    present = [name for name in columns if name in source.schema_arrow.names]
+    for number in range(source.num_row_groups):
+        group = source.read_row_group(number, present, use_threads=False)
+        step = min(PIECE_RECORDS, max(1, len(group) * PIECE_BYTES // group.nbytes))
+        for first in range(0, len(group), step):
+            yield group.slice(first, step)
+
+
+def _records(piece: pa.Table, layout: Layout, partition: int) -> list[Record]:
+    """Returns archived rows as the records that the log had."""
+    arrivals = piece[layout.arrival] if layout.arrival in piece.column_names else pa.nulls(len(piece))
+    headers = [
+        tuple((one["name"], one["value"]) for one in row) if row else () for row in piece["_headers"].to_pylist()
+    ]
+    rows = zip(
+        piece["_offset"].to_pylist(),
+        piece["_timestamp"].cast(pa.int64()).to_pylist(),
+        piece["_raw_key"].to_pylist(),
+        piece["_raw"].to_pylist(),
+        headers,
+        arrivals.cast(pa.int64()).to_pylist(),
+        strict=True,
+    )
+    return [Record(layout.topic, partition, *row) for row in rows]
+
+
+def _describe(files: Sequence[DataFile], layout: Layout, cause: str) -> str:
+    last_day = max(file.day for file in files)
+    return (
+        f"fields that the schema of {layout.topic} got later are null in {format_count(len(files), 'archived file')} "
+        f"up to {last_day}, since {cause}"
+    )

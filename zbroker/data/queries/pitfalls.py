@@ -1,0 +1,342 @@
+"""Finds valid SQL whose result is probably not what its author meant.
+
+The syntax tree gives the suspects. Each suspect is then tried on the topics' views, so that a note has a reason.
+"""
+
+from __future__ import annotations
+
+import copy
+import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+
+from zbroker.data.archive.columns import Layout
+from zbroker.data.queries.corrections import NUMBER, has_column, number_in
+from zbroker.data.queries.expressions import Expressions, arguments_of, column_named, column_of, function_of
+from zbroker.data.queries.joins import names_of_others
+from zbroker.data.queries.statement import Node, literal, nodes_in
+from zbroker.formats.record_json import VALUE
+
+SAMPLE_VALUES = 200
+"""Text counts as numbers if half of its first values, up to so many, are numbers."""
+
+_ORDERS_ARGUMENTS = re.compile(r"min|max|median|quantile(_disc)?|least|greatest")
+_ORDERS_SECOND_ARGUMENT = re.compile(r"arg_?(min|max)\w*|(min|max)_by")
+_INEQUALITY = re.compile(r"COMPARE_(LESS|GREATER)THAN\w*")
+_EQUALITIES = ("COMPARE_EQUAL", "COMPARE_NOTEQUAL")
+_FRACTIONS = ("DOUBLE", "FLOAT")
+_TEXTS = ("varchar", "text", "string")
+_TIME = re.compile(r"\d{4}-\d\d-\d\d([ T])\d\d")
+_ZONED_TIME = re.compile(r"\d{4}-\d\d-\d\d[ T][\d:.]+(Z|[-+][\d:]+)")
+_WITHOUT_ZONE = ("date", "timestamp", "datetime")
+_DATE = re.compile(r"(?:(?P<year>\d{4})|\d\d?)(?P<mark>[-./])\d\d?(?P=mark)(?(year)\d\d?|\d{4})(?!\d)")
+_WINTER_AND_SUMMER = "(select now() - to_months(months::integer) as moment from range(0, 12, 3) months(months))"
+
+
+class Pitfalls:
+    """Checks one query.
+
+    Args:
+        nodes: all nodes of the query's syntax tree.
+        views: the layout of each view, by the view's name in SQL.
+    """
+
+    def __init__(self, nodes: Sequence[Node], expressions: Expressions, views: Mapping[str, Layout]) -> None:
+        self._nodes = nodes
+        self._expressions = expressions
+        self._views = views
+        topics = [layout.topic for layout in views.values()]
+        self._others = {topic: names_of_others(nodes, topic, topics) for topic in topics}
+        selected = [one for node in nodes for one in node.get("select_list", ())]
+        self._aliases = {one["alias"].casefold(): one for one in selected if one["alias"]}
+
+    def notes(self) -> list[str]:
+        """Returns a note for each pitfall."""
+        about_texts = [*self._text_orders(), *self._text_times(), *self._ignored_zones(), *self._whole_texts()]
+        return list(dict.fromkeys([*about_texts, *self._divisions(), *self._rounded_decimals(), *self._buckets()]))
+
+    def compared_doubles(self, view: str, layout: Layout) -> list[Node]:
+        """Returns a view's doubles whose order decides something without a test for NaN: columns, and casts of text."""
+        found = []
+        for node in self._nodes:
+            operands = [self._expanded(one) for one in self._own_parts(self._operands(node, view, layout), layout)]
+            doubles = [part for part in nodes_in(operands) if self._may_be_nan(part, view, layout)]
+            tested = self._tested_for_nan(node, layout) if doubles else set()
+            found += [part for part in doubles if tested.isdisjoint({"*", *_columns_in(part)})]
+        return found
+
+    def _own_parts(self, operands: Iterable[Node], layout: Layout) -> Iterator[Node]:
+        """Yields expressions without the terms that come from other topics, as `b.v` in `a.w - b.v`."""
+        for operand in operands:
+            if not any(self._is_of_other_topic(node, layout) for node in filter(column_of, nodes_in(operand))):
+                yield operand
+            elif function_of(operand):
+                yield from self._own_parts(arguments_of(operand), layout)
+            elif not self._is_of_other_topic(operand, layout):
+                yield operand
+
+    def _may_be_nan(self, part: Node, view: str, layout: Layout) -> bool:
+        if column_of(part) in _columns_of_type(layout, "double"):
+            return True
+        texts = {"_misfits", *_columns_of_type(layout, "text", "json")}
+        is_cast_text = part.get("class") == "CAST" and not texts.isdisjoint(_columns_in(part))
+        if not is_cast_text and column_of(part) != NUMBER:
+            return False
+        # `try` refuses what cannot be counted row by row, such as an aggregate or a subquery.
+        sql = f"select typeof((select try({self._expressions.text(part)}) from {view} limit 0))"
+        return self._expressions.value(sql, part) in _FRACTIONS
+
+    def _operands(self, node: Node, view: str, layout: Layout) -> Iterator[Node]:
+        """Yields the expressions whose order decides a node's result, with each column of `columns(…)`."""
+        for operand in _ordered_by(node, layout):
+            if operand["class"] == "STAR":
+                sql = f"select list(column_name) from (describe select {self._expressions.text(operand)} from {view})"
+                yield from map(column_named, self._expressions.value(sql, operand) or ())
+            elif not self._is_of_other_topic(operand, layout):
+                yield operand
+
+    def _tested_for_nan(self, comparison: Node, layout: Layout) -> set[str]:
+        """Returns the columns that are tested for NaN, apart from tests that only fill another column of the result."""
+        tests = [node for node in self._nodes if function_of(node) in ("isnan", "isfinite")]
+        for node in self._nodes if tests else ():
+            selected = node.get("select_list", [])
+            if comparison in nodes_in(selected):
+                named = _columns_in(self._nodes[0])
+                unnamed = [one for one in selected if one["alias"].casefold() not in named]
+                others = list(nodes_in([one for one in unnamed if comparison not in nodes_in(one)]))
+                tests = [test for test in tests if not any(test is other for other in others)]
+        parts = nodes_in([self._expanded(test) for test in tests if not self._is_of_other_topic(test, layout)])
+        tested = {"*" if part.get("class") == "STAR" else column_of(part) for part in parts}
+        return tested | {NUMBER, VALUE} if tested & {NUMBER, VALUE} else tested
+
+    def _text_times(self) -> Iterator[str]:
+        for node in self._nodes:
+            if node.get("class") not in ("COMPARISON", "BETWEEN"):
+                continue
+            sides = [node[name] for name in ("left", "right", "input", "lower", "upper") if name in node]
+            limits = [side for side in sides if side["class"] in ("CONSTANT", "PARAMETER")]
+            constants = list(map(self._expressions.constant, limits))
+            operands = [side for side in sides if side not in limits]
+            if forms := _date_forms(constants):
+                yield from self._text_dates(operands, forms, is_ordered=node["type"] not in _EQUALITIES)
+            separators = _time_separators(constants)
+            if not separators and len(operands) < 2:
+                continue
+            for operand in operands:
+                own = _time_separators(self._samples(operand, "VARCHAR", "text", "json"))
+                if own and separators and len(own | separators) > 1:
+                    text = self._expressions.text(operand)
+                    remedy = f"write {text}::timestamptz" if limits else "cast both to timestamptz"
+                    yield f"{text} is text, so it is compared letter by letter with a time in another format; {remedy}"
+                separators |= own
+
+    def _text_dates(self, operands: Iterable[Node], limits: set[str], *, is_ordered: bool) -> Iterator[str]:
+        """Yields a note for each text whose dates differ in form from their limits, or do not sort by time."""
+        for operand in operands:
+            own = _date_forms(self._samples(operand, "VARCHAR", "text", "json"))
+            ends_with_year = any(not form.startswith("year") for form in own)
+            if own and (len(own | limits) > 1 or (is_ordered and ends_with_year)):
+                text = self._expressions.text(operand)
+                cast = f"strptime({text}, FORMAT)" if ends_with_year else f"{text}::timestamptz"
+                yield f"{text} is text, so its dates are compared letter by letter; write _timestamp, or {cast}"
+
+    def _ignored_zones(self) -> Iterator[str]:
+        """Yields a note for each text whose times are cast without their zone, if the query has another zone."""
+        for node in self._nodes:
+            wanted = node.get("type_expr", {}).get("type_name", "").lower()
+            if node.get("class") != "CAST" or wanted not in _WITHOUT_ZONE:
+                continue
+            times = list(filter(_ZONED_TIME.fullmatch, self._samples(node["child"], "VARCHAR", "text", "json")))
+            cells = f"(select unnest([{', '.join(map(literal, times))}]) as cell)"
+            differs = "try_cast(cell as timestamp) <> try_cast(cell as timestamptz)::timestamp"
+            if times and self._expressions.value(f"select bool_or({differs}) from {cells}", []):
+                text = self._expressions.text(node["child"])
+                yield (
+                    f"{text} is text with a zone, as in {times[0]}, and a cast to {wanted} ignores that zone; "
+                    f"for the query's time zone, write {text}::timestamptz::{wanted}"
+                )
+
+    def _whole_texts(self) -> Iterator[str]:
+        compared = [[node["left"], node["right"]] for node in self._nodes if node.get("type") in _EQUALITIES]
+        for node in nodes_in(compared):
+            operands = arguments_of(node) if function_of(node) in ("||", "concat") else []
+            if node.get("class") == "CAST" and node.get("type_expr", {}).get("type_name", "").lower() in _TEXTS:
+                operands = [node["child"]]
+            for written in operands:
+                operand = self._expanded(written)
+                cells = self._samples(written, "DOUBLE", "double") if column_of(operand) else []
+                if cells and all(cell.endswith(".0") for cell in cells):
+                    text = self._expressions.text(operand)
+                    yield f"{text} is a double, so it is compared as a text such as '{cells[0]}'; write {text}::bigint"
+
+    def _samples(self, written: Node, kind: str, *column_types: str) -> list[str]:
+        """Returns an expression's first values as text, if it has the SQL type `kind` and uses `column_types`."""
+        operand = self._expanded(written)
+        cells: list[str] = []
+        for view, layout in self._views.items():
+            if self._is_of_other_topic(written, layout):
+                continue
+            if _columns_in(operand) & _columns_of_type(layout, *column_types) and self._type(operand, view) == kind:
+                sql = f"select list(cell) from ({self._sample(operand, view)})"
+                cells += self._expressions.value(sql, operand) or []
+        return cells
+
+    def _sample(self, operand: Node, view: str) -> str:
+        text = self._expressions.text(operand)
+        return f"select ({text})::varchar as cell from {view} where ({text}) is not null limit {SAMPLE_VALUES}"
+
+    def _text_orders(self) -> Iterator[str]:
+        for view, layout in self._views.items():
+            texts = _columns_of_type(layout, "text", "json")
+            for node in self._nodes:
+                # Keys are names, so any order suits a list of keys.
+                suspects = texts | ({"_misfits"} if "modifiers" in node else {"_misfits", "_key"})
+                for written in self._operands(node, view, layout):
+                    operand = self._expanded(written)
+                    if not suspects.isdisjoint(map(column_of, nodes_in(operand))):
+                        yield from self._text_order(operand, view, layout)
+
+    def _is_of_other_topic(self, operand: Node, layout: Layout) -> bool:
+        """Returns whether each column of an expression has the name or alias of another topic before it."""
+        tables = {".".join(column["column_names"][:-1]).casefold() for column in filter(column_of, nodes_in(operand))}
+        return bool(tables) and tables <= self._others[layout.topic]
+
+    def _text_order(self, operand: Node, view: str, layout: Layout) -> Iterator[str]:
+        if self._type(operand, view) not in ("VARCHAR", "JSON"):
+            return
+        text = self._expressions.text(operand)
+        sample = self._sample(operand, view)
+        # Digits with a leading zero are a code.
+        is_numeric = f"count({number_in('cell')}) * 2 >= count(*) and not bool_and(regexp_matches(cell, '^0[0-9]'))"
+        if self._expressions.value(f"select {is_numeric} from ({sample})", operand):
+            is_plain = column_of(operand) == VALUE and not has_column(layout, NUMBER)
+            remedy = NUMBER if is_plain else f"try_cast({text} as double)"
+            yield (
+                f"{text} of {layout.topic} is text, so its numbers are compared letter by letter, and 9 is above 10; "
+                f"write {remedy} instead"
+            )
+
+    def _divisions(self) -> Iterator[str]:
+        rounded = [one for node in self._nodes if function_of(node) in ("floor", "trunc") for one in arguments_of(node)]
+        for node in self._nodes:
+            if function_of(node) not in ("//", "divide") or node in rounded:
+                continue
+            # In a join, no single view may have both arguments.
+            if any(self._has_type(part, "DOUBLE") for part in (node, *arguments_of(node))):
+                left, right = map(self._expressions.text, arguments_of(node))
+                yield f"{left} // {right} is not rounded, because it divides doubles; write trunc({left} / {right})"
+
+    def _rounded_decimals(self) -> Iterator[str]:
+        """Yields a note for whole numbers that turn a cast to DECIMAL into a double, since they are doubles here."""
+        for node in self._nodes:
+            operands = arguments_of(node) if function_of(node) in ("*", "+", "-") else []
+            decimals = [one for one in operands if self._is_cast_to_decimal(self._expanded(one))]
+            for operand in operands if decimals else ():
+                cells = self._samples(operand, "DOUBLE", "double")
+                if cells and all(cell.endswith(".0") for cell in cells):
+                    text = self._expressions.text(operand)
+                    yield (
+                        f"{text} is a double here, so its result with a decimal is not exact; "
+                        f"if it has only whole numbers, write {text}::bigint"
+                    )
+
+    def _is_cast_to_decimal(self, expression: Node) -> bool:
+        has_cast = any(part.get("type_expr", {}).get("type_name") == "DECIMAL" for part in nodes_in(expression))
+        return has_cast and any(str(self._type(expression, view)).startswith("DECIMAL") for view in self._views)
+
+    def _buckets(self) -> Iterator[str]:
+        for node in self._nodes:
+            if function_of(node) != "time_bucket" or len(arguments_of(node)) < 2:
+                continue
+            width, time, *options = arguments_of(node)
+            if options and not self._has_type(options[0], "INTERVAL"):  # a zone or an origin places the buckets
+                continue
+            call = f"time_bucket({self._expressions.text(width)}"
+            differs = f"{call}, moment)::timestamp <> {call}, moment::timestamp)"
+            is_shifted = self._expressions.value(f"select bool_or({differs}) from {_WINTER_AND_SUMMER}", width)
+            if is_shifted and self._has_type(time, "TIMESTAMP WITH TIME ZONE"):
+                yield (
+                    "time_bucket counts from midnight in UTC, not in the query's time zone; "
+                    f"write time_bucket(…, {self._expressions.text(time)}::timestamp), or use date_trunc"
+                )
+
+    def _has_type(self, expression: Node, name: str) -> bool:
+        return any(self._type(self._expanded(expression), view) == name for view in self._views)
+
+    def _type(self, expression: Node, view: str) -> object:
+        text = self._expressions.text(expression)
+        return self._expressions.value(f"select typeof((select {text} from {view} limit 0))", expression)
+
+    def _expanded(self, expression: Node, expanding: frozenset[str] = frozenset()) -> Node:
+        """Returns an expression in terms of a view's columns: without aliases, and without the names of tables."""
+        expanded = copy.deepcopy(expression)
+        for node in list(filter(column_of, nodes_in(expanded))):
+            name = column_of(node)
+            meant = self._aliases.get(name)
+            if meant is None or name in expanding or node in nodes_in(meant):
+                node["column_names"] = node["column_names"][-1:]
+            else:
+                node.clear()
+                node.update(self._expanded(meant, expanding | {name}))
+        return expanded
+
+
+def _time_separators(values: Iterable[object]) -> set[str]:
+    """Returns the characters between date and time, for those values that are times as text."""
+    return {found[1] for value in values if isinstance(value, str) and (found := _TIME.match(value))}
+
+
+def _date_forms(values: Iterable[object]) -> set[str]:
+    """Returns how those values begin that are dates as text.
+
+    >>> sorted(_date_forms(["2010/01/31 08:00", "31.1.2010", "1.2.3"]))
+    ['day.', 'year/']
+    """
+    dates = [found for value in values if isinstance(value, str) and (found := _DATE.match(value))]
+    return {("year" if date["year"] else "day") + date["mark"] for date in dates}
+
+
+def _columns_of_type(layout: Layout, *types: str) -> set[str]:
+    return {column.name.casefold() for column in layout.columns if column.type in types}
+
+
+def _columns_in(expression: Node) -> set[str]:
+    return set(filter(None, map(column_of, nodes_in(expression))))
+
+
+def _ordered_by(node: Node, layout: Layout) -> list[Node]:
+    """Returns the expressions whose order decides a node's result."""
+    if node.get("show_type") == "SUMMARY":
+        selected = (node.get("query") or {}).get("select_list", ())
+        return _without_stars(selected, layout)
+    if "modifiers" in node:
+        branches = [node] if "select_list" in node else [one for one in nodes_in(node) if "select_list" in one]
+        lists = [_without_stars(branch["select_list"], layout) for branch in branches]
+        orders = [order["expression"] for modifier in node["modifiers"] for order in modifier.get("orders", ())]
+        return [one for order in orders for selected in lists for one in _sort_keys(order, selected)]
+    if _ORDERS_ARGUMENTS.fullmatch(function_of(node)):
+        return arguments_of(node)
+    if _ORDERS_SECOND_ARGUMENT.fullmatch(function_of(node)):
+        return arguments_of(node)[1:2]
+    if node.get("class") == "COMPARISON" and _INEQUALITY.fullmatch(node["type"]):
+        return [node["left"], node["right"]]
+    if node.get("class") == "BETWEEN":
+        return [node["input"]]
+    if function_of(node):
+        return [order["expression"] for order in node.get("order_bys", node).get("orders", ())]
+    return []
+
+
+def _sort_keys(order: Node, selected: list[Node]) -> list[Node]:
+    """Returns what an entry of `order by` stands for. With `all`, the later columns only break ties."""
+    if order["class"] == "STAR":
+        return selected[:1]
+    if order.get("literal", {}).get("kind") == "INTEGER":
+        position = int(order["literal"]["text"])
+        return selected[position - 1 : position]
+    return [order]
+
+
+def _without_stars(selected: Sequence[Node], layout: Layout) -> list[Node]:
+    names = layout.star_names()
+    columns = list(map(column_named, names))
+    return [column for one in selected for column in (columns if one["class"] == "STAR" else [one])]

@@ -1,0 +1,176 @@
+"""Finds which of a topic's records a query asks for. The files to read, the counts and the notes all follow from that.
+
+A scope may be too wide, since DuckDB still applies the query. So whatever is not understood here sets no limit.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any, NamedTuple
+
+from zbroker.client.periods import ALWAYS, EARLIEST, LATEST, Period
+from zbroker.data.queries.expressions import CLOCK_NAMES, Expressions, column_of, function_of, reads_clock
+from zbroker.data.queries.joins import is_filtered, table_of, without_other_branches
+from zbroker.data.queries.statement import Node, nodes_in
+
+MARGIN_MS = 2 * 86_400_000
+"""Around the period whose files are read. A local time may occur twice, and a result may be fetched in another zone."""
+
+_PLACES = frozenset(("_timestamp", "_key", "_partition"))
+_TIME_TYPES = ("date", "timestamp", "timestamptz")
+_LEFT_IS_LATER = ("COMPARE_EQUAL", "COMPARE_GREATERTHAN", "COMPARE_GREATERTHANOREQUALTO")
+_LEFT_IS_EARLIER = ("COMPARE_EQUAL", "COMPARE_LESSTHAN", "COMPARE_LESSTHANOREQUALTO")
+
+
+class Rows(NamedTuple):
+    """A query, and the values for its placeholders."""
+
+    sql: str
+    parameters: dict[str, Any]
+
+
+class Scope:
+    """The period, the partitions and the keys for which a query needs a topic's records.
+
+    Args:
+        nodes: all nodes of the query's tree.
+        is_fetched_now: if False, the clock gives `file_period` no end, since the result may be computed days later.
+
+    Attributes:
+        conditions: those on time, key and partition which hold for each of the topic's rows that matters.
+        period: what these conditions select now.
+        file_period: the timestamps whose files are read.
+        partner_periods: if `period` has no start, the other periods in which a join may look for matches.
+    """
+
+    def __init__(self, nodes: Sequence[Node], topic: str, expressions: Expressions, *, is_fetched_now: bool) -> None:
+        self._expressions = expressions
+        self._clock_names = CLOCK_NAMES - _aliases(nodes)
+        self.conditions = _own_conditions(nodes, topic, self._clock_names)
+        self.period = ALWAYS
+        self.file_period = ALWAYS
+        for limit, bound in self._limits(self.conditions):
+            self.period &= limit
+            if limit.until == LATEST:
+                self.file_period &= Period(limit.since - MARGIN_MS, LATEST)
+            elif is_fetched_now or not reads_clock(bound):
+                self.file_period &= Period(EARLIEST, limit.until + MARGIN_MS)
+        self.partner_periods: list[Period] = []
+        if nodes and self.period.since == EARLIEST:
+            related = nodes_in(without_other_branches(nodes, topic))
+            clauses = [node[part] for node in related for part in ("where_clause", "condition") if node.get(part)]
+            operands = _operands(clauses, "CONJUNCTION_AND", "CONJUNCTION_OR")
+            self.partner_periods = [limit for limit, _ in self._limits(operands)]
+
+    def excludes(self, partition: int) -> bool:
+        """Returns whether the query is known to select no row of a partition."""
+        expressions = self._expressions
+        row = f"(select {partition} as _partition)"
+        return any(
+            expressions.value(f"select count(*) from {row} where {expressions.text(condition)}", condition) == 0
+            for condition in self.conditions
+            if _columns_in(condition) == {"_partition"}
+        )
+
+    def narrowed(self, rows: str) -> Rows:
+        """Returns those of the topic's rows that are in the scope."""
+        expressions = self._expressions
+        used: list[Node] = []
+        for condition in self.conditions:
+            # In the query, another condition may guard this condition against errors, or define its names.
+            limited = f"select * from ({rows}) where try({expressions.text(condition)})"
+            if expressions.value(f"select count(*) from ({limited} limit 0)", [*used, condition]) is not None:
+                rows = limited
+                used.append(condition)
+        return Rows(rows, expressions.parameters_of(used))
+
+    def _limits(self, conditions: Iterable[Node]) -> Iterator[tuple[Period, Node]]:
+        """Yields a period with one open end for each comparison of `_timestamp` with a constant, and the constant."""
+        for earlier, later, is_strict in _ordered_pairs(conditions):
+            if equal := self._equal_times(later, earlier):
+                yield Period(equal.stop if is_strict else equal.start, LATEST), earlier
+            if equal := self._equal_times(earlier, later):
+                # A date is less than its own noon.
+                is_excluded = is_strict and self._expressions.time(later) == equal.start
+                yield Period(EARLIEST, equal.start if is_excluded else equal.stop), later
+
+    def _equal_times(self, timestamp: Node, limit: Node) -> range | None:
+        """Returns the times at which `_timestamp` or its cast equals a constant; None for other expressions."""
+        cast = "timestamptz"
+        if timestamp["type"] == "OPERATOR_CAST":
+            cast = str(timestamp.get("type_expr", {}).get("type_name", "")).lower()
+            timestamp = timestamp["child"]
+        if column_of(timestamp) != "_timestamp" or cast not in _TIME_TYPES or _columns_in(limit) - self._clock_names:
+            return None
+        start = self._expressions.time(limit, f"::{cast}")
+        if start is None:
+            return None
+        stop = self._expressions.time(limit, "::date + 1") if cast == "date" else start + 1
+        return None if stop is None else range(start, stop)
+
+
+def _own_conditions(nodes: Sequence[Node], topic: str, clock_names: frozenset[str]) -> list[Node]:
+    """Returns the parts of a `where` clause that select a topic's rows by their places, without the table's name."""
+    table = _only_use(nodes, topic)
+    if table is None:
+        return []
+    select = next((one for one in nodes if one.get("where_clause") and is_filtered(table, one["from_table"])), None)
+    if select is None:
+        return []
+    name = (table["alias"] or table["qualified_name"]["path"][-1]).casefold()
+    # A bare `_timestamp` is this table's or ambiguous, unless other tables are joined by that column.
+    merges = [
+        one for one in nodes_in(select["from_table"]) if one.get("using_columns") or one.get("ref_type") == "NATURAL"
+    ]
+    owns_bare_names = all(any(one is table for one in nodes_in(merge)) for merge in merges)
+    known = {(name, place) for place in _PLACES} | {(clock,) for clock in clock_names}
+    known |= {(place,) for place in _PLACES if owns_bare_names}
+    conditions = []
+    for condition in _operands([copy.deepcopy(select["where_clause"])], "CONJUNCTION_AND"):
+        columns = list(filter(column_of, nodes_in(condition)))
+        paths = {tuple(part.casefold() for part in column["column_names"]) for column in columns}
+        if paths <= known and not any(map(table_of, nodes_in(condition))):
+            for column in columns:
+                del column["column_names"][:-1]
+            conditions.append(condition)
+    return conditions
+
+
+def _only_use(nodes: Sequence[Node], topic: str) -> Node | None:
+    """Returns the node that names a topic, unless the query reads the topic twice or renames its columns."""
+    if any(node.get("sample") or function_of(node) in ("query", "query_table") for node in nodes):
+        return None
+    uses = [node for node in nodes if f".{table_of(node)}".endswith(f".{topic.casefold()}")]  # also `main.readings`
+    return uses[0] if len(uses) == 1 and not uses[0]["column_name_alias"] else None
+
+
+def _aliases(nodes: Sequence[Node]) -> set[str]:
+    return {str(name).casefold() for node in nodes for name in (node.get("alias"), *node.get("column_name_alias", ()))}
+
+
+def _columns_in(expression: Node) -> set[str]:
+    return set(map(column_of, nodes_in(expression))) - {""}
+
+
+def _operands(conditions: Sequence[Node], *conjunctions: str) -> Iterator[Node]:
+    """Yields the conditions that conjunctions of some types combine, at any depth."""
+    for condition in conditions:
+        if condition.get("type") in conjunctions:
+            yield from _operands(condition["children"], *conjunctions)
+        else:
+            yield condition
+
+
+def _ordered_pairs(conditions: Iterable[Node]) -> Iterator[tuple[Node, Node, bool]]:
+    """Yields pairs of expressions of which the first is at most the second, and whether the first has to be less."""
+    for condition in conditions:
+        kind = condition.get("type")
+        is_strict = kind in ("COMPARE_LESSTHAN", "COMPARE_GREATERTHAN")
+        if kind == "COMPARE_BETWEEN":
+            yield condition["lower"], condition["input"], False
+            yield condition["input"], condition["upper"], False
+        if kind in _LEFT_IS_EARLIER:
+            yield condition["left"], condition["right"], is_strict
+        if kind in _LEFT_IS_LATER:
+            yield condition["right"], condition["left"], is_strict

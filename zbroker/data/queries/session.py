@@ -1,0 +1,351 @@
+"""Runs one query: finds its topics, loads them, and hands the query to DuckDB."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import shutil
+import tempfile
+import weakref
+from collections import Counter
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import duckdb
+
+from zbroker.base.text import command_line, format_count
+from zbroker.client.admin.batch_client import BatchClient
+from zbroker.client.periods import ALWAYS, Period
+from zbroker.data.archive.conversion import NO_COLUMN, describe_misfits
+from zbroker.data.archive.folders import TopicArchive, archived_topics, check_archive, open_store
+from zbroker.data.archive.gaps import describe_gaps
+from zbroker.data.archive.store import ArchiveError, Store
+from zbroker.data.queries import basis, parts_column
+from zbroker.data.queries.binding import Binder, Input
+from zbroker.data.queries.catalog import Catalog, View
+from zbroker.data.queries.checked_files import CheckedFiles
+from zbroker.data.queries.corrections import has_column, may_add_misfits
+from zbroker.data.queries.expressions import CLOCK_NAMES, Expressions
+from zbroker.data.queries.joins import join_notes, names_of_others
+from zbroker.data.queries.names import check_syntax, explaining_columns, explaining_topics, listed, topics_by_path
+from zbroker.data.queries.replaced_rows import has_repeated_updates, newest_files_have
+from zbroker.data.queries.scope import Rows, Scope
+from zbroker.data.queries.sql_errors import first_line, message_of
+from zbroker.data.queries.statement import (
+    Node,
+    may_use,
+    syntax_nodes,
+    uses_positions,
+    without_columns_of,
+)
+from zbroker.data.queries.topic_table import (
+    OnProgress,
+    Selection,
+    TableLoader,
+    TopicTable,
+    describe_outage,
+    load_tables,
+)
+from zbroker.data.queries.views import needed_files, select_records, with_arrival_if_named
+from zbroker.data.queries.zone_names import set_named_zone
+from zbroker.errors import InvalidRequest, ZBrokerError
+from zbroker.formats.record_json import VALUE
+from zbroker.formats.row_versions import UPDATE_HEADER
+from zbroker.shared.schemas.foreign_values import ADVICE
+
+MEMORY_BYTES = 512 << 20
+LARGE_PART_BYTES = 16 << 10
+"""Above this size of a message's further parts, a query has one thread, since each thread holds its own rows."""
+
+_SHOW_TABLES = re.compile(r"\s*show\s+(all\s+)?tables\s*;?\s*", re.IGNORECASE)
+_NAMES_TIMESTAMP = re.compile(r"\b_timestamp\b", re.IGNORECASE)
+_ARCHIVE_ERROR = re.compile(r"\bArchiveError: (.*?; (?:restore or remove it|run the query again))", re.DOTALL)
+"""DuckDB passes on only the text of an error in `CheckedFiles`."""
+
+
+class QuerySession:
+    """A database in memory, with a temporary folder for live records and for what DuckDB spills.
+
+    Args:
+        archive: a location that `check_location` has passed, or None.
+        memory: the bytes above which DuckDB spills.
+        note: gets what the user has to know about the result.
+
+    Attributes:
+        part_bytes: about how large the further parts of a message get, as far as the query may use those parts.
+    """
+
+    def __init__(
+        self,
+        archive: str | None,
+        selection: Selection,
+        *,
+        time_zone: str | None,
+        memory: int | None,
+        note: Callable[[str], None],
+        on_progress: OnProgress,
+    ) -> None:
+        self._store = None if archive is None else open_archive(archive)
+        self.part_bytes = 0
+        self._selection = selection
+        self._on_note = note
+        self._notes: list[str] = []
+        self._views: dict[str, View] = {}
+        self._nodes: list[Node] = []
+        self._scopes: dict[str, Scope] = {}
+        self._on_progress = on_progress
+        self._tables: dict[str, TopicTable] = {}
+        self._folder = Path(tempfile.mkdtemp(prefix="zbroker-query-"))
+        self._checked_files = CheckedFiles()
+        self.connection = connect(self._folder, memory or MEMORY_BYTES, self._checked_files)
+        self._remove_folder = weakref.finalize(self.connection, shutil.rmtree, self._folder, ignore_errors=True)
+        self._catalog = Catalog(self.connection)
+        set_named_zone(self.connection, time_zone or "local", self._note)
+
+    def run(
+        self, client: BatchClient, sql: str, parameters: Any = None, *, is_fetched_now: bool = False
+    ) -> duckdb.DuckDBPyRelation:
+        """Reads the query's topics, and returns its result, which DuckDB computes when it is fetched."""
+        with explaining_errors():
+            check_syntax(self.connection, sql)  # a syntax error does not wait for the cluster
+        if self._selection.period.since > self._selection.period.until:
+            self._note("the period has no records, because it ends before it begins; swap its two times")
+        live = self._live_topics(client)
+        archived = [] if self._store is None else archived_topics(self._store)
+        topics = sorted({*(live or ()), *archived})
+        if _SHOW_TABLES.fullmatch(sql):
+            return self.connection.sql("select unnest(?::varchar[]) as name", params=[topics])
+        with explaining_errors():
+            paths = topics_by_path(self.connection, sql, topics)
+            expressions = Expressions(self.connection, parameters)
+            self._nodes = syntax_nodes(self.connection, sql)
+            names = list(dict.fromkeys(filter(None, paths.values())))
+            self._scopes = {
+                name: Scope(self._nodes, name, expressions, is_fetched_now=is_fetched_now) for name in names
+            }
+            loaders = [self._loader(topic, client, live) for topic in names]
+            self._tables = dict(zip(names, load_tables(client, loaders), strict=True))
+            inputs = {name: Input(self._tables[name], self._select(name, sql), self._period_of(name)) for name in names}
+            binder = Binder(self._catalog, expressions, {path: topic for path, topic in paths.items() if topic}, inputs)
+            unknown = [path for path, topic in paths.items() if topic is None]
+            with (
+                explaining_topics(unknown, topics),
+                explaining_columns(self._tables, self._catalog, self._nodes, expressions),
+            ):
+                result = binder.bind(sql, self._nodes, parameters)
+            self._views = binder.views
+            for note in dict.fromkeys([*binder.notes, *self._catalog.notes(sql, parameters, self._scopes)]):
+                self._note(note)
+            self._report_joins()
+            for name, table in self._tables.items():
+                if self._store is not None and name not in archived and not table.is_whole_in_log:
+                    self._note(f"the archive has no files of {name}, so only the cluster answers")
+                self._report(table, without_columns_of(sql, names_of_others(self._nodes, name, names)))
+        return result
+
+    def find_basis(self) -> basis.Basis:
+        """Returns what the answer rests on. This takes another scan of the period's timestamps."""
+        topics = []
+        with explaining_errors():
+            for name, table in self._tables.items():
+                rows = self._queried_rows(name)
+                records = basis.count_records(self.connection, rows)
+                unreadable = basis.count_unreadable(self.connection, rows, table.layout)
+                misfits = dict(self._count_misfits(table))
+                topics.append(basis.TopicBasis(name, *records, unreadable, misfits, tuple(table.gaps), table.is_live))
+            return basis.basis_of(self.connection, topics, self._notes)
+
+    def close(self) -> None:
+        """Frees everything now. Otherwise that happens when the result is no longer used."""
+        self.connection.close()
+        self._remove_folder()
+
+    def _note(self, note: str) -> None:
+        self._notes.append(note)
+        self._on_note(note)
+
+    def _live_topics(self, client: BatchClient) -> list[str] | None:
+        """Returns the cluster's topics, or None if only the archive can answer."""
+        try:
+            return [topic.name for topic in client.metadata().topics]
+        except ZBrokerError as error:
+            if self._store is None or not error.retriable:
+                raise
+            self._note(describe_outage("all topics", str(error)))
+            return None
+
+    def _loader(self, topic: str, client: BatchClient, live: list[str] | None) -> TableLoader:
+        files = self._files_of(topic)
+        is_live = live is not None and topic in live
+        if live is not None and not is_live:
+            self._note(f"only the archive answers for {topic}, which the cluster lacks or this user may not read")
+        folder = Path(tempfile.mkdtemp(dir=self._folder))
+        scope = self._scopes[topic]
+        return TableLoader(topic, client if is_live else None, files, self._selection, scope, folder, self._on_progress)
+
+    def _period_of(self, topic: str) -> Period:
+        """Returns the period outside which the query selects no row of a topic."""
+        columns = {column.name.casefold() for table in self._tables.values() for column in table.layout.columns}
+        return ALWAYS if columns & CLOCK_NAMES else self._scopes[topic].file_period  # a field may hide the clock
+
+    def _select(self, topic: str, sql: str) -> str:
+        """Returns the query for a topic's rows. They have `_frames` if records have further parts, or it is named."""
+        period = self._period_of(topic)
+        files = self._files_of(topic)
+        table = self._tables[topic]
+        rows = select_records(self.connection, self._checked_files, table, files, self._selection, period)
+        rows = with_arrival_if_named(rows, table.layout, sql)
+        if not (may_use(sql, parts_column.column_name(table.layout)) or uses_positions(self._nodes)):
+            return rows  # which spares a look into each file
+        sizes = [table.part_bytes]
+        if files is not None:
+            sizes.append(parts_column.archived_part_bytes(files, needed_files(table, files, self._selection, period)))
+        found = [size for size in sizes if size is not None]
+        self.part_bytes = max([self.part_bytes, *found])
+        if self.part_bytes > LARGE_PART_BYTES:
+            self.connection.execute("set threads = 1")
+        if found or parts_column.is_named(sql, table.layout):
+            return parts_column.with_parts(rows, table.layout)
+        return rows
+
+    def _queried_rows(self, topic: str) -> Rows:
+        return self._scopes[topic].narrowed(self._views[topic].rows)
+
+    def _files_of(self, topic: str) -> TopicArchive | None:
+        return None if self._store is None else TopicArchive(self._store, topic)
+
+    def _count_misfits(self, table: TopicTable) -> Counter[str]:
+        is_corrected = may_add_misfits(table.layout, self._views[table.layout.topic].layout)
+        if not is_corrected and not table.misfits and not any(file.has_misfits for file in table.archived):
+            return Counter()
+        return basis.count_misfits(self.connection, self._queried_rows(table.layout.topic), table.layout)
+
+    def _report_joins(self) -> None:
+        newest_only = [name for name, table in self._tables.items() if table.is_newest_only]
+        for note in join_notes(self._nodes, self._tables, newest_only, has_start=self._selection.since is not None):
+            self._note(note)
+
+    def _report(self, table: TopicTable, sql: str) -> None:
+        layout = self._views[table.layout.topic].layout
+        for note in (*table.notes, *describe_gaps(layout.topic, table.gaps)):
+            self._note(note)
+        if table.unanswered:
+            places = listed([f"{layout.topic}/{number}" for number in table.unanswered])
+            self._note(describe_outage(places, table.unanswered[min(table.unanswered)]))
+        if table.lost and (count := basis.count_lost(self.connection, self._queried_rows(layout.topic), table.lost)):
+            self._note(
+                f"the archive supplies {format_count(count, 'value')} that {layout.topic} lost when it was restored or "
+                "created again; for the topic's own values, query without the archive"
+            )
+        self._report_deleted(table)
+        self._report_updates(table)
+        self._report_changes(table, sql)
+        self._report_window_ends(layout.topic, sql)
+        is_by_position = uses_positions(self._nodes)
+        uses_fields = is_by_position or any(may_use(sql, name) for name in basis.field_columns(layout))
+        may_miss = uses_fields and has_column(layout, VALUE)
+        if may_miss and (count := basis.count_unreadable(self.connection, self._queried_rows(layout.topic), layout)):
+            self._note(
+                f"all fields are null in {format_count(count, 'record')} of {layout.topic} whose value cannot be read "
+                "as an object; _value has the text"
+            )
+        for note in table.outdated.notes(layout, lambda name: is_by_position or may_use(sql, name)):
+            self._note(note)
+        for name, count in sorted(self._count_misfits(table).items()):
+            if name == NO_COLUMN or is_by_position or may_use(sql, name):
+                self._note(describe_misfits(layout, name, count))
+        for column in layout.columns:
+            if column.name != column.field and may_use(sql, column.field):
+                self._note(f"the field {column.field!r} of {layout.topic} is in the column {column.name!r}")
+
+    def _report_updates(self, table: TopicTable) -> None:
+        if self._selection.all_versions or table.is_newest_only or table.is_table:
+            return
+        topic = table.layout.topic
+        has_updates = table.has_updates
+        if not has_updates and (files := self._files_of(topic)) is not None:
+            needed = needed_files(table, files, self._selection, self._scopes[topic].file_period)
+            with contextlib.suppress(OSError):  # the query itself reports a file that it cannot read
+                has_updates = newest_files_have(files, needed, UPDATE_HEADER)
+        if has_updates and has_repeated_updates(self.connection, self._queried_rows(topic)):
+            self._note(
+                f"each update of a total in {topic} is a row, so sums and rankings include outdated values; for the "
+                "present values, change .to() to .to_table() in the app, or for the history, add --all-versions"
+            )
+
+    def _report_changes(self, table: TopicTable, sql: str) -> None:
+        # A query that shows or names the kind of change is meant to see changes.
+        if self._selection.all_versions or table.is_newest_only or may_use(sql, "op"):
+            return
+        topic = table.layout.topic
+        if basis.has_debezium_changes(self.connection, self._queried_rows(topic), table.layout):
+            self._note(
+                f"each change in {topic} is a row, so counts and sums include outdated rows: {ADVICE['envelope']}"
+            )
+
+    def _report_window_ends(self, topic: str, sql: str) -> None:
+        is_by_time = self._selection.period != ALWAYS or _NAMES_TIMESTAMP.search(sql)
+        # Not only the rows that `where` selects count, since it may miss a result for this very reason.
+        if is_by_time and basis.has_window_ends(self.connection, *self._views[topic]):
+            self._note(
+                f"results in {topic} have their window's end as _timestamp, so a day's result is found under the next "
+                'day; write to_timestamp(start / 1000) for its start, or give the app\'s window timestamp="start"'
+            )
+
+    def _report_deleted(self, table: TopicTable) -> None:
+        topic = table.layout.topic
+        if self._store is None or not table.deleted:
+            return
+        if count := basis.count_lost(self.connection, self._queried_rows(topic), table.deleted):
+            command = command_line("topic purge-deleted", topic, archive=self._store.location)
+            self._note(
+                f"the query includes {format_count(count, 'record')} of a deleted topic that was also called {topic}; "
+                f"only if those records are wrong, as after a mistaken import, delete them for good with `{command}`"
+            )
+
+
+def connect(folder: Path, memory: int, checked_files: CheckedFiles) -> duckdb.DuckDBPyConnection:
+    """Returns a database in memory that can read an archive's files, and spills to a folder."""
+    connection = duckdb.connect(
+        config={
+            "autoinstall_known_extensions": False,
+            "autoload_known_extensions": False,
+            "enable_external_file_cache": False,
+            "memory_limit": f"{memory}B",
+            "temp_directory": str(folder / "spilled"),
+        }
+    )
+    connection.register_filesystem(checked_files)
+    prepare_connection(connection)
+    return connection
+
+
+def prepare_connection(connection: duckdb.DuckDBPyConnection) -> None:
+    """Keeps a connection from taking Python's variables for tables, and from drawing a progress bar."""
+    connection.execute("set python_enable_replacements = false")
+    # In a notebook without ipywidgets, the bar is off, and DuckDB refuses to set it.
+    with contextlib.suppress(duckdb.InvalidInputException):
+        connection.execute("set enable_progress_bar = false")
+
+
+@contextlib.contextmanager
+def explaining_errors() -> Iterator[None]:
+    """Turns DuckDB's errors into zbroker's."""
+    try:
+        yield
+    except duckdb.InterruptException:
+        raise KeyboardInterrupt from None
+    except duckdb.OutOfMemoryException as error:
+        raise InvalidRequest(f"{first_line(error)}; give the query more with --memory") from None
+    except duckdb.Error as error:
+        if found := _ARCHIVE_ERROR.search(str(error)):
+            raise ArchiveError(found[1]) from None
+        raise InvalidRequest(message_of(error)) from None
+
+
+def open_archive(location: str) -> Store:
+    """Returns an archive's store, or raises `ArchiveError`."""
+    store = open_store(location)
+    check_archive(store)
+    return store

@@ -1,0 +1,170 @@
+"""The database with a process's copies of topics. It is thrown away at the end, and its SQL reaches no other file."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import itertools
+import os
+import re
+import shutil
+import tempfile
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+
+import duckdb
+
+from zbroker.base.local_state import local_state_folder
+from zbroker.base.system.locks import lock_file
+from zbroker.data.queries.session import explaining_errors, prepare_connection
+from zbroker.data.queries.statement import literal
+from zbroker.errors import InvalidRequest
+
+MEMORY_BYTES = 192 << 20
+SPILL_MAX = "2GiB"
+RUN_MAX_S = 60.0
+_PREFIX = "view-cache-"
+_REWRITTEN = range(1000, 500_000)
+"""Sizes of tables, with their deleted rows. DuckDB frees such rows only by merging groups of 122,880 rows."""
+
+
+class Cache:
+    """The database, in a folder of its own.
+
+    Args:
+        memory: the bytes above which DuckDB uses files.
+        reads_files: whether SQL may read other files, as it may in `zbroker query`.
+
+    Attributes:
+        connection: for the copies.
+    """
+
+    def __init__(self, memory: int | None, *, reads_files: bool = False) -> None:
+        self.memory = memory or MEMORY_BYTES
+        self._stack = contextlib.ExitStack()
+        self.folder = self._stack.enter_context(_own_folder())
+        self._numbers = itertools.count(1)
+        self.connection = duckdb.connect(
+            config={
+                "autoinstall_known_extensions": False,
+                "autoload_known_extensions": False,
+                "memory_limit": f"{self.memory}B",
+                "temp_directory": str(self.folder / "spilled"),
+                "max_temp_directory_size": SPILL_MAX,
+                "threads": 1,  # the calling thread does all the work, so its CPU time sets the pace
+            }
+        )
+        self._connections = [self.connection]
+        prepare_connection(self.connection)
+        file = literal(str(self.folder / "cache.db"))
+        self.connection.execute(f"attach {file} as \"zbroker cache\" (recovery_mode 'no_wal_writes')")
+        if not reads_files:
+            self.connection.execute("set enable_external_access = false")
+
+    def connect(self) -> duckdb.DuckDBPyConnection:
+        """Returns a connection with its own names of tables, and its own time zone."""
+        connection = self.connection.cursor()
+        prepare_connection(connection)
+        name = f'"zbroker names {next(self._numbers)}"'
+        connection.execute(f"attach ':memory:' as {name}; use {name}")
+        self._connections.append(connection)
+        return connection
+
+    def new_table_name(self) -> str:
+        """Returns an unused name for a table in the file."""
+        return f'"zbroker cache".main.t{next(self._numbers)}'
+
+    @functools.cached_property
+    def aggregates(self) -> frozenset[str]:
+        """The names of the aggregate functions, and of the macros that call such a function."""
+        sql = "select distinct function_name, function_type, macro_definition from duckdb_functions()"
+        functions = self.connection.execute(sql).fetchall()
+        names = {name for name, kind, _ in functions if kind == "aggregate"}
+        calls = [(name, re.findall(r'(\w+)"?\(', body)) for name, kind, body in functions if kind == "macro"]
+        while found := {name for name, called in calls if name not in names and not names.isdisjoint(called)}:
+            names |= found
+        return frozenset(names)
+
+    def checkpoint(self) -> None:
+        """Moves new rows from memory to the file, and frees the room of deleted rows."""
+        tables = "select table_name, estimated_size from duckdb_tables() where database_name = 'zbroker cache'"
+        for name, size in self.connection.execute(tables).fetchall():
+            table = f'"zbroker cache".main.{name}'
+            if (
+                size in _REWRITTEN
+                and 2 * self.connection.execute(f"select count(*) from {table}").fetchall()[0][0] < size
+            ):
+                self.connection.execute(f"create or replace table {table} as from {table}")
+        self.connection.execute('checkpoint "zbroker cache"')
+
+    def interrupt(self) -> None:
+        """Ends the statements that run. Any thread may call it."""
+        for connection in self._connections:
+            with contextlib.suppress(duckdb.Error):
+                connection.interrupt()
+
+    def close(self) -> None:
+        """Removes the database."""
+        with contextlib.suppress(duckdb.Error):
+            self.connection.execute("pragma disable_checkpoint_on_shutdown")
+        for connection in reversed(self._connections):
+            connection.close()
+        self._stack.close()
+
+
+@contextlib.contextmanager
+def limiting_time(connection: duckdb.DuckDBPyConnection) -> Iterator[None]:
+    """Stops the user's SQL if it runs for too long, and turns DuckDB's errors into zbroker's."""
+    is_over = threading.Event()
+
+    def stop() -> None:
+        is_over.set()
+        connection.interrupt()
+
+    timer = threading.Timer(RUN_MAX_S, stop)
+    timer.daemon = True
+    timer.start()
+    try:
+        with explaining_errors():
+            yield
+    except KeyboardInterrupt:
+        if not is_over.is_set():
+            raise
+        raise InvalidRequest(
+            f"the SQL was stopped after {RUN_MAX_S:g} s; check its joins, or let it see fewer records with --each or "
+            "--from"
+        ) from None
+    finally:
+        timer.cancel()
+
+
+@contextlib.contextmanager
+def _own_folder() -> Iterator[Path]:
+    """Yields a new folder, and removes the folders that killed processes have left behind."""
+    parent = local_state_folder("views")
+    try:
+        parent.mkdir(parents=True, exist_ok=True)
+        folder = Path(tempfile.mkdtemp(prefix=_PREFIX, dir=parent))
+    except OSError:  # as for a user without a home
+        folder = Path(tempfile.mkdtemp(prefix=_PREFIX))
+    try:
+        with open(folder / "lock", "wb") as lock:
+            with contextlib.suppress(OSError):
+                lock_file(lock.fileno())
+                for other in folder.parent.glob(f"{_PREFIX}*"):
+                    if other != folder and _is_abandoned(other):
+                        shutil.rmtree(other, ignore_errors=True)
+            yield folder
+    finally:
+        shutil.rmtree(folder, ignore_errors=True)
+
+
+def _is_abandoned(folder: Path) -> bool:
+    try:
+        os.stat(folder / "cache.db")  # its owner creates it only after taking the lock
+        with open(folder / "lock", "r+b") as lock:
+            lock_file(lock.fileno())
+    except OSError:
+        return False
+    return True

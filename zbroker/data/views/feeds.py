@@ -1,0 +1,153 @@
+"""All feeds of a process, one for each topic, and the wait for their next record."""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import math
+import threading
+import time
+from collections.abc import Callable, Iterable
+from functools import partial
+
+import msgspec
+
+from zbroker.client.admin import operations
+from zbroker.client.admin.batch_client import StreamsClient
+from zbroker.client.admin.partition_history import run_operation
+from zbroker.client.network.network_client import Body, ReplyOrError
+from zbroker.client.periods import ALWAYS
+from zbroker.data.archive.folders import archived_topics
+from zbroker.data.queries.session import open_archive
+from zbroker.data.views.cache import Cache
+from zbroker.data.views.feed import Feed, Reader
+from zbroker.errors import UnknownTopic, ZBrokerError
+from zbroker.protocol import messages
+
+LOOK_S = 5.0
+"""How often the topics' settings and the starts of their logs are looked up while no record arrives."""
+CHECKPOINT_S = 60.0
+LOADING_CHECKPOINT_S = 5.0
+"""While a backlog is copied, new rows would otherwise fill the memory."""
+
+
+class Feeds:
+    """The feeds.
+
+    Attributes:
+        bell: is set when a feed has news, and by whoever wants a wait to end.
+    """
+
+    def __init__(self, cache: Cache, client: StreamsClient, note: Callable[[str], None]) -> None:
+        self.cache = cache
+        self.client = client
+        self.bell = threading.Event()
+        self._note = note
+        self._feeds: dict[tuple[str, str], Feed] = {}
+        self._read_at: dict[Feed, float] = {}
+        """Lacks the feeds that may have news."""
+        self._described_at: dict[Feed, float] = {}
+        self._watched: set[tuple[Feed, int]] = set()
+        self._checkpoint_at = time.monotonic()
+        self._has_changed = False
+
+    def open(self, topic: messages.Topic, archive: str) -> tuple[Feed, Reader]:
+        """Returns a topic's feed with a new reader. An archive that lacks the topic does not count."""
+        is_archived = archive and topic.settings["cleanup"] != "compact"
+        if not is_archived or topic.name not in archived_topics(open_archive(archive)):
+            archive = ""
+        if (topic.name, archive) not in self._feeds:
+            self._feeds[topic.name, archive] = Feed(self.cache, self.client, topic, archive, self._note)
+        feed = self._feeds[topic.name, archive]
+        self._read_at.pop(feed, None)
+        return feed, feed.add_reader()
+
+    def close(self, feed: Feed, reader: Reader) -> None:
+        """Ends a reader's use of a feed."""
+        if feed.remove_reader(reader):
+            del self._feeds[feed.topic.name, feed.archive]
+            self._read_at.pop(feed, None)
+            self._described_at.pop(feed, None)
+
+    def due_at(self, feeds: Iterable[Feed]) -> float:
+        """Returns when any of some feeds should be read next."""
+        return min((self._read_at.get(feed, -math.inf) + LOOK_S for feed in feeds), default=math.inf)
+
+    def expect_news(self, topic: str) -> None:
+        """Has a topic read at the next chance."""
+        for feed in self._feeds.values():
+            if feed.topic.name == topic:
+                self._read_at.pop(feed, None)
+
+    def read(self, feed: Feed) -> None:
+        """Reads a feed if it is due, and watches for its next record."""
+        now = time.monotonic()
+        if now < self.due_at([feed]):
+            return
+        try:
+            if now >= self._described_at.get(feed, -math.inf) + LOOK_S:
+                feed.topic = self._describe(feed.topic.name)
+                self._described_at[feed] = now
+            before = feed.positions, feed.starts
+            self._read_at[feed] = now  # first, so that news during the read is not lost
+            feed.read()
+            if feed.starts != before[1]:  # whether rows may follow depends on the settings that deleted the records
+                feed.topic = msgspec.structs.replace(feed.topic, settings=self._describe(feed.topic.name).settings)
+        except BaseException:
+            self._read_at.pop(feed, None)
+            self._described_at.pop(feed, None)
+            raise
+        self._has_changed |= before != (feed.positions, feed.starts)
+        if feed.complete == ALWAYS:
+            self._watch(feed)
+        else:
+            self._read_at.pop(feed, None)
+
+    def tidy(self) -> None:
+        """Keeps the cache's size in step with the records that are needed."""
+        is_loading = any(feed.complete != ALWAYS for feed in self._feeds.values())
+        pause = LOADING_CHECKPOINT_S if is_loading else CHECKPOINT_S
+        if time.monotonic() < self._checkpoint_at + pause:
+            return
+        if self._has_changed:
+            for feed in self._feeds.values():
+                feed.trim()
+        self.cache.checkpoint()
+        self._has_changed = False
+        self._checkpoint_at = time.monotonic()
+
+    def _describe(self, name: str) -> messages.Topic:
+        try:
+            return run_operation(self.client, partial(operations.find_topic, name))[1]
+        except UnknownTopic:
+            raise UnknownTopic(
+                f"the topic {name} was deleted or lost; restore it, create it again, or change the SQL"
+            ) from None
+
+    def _watch(self, feed: Feed) -> None:
+        """Has a fetch wait at the end of each partition."""
+        topic = feed.topic
+        wait = int(1000 * min(LOOK_S, self.client.timeout / 2))
+        for number, offset in feed.positions.items():
+            if (feed, number) not in self._watched:
+                self._watched.add((feed, number))
+                fetch = messages.Fetch(
+                    topic=topic.name, topic_id=topic.topic_id, partition=number, offset=offset, max_bytes=1,
+                    max_wait=wait,
+                )  # fmt: skip
+                self._submit(feed, fetch)
+
+    def _submit(self, feed: Feed, fetch: messages.Fetch) -> None:
+        self.client.submit(copy.copy(fetch), None, partial(self._on_answer, feed, fetch, time.monotonic()))
+
+    def _on_answer(self, feed: Feed, fetch: messages.Fetch, sent_at: float, reply: ReplyOrError, _body: Body) -> None:
+        """Runs in the client's thread. After any answer but a wait in vain, the next read finds out more."""
+        is_empty = isinstance(reply, messages.FetchReply) and reply.next_offset <= fetch.offset
+        has_waited = 1000 * (time.monotonic() - sent_at) > fetch.max_wait / 2
+        if is_empty and has_waited and feed in self._read_at and feed.topic.topic_id == fetch.topic_id:
+            with contextlib.suppress(ZBrokerError):  # the client is being closed
+                self._submit(feed, fetch)
+                return
+        self._watched.discard((feed, fetch.partition))
+        self._read_at.pop(feed, None)
+        self.bell.set()

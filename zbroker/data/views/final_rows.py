@@ -1,0 +1,84 @@
+"""Decides which rows of a view with `--each` stay as they are after a restore of its input. Pure.
+
+A restored topic may have a part of a period whose records had expired since the backup, so it no longer shows which
+periods are final. The view stores that with an offset in its own topic, which is deleted and restored with the rows.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable, Sequence
+from typing import Protocol
+
+import msgspec
+
+from zbroker.client.lineage import NO_END, ancestors_of
+from zbroker.client.periods import EARLIEST
+from zbroker.data.views.definition import digest_of
+from zbroker.protocol.messages import GroupOffset, Topic
+from zbroker.protocol.view_notes import FINAL_ROWS_TAG
+
+FLOORS_MAX = 100
+"""So many floors fit into an offset's metadata. Those of the oldest former inputs are forgotten first."""
+
+
+class Input(Protocol):
+    """A topic that is split into periods. See `Feed`."""
+
+    topic: Topic
+    archive: str
+    floor: int
+
+
+class FinalRows(msgspec.Struct, frozen=True, tag_field="kind", tag=FINAL_ROWS_TAG):
+    """What a view stores about its rows.
+
+    Attributes:
+        floors: by `_floor_key`, the highest floor that a worker has seen of each input. Former inputs stay, since a
+            topic may be created again before it is restored.
+        origins: the digest of the inputs' first ids, which no restore changes.
+        first_offset: the rows from this offset on were computed from these inputs. Earlier rows may be all that is
+            left of a deleted topic.
+    """
+
+    floors: dict[str, int] = {}
+    origins: str = ""
+    first_offset: int = NO_END
+
+    def restored_floor(self, inputs: Sequence[Input]) -> int:
+        """Returns the highest stored floor of the restored inputs. Other inputs show their floors themselves."""
+        return max((self._floor_of(one) for one in inputs if one.topic.restored_from), default=EARLIEST)
+
+    def updated(self, inputs: Sequence[Input], end_offset: int) -> FinalRows:
+        """Returns what to store for the present inputs. `end_offset` is that of the view's topic."""
+        present = {_floor_key(one): max(one.floor, self._floor_of(one)) for one in inputs}
+        former = [(key, floor) for key, floor in self.floors.items() if key not in present]
+        floors = dict([*former, *present.items()][-FLOORS_MAX:])
+        origins = digest_of(sorted(_first_id(one.topic) for one in inputs))
+        first_offset = self.first_offset if origins == self.origins else end_offset
+        return FinalRows(floors, origins, first_offset)
+
+    def is_behind(self, inputs: Sequence[Input]) -> bool:
+        """Returns whether an input has lost further records."""
+        return any(one.floor > self._floor_of(one) for one in inputs)
+
+    def _floor_of(self, source: Input) -> int:
+        return self.floors.get(_floor_key(source), EARLIEST)
+
+
+def find_final_rows(offsets: Iterable[GroupOffset]) -> FinalRows:
+    """Returns what a group's offsets say about final rows."""
+    for offset in offsets:
+        with contextlib.suppress(msgspec.DecodeError):
+            return msgspec.json.decode(offset.metadata, type=FinalRows)
+    return FinalRows()
+
+
+def _floor_key(source: Input) -> str:
+    """Returns a name that no restore changes. An archive brings whole periods back, and so has another floor."""
+    return digest_of((_first_id(source.topic), bool(source.archive)))
+
+
+def _first_id(topic: Topic) -> str:
+    ancestors = ancestors_of(topic)
+    return ancestors[0].topic_id if ancestors else topic.topic_id

@@ -1,0 +1,193 @@
+"""A query over the copies of its topics. It is bound by the code of `zbroker query`, so its types are the same."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Collection
+
+import duckdb
+
+from zbroker.base.log_limits import LogLimiter
+from zbroker.client.periods import ALWAYS, Period
+from zbroker.data.archive.columns import RAW_COLUMNS
+from zbroker.data.archive.conversion import NO_COLUMN, describe_misfits
+from zbroker.data.queries import parts_column
+from zbroker.data.queries.binding import Binder, Input
+from zbroker.data.queries.catalog import Catalog
+from zbroker.data.queries.expressions import Expressions
+from zbroker.data.queries.names import check_syntax, explaining_columns, topics_by_path, unknown_topic
+from zbroker.data.queries.scope import Scope
+from zbroker.data.queries.session import explaining_errors
+from zbroker.data.queries.sql_errors import may_lack_column
+from zbroker.data.queries.statement import TablePath, identifier, may_use, syntax_nodes, uses_positions
+from zbroker.data.queries.views import time_literal, with_arrival_if_named
+from zbroker.data.queries.zone_names import set_named_zone
+from zbroker.data.views.feed import NEVER, Feed, Need, Reader
+from zbroker.data.views.feeds import Feeds
+from zbroker.data.views.topic_copy import TopicCopy
+from zbroker.errors import InvalidRequest
+
+_LIMITS = "_timestamp >= getvariable('zbroker since') and _timestamp < getvariable('zbroker until')"
+_TIME_MAX = 10**15
+"""In ms. No record's timestamp is as far from 1970."""
+
+
+class InputIsEmpty(Exception):
+    """The SQL needs columns, and a topic has no record yet from which it could have any."""
+
+
+class LiveQuery:
+    """One query.
+
+    Args:
+        note: gets each of the query's notes once.
+
+    Attributes:
+        connection: has the query's time zone, and its names for the topics.
+        inputs: by topic, once `open` has succeeded.
+    """
+
+    def __init__(self, feeds: Feeds, sql: str, time_zone: str, archive: str, note: Callable[[str], None]) -> None:
+        self.connection = feeds.cache.connect()
+        self.inputs: dict[str, tuple[Feed, Reader]] = {}
+        self._feeds = feeds
+        self._sql = sql
+        self._archive = archive
+        self._on_note = note
+        self._told = LogLimiter()
+        self._paths: dict[TablePath, str] = {}
+        self._catalog = Catalog(self.connection)
+        self._limits: dict[str, int] = {}
+        self._shape: object = None
+        self._result: duckdb.DuckDBPyRelation | None = None
+        set_named_zone(self.connection, time_zone or "local", self._note)
+        self.nodes = syntax_nodes(self.connection, sql)
+        self._uses_raw = uses_positions(self.nodes) or any(may_use(sql, name) for name in RAW_COLUMNS)
+
+    @property
+    def feeds(self) -> list[Feed]:
+        """The feeds of the query's topics."""
+        return [feed for feed, _ in self.inputs.values()]
+
+    def topics_among(self, names: list[str]) -> dict[TablePath, str | None]:
+        """Returns the topic for each table that the SQL reads, as far as it has one of these names."""
+        with explaining_errors():
+            check_syntax(self.connection, self._sql)
+            return topics_by_path(self.connection, self._sql, names)
+
+    def open(self) -> None:
+        """Finds the query's topics. Raises `InvalidRequest` or `UnknownTopic` for a mistake in the SQL."""
+        self.topics_among([])  # a syntax error does not wait for the cluster
+        topics = {topic.name: topic for topic in self._feeds.client.metadata().topics}
+        names = sorted(topics)
+        paths = self.topics_among(names)
+        for path in (path for path, topic in paths.items() if topic is None):
+            try:
+                self.connection.sql(f"from {'.'.join(map(identifier, path))}")  # such as one of DuckDB's own tables
+            except duckdb.CatalogException:
+                raise unknown_topic(".".join(path), names) from None
+            except duckdb.Error as error:
+                with explaining_errors():
+                    raise error from None
+        self._paths = {path: topic for path, topic in paths.items() if topic}
+        try:
+            for name in dict.fromkeys(self._paths.values()):
+                self.inputs[name] = self._feeds.open(topics[name], self._archive)
+        except BaseException:
+            self.close()
+            raise
+
+    def close(self) -> None:
+        """Lets go of the feeds, until `open` is called again."""
+        while self.inputs:
+            self._feeds.close(*self.inputs.popitem()[1])
+
+    def ask(self, name: str, since: int = ALWAYS.since, urgent: Period | None = None) -> None:
+        """Says which records of a topic the next runs need."""
+        self.inputs[name][1].need = Need(since, urgent, self._uses_raw)
+
+    def complete(self) -> Period:
+        """Returns the timestamps of which all copies have all records."""
+        period = ALWAYS
+        for feed, reader in self.inputs.values():
+            # Another query's urgent period is of no use to a query that needs the whole topic.
+            period &= feed.complete if reader.need.urgent or feed.complete == ALWAYS else NEVER
+        return period
+
+    def limit(self, period: Period) -> None:
+        """Sets the timestamps that the next runs see of the limited topics."""
+        for name, time in (("since", period.since), ("until", period.until)):
+            if self._limits.get(name) != time:
+                moment = time_literal(max(-_TIME_MAX, min(time, _TIME_MAX)))
+                self.connection.execute(f'set variable "zbroker {name}" = {moment}')
+                self._limits[name] = time
+
+    def bind(self, limited: Collection[str], period: Period, *, afresh: bool = False) -> duckdb.DuckDBPyRelation:
+        """Returns the query's result, which DuckDB computes each time it is fetched.
+
+        Args:
+            limited: the topics to which `limit` applies.
+            period: the timestamps whose values decide the types.
+            afresh: choose the types again, even if no record has brought a new kind of value.
+
+        Raises:
+            InputIsEmpty: see there.
+            InvalidRequest: the SQL does not fit the topics.
+        """
+        copies = {name: feed.copy for name, (feed, _) in self.inputs.items() if feed.copy is not None}
+        shape = ([copy.shape for copy in copies.values()], sorted(limited))
+        if self._result is None or shape != self._shape or afresh or not self.nodes:  # a PIVOT's columns are data
+            self._result = None
+            self.limit(period)
+            try:
+                self._result = self._bind(copies, limited, has_notes=shape != self._shape)
+            except InvalidRequest as error:
+                empty = [name for name, copy in copies.items() if not copy.table.layout.columns]
+                if empty and may_lack_column(error):
+                    raise InputIsEmpty(f"waiting for the first records of {', '.join(empty)}") from error
+                raise
+            self._shape = shape
+        return self._result
+
+    def _bind(
+        self, copies: dict[str, TopicCopy], limited: Collection[str], *, has_notes: bool
+    ) -> duckdb.DuckDBPyRelation:
+        expressions = Expressions(self.connection)
+        tables = {name: copy.table for name, copy in copies.items()}
+        inputs = {name: Input(copy.table, self._rows(copy, name in limited), ALWAYS) for name, copy in copies.items()}
+        binder = Binder(self._catalog, expressions, self._paths, inputs)
+        with explaining_errors():
+            if not self.nodes:
+                self._drop_pivot_types()
+            with explaining_columns(tables, self._catalog, self.nodes, expressions):
+                result = binder.bind(self._sql, self.nodes, None)
+            if has_notes:
+                scopes = {name: Scope(self.nodes, name, expressions, is_fetched_now=True) for name in copies}
+                for note in (*binder.notes, *self._catalog.notes(self._sql, None, scopes)):
+                    self._note(note)
+                for copy in copies.values():
+                    self._note_misfits(copy)
+        return result
+
+    def _rows(self, copy: TopicCopy, is_limited: bool) -> str:
+        layout = copy.table.layout
+        rows = f"select * from ({copy.rows()}) where {_LIMITS}" if is_limited else copy.rows()
+        rows = with_arrival_if_named(rows, layout, self._sql)
+        if copy.has_parts or parts_column.is_named(self._sql, layout):
+            return parts_column.with_parts(rows, layout)
+        return rows
+
+    def _drop_pivot_types(self) -> None:
+        """Drops the types that DuckDB creates for each run of a PIVOT."""
+        sql = "select type_name from duckdb_types() where starts_with(type_name, '__pivot_enum')"
+        for (name,) in self.connection.execute(sql).fetchall():
+            self.connection.execute(f"drop type if exists {identifier(name)}")
+
+    def _note_misfits(self, copy: TopicCopy) -> None:
+        for column, count in sorted(copy.misfits.items()):
+            if column == NO_COLUMN or may_use(self._sql, column):
+                self._note(describe_misfits(copy.table.layout, column, count))
+
+    def _note(self, note: str) -> None:
+        if self._told.admits(re.sub(r"[\d,]+ (\w+?)s?\b", r"\1", note)):  # a count may have grown
+            self._on_note(note)

@@ -1,0 +1,307 @@
+"""A view's topic, which holds its rows. Records have the headers of `.to_table()`, and one of their own.
+
+The worker knows a hash of each row that is not final, and writes only what differs.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+
+import duckdb
+import pyarrow as pa
+
+from zbroker.client.admin.batch_client import BatchClient
+from zbroker.client.admin.log_ends import list_ends
+from zbroker.client.admin.partition_history import PartitionHistory, find_topic
+from zbroker.client.periods import EARLIEST, LATEST, Period
+from zbroker.client.producer.producer import Producer
+from zbroker.client.records import Headers, Record
+from zbroker.data.archive.log_reader import LogReader
+from zbroker.data.queries.json_rows import with_quoted_nan
+from zbroker.data.queries.statement import literal
+from zbroker.data.views.cache import Cache
+from zbroker.data.views.result import within
+from zbroker.errors import InvalidRequest, NotReady, TopicExists, ZBrokerError
+from zbroker.formats.row_versions import (
+    KEYS,
+    NO_PERIODS,
+    ROW_HEADER,
+    TABLE_HEADER,
+    VIEW_HEADER,
+    key_row,
+    replaces_header,
+)
+from zbroker.protocol import messages
+from zbroker.protocol.timestamps import LIKELY_SECONDS, TIMESTAMP_MAX
+
+TRANSACTION_MAX_S = 120.0
+ROWS_AT_ONCE = 10_000
+SETTLE_POLL_S = 0.02
+
+_TIMESTAMPS = range(LIKELY_SECONDS.stop, TIMESTAMP_MAX + 1)
+"""Producers refuse some earlier timestamps, which a device whose clock was never set may cause."""
+_LOADED = {
+    "key": pa.string(),
+    "time": pa.int64(),
+    "value": pa.string(),
+    "layout": pa.string(),
+    "part": pa.int32(),
+    "place": pa.int64(),
+    "arrival": pa.int64(),
+}
+
+_Change = tuple[str, int, str | None, str]
+"""A key, its time, its value or None, and its layout."""
+
+
+def create_topic(client: BatchClient, name: str) -> messages.Topic:
+    """Creates a view's topic unless another worker was faster, and returns the topic."""
+    with contextlib.suppress(TopicExists):
+        client.create_topic(name, 1, cleanup="compact", timestamp="create")
+    return find_topic(client, name)
+
+
+class Output:
+    """One worker's turn at writing a view's topic. After an error of the cluster, a new `Output` has to take over.
+
+    Attributes:
+        written: how many records this turn has written.
+    """
+
+    def __init__(
+        self,
+        cache: Cache,
+        connection: duckdb.DuckDBPyConnection,
+        client: BatchClient,
+        topic: messages.Topic,
+        layout: str,
+    ) -> None:
+        self.topic = topic
+        self.layout = layout
+        self.written = 0
+        self._connection = connection
+        self._client = client
+        self._producer: Producer | None = None
+        self._shown = cache.new_table_name()
+        self._loaded = cache.new_table_name()
+        self._known_from = LATEST
+        """The rows from this time on have been read."""
+        columns = "key varchar, time bigint, hash uhugeint, place int8"
+        connection.execute(f"create table {self._shown} ({columns})")
+        connection.execute(f"create table {self._loaded} ({columns}, layout varchar, part int, arrival int8)")
+
+    def take_over(self, new_producer: Callable[[], Producer], since: int, open_from: int) -> None:
+        """Fences the earlier worker, and reads the rows from a time on. Earlier rows are read when they are needed.
+
+        Args:
+            open_from: the rows before this time are final.
+
+        Raises:
+            InvalidRequest: the topic has rows that this view must not replace. The earlier worker then goes on.
+        """
+        period = Period(since, LATEST)
+        positions = self._read(period, {}, is_fenced=False)
+        self._check_others(open_from)
+        self._producer = new_producer()
+        with self._producer.transaction(timeout=self._client.timeout):
+            pass
+        self._read(period, positions)
+        self._adopt(open_from)
+        self._known_from = since
+
+    def close(self) -> None:
+        """Ends the turn."""
+        if self._producer is not None:
+            with contextlib.suppress(ZBrokerError):
+                self._producer.close(0)
+        with contextlib.suppress(duckdb.Error):
+            self._connection.execute(f"drop table {self._shown}; drop table {self._loaded}")
+
+    def write(self, table: str, period: Period, open_from: int, headers: Headers) -> None:
+        """Makes a period's rows equal those in a temporary table, in one transaction. New rows also get `headers`."""
+        if period.since < self._known_from:
+            self._read_back_to(min(open_from, period.since), open_from)
+        connection = self._connection
+        connection.execute(f"""
+            create or replace temp table changes as
+            select key, coalesce(new.time, old.time) as time, new.value, new.hash
+            from (select *, md5_number(value) as hash from {table} where {within(period)}) new
+            full join (from {self._shown} where {within(period)}) old using (key)
+            where new.hash is distinct from old.hash
+        """)
+        if self._send(f"select key, time, value, {literal(self.layout)} from changes order by time, key", headers):
+            connection.execute(f"""
+                delete from {self._shown} where {within(period)} and key in (select key from changes);
+                insert into {self._shown} select key, time, hash, null from changes where value is not null
+            """)
+        connection.execute("drop table changes")
+
+    def delete_outside(self, periods: Sequence[Period], first_offset: int, open_from: int) -> None:
+        """Deletes the rows outside some periods that are not final, and that earlier turns wrote from an offset on."""
+        if open_from < self._known_from:
+            self._read_back_to(open_from, open_from)
+        self._connection.execute(
+            f"""
+            create or replace temp table changes as
+            select key, time from {self._shown}
+            anti join (select unnest(?::int8[]) as since, unnest(?::int8[]) as until) on time >= since and time < until
+            where place >= {first_offset}
+            """,
+            [[period.since for period in periods], [period.until for period in periods]],
+        )
+        self._send(f"select key, time, null, {literal(self.layout)} from changes order by time, key")
+        self._connection.execute(f"delete from {self._shown} where key in (select key from changes)")
+        self._connection.execute("drop table changes")
+
+    def end_offsets(self) -> list[int]:
+        """Returns where each partition of the topic ends."""
+        return [end.offset for end in self._ends()]
+
+    def forget_before(self, timestamp: int) -> None:
+        """Forgets the rows that have become final."""
+        self._connection.execute(f"delete from {self._shown} where time < ({timestamp})")
+
+    def wait_for_readers(self) -> list[messages.ListOffsetsReply]:
+        """Waits until the last transaction has ended in all partitions, and returns their ends."""
+        deadline = time.monotonic() + self._client.timeout
+        while True:
+            ends = self._ends()
+            if all(end.high_watermark == end.offset for end in ends):
+                return ends
+            if time.monotonic() > deadline:
+                raise NotReady(f"an open transaction holds back the rows of {self.topic.name}")
+            time.sleep(SETTLE_POLL_S)
+
+    def _ends(self) -> list[messages.ListOffsetsReply]:
+        ends = []
+        for end in list_ends(self._client, [self.topic]).values():
+            if isinstance(end, ZBrokerError):
+                raise end
+            ends.append(end)
+        return ends
+
+    def _read_back_to(self, since: int, open_from: int) -> None:
+        self._read(Period(since, self._known_from), {})
+        self._adopt(open_from)
+        self._known_from = since
+
+    def _read(self, period: Period, starts: dict[int, int], *, is_fenced: bool = True) -> dict[int, int]:
+        """Adds the records of a period's rows to the loaded records, and returns where reading has ended."""
+        stamps = Period(period.since if period.since in _TIMESTAMPS else EARLIEST, max(period.until, 1))
+        positions = {}
+        for number, end in enumerate(self.wait_for_readers() if is_fenced else self._ends()):
+            start = max(starts.get(number, 0), end.log_start_offset)
+            if stamps.since > EARLIEST:
+                start = max(start, PartitionHistory(self._client, self.topic, number).first_newer(stamps.since - 1))
+            start = min(start, end.high_watermark)
+            # The row of a damaged record counts as missing, and so is written again.
+            reader = LogReader(self._client, self.topic, number, start, lambda _damaged: None, period=stamps)
+            for records in reader.pieces(end.high_watermark):
+                self._load(records, period)
+            if reader.offset < end.high_watermark:
+                raise NotReady(f"{self.topic.name}/{number} cannot be read from offset {reader.offset} yet")
+            positions[number] = reader.offset
+        return positions
+
+    def _load(self, records: Sequence[Record], period: Period) -> None:
+        columns = zip(*map(_loaded_row, records), strict=True)
+        self._connection.register("part", pa.table(list(map(list, columns)), schema=pa.schema(_LOADED)))
+        try:
+            self._connection.execute(f"""
+                insert into {self._loaded}
+                select key, time, md5_number(value), place, layout, part, arrival from part where {within(period)}
+            """)
+        finally:
+            self._connection.unregister("part")
+
+    @property
+    def _present_rows(self) -> str:
+        """The query for each key's newest loaded record, unless that is a tombstone."""
+        last = f"from {self._loaded} qualify row_number() over (partition by key, part order by place desc) = 1"
+        if len(self.topic.partitions) > 1:
+            last = f"from ({last}) qualify row_number() over (partition by key order by arrival desc, part desc) = 1"
+        return f"from ({last}) where hash is not null"
+
+    def _check_others(self, open_from: int) -> bool:
+        """Returns whether there are rows of another definition. Raises `InvalidRequest` if they have to stay."""
+        other = f"layout != {literal(self.layout)}"
+        if not self._connection.execute(f"from {self._loaded} where {other} limit 1").fetchall():
+            return False
+        sql = f"select layout, min(time), min(key) from ({self._present_rows}) where {other} group by layout"
+        found = self._connection.execute(sql).fetchall()
+        name = self.topic.name
+        for layout, oldest, key in found:
+            if not layout:
+                raise InvalidRequest(
+                    f"{name} has records of another writer, such as that with the key {key[:60]!r}; name a new topic "
+                    "for the view, or delete those keys"
+                )
+            if layout != NO_PERIODS and oldest < open_from:
+                raise InvalidRequest(
+                    f"{name} has final rows, which cannot be computed again for another key, --each or --time-zone; "
+                    "name a new topic for the edited view"
+                )
+        return bool(found)
+
+    def _adopt(self, open_from: int) -> None:
+        """Takes the loaded rows as those that are shown, and deletes those of another definition."""
+        layout = literal(self.layout)
+        if self._check_others(open_from):
+            self._send(f"select key, time, null, layout from ({self._present_rows}) where layout != {layout}")
+        is_open = "true" if self.layout == NO_PERIODS else f"time >= ({open_from})"
+        self._connection.execute(f"""
+            insert into {self._shown}
+            select key, time, hash, place from ({self._present_rows})
+            where layout = {layout} and {is_open} order by time;
+            truncate {self._loaded}
+        """)
+
+    def _send(self, changes: str, further: Headers = ()) -> int:
+        """Writes the changes that a query selects in one transaction, and returns their number."""
+        assert self._producer is not None
+        self._connection.execute(changes)
+        first = self._connection.fetchmany(ROWS_AT_ONCE)
+        if not first:
+            return 0
+        count = 0
+        with self._producer.transaction(timeout=TRANSACTION_MAX_S) as transaction:
+            for key, row_time, value, layout in self._all_of(first):
+                row = key_row(key.encode())
+                timestamp, mark = _stamp(row_time, layout)
+                headers = (ROW_HEADER, row), replaces_header([] if value else [row]), (TABLE_HEADER, KEYS)
+                transaction.send(
+                    self.topic.name,
+                    value and with_quoted_nan(value),
+                    key,
+                    timestamp=timestamp,
+                    headers=(*headers, (VIEW_HEADER, mark.encode()), *(further if value else ())),
+                )
+                count += 1
+        self.written += count
+        return count
+
+    def _all_of(self, changes: Iterable[_Change]) -> Iterator[_Change]:
+        while changes:
+            yield from changes
+            changes = self._connection.fetchmany(ROWS_AT_ONCE)
+
+
+def _stamp(row_time: int, layout: str) -> tuple[int | None, str]:
+    """Returns a row's timestamp, or None for the present time, and the value of `VIEW_HEADER`."""
+    if layout == NO_PERIODS:
+        return None, layout
+    if row_time in _TIMESTAMPS:
+        return row_time, layout
+    return 0, f"{layout} {row_time}"
+
+
+def _loaded_row(record: Record) -> tuple[object, ...]:
+    layout, _, row_time = (dict(record.headers).get(VIEW_HEADER) or b"").decode(errors="replace").partition(" ")
+    timestamp = 0 if layout == NO_PERIODS else record.timestamp
+    if row_time.removeprefix("-").isdecimal():
+        timestamp = int(row_time)
+    key = (record.key or b"").decode(errors="replace")
+    value = None if record.value is None else record.value.decode(errors="replace")
+    return key, timestamp, value, layout, record.partition, record.offset, record.arrival

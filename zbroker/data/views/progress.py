@@ -1,0 +1,153 @@
+"""A view's group: the offsets up to which its rows are written, its definition, and which rows are final."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import NamedTuple
+
+import msgspec
+
+from zbroker.base.text import command_line
+from zbroker.client.admin.batch_client import BatchClient
+from zbroker.client.network.request_size import split_list
+from zbroker.data.views.definition import Definition, Note, digest_of, encode_note, find_note
+from zbroker.data.views.feed import Feed
+from zbroker.data.views.final_rows import FinalRows, find_final_rows
+from zbroker.errors import InvalidRequest
+from zbroker.protocol.messages import GroupOffset
+
+COMMIT_S = 5.0
+RENEWAL_S = 86_400.0
+"""Nodes before 0.18.0 let the group of an idle view expire without a commit."""
+
+Place = tuple[str, str, int]
+"""A topic's name, its id and a partition."""
+Offsets = dict[Place, int]
+
+
+def offsets_of(feeds: Iterable[Feed], *, at_start: bool = False) -> Offsets:
+    """Returns where the copies of some topics end, or where they start."""
+    return {
+        (feed.topic.name, feed.topic.topic_id, number): offset
+        for feed in feeds
+        for number, offset in (feed.starts if at_start else feed.positions).items()
+    }
+
+
+class Topics(NamedTuple):
+    """A view's topics. `split` are the inputs that `--each` splits into periods."""
+
+    inputs: Sequence[Feed]
+    split: Sequence[Feed]
+    output_id: str
+    fetch_output_ends: Callable[[], list[int]]
+
+
+class Progress:
+    """The group of one view.
+
+    Attributes:
+        note: as of the last look or commit.
+        committed: likewise.
+        final_rows: likewise.
+        done: the offsets whose rows are written.
+        turn: that of this worker; None before it has taken the view over.
+        refreshed_at: see `Note`.
+    """
+
+    def __init__(self, client: BatchClient, name: str, definition: Definition) -> None:
+        self.note: Note | None = None
+        self.committed: Offsets = {}
+        self.final_rows = FinalRows()
+        self.done: Offsets = {}
+        self.turn: int | None = None
+        self.refreshed_at = 0
+        self._client = client
+        self._name = name
+        self._definition = definition
+        self._committed_at = -math.inf
+
+    @property
+    def is_stored(self) -> bool:
+        """Whether the cluster has this definition, and so it has worked before."""
+        return self.note is not None and self.note.digest == self._definition.digest
+
+    @property
+    def is_taken(self) -> bool:
+        """Whether a newer worker has taken the view over from this worker."""
+        return self.turn is not None and self.note is not None and self.note.turn > self.turn
+
+    def look(self) -> None:
+        """Fetches the offsets and the note."""
+        offsets = [one for one in self._client.committed(self._name) if one.offset >= 0]
+        self.note = find_note(offsets)
+        self.committed = {(one.topic, one.topic_id, one.partition): one.offset for one in offsets}
+        self.final_rows = find_final_rows(offsets)
+
+    def newly_restored(self, inputs: Iterable[Feed]) -> list[Feed]:
+        """Returns the inputs that were restored after the note was written."""
+        known = self.note.restores if self.note else ()
+        return [feed for digest, feed in _restored(inputs).items() if digest not in known]
+
+    def check_group(self, topics: Iterable[str]) -> None:
+        """Raises `InvalidRequest` if the view would move another reader's offsets."""
+        shared = sorted({topic for topic, _, _ in self.committed}.intersection(topics))
+        if self.note is None and self.turn is None and shared:
+            raise InvalidRequest(
+                f"a view keeps its offsets in the group with its topic's name, and the group {self._name} has another "
+                f"reader's offsets in {shared[0]}; name another topic, or if that reader is gone, run "
+                f"`{command_line('group delete', self._name)}`"
+            )
+
+    def take_turn(self, topics: Topics) -> None:
+        """Stores the definition, which also tells an earlier worker that it was replaced."""
+        before = self.note
+        starts = offsets_of(topics.inputs, at_start=True)
+        self.turn = max(self.turn or 0, before.turn if before else 0) + 1
+        self.refreshed_at = max(self.refreshed_at, before.refreshed_at if before else 0)
+        self.done = {place: self.done.get(place, self.committed.get(place, start)) for place, start in starts.items()}
+        # The topics that an edited view no longer reads would show a growing lag.
+        self.commit(topics, dict.fromkeys(self.committed.keys() - starts.keys(), -1) if before else {})
+
+    def commit_at(self) -> float:
+        """Returns when the next commit is due."""
+        note = self.note
+        is_current = (
+            note is not None
+            and (note.turn, note.refreshed_at) == (self.turn, self.refreshed_at)
+            and self.done.items() <= self.committed.items()
+        )
+        return self._committed_at + (RENEWAL_S if is_current else COMMIT_S)
+
+    def commit(self, topics: Topics, others: Mapping[Place, int] | None = None) -> None:
+        """Commits `done`, with the note. With `--each`, an offset in the view's topic carries `FinalRows`."""
+        assert self.turn is not None
+        self._committed_at = time.monotonic()
+        note = encode_note(self._definition, self.turn, self.refreshed_at, tuple(_restored(topics.inputs)))
+        metadata = {feed.topic.name: note for feed in topics.inputs}
+        places = {**(others or {}), **self.done}
+        if topics.split:
+            ends = topics.fetch_output_ends()
+            places[self._name, topics.output_id, 0] = ends[0]  # nodes before 0.19.0 show its lag
+            metadata[self._name] = msgspec.json.encode(self.final_rows.updated(topics.split, max(ends))).decode()
+        offsets = [
+            GroupOffset(
+                topic=topic,
+                topic_id=topic_id,
+                partition=number,
+                offset=offset,
+                metadata="" if number else metadata.get(topic, ""),
+            )
+            for (topic, topic_id, number), offset in places.items()
+        ]
+        for part in split_list(offsets):
+            self._client.commit(self._name, part)
+        self.note = find_note(offsets)
+        self.committed = dict(self.done)
+        self.final_rows = find_final_rows(offsets)
+
+
+def _restored(inputs: Iterable[Feed]) -> dict[str, Feed]:
+    return {digest_of(feed.topic.topic_id): feed for feed in inputs if feed.topic.restored_from}

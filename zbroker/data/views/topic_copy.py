@@ -1,0 +1,245 @@
+"""One topic's records as a table of the cache, with the columns and the versions of rows that a query has.
+
+A query looks for replaced records each time it runs. A copy does so when records arrive, and marks each row.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from zbroker.client.periods import ALWAYS, Period
+from zbroker.client.records import Record
+from zbroker.data.archive.columns import Layout, declared_types
+from zbroker.data.archive.conversion import Converter
+from zbroker.data.queries.replaced_rows import find_replaced
+from zbroker.data.queries.statement import identifier
+from zbroker.data.queries.topic_table import LIVE_ARRIVAL, TopicTable
+from zbroker.data.queries.views import (
+    SQL_TYPES,
+    last_in_partitions,
+    newest_of_each_key,
+    of_period,
+    time_literal,
+    with_null_keys,
+)
+from zbroker.data.views.cache import Cache
+from zbroker.data.views.calendar import STEP_MS
+from zbroker.data.views.late_records import KEY_LENGTH_SHOWN, KEYS_SHOWN, LateRecords
+from zbroker.formats.record_table import EXACT_IN_FLOAT
+from zbroker.protocol import messages
+
+Span = tuple[int, int]
+"""The oldest and the newest timestamp of some records within one quarter of an hour, and so within one period."""
+
+_IS_SHOWN = identifier("\x01is shown")
+"""Null for a new row. No field's column has a control character in its name."""
+
+
+class TopicCopy:
+    """The table.
+
+    Args:
+        raw: whether the records' exact bytes are kept.
+        table: what a query has found out about the topic's archive.
+
+    Attributes:
+        table: the columns and their types, as a query's binder takes them.
+        misfits: by column, how many values have had another type.
+    """
+
+    def __init__(self, cache: Cache, topic: messages.Topic, *, raw: bool, table: TopicTable | None = None) -> None:
+        self.table = table or TopicTable(Layout(topic.name, arrival=LIVE_ARRIVAL))
+        self.table.is_newest_only = topic.settings["cleanup"] != "delete"
+        self.table.partitions = len(topic.partitions)
+        self.table.declared = declared_types(topic.schema)
+        self.converter = Converter(
+            self.table.layout, self.table.add_columns, self.table.declared, raw=raw, schema=topic.schema
+        )
+        self.misfits: Counter[str] = self.converter.misfits
+        self._connection = cache.connection
+        self._name = cache.new_table_name()
+        self._raw = raw
+        self._columns: set[str] = set()
+        self._inexact: set[str] = set()
+        """The numeric columns with a value that no signed integer can hold."""
+        self._spans: list[Span] = []
+        self._connection.execute(f"create table {self._name} ({_IS_SHOWN} boolean)")
+        self._add_columns()
+
+    @property
+    def shape(self) -> object:
+        """Changes whenever a query might be bound with other columns or types."""
+        table = self.table
+        flags = (self._has_versions, table.is_table, self.has_parts)
+        return self._name, table.layout, frozenset(self._inexact), frozenset(self.misfits), flags
+
+    @property
+    def has_parts(self) -> bool:
+        """Whether a record has had further parts."""
+        return self.converter.part_bytes is not None or self.table.part_bytes is not None
+
+    @property
+    def _has_versions(self) -> bool:
+        return self.table.is_newest_only or self.table.has_rows
+
+    def rows(self, *, with_replaced: bool = False) -> str:
+        """Returns the query for the rows that a query of the topic sees."""
+        columns = ", ".join(map(identifier, self.table.layout.schema(raw=True).names))
+        rows = f"select {columns} from {self._name}"
+        if with_replaced:
+            return rows
+        if self._has_versions:
+            rows += f" where {_IS_SHOWN}"
+        return with_null_keys(rows) if self.table.is_table else rows
+
+    def add(self, records: Sequence[Record], generation: int) -> None:
+        """Appends records of one partition."""
+        for part in self.converter.tables(records, generation):
+            self.add_table(part)
+
+    def add_table(self, part: pa.Table) -> None:
+        """Appends rows that have some of the layout's columns."""
+        if not self._raw and "_raw" in part.column_names:
+            part = part.drop_columns(["_raw"])
+        self._add_columns()
+        self._connection.register("part", part)
+        try:
+            self._connection.execute(f"insert into {self._name} by name from part")
+        finally:
+            self._connection.unregister("part")
+        self._note_inexact(part)
+        self._spans += _spans_of(part["_timestamp"].cast(pa.int64()))
+
+    def remove_offsets(self, partition: int, generation: int, offsets: range) -> None:
+        """Removes some of a partition's records."""
+        place = f"_partition = {partition} and _generation = {generation}"
+        where = f"{place} and _offset >= {offsets.start} and _offset < {offsets.stop}"
+        if spans := self._select_spans(f"from {self._name} where {where}"):
+            self._spans += spans
+            self._connection.execute(f"delete from {self._name} where {where}")
+
+    def remove_older(self, timestamp: int) -> None:
+        """Removes the records that no query sees any more."""
+        self._connection.execute(f"delete from {self._name} where _timestamp < {time_literal(timestamp)}")
+
+    def settle(self) -> list[Span]:
+        """Brings the types and the marks up to date, and returns the times of the rows that have changed."""
+        table = self.table
+        converter = self.converter
+        had_versions = self._has_versions
+        table.has_rows |= converter.has_rows or table.layout.has_rows
+        table.has_removable_rows |= converter.has_removable_rows
+        table.is_table |= converter.is_table
+        table.foreign_format = table.foreign_format or converter.foreign_format
+        table.null_fields |= converter.null_fields
+        table.correct_types(lambda column, _is_changed: column.name in self.misfits)
+        self._add_columns()
+        spans = self._spans
+        self._spans = []
+        if spans and table.is_newest_only:
+            self._mark_newest_of_keys()
+        elif table.has_rows and (spans or not had_versions):
+            # Unless a record can remove rows, the versions of a row have the same timestamp.
+            is_local = had_versions and not table.has_removable_rows
+            period = Period(min(spans)[0], max(newest for _, newest in spans) + 1) if is_local else ALWAYS
+            spans += self._mark_newest_versions(period)
+        return spans
+
+    def all_spans(self) -> list[Span]:
+        """Returns the times of all records."""
+        return self._select_spans(f"from {self._name}")
+
+    def count_values(self, column: str) -> int:
+        """Returns how many records have a value in a column."""
+        return int(self._connection.execute(f"select count({identifier(column)}) from {self._name}").fetchall()[0][0])
+
+    def find_older(self, timestamp: int, starts: Mapping[int, int]) -> LateRecords | None:
+        """Returns the records, from an offset of each partition on, that are older than a time; None without any."""
+        new = " or ".join(f"(_partition = {number} and _offset >= {offset})" for number, offset in starts.items())
+        [(number, oldest, newest, keys)] = self._connection.execute(f"""
+            select count(*), epoch_ms(min(_timestamp)), epoch_ms(max(_timestamp)),
+                min(distinct left(_key, {KEY_LENGTH_SHOWN}), {KEYS_SHOWN + 1})
+            from {self._name}
+            where _timestamp < {time_literal(timestamp)} and _offset >= {min(starts.values())} and ({new})
+        """).fetchall()
+        return LateRecords(number, oldest, newest, keys or []) if number else None
+
+    def drop(self) -> None:
+        """Frees the table."""
+        self._connection.execute(f"drop table {self._name}")
+
+    def _add_columns(self) -> None:
+        for column in self.table.layout.schema(raw=True):
+            if column.name not in self._columns:
+                self._connection.execute(
+                    f"alter table {self._name} add {identifier(column.name)} {SQL_TYPES[column.type]}"
+                )
+                self._columns.add(column.name)
+
+    def _note_inexact(self, part: pa.Table) -> None:
+        for name, values in zip(part.column_names, part.columns, strict=True):
+            if name in self._inexact:
+                continue
+            if values.type == pa.float64():
+                fits = pc.and_(pc.equal(values, pc.trunc(values)), pc.less_equal(pc.abs(values), float(EXACT_IN_FLOAT)))
+            elif values.type == pa.uint64():
+                fits = pc.less(values, pa.scalar(2**63, pa.uint64()))
+            else:
+                continue
+            if pc.all(fits).as_py() is False:
+                self._inexact.add(name)
+
+    def _mark_newest_of_keys(self) -> None:
+        """Compacts the keys that have new records. A key's last record in each partition stays."""
+        name = self._name
+        own = f"_key, _raw_key, _timestamp, _partition, _generation, _offset, _tombstone, {self._arrival}"
+        self._connection.execute(f"""
+            create or replace temp table touched as
+            from (select rowid as id, {own} from {name}) one
+            semi join (select _key from {name} where {_IS_SHOWN} is null) new on one._key is not distinct from new._key
+        """)
+        newest = newest_of_each_key(self._connection, "from touched", self.table)
+        self._connection.execute(f"""
+            delete from {name} where rowid in (
+                select id from touched except select id from ({last_in_partitions("from touched")})
+            );
+            update {name} set {_IS_SHOWN} = marks.is_shown
+            from (select id, id in (select id from ({newest})) as is_shown from touched) marks
+            where {name}.rowid = marks.id;
+            drop table touched
+        """)
+
+    def _mark_newest_versions(self, period: Period) -> list[Span]:
+        """Marks the versions of rows in a period, and returns the times of those whose mark has changed."""
+        candidates = of_period(self.rows(with_replaced=True), period)
+        is_kept = find_replaced(self._connection, candidates, self.table.layout) or "true"
+        changed = f"{_IS_SHOWN} is distinct from ({is_kept})"
+        if period != ALWAYS:
+            changed += f" and _timestamp >= {time_literal(period.since)} and _timestamp < {time_literal(period.until)}"
+        spans = self._select_spans(f"from {self._name} where {changed}")
+        self._connection.execute(f"update {self._name} set {_IS_SHOWN} = ({is_kept}) where {changed}")
+        return spans
+
+    @property
+    def _arrival(self) -> str:
+        return identifier(self.table.layout.arrival)
+
+    def _select_spans(self, rows: str) -> list[Span]:
+        times = f"select epoch_ms(_timestamp) as time {rows}"
+        sql = f"select min(time), max(time) from ({times}) group by time // {STEP_MS}"
+        return self._connection.execute(sql).fetchall()
+
+
+def _spans_of(times: pa.ChunkedArray) -> Iterable[Span]:
+    limits = pc.min_max(times).as_py()
+    if limits["min"] is None:
+        return []
+    if limits["min"] // STEP_MS == limits["max"] // STEP_MS:
+        return [(limits["min"], limits["max"])]
+    steps = pa.table({"step": pc.divide(times, STEP_MS), "time": times})
+    found = steps.group_by("step", use_threads=False).aggregate([("time", "min"), ("time", "max")])
+    return zip(found["time_min"].to_pylist(), found["time_max"].to_pylist(), strict=True)

@@ -1,0 +1,329 @@
+"""Runs the views of one process in turn, in one thread, and keeps one view's failure from the others."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import time
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+from functools import partial
+from typing import NamedTuple
+
+import duckdb
+
+from zbroker.base.heap import HeapKeeper
+from zbroker.base.text import format_count
+from zbroker.client.admin.batch_client import StreamsClient
+from zbroker.client.cluster_wait import ClusterWait, is_cluster_away
+from zbroker.client.part_names import VIEW_PREFIX
+from zbroker.client.periods import ALWAYS
+from zbroker.client.producer.producer import Producer
+from zbroker.data.queries.session import explaining_errors
+from zbroker.data.views import rules
+from zbroker.data.views.cache import Cache
+from zbroker.data.views.definition import Definition
+from zbroker.data.views.feed import Feed
+from zbroker.data.views.feeds import Feeds
+from zbroker.data.views.findings import Trouble
+from zbroker.data.views.output import TRANSACTION_MAX_S
+from zbroker.data.views.schedule import rest_after, retry_pause
+from zbroker.data.views.view import Messages, Replaced, View
+from zbroker.errors import (
+    InvalidRequest,
+    ProducerFenced,
+    ServersUnreachable,
+    TopicChanged,
+    TransactionAborted,
+    WaitTimedOut,
+    ZBrokerError,
+)
+from zbroker.shared.security.keys import KeyOption
+
+OUTAGE_GRACE_S = 30.0
+"""An outage that ends sooner, such as a fail-over, is no finding, and is not logged."""
+FENCED_PAUSE_S = 10.0
+"""Within this time a newer worker stores its note. Without such a note, the cluster has lost the producer's id."""
+REPLACED_PAUSE_S = 60.0
+WAIT_MAX_S = 5.0
+
+
+class Settings(NamedTuple):
+    """What holds for all views of a worker."""
+
+    servers: str | None = None
+    key: KeyOption = None
+    timeout: float = 10.0
+    memory: int | None = None
+    until_end: bool = False
+    wait_for_cluster: bool = False
+
+
+@dataclass
+class _Job:
+    """A view, and how it fares.
+
+    Attributes:
+        upstream: the views of this worker whose rows it reads.
+        error: why its last turn has failed.
+        has_caught_up: whether it has been up to date, or has waited for a first record.
+        logged: the last problem in the log.
+        is_outage_logged: whether that problem is an outage that still lasts.
+    """
+
+    view: View
+    messages: Messages
+    upstream: list[str]
+    rests_until: float = -math.inf
+    error: Exception | None = None
+    failing_since: float = math.inf
+    pause: float = 0.0
+    has_caught_up: bool = False
+    is_over: bool = False
+    logged: str = ""
+    is_outage_logged: bool = False
+
+
+class Worker:
+    """The views. Only `stop` and `troubles` may be used from another thread.
+
+    Args:
+        messages: returns where a view's lines go; for an empty name, the lines about the copies.
+        explain: returns an error's sentence.
+
+    Attributes:
+        troubles: by view, what the nodes should report.
+    """
+
+    def __init__(
+        self,
+        definitions: Mapping[str, Definition],
+        settings: Settings,
+        messages: Callable[[str], Messages],
+        explain: Callable[[Exception], str] = str,
+    ) -> None:
+        self.troubles: dict[str, Trouble] = {}
+        self._settings = settings
+        self._explain = explain
+        self._is_stopping = False
+        self._has_reached_cluster = False
+        self._cluster_wait = ClusterWait("the worker")
+        self._heap = HeapKeeper()
+        with contextlib.ExitStack() as stack:
+            self.client = stack.enter_context(StreamsClient(settings.servers, settings.timeout, key=settings.key))
+            self._cache = stack.enter_context(contextlib.closing(Cache(settings.memory)))
+            self._feeds = Feeds(self._cache, self.client, messages("").warn)
+            jobs = {}
+            for name, definition in definitions.items():
+                view = View(name, definition, self._feeds, partial(self._new_producer, name), messages(name))
+                stack.callback(view.close)
+                jobs[name] = _Job(view, messages(name), _views_read_by(view, sorted(definitions)))
+            order = rules.in_order({name: job.upstream for name, job in jobs.items()})
+            self._jobs = {name: jobs[name] for name in order}
+            self._stack = stack.pop_all()
+
+    @property
+    def errors(self) -> dict[str, Exception]:
+        """By view, why it is not up to date."""
+        errors = {name: job.error or job.view.error for name, job in self._jobs.items()}
+        return {name: error for name, error in errors.items() if error is not None}
+
+    @property
+    def is_over(self) -> bool:
+        """Whether no view has anything left to do or to wait for."""
+        return all(job.is_over for job in self._jobs.values())
+
+    def explain(self, error: Exception) -> str:
+        """Returns an error's sentence."""
+        return str(error) if isinstance(error, Replaced) else self._explain(error)
+
+    def run(self) -> None:
+        """Works until `stop` is called, or `is_over`."""
+        with contextlib.suppress(KeyboardInterrupt):  # that is how an interrupted statement ends
+            while not self._is_stopping:
+                self._feeds.bell.clear()
+                self.step()
+                if self.is_over:
+                    return
+                wait = min(map(self._due_at, self._jobs.values())) - time.monotonic()
+                if wait > 0 and not self._is_stopping:
+                    self._feeds.bell.wait(min(wait, WAIT_MAX_S))
+        for job in self._jobs.values():
+            if job.error is None:
+                with contextlib.suppress(ZBrokerError):  # the next worker only shows some lag
+                    job.view.finish()
+
+    def step(self) -> None:
+        """Gives each view that has something to do one turn."""
+        planned: dict[str, list[Feed]] = {}
+        # All plans come first, so that a copy is made once for the needs of all views.
+        for name, job in self._jobs.items():
+            if self._due_at(job) <= time.monotonic():
+                with self._turn(job):
+                    planned[name] = job.view.plan()
+        read: dict[Feed, Exception | None] = {}
+        for name, feeds in planned.items():
+            job = self._jobs[name]
+            if not self._is_stopping:
+                with self._turn(job):
+                    for feed in feeds:
+                        self._read_once(feed, read)
+                    job.view.refresh()
+                    self._on_success(job)
+        for job in self._jobs.values():
+            self._log_state(job)
+        self.troubles = {name: found for name, job in self._jobs.items() if (found := self._trouble_of(job))}
+        self._feeds.tidy()
+        self._heap.on_tick()
+
+    def stop(self) -> None:
+        """Has `run` return soon."""
+        self._is_stopping = True
+        self._feeds.bell.set()
+
+    def interrupt(self) -> None:
+        """Ends the SQL that runs, after `stop`."""
+        self._cache.interrupt()
+
+    def close(self) -> None:
+        """Closes the connections, and removes the copies."""
+        self._stack.close()
+
+    def _new_producer(self, name: str) -> Producer:
+        settings = self._settings
+        return Producer(
+            settings.servers,
+            key=settings.key,
+            client_id=VIEW_PREFIX + name,
+            transactional_id=name,
+            transaction_timeout=TRANSACTION_MAX_S,
+            request_timeout=settings.timeout,
+            delivery_timeout=max(settings.timeout, OUTAGE_GRACE_S),
+        )
+
+    def _due_at(self, job: _Job) -> float:
+        if job.is_over and self._settings.until_end:
+            return math.inf
+        for other in map(self._jobs.__getitem__, job.upstream):
+            has_failed = other.error is not None and not self._settings.until_end
+            if other is not job and not (other.has_caught_up or other.is_over or has_failed or other.view.written):
+                return math.inf  # the topic may not exist yet
+            if other is not job and self._settings.until_end and not other.is_over:
+                return math.inf
+        return max(job.rests_until, job.view.due_at())
+
+    def _read_once(self, feed: Feed, read: dict[Feed, Exception | None]) -> None:
+        """Reads a feed once in a step, however many views need it."""
+        if feed not in read:
+            read[feed] = None
+            try:
+                with explaining_errors():
+                    self._feeds.read(feed)
+            except (ZBrokerError, OSError) as error:
+                read[feed] = error
+        if (failure := read[feed]) is not None:
+            raise failure
+
+    @contextlib.contextmanager
+    def _turn(self, job: _Job) -> Iterator[None]:
+        """Makes a view rest after some work, and for longer if the work fails."""
+        cpu_before = time.thread_time()
+        try:
+            yield
+        except duckdb.FatalException:
+            raise  # the cache is unusable for all views
+        except Exception as error:
+            self._on_failure(job, error, time.thread_time() - cpu_before)
+        else:
+            self._has_reached_cluster = True
+            self._cluster_wait.end()
+            if job.has_caught_up and job.view.query.complete() == ALWAYS:  # a backlog is copied at full speed
+                job.rests_until = time.monotonic() + rest_after(time.thread_time() - cpu_before)
+
+    def _on_success(self, job: _Job) -> None:
+        view = job.view
+        if self._settings.until_end and view.is_current:
+            view.finish()
+            self._feeds.expect_news(view.name)
+        job.error = None
+        job.failing_since = math.inf
+        job.pause = 0.0
+        job.is_over = self._settings.until_end and view.is_current
+        if view.is_current and not job.has_caught_up:
+            job.has_caught_up = True
+            job.logged = ""
+            if not view.is_waiting and view.error is None:
+                job.messages.say(f"up to date, after writing {format_count(view.written, 'change')}")
+
+    def _on_failure(self, job: _Job, error: Exception, duration: float) -> None:
+        settings = self._settings
+        now = time.monotonic()
+        job.error = error
+        job.failing_since = min(job.failing_since, now)
+        job.pause = retry_pause(job.pause, duration)
+        if isinstance(error, Replaced):
+            job.pause = REPLACED_PAUSE_S
+        elif isinstance(error, ProducerFenced):
+            job.pause = FENCED_PAUSE_S
+        job.rests_until = now + job.pause
+        if _is_outage(error):
+            is_patient = settings.wait_for_cluster or (self._has_reached_cluster and not settings.until_end)
+            job.is_over = not is_patient
+            if job.is_over and isinstance(error, ServersUnreachable):
+                for other in self._jobs.values():  # each would wait for the timeout
+                    if not other.is_over:
+                        other.error, other.is_over, other.rests_until = error, True, math.inf
+        else:
+            job.is_over = settings.until_end or isinstance(error, Replaced) or not job.view.is_proven
+
+    def _log_state(self, job: _Job) -> None:
+        """Logs each new problem once, and its end. Whoever runs the worker tells of the errors that end it."""
+        error = job.error or job.view.error
+        if error is not None and (self.is_over or (self._settings.until_end and job.is_over)):
+            return
+        problem = job.view.doubt
+        if error is not None and _is_outage(error) and not self._has_reached_cluster:
+            self._cluster_wait.note(error, time.monotonic())
+            return
+        if error is not None and _may_pass(error) and (_is_brief(job) or job.is_outage_logged):
+            return  # the sentence names another node with each attempt
+        job.is_outage_logged = error is not None and _may_pass(error)
+        if error is not None:
+            outlook = "it stands by" if isinstance(error, Replaced) else "the view keeps its rows, and keeps trying"
+            problem = f"{self.explain(error).rstrip('.')}; {outlook}"
+        elif not job.view.is_current:
+            return
+        if problem and problem != job.logged:
+            job.messages.warn(problem)
+        elif job.logged and not problem:
+            job.messages.say("up to date again")
+        job.logged = problem
+
+    def _trouble_of(self, job: _Job) -> Trouble | None:
+        view = job.view
+        topics = (view.name, *view.query.inputs)
+        error = job.error or view.error
+        if error is None:
+            return Trouble(view.doubt, topics, is_warning=True) if view.doubt else None
+        if (_may_pass(error) and _is_brief(job)) or isinstance(error, Replaced | ProducerFenced):
+            return None
+        return Trouble(self.explain(error), topics, is_warning=False)
+
+
+def _is_outage(error: Exception) -> bool:
+    return isinstance(error, ZBrokerError) and is_cluster_away(error)
+
+
+def _may_pass(error: Exception) -> bool:
+    return _is_outage(error) or isinstance(error, TransactionAborted | WaitTimedOut | TopicChanged)
+
+
+def _is_brief(job: _Job) -> bool:
+    return time.monotonic() < job.failing_since + OUTAGE_GRACE_S
+
+
+def _views_read_by(view: View, names: list[str]) -> list[str]:
+    try:
+        return sorted(set(filter(None, view.query.topics_among(names).values())))
+    except InvalidRequest:
+        return []  # the view's first turn reports it

@@ -1,0 +1,95 @@
+"""The messages that wait for one session: a list of offsets, and behind it a position in each partition."""
+
+from __future__ import annotations
+
+from collections import deque
+
+import msgspec
+
+from zbroker.gateways.mqtt.messages import NO_REF, Message, Ref
+from zbroker.gateways.mqtt.snapshot import Offsets
+
+RETAINED_TURN = NO_REF
+"""Stands in the list for the retained messages of a new subscription, which follow the older messages."""
+ENTRY_BYTES = 64
+"""About the memory of an entry in the list."""
+LARGE_MESSAGES = 16
+"""So many messages with QoS 0 may wait for a full link, however large they are."""
+
+
+class Page(msgspec.Struct):
+    """How far the search for a subscription's retained messages has come.
+
+    Attributes:
+        after: the search goes on behind this MQTT topic; None at its end.
+        messages: those that were found and not sent yet, the next one last.
+        replaced: by MQTT topic, the messages that newer ones have replaced since the search began.
+    """
+
+    after: bytes | None
+    messages: list[Message] = []
+    replaced: dict[bytes, Message] = {}
+
+
+class Backlog:
+    """One session's waiting messages.
+
+    Attributes:
+        behind: from these offsets on, messages are not listed. The session reads them from the log itself.
+        loaded: the content of some listed or unacknowledged messages; None for a record that is gone.
+        is_loading: whether the session waits for more content.
+        overflow: the listed messages with QoS 0 that have met a full link, each with its weight in bytes. They have a
+            limit of their own, and wait only for this connection.
+    """
+
+    __slots__ = ("behind", "is_loading", "loaded", "loaded_bytes", "overflow", "overflow_bytes", "refs")
+
+    def __init__(self) -> None:
+        self.refs: deque[Ref] = deque()
+        self.behind: Offsets = {}
+        self.loaded: dict[Ref, Message | None] = {}
+        self.loaded_bytes = 0
+        self.is_loading = False
+        self.overflow: dict[Ref, int] = {}
+        self.overflow_bytes = 0
+
+    def add(self, ref: Ref, limit: int) -> bool:
+        """Adds the next message of a partition. Returns whether it is listed."""
+        place, offset = ref
+        if place not in self.behind and len(self.refs) - len(self.overflow) >= limit:
+            self.behind[place] = offset
+        if place in self.behind:
+            return False
+        self.refs.append(ref)
+        return True
+
+    def add_overflow(self, message: Message, bytes_max: int) -> bool:
+        """Lists a message with QoS 0 unless too many wait already. Returns whether it is listed."""
+        if self.overflow_bytes >= bytes_max:
+            return False
+        weight = self.overflow[message.ref] = min(ENTRY_BYTES + message.size, bytes_max // LARGE_MESSAGES)
+        self.overflow_bytes += weight
+        self.refs.append(message.ref)
+        return True
+
+    def keep(self, ref: Ref, message: Message | None) -> None:
+        """Keeps a message's content until it is taken."""
+        if ref not in self.loaded:
+            self.loaded[ref] = message
+            self.loaded_bytes += message.size if message else 0
+
+    def take(self, ref: Ref) -> Message | None:
+        """Returns the content of a message that is loaded, and forgets it."""
+        self.overflow_bytes -= self.overflow.pop(ref, 0)
+        message = self.loaded.pop(ref)
+        self.loaded_bytes -= message.size if message else 0
+        return message
+
+    def unload(self) -> None:
+        """Forgets all content, and the overflow."""
+        if self.overflow:
+            self.refs = deque(ref for ref in self.refs if ref not in self.overflow)
+            self.overflow.clear()
+            self.overflow_bytes = 0
+        self.loaded.clear()
+        self.loaded_bytes = 0

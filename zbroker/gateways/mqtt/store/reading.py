@@ -1,0 +1,83 @@
+"""Fetches records, and steps over offsets that can never be read."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import msgspec
+
+from zbroker.client.batch_records import to_records
+from zbroker.client.records import Record
+from zbroker.errors import DataDamaged, InvalidRecord, OffsetOutOfRange
+from zbroker.gateways.mqtt.events import Events
+from zbroker.gateways.mqtt.store.requests import Place, Requests
+from zbroker.protocol.chunks import Batch, checked_fetch, single_batches
+from zbroker.protocol.messages import Fetch, FetchReply, Isolation
+from zbroker.protocol.unreadable import LogGap, find_gap
+
+FETCH_BYTES = 512 << 10
+WAIT_MS = 1000
+
+
+class Chunk(msgspec.Struct):
+    """What one fetch has brought. A gap has no batches, and its reply has only `next_offset`."""
+
+    place: Place
+    batches: list[Batch]
+    reply: FetchReply
+    gap: LogGap | None = None
+
+    @property
+    def is_last(self) -> bool:
+        """Whether nothing more could be read."""
+        return self.gap is None and self.reply.next_offset >= self.reply.high_watermark
+
+    @property
+    def is_held(self) -> bool:
+        """Whether it ends at an open transaction."""
+        return self.is_last and self.reply.replicated_end >= 0
+
+    def runs(self, first: int, events: Events) -> Iterator[tuple[list[Record], int]]:
+        """Yields the records from an offset on, a few at a time, with the id of their producer."""
+        for batch in self.batches:
+            header = batch.header
+            if header.is_control or header.next_offset <= first:
+                continue
+            try:
+                for offsets, rows in batch.slices(first):
+                    if rows:
+                        records = to_records(header, self.place.topic, self.place.partition, offsets, rows)
+                        yield records, header.producer_id
+            except InvalidRecord as error:
+                events.log("mqtt_gap", self.place, f"the MQTT server skips records of {self.place.name}: {error}")
+
+
+async def fetch(
+    requests: Requests,
+    place: Place,
+    offset: int,
+    *,
+    size: int = FETCH_BYTES,
+    wait: bool = True,
+    epoch: int = -1,
+    isolation: Isolation = "committed",
+) -> Chunk:
+    """Returns about `size` bytes of records from an offset on, or the gap that begins there.
+
+    Args:
+        epoch: the leader epoch of the record before the offset, if it is known.
+
+    Raises:
+        OffsetOutOfRange, Diverged: the partition has lost records before the offset.
+    """
+    message = Fetch(
+        **place.fields, offset=offset, last_fetched_epoch=epoch, max_bytes=size, max_wait=WAIT_MS if wait else 0,
+        isolation=isolation,
+    )  # fmt: skip
+    try:
+        reply, batches = await checked_fetch(requests.exchange, message, single_batches)
+    except (OffsetOutOfRange, DataDamaged, InvalidRecord) as error:
+        if (gap := find_gap(error, offset)) is None:
+            raise
+        return Chunk(place, [], FetchReply(next_offset=gap.offsets.stop), gap)
+    return Chunk(place, batches, reply)

@@ -1,0 +1,73 @@
+"""Sends requests to the cluster until they are answered."""
+
+from __future__ import annotations
+
+from math import inf
+from typing import Any, NamedTuple
+
+from zbroker.errors import TopicChanged, UnknownPartition, UnknownTopic, ZBrokerError
+from zbroker.gateways.mqtt.events import Events
+from zbroker.gateways.mqtt.interfaces import Level
+from zbroker.gateways.mqtt.tasks import Tasks, result_of
+from zbroker.protocol import messages
+from zbroker.protocol.batch import Buffer
+
+RETRY_PAUSE_S = 0.1
+WARN_AFTER_S = 20.0
+"""From a request's first failure. A fail-over ends sooner."""
+TOPIC_GONE = (UnknownTopic, UnknownPartition, TopicChanged)
+
+
+class Place(NamedTuple):
+    """A partition."""
+
+    topic: str
+    topic_id: str
+    partition: int
+
+    @property
+    def name(self) -> str:
+        """Its name in the snapshot and in the log."""
+        return f"{self.topic}/{self.partition}"
+
+    @property
+    def fields(self) -> dict[str, Any]:
+        """The fields that name it in a request."""
+        return {"topic": self.topic, "topic_id": self.topic_id, "partition": self.partition}
+
+
+class Requests:
+    """The way to the cluster.
+
+    Attributes:
+        problem: why a request is being repeated; empty after an answer.
+    """
+
+    def __init__(self, tasks: Tasks, events: Events) -> None:
+        self.tasks = tasks
+        self.events = events
+        self.problem = ""
+
+    async def exchange(self, message: messages.Request, body: Buffer | None = None) -> tuple[Any, Buffer | None]:
+        """Returns a request's reply, and the frame behind it. Raises the errors that a retry cannot mend."""
+        host = self.tasks.host
+        may_be_applied = False
+        warn_at = inf
+        while True:
+            outcome, frame = await result_of(lambda resume: host.submit(message, body, lambda *both: resume(both)))
+            if not isinstance(outcome, ZBrokerError):
+                self.problem = ""
+                return outcome, frame
+            may_be_applied = may_be_applied or outcome.outcome_unknown
+            if not outcome.retriable or isinstance(outcome, TOPIC_GONE):
+                outcome.outcome_unknown = may_be_applied
+                raise outcome
+            self.problem = str(outcome)
+            warn_at = min(warn_at, host.clock() + WARN_AFTER_S)
+            level: Level = "warning" if host.clock() >= warn_at else "info"
+            self.events.log("mqtt_waits", outcome.code, f"the MQTT server waits for the cluster: {outcome}", level)
+            await self.tasks.sleep(RETRY_PAUSE_S)
+
+    async def ask(self, message: messages.Request, body: Buffer | None = None) -> Any:
+        """Returns a request's reply. Raises as `exchange` does."""
+        return (await self.exchange(message, body))[0]

@@ -1,0 +1,37 @@
+"""Compares a saved position with its partition, which a restore or an old disk image may have changed."""
+
+from __future__ import annotations
+
+from zbroker.client.positions import Absence, Verdict, judge
+from zbroker.client.records import Record
+from zbroker.gateways.mqtt.store.reading import fetch
+from zbroker.gateways.mqtt.store.requests import Place, Requests
+from zbroker.gateways.reading.positions import NONE, Position
+from zbroker.protocol.messages import ListOffsets
+
+
+async def find_divergence(requests: Requests, place: Place, position: Position, end: int) -> int | None:
+    """Returns None if a partition has what was read before a position, and otherwise the offset at which to go on.
+
+    Args:
+        end: the partition's end.
+    """
+    if position.fingerprint == NONE:
+        return None if position.offset <= end else end
+    found = await _record_at(requests, place, position.record_offset) if position.offset <= end else "unwritten"
+    if judge(found, position.follows, compacts=False) is not Verdict.DIFFERENT:
+        return None
+    newer = ListOffsets(**place.fields, at="time", timestamp=position.timestamp + 1, isolation="committed")
+    offset: int = (await requests.ask(newer)).offset
+    return min(offset, end)
+
+
+async def _record_at(requests: Requests, place: Place, offset: int) -> Record | Absence:
+    while True:
+        chunk = await fetch(requests, place, offset, size=1)
+        if chunk.gap is not None:
+            return "deleted" if chunk.gap.reason == "deleted" else "unreadable"
+        for records, _ in chunk.runs(offset, requests.events):
+            return records[0] if records[0].offset == offset else "empty"
+        if chunk.reply.next_offset > offset or chunk.is_held:
+            return "empty"

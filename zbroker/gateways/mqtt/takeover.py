@@ -1,0 +1,188 @@
+"""How a chosen server gets active: it claims the table, fences its predecessor, and reads what the snapshot lacks."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING
+
+from zbroker.client.lineage import Lineage
+from zbroker.client.records import Record
+from zbroker.gateways.mqtt import snapshot
+from zbroker.gateways.mqtt.clock import RunClock
+from zbroker.gateways.mqtt.limits import Limits
+from zbroker.gateways.mqtt.sessions.accounts import Accounts
+from zbroker.gateways.mqtt.sessions.parts import Parts
+from zbroker.gateways.mqtt.sessions.restoring import Restoring
+from zbroker.gateways.mqtt.snapshot import FORMAT, POSITIONS_KEY, Claim, Era, Offsets, Positions
+from zbroker.gateways.mqtt.store.directory import Directory, settings_of
+from zbroker.gateways.mqtt.store.log import Log, Partition
+from zbroker.gateways.mqtt.store.reading import fetch
+from zbroker.gateways.mqtt.store.requests import Place, Requests
+from zbroker.gateways.mqtt.store.reservation import reserve
+from zbroker.gateways.mqtt.store.resumption import find_divergence
+from zbroker.gateways.mqtt.store.routing import Routing
+from zbroker.gateways.mqtt.store.saver import Saver
+from zbroker.gateways.mqtt.store.table import Table
+from zbroker.gateways.mqtt.store.writer import Writer
+from zbroker.gateways.reading.positions import Position
+from zbroker.protocol.messages import Topic
+from zbroker.shared.mqtt.routes import STATE_TOPIC, routed_topics
+
+if TYPE_CHECKING:
+    from zbroker.shared.mqtt.settings import MqttSettings
+
+
+class TakeOver:
+    """One take-over.
+
+    Attributes:
+        must_save: whether the snapshot has to be saved before the first client is accepted.
+    """
+
+    def __init__(
+        self, requests: Requests, directory: Directory, table: Table, settings: MqttSettings, clock: RunClock,
+        limits: Limits,
+    ) -> None:  # fmt: skip
+        self.must_save = False
+        self._requests = requests
+        self._tasks = requests.tasks
+        self._directory = directory
+        self._table = table
+        self._settings = settings
+        self._clock = clock
+        self._limits = limits
+        self._saved = Positions(format=FORMAT, positions={}, routes=settings.routes)
+        self._ends: Offsets = {}
+        """By partition: where the records of former servers end."""
+        self._valid_below: Offsets = {}
+        """By partition: up to where the snapshot's offsets still mean the same records."""
+        self._topics_by_name: dict[str, Topic] = {}
+        self._has_diverged = False
+
+    async def run(self) -> Parts:
+        """Returns the memory of the former server. Nothing of it runs yet."""
+        table = self._table
+        claim = await table.take(self._settings)
+        if self._directory.has_keys:
+            await reserve(self._requests, claim.producer_id)
+        self._saved = snapshot.decode(table.values.get(POSITIONS_KEY), Positions) or self._saved
+        topics = await self._topics()
+        self._topics_by_name = {topic.name: topic for topic in topics}
+        log = Log(self._requests, claim, Routing(self._settings.routes), topics)
+        await self._tasks.gather(partial(self._open, partition) for partition in log.partitions.values())
+        self._set_routing(log)
+        is_restored = table.former is not None and table.former.producer_id != claim.producer_id
+        parts = self._new_parts(log, claim)
+        restoring = Restoring(parts, self._valid_below, has_history=not (is_restored or self._has_diverged))
+        await restoring.load(table.values)
+        table.values.clear()
+        # In order, so that an added partition follows those from which it has taken keys.
+        for partition in log.partitions.values():
+            await self._replay(parts, restoring, partition)
+        log.routing.forget_eras(restoring.oldest_offsets())
+        restoring.finish(self._saved.time)
+        self.must_save |= is_restored or self._has_diverged
+        return parts
+
+    async def _topics(self) -> list[Topic]:
+        """Returns the routed topics, and those that were routed and may still have waiting messages."""
+        routed = routed_topics(self._settings.routes)
+        topics = [self._directory.topics[name] for name in routed]
+        if former := {_topic_in(place) for place in self._saved.positions}.difference(routed):
+            found = (await self._directory.describe(former)).topics
+            topics += [topic for topic in found if not (topic.restoring or settings_of(topic).compacts)]
+        return topics
+
+    async def _open(self, partition: Partition) -> None:
+        """Fences a partition, and finds where to read on."""
+        writer, follower = partition
+        name = writer.place.name
+        topic = writer.place.topic
+        saved = self._saved
+        was_routed = topic in routed_topics(saved.routes) and any(_topic_in(one) == topic for one in saved.positions)
+        if was_routed or topic in routed_topics(self._settings.routes):
+            await writer.fence()
+            end = writer.end
+        else:
+            end = writer.end = await writer.find_end()
+        position, valid_below = await self._resume(writer.place, end)
+        if not was_routed and topic in routed_topics(self._settings.routes):
+            position = Position(end)
+        elif not was_routed:
+            end = min(end, max((era.ends.get(name, 0) for era in saved.eras), default=0))
+        self.must_save |= name not in saved.positions
+        self._ends[name] = end
+        self._valid_below[name] = valid_below
+        follower.begin_at(position)
+
+    async def _resume(self, place: Place, end: int) -> tuple[Position, int]:
+        """Returns where to read on in a partition, and up to where the snapshot's offsets mean the same records."""
+        position = Position(*self._saved.positions.get(place.name, (0,)))
+        saved_id = self._saved.topic_ids.get(place.topic, place.topic_id)
+        self.must_save |= saved_id != place.topic_id
+        shared_end = Lineage(self._topics_by_name[place.topic], place.partition).shared_ends.get(saved_id)
+        offset: int | None
+        if shared_end is None:
+            offset = 0
+            cause = "belongs to a topic that was deleted and created again"
+            if self._topics_by_name[place.topic].restored_from:
+                cause = "was restored from a backup of an earlier topic"
+        elif position.offset > shared_end:
+            offset = shared_end
+            cause = f"was restored without its last records before offset {position.offset}"
+        else:
+            if (offset := await find_divergence(self._requests, place, position, end)) is None:
+                return position, min(end, shared_end)
+            cause = f"has lost records before offset {position.offset}, as after a start from an old disk image"
+        self._has_diverged = True
+        sentence = f"{place.name} {cause}; the MQTT server reads on at offset {offset}"
+        self._requests.events.log("mqtt_gap", place.name, sentence)
+        return Position(offset), offset
+
+    def _set_routing(self, log: Log) -> None:
+        """Lets the former routes hold for all records before the fence."""
+        saved = self._saved
+        valid = self._valid_below
+        eras = [
+            Era(era.routes, {name: min(era.ends[name], end) for name, end in valid.items() if name in era.ends})
+            for era in saved.eras
+        ]
+        if saved.routes != self._settings.routes:
+            eras.append(Era(saved.routes, dict(self._ends)))
+            self.must_save = True
+        log.routing = Routing(self._settings.routes, eras)
+
+    def _new_parts(self, log: Log, claim: Claim) -> Parts:
+        table = self._table
+        max_batch = settings_of(self._directory.topics[STATE_TOPIC]).max_batch
+        writer = Writer(self._requests, table.place, claim, max_batch, sequence=1)
+        writer.end = table.offset
+        accounts = Accounts(self._directory.users, has_keys=self._directory.has_keys)
+        return Parts(log, Saver(self._requests, writer, table.values), accounts, self._clock, self._limits)
+
+    async def _replay(self, parts: Parts, restoring: Restoring, partition: Partition) -> None:
+        writer, follower = partition
+        end = self._ends[writer.place.name]
+
+        def on_records(place: str, records: list[Record], is_own: bool) -> int:
+            count = parts.delivering.on_records(place, records, is_own)
+            if is_own and restoring.wants_receipts:
+                restoring.note_receipts(place, records[:count])
+            return count
+
+        follower.on_records = on_records
+        await follower.catch_up(end)
+        follower.on_records = parts.delivering.on_records
+        follower.end = None if writer.place.topic in routed_topics(self._settings.routes) else end
+        # Behind an open transaction, the server's own records are committed all the same.
+        offset = follower.offset
+        while offset < end and restoring.wants_receipts:
+            chunk = await fetch(self._requests, writer.place, offset, isolation="uncommitted")
+            for records, producer_id in chunk.runs(offset, parts.events):
+                if producer_id == parts.log.claim.producer_id:
+                    restoring.note_receipts(writer.place.name, records)
+            offset = max(offset, chunk.reply.next_offset)
+
+
+def _topic_in(place: str) -> str:
+    return place.rpartition("/")[0]

@@ -1,0 +1,228 @@
+"""What the frames of a request mean. Pure. Whatever they contain, only errors with a code are raised."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from urllib.parse import unquote_to_bytes
+
+import msgspec
+
+from zbroker.errors import InvalidRequest, MalformedMessage, MessageTooLarge
+from zbroker.gateways.plain.tokens import RECORDS_MAX, TIMEOUT_MAX_S, TIMEOUT_MIN_S, Cursor, Ticket, parse_token
+from zbroker.protocol.batch import Headers
+from zbroker.protocol.frames import ROUTING_FRAME_MAX, ROUTING_FRAMES_MAX
+from zbroker.protocol.timestamps import check_timestamp
+from zbroker.shared.topics import check_name
+
+SMALL_REQUEST_BYTES = 8 << 20
+"""The port takes a request of this size whatever the nodes' limits are, since it may be for several partitions."""
+FRAMES_MAX = 4 * RECORDS_MAX + ROUTING_FRAMES_MAX + 3
+HEADERS_MAX = 100_000
+"""Of all records of a request."""
+NAME_MAX = 255
+
+_FORMS = {
+    b"produce": "`produce`, TOPIC or TICKET, and KEY, VALUE for each record",
+    b"ticket": "`ticket`, TOPIC",
+    b"consume": "`consume`, TOPIC, and any options",
+    b"fetch": "`fetch`, CURSOR",
+    b"leave": "`leave`, CURSOR",
+}
+_ABOUT = re.compile(rb"([0-9]{1,19})( deleted)?|(deleted)|")
+
+Row = tuple[int | None, bytes | None, bytes | None, Headers]
+"""A record to write: its timestamp (None: now), key, value and headers."""
+
+
+class NewTicket(msgspec.Struct, frozen=True):
+    """The request `ticket`."""
+
+    topic: str
+    is_long: bool
+
+
+class Produce(msgspec.Struct, frozen=True):
+    """The request `produce`. `size` is the bytes of its frames."""
+
+    topic: str
+    ticket: Ticket | None
+    rows: list[Row]
+    size: int
+
+
+class Consume(msgspec.Struct, frozen=True):
+    """The request `consume`."""
+
+    topic: str
+    is_long: bool
+    from_earliest: bool
+    records_max: int
+    group: str
+    name: str
+    timeout: int
+
+
+class Fetch(msgspec.Struct, frozen=True):
+    """The request `fetch`."""
+
+    cursor: Cursor
+
+
+class Leave(msgspec.Struct, frozen=True):
+    """The request `leave`."""
+
+    cursor: Cursor
+
+
+Request = NewTicket | Produce | Consume | Fetch | Leave
+
+
+def envelope_length(frames: Sequence[bytes]) -> int:
+    """Returns how many frames come before the request, and are repeated in its reply.
+
+    >>> envelope_length([b"id", b"", b"fetch", b"c"]), envelope_length([b"produce", b"t", b"", b"fetch"])
+    (2, 0)
+    """
+    for at, frame in enumerate(frames[: ROUTING_FRAMES_MAX + 1]):
+        if not frame:
+            return at + 1
+        if len(frame) > ROUTING_FRAME_MAX or frame in _FORMS:
+            break
+    return 0
+
+
+def too_large(size: int, limit: int) -> MessageTooLarge:
+    """Returns the error for a request of `size` bytes that is above the port's limit."""
+    return MessageTooLarge(
+        f"the request has {size} bytes, and the nodes take {limit} (limits: frame); send fewer or smaller records"
+    )
+
+
+def parse_request(frames: Sequence[bytes], now: int) -> Request:
+    """Returns the request of the frames behind the envelope. `now` is in ms since the epoch."""
+    verb = frames[0] if frames else b""
+    size = sum(map(len, frames))
+    if verb not in _FORMS:
+        raise MalformedMessage(
+            f"found {_shown(verb)}, expected produce, ticket, consume, fetch or leave as the first frame; this is "
+            "the plain port, which takes each part of a request as a frame of its own"
+        )
+    if len(frames) < 2 or (len(frames) > 2 and verb in (b"fetch", b"leave")):
+        raise MalformedMessage(f"the number of frames is {len(frames)}; send {_FORMS[verb]}")
+    if verb == b"produce":
+        return _produce(frames[1], frames[2:], size, now)
+    if verb == b"fetch":
+        return Fetch(parse_token(frames[1], Cursor))
+    if verb == b"leave":
+        return Leave(parse_token(frames[1], Cursor))
+    if verb == b"ticket":
+        return NewTicket(_topic(frames[1]), _is_long(_options(frames[2:], ("form",))))
+    return _consume(_topic(frames[1]), _options(frames[2:], ("from", "max", "group", "name", "timeout", "form")))
+
+
+def _shown(frame: bytes) -> str:
+    return repr(frame[:40].decode(errors="replace"))
+
+
+def _topic(frame: bytes) -> str:
+    return check_name(frame[:1000].decode(errors="replace"))
+
+
+def _produce(target: bytes, frames: Sequence[bytes], size: int, now: int) -> Produce:
+    ticket = parse_token(target, Ticket) if b":" in target else None
+    topic = _topic(target) if ticket is None else ticket.topic
+    is_long = ticket is not None and ticket.is_long
+    width = 4 if is_long else 2
+    if len(frames) > width * RECORDS_MAX:
+        raise MessageTooLarge(f"a request has at most {RECORDS_MAX:,} records; send them in several requests")
+    if not frames or len(frames) % width:
+        parts = "ABOUT, KEY, VALUE, HEADERS" if is_long else "KEY, VALUE"
+        raise MalformedMessage(
+            f"the number of frames for records is {len(frames)}; send {parts} for each record, with an empty frame "
+            "for no key"
+        )
+    rows: list[Row]
+    if not is_long:
+        rows = [(None, key or None, value, ()) for key, value in zip(frames[::2], frames[1::2], strict=True)]
+    elif sum(frame.count(b"&") + 1 for frame in frames[3::4] if frame) > HEADERS_MAX:
+        raise MessageTooLarge(f"a request has at most {HEADERS_MAX:,} headers; send fewer records at a time")
+    else:
+        rows = [_long_row(frames[at : at + width], now) for at in range(0, len(frames), width)]
+    return Produce(topic, ticket, rows, size)
+
+
+def _long_row(frames: Sequence[bytes], now: int) -> Row:
+    about, key, value, headers = frames
+    found = _ABOUT.fullmatch(about)
+    if found is None:
+        raise MalformedMessage(
+            f"found {_shown(about)} as a record's first frame; send an empty frame, TIMESTAMP in whole milliseconds "
+            "since the epoch, `deleted`, or `TIMESTAMP deleted`"
+        )
+    timestamp = int(found[1]) if found[1] else None
+    if timestamp is not None:
+        check_timestamp(timestamp, now)
+    is_deleted = about.endswith(b"deleted")
+    if is_deleted and value:
+        raise InvalidRequest("a record with `deleted` has no value; send an empty frame as its VALUE")
+    return timestamp, key or None, None if is_deleted else value, _headers(headers)
+
+
+def _headers(frame: bytes) -> Headers:
+    if not frame:
+        return ()
+    pairs = (pair.partition(b"=") for pair in frame.split(b"&") if pair)
+    try:
+        return tuple(
+            (unquote_to_bytes(name).decode(), unquote_to_bytes(value) if sign else None) for name, sign, value in pairs
+        )
+    except UnicodeDecodeError:
+        raise MalformedMessage("a header's name is not UTF-8; send headers as in `unit=C&note=a%20b`") from None
+
+
+def _options(frames: Sequence[bytes], names: Sequence[str]) -> dict[str, str]:
+    options: dict[str, str] = {}
+    for frame in frames:
+        name, _, value = frame.decode(errors="surrogateescape").partition("=")
+        if name not in names:
+            known = ", ".join(f"{name}=" for name in names)
+            raise InvalidRequest(f"found the option {_shown(frame)}; the options are {known}, each in its own frame")
+        if name in options:
+            raise InvalidRequest(f"found {name}= twice; send each option once")
+        if not (0 < len(value) <= NAME_MAX and value.isprintable()):
+            raise InvalidRequest(f"found {_shown(frame)}; send {name}= with 1 to {NAME_MAX} printable characters")
+        options[name] = value
+    return options
+
+
+def _consume(topic: str, options: Mapping[str, str]) -> Consume:
+    if "group" not in options and options.keys() & {"name", "timeout"}:
+        raise InvalidRequest("name= and timeout= are for members of a group; add group=, or leave them out")
+    return Consume(
+        topic,
+        is_long=_is_long(options),
+        from_earliest=_choice(options, "from", "latest", "earliest") == "earliest",
+        records_max=_number(options, "max", 100, 1, RECORDS_MAX),
+        group=options.get("group", ""),
+        name=options.get("name", ""),
+        timeout=_number(options, "timeout", 30, TIMEOUT_MIN_S, TIMEOUT_MAX_S),
+    )
+
+
+def _is_long(options: Mapping[str, str]) -> bool:
+    return _choice(options, "form", "short", "long") == "long"
+
+
+def _choice(options: Mapping[str, str], name: str, default: str, other: str) -> str:
+    value = options.get(name, default)
+    if value not in (default, other):
+        raise InvalidRequest(f"found {name}={value}; send {name}={default} or {name}={other}")
+    return value
+
+
+def _number(options: Mapping[str, str], name: str, default: int, low: int, high: int) -> int:
+    value = options.get(name, str(default))
+    if not (value.isascii() and value.isdigit() and low <= int(value) <= high):
+        raise InvalidRequest(f"found {name}={value}; send a whole number from {low} to {high}, as in {name}={default}")
+    return int(value)

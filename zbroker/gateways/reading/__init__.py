@@ -1,0 +1,15 @@
+"""Reads partitions at any offset for `zbroker web`, the plain port and the console, and reports the gaps.
+
+============ ====================================================================
+module       owns
+============ ====================================================================
+`client`     fetches at any offset, and the decoding of their batches
+`chunk`      the decoded result of a fetch; pure
+`reading`    fetches side by side, and the thread that decodes records
+`positions`  a reader's position, and gaps; pure
+`spans`      records that were read; pure
+`partitions` the fetches of one partition
+============ ====================================================================
+
+It imports only the floors below `gateways`, and no other part of `gateways`.
+"""

@@ -1,0 +1,156 @@
+"""The client with which the console and `zbroker web` fetch records."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from functools import partial
+from typing import NamedTuple
+
+from zbroker.client.admin.fetching import fetch_batches
+from zbroker.client.admin.operations import Operation, Result, ask, find_topic
+from zbroker.client.aio.admin import AsyncAdmin
+from zbroker.client.batch_records import to_records
+from zbroker.client.periods import ALWAYS, Period
+from zbroker.client.records import Record, TopicPartition
+from zbroker.errors import DataDamaged, InvalidRecord, OffsetOutOfRange, ZBrokerError
+from zbroker.gateways.reading.chunk import Chunk
+from zbroker.protocol import messages
+from zbroker.protocol.batch import PayloadRecord
+from zbroker.protocol.chunks import SLICE_BYTES, Batch
+from zbroker.protocol.unreadable import find_gap
+from zbroker.shared.security.keys import KeyFile
+
+DECODED_BYTES_MAX = 4 << 20
+"""A fetch is decoded up to about here, however well it was compressed. Other pages' records wait meanwhile."""
+TIMES_SPEEDUP = 4
+"""How much cheaper it is to decode only the timestamps."""
+ITEM_BYTES = 100
+"""What a record or a header counts as, beside its bytes."""
+
+
+class Fetched(NamedTuple):
+    """A fetch whose records are not decoded yet. A few bytes can hold a million, so `decode` is for a thread.
+
+    Attributes:
+        leader_epoch: -1 if the offsets could not be read.
+        are_deleted: whether the offsets lie before the log's start.
+        last_epoch: the leader epoch of the last offset that was fetched; -1 if it is not known.
+    """
+
+    has_offsets: bool
+    decode: Callable[[], Chunk]
+    leader_epoch: int = -1
+    are_deleted: bool = False
+    last_epoch: int = -1
+
+
+class Fetcher(ABC):
+    """Fetches records at any offset, through any client that runs operations."""
+
+    timeout: float
+
+    @abstractmethod
+    async def _call(self, operation: Operation[Result], /) -> Result:
+        """Runs an operation."""
+
+    async def _fetch_batches(self, message: messages.Fetch) -> tuple[messages.FetchReply, list[Batch]]:
+        return await self._call(fetch_batches(message, timeout=self.timeout))
+
+    async def ends(self, topic: messages.Topic, partition: int, time: int | None = None) -> messages.ListOffsetsReply:
+        """A partition's readable ends, and the offset of the first record not before a time (ms since the epoch)."""
+        message = messages.ListOffsets(
+            topic=topic.name, topic_id=topic.topic_id, partition=partition,
+            at="latest" if time is None else "time", timestamp=time or 0, isolation="committed",
+        )  # fmt: skip
+        return await self._call(ask(message, messages.ListOffsetsReply, TopicPartition(topic.name, partition)))
+
+    async def fetch(
+        self,
+        topic: messages.Topic,
+        partition: int,
+        offset: int,
+        size: int,
+        *,
+        wait: bool = False,
+        period: Period = ALWAYS,
+    ) -> Fetched:
+        """Returns about `size` bytes of records from an offset on, or steps over unreadable offsets and says so.
+
+        Batches without a record of the period are passed over. The other batches are returned whole.
+        """
+        message = messages.Fetch(
+            topic=topic.name, topic_id=topic.topic_id, partition=partition, offset=offset, max_bytes=size,
+            max_wait=int(self.timeout * 600) if wait else 0,
+        )  # fmt: skip
+        place = TopicPartition(topic.name, partition)
+        try:
+            reply, batches = await self._fetch_batches(period.narrow(message))
+        except (OffsetOutOfRange, DataDamaged, InvalidRecord) as error:
+            gap = _gap(error, partition, offset)
+            return Fetched(True, lambda: gap, are_deleted=isinstance(error, OffsetOutOfRange))
+        decode = partial(_decode, place, batches, offset, reply, period)
+        return Fetched(reply.next_offset > offset, decode, reply.leader_epoch, last_epoch=reply.last_fetched_epoch)
+
+
+class FetchingClient(AsyncAdmin, Fetcher):
+    """An admin client that fetches records at any offset. A consumer would read ahead, and be pushed everything."""
+
+    def __init__(self, servers: list[str], timeout: float, key: KeyFile | None, client_id: str) -> None:
+        super().__init__(servers, timeout, key=key or "", client_id=client_id)
+        self.servers, self.timeout, self.key = servers, timeout, key or ""
+
+    async def find(self, name: str) -> messages.Topic:
+        """A topic's id and leaders."""
+        return (await self._call(find_topic(name)))[1]
+
+    async def user_list(self) -> list[messages.User]:
+        """Returns all users. It asks once, and does not wait long for a controller."""
+        return (await self._call(ask(messages.DescribeUsers(), messages.DescribeUsersReply, attempts=1))).users
+
+
+def _gap(error: ZBrokerError, partition: int, offset: int) -> Chunk:
+    """Returns an empty chunk that describes an error's gap. Raises the error if it means no gap."""
+    if (gap := find_gap(error, offset)) is None:
+        raise error
+    if not gap.is_loss:
+        return Chunk([], gap.offsets.stop, error.details["end"], 0)
+    cause = {DataDamaged: ", because they are damaged", InvalidRecord: f" ({error})"}.get(type(error), "")
+    return Chunk([], gap.offsets.stop, gap.offsets.stop, 0, f"partition {partition}: {gap.describe()}{cause}")
+
+
+def _decode(
+    place: TopicPartition, batches: list[Batch], offset: int, reply: messages.FetchReply, period: Period = ALWAYS
+) -> Chunk:
+    records: list[Record] = []
+    size = work = 0
+    for batch in batches:
+        header = batch.header
+        if header.is_control:
+            continue
+        first = max(offset, header.base_offset)
+        if work > DECODED_BYTES_MAX:
+            return Chunk(records, first, reply.high_watermark, size)
+        if period != ALWAYS and not period.needs(batch):
+            work += header.uncompressed_size // TIMES_SPEEDUP
+            continue
+        try:
+            for offsets, rows in batch.slices(first):
+                if work > DECODED_BYTES_MAX and first > offset:
+                    return Chunk(records, first, reply.high_watermark, size)
+                records += to_records(header, place.topic, place.partition, offsets, rows)
+                size += (weight := sum(map(_size_of, rows)))
+                work += max(weight, min(header.uncompressed_size, SLICE_BYTES))
+                first = offsets[-1] + 1 if offsets else first
+        except InvalidRecord as error:
+            if first == offset:
+                return _gap(error, place.partition, offset)
+            return Chunk(records, first, reply.high_watermark, size)  # the next fetch begins there, and reports it
+    return Chunk(records, reply.next_offset, reply.high_watermark, size)
+
+
+def _size_of(row: PayloadRecord) -> int:
+    size = ITEM_BYTES + len(row.key or b"") + len(row.value or b"")
+    return (
+        size + sum(ITEM_BYTES + len(name) + len(value or b"") for name, value in row.headers) if row.headers else size
+    )

@@ -1,0 +1,191 @@
+"""The fetches of one partition: records from a position on."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections import deque
+from collections.abc import Callable, Coroutine, Sequence
+from typing import Any, TypeVar
+
+from zbroker.client.admin.operations import Operation, Result, ask
+from zbroker.client.admin.past_ends import past_end
+from zbroker.client.periods import ALWAYS, Period
+from zbroker.client.positions import Absence, Verdict, judge
+from zbroker.client.records import Record, TopicPartition
+from zbroker.errors import DataDamaged, Diverged, OffsetOutOfRange
+from zbroker.formats.times import Start, now_ms
+from zbroker.gateways.reading.client import Fetched, Fetcher
+from zbroker.gateways.reading.positions import NONE, Gap, GapReason, Position
+from zbroker.gateways.reading.reading import aside, fetch_next, together
+from zbroker.gateways.reading.spans import Entry, Span
+from zbroker.protocol.messages import Fetch, FetchReply, ListOffsetsReply, Topic
+
+T = TypeVar("T")
+
+AT_ONCE_MAX = 32
+"""Partitions that one request asks for at a time."""
+FETCH_BYTES = 256 << 10
+
+
+async def for_each(items: Sequence[T], work: Callable[[T], Coroutine[Any, Any, object]]) -> None:
+    """Does some work for each item, a few at a time. The first error cancels the rest."""
+    waiting = deque(items)
+
+    async def take_turns() -> None:
+        while waiting:
+            await work(waiting.popleft())
+
+    await together(take_turns() for _ in items[:AT_ONCE_MAX])
+
+
+class ReadingClient(Fetcher):
+    """What a `PartitionReader` needs of a client."""
+
+    @property
+    @abstractmethod
+    def disconnects(self) -> int:
+        """How many connections the client has lost."""
+
+    @abstractmethod
+    async def run(self, operation: Operation[Result]) -> Result:
+        """Runs an operation. The timeout counts for each of its steps."""
+
+
+class PartitionReader:
+    """Reads committed records for one reader, and notices when the log no longer has what that reader has read."""
+
+    def __init__(self, client: ReadingClient, topic: Topic, partition: int) -> None:
+        self.topic = topic
+        self.partition = partition
+        self._client = client
+        self._verified: tuple[int, int] | None = None
+        """The lost connections and the leader epoch at the last comparison. Only with them can a log change."""
+
+    @property
+    def compacts(self) -> bool:
+        """Whether compaction may remove records."""
+        return "compact" in str(self.topic.settings.get("cleanup"))
+
+    @property
+    def _keeps_epochs(self) -> bool:
+        """Whether positions with a fingerprint have a leader epoch too."""
+        return self.compacts
+
+    async def _decoded(self, decode: Callable[[], T]) -> T:
+        return await aside(decode)
+
+    async def ends(self, time: int | None = None) -> ListOffsetsReply:
+        """Returns the partition's ends, and the first offset that is not before a time."""
+        return await self._client.ends(self.topic, self.partition, time)
+
+    async def offset_of(self, place: Start) -> int:
+        """Returns the offset that `from` or `until` stands for. It is never behind the end."""
+        ends = await self.ends(place[1] if isinstance(place, tuple) else None)
+        if place == "earliest":
+            return ends.log_start_offset
+        if isinstance(place, int):
+            return min(place, ends.high_watermark)
+        return ends.offset
+
+    async def end_at(self, time: int) -> int:
+        """Returns where the partition ended at a time of this machine's clock, in ms since the epoch."""
+        now = now_ms()
+        partition = TopicPartition(self.topic.name, self.partition)
+        # A later attempt with the same `ago` would mean a later time.
+        past = await self._client.run(past_end(partition, self.topic.topic_id, now - time, now, attempts=1))
+        return past.offset
+
+    async def position_at(self, offset: int) -> Position:
+        """Returns the position at an offset, with the fingerprint of the record before it if there is one."""
+        if offset == 0:
+            return Position(0)
+        try:
+            fetched = await fetch_next(self._client, self.topic, self.partition, offset - 1, 1)
+        except OffsetOutOfRange:
+            return Position(offset)  # the log has lost its end, which the next read reports
+        records = (await self._decoded(fetched.decode)).records
+        if records and records[0].offset == offset - 1:
+            return Position.behind(records[0], fetched.last_epoch if self._keeps_epochs else NONE)
+        return Position(offset, epoch=fetched.last_epoch)
+
+    async def read(
+        self, position: Position, size: int = FETCH_BYTES, *, wait: bool = False, period: Period = ALWAYS
+    ) -> Span:
+        """Returns about `size` bytes of a period's records from a position on, or the gap that lies there."""
+        try:
+            fetched = await self._client.fetch(
+                self.topic, self.partition, position.offset, size, wait=wait, period=period
+            )
+            seen = (self._client.disconnects, fetched.leader_epoch)
+            if seen != self._verified and not await self._has_record_before(position):
+                return await self._after_divergence(position)
+        except OffsetOutOfRange:
+            return await self._after_divergence(position)
+        self._verified = seen
+        if not fetched.has_offsets:
+            return Span([], position, is_last=True)
+        return await self._decoded(lambda: self._decode(position, fetched).within(period))
+
+    def _decode(self, position: Position, fetched: Fetched) -> Span:
+        chunk = fetched.decode()
+        if chunk.problem:
+            reason: GapReason = "deleted" if fetched.are_deleted else "damaged"
+            gap = Gap(self.topic.name, self.partition, reason, chunk.problem)
+            return Span([], Position(chunk.next_offset), (gap,))
+        if chunk.records:
+            position = Position.behind(chunk.records[-1])
+        epoch = fetched.last_epoch if self._keeps_epochs or position.fingerprint == NONE else NONE
+        entries = [Entry(record, epoch) for record in chunk.records]
+        position = position.moved_to(chunk.next_offset, epoch)
+        return Span(entries, position, is_last=chunk.next_offset >= chunk.high_watermark)
+
+    async def _has_record_before(self, position: Position) -> bool:
+        """Returns False if the log is known to lack what was read before a position."""
+        verdict = await self._compare_fingerprint(position)
+        if verdict in (Verdict.SAME, Verdict.DIFFERENT):
+            return verdict is Verdict.SAME
+        return await self._end_of_lost_epoch(position) is None
+
+    async def _end_of_lost_epoch(self, position: Position) -> int | None:
+        """Has the leader check a position's epoch, as for a consumer. Returns where the histories part, if they do."""
+        if position.epoch == NONE:
+            return None
+        # Without the topic's id, the leader records no loss. Any text can come as a bookmark, so it proves nothing.
+        request = Fetch(
+            topic=self.topic.name,
+            partition=self.partition,
+            offset=position.offset,
+            last_fetched_epoch=position.epoch,
+            max_bytes=0,
+        )
+        try:
+            await self._client.run(ask(request, FetchReply, TopicPartition(self.topic.name, self.partition)))
+        except Diverged as error:
+            return int(error.details["end"])
+        except (OffsetOutOfRange, DataDamaged):
+            pass  # the leader checks the epoch first, and the read reports these errors
+        return None
+
+    async def _compare_fingerprint(self, position: Position) -> Verdict:
+        if position.fingerprint == NONE:
+            return Verdict.UNCHECKED
+        fetched = await fetch_next(self._client, self.topic, self.partition, position.record_offset, 1)
+        chunk = await self._decoded(fetched.decode)
+        found: Record | Absence = "unreadable" if chunk.problem else "empty"
+        if chunk.records and chunk.records[0].offset == position.record_offset:
+            found = chunk.records[0]
+        return judge(found, position.follows, compacts=self.compacts)
+
+    async def _after_divergence(self, position: Position) -> Span:
+        """Goes on at the first record that is newer than the last one read, or earlier if the epochs part there."""
+        if position.fingerprint == NONE:
+            offset = await self.offset_of("latest")
+        else:
+            offset = await self.offset_of(("time", position.timestamp + 1))
+        if (end := await self._end_of_lost_epoch(position)) is not None:
+            offset = min(offset, end)
+        detail = (
+            f"partition {self.partition} has lost records before offset {position.offset}, as after a start from an "
+            f"old disk image; reading goes on at offset {offset}"
+        )
+        return Span([], await self.position_at(offset), (Gap(self.topic.name, self.partition, "diverged", detail),))

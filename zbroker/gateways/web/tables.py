@@ -1,0 +1,98 @@
+"""A table's keys, with HTTP's conditions (RFC 9110, section 13) as compare-and-set."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+import zlib
+from collections.abc import AsyncIterator
+from typing import NamedTuple
+
+from zbroker.client.records import Record
+from zbroker.client.table.reader import TableReader
+from zbroker.client.table.writer import ABSENT, TableWriter
+from zbroker.errors import Conflict, NotReady
+from zbroker.gateways.web.client import WebClient
+
+ATTEMPTS_MAX = 5
+"""Of a write whose condition, such as `If-Match: *`, still holds after another client has changed the key."""
+
+
+def etag_of(revision: int, value: bytes) -> str:
+    """Returns a value's entity tag. It has a checksum, since a table that is made again uses the same revisions."""
+    return f'"{revision}-{zlib.crc32(value):08x}"'
+
+
+def names(header: str, record: Record | None) -> bool:
+    """Returns whether `If-Match` or `If-None-Match` names a key's present record.
+
+    A revision alone does too. Quotes are optional, since shells remove them, and proxies make tags weak.
+    """
+    if record is None:
+        return False
+    tags = {tag.strip().removeprefix("W/").strip('"') for tag in header.split(",")}
+    return not tags.isdisjoint(("*", str(record.offset), etag_of(record.offset, record.value).strip('"')))
+
+
+class Conditions(NamedTuple):
+    """The headers `If-Match` and `If-None-Match`."""
+
+    match: str | None
+    none_match: str | None
+
+    def check(self, record: Record | None) -> None:
+        """Raises `Conflict` unless they hold for a key's present record."""
+        fails_match = self.match is not None and not names(self.match, record)
+        fails_none_match = self.none_match is not None and names(self.none_match, record)
+        if fails_match or fails_none_match:
+            found = "no value" if record is None else f"a value with the ETag {etag_of(record.offset, record.value)}"
+            raise Conflict(f"{'If-Match' if fails_match else 'If-None-Match'} does not hold: the key has {found}")
+
+
+class Table:
+    """One user's copy of a table. Requests take turns."""
+
+    def __init__(self, client: WebClient, name: str) -> None:
+        self.used_at = 0.0
+        self._client = client
+        self._reader = TableReader(name, client.timeout, time.monotonic, disconnects=lambda: client.disconnects)
+        self.writer = TableWriter(self._reader, time.time)
+        self._lock = asyncio.Lock()
+
+    async def get(self, key: bytes) -> Record | None:
+        """Returns a key's record, as of some moment during the call."""
+        async with self._turn():
+            return await self._get(key)
+
+    async def write(self, key: bytes, value: bytes | None, conditions: Conditions) -> int:
+        """Sets or deletes a key's value, and returns the new revision. Raises `Conflict` if a condition fails."""
+        async with self._turn():
+            if conditions == (None, None):
+                return await self._client.run(self.writer.write(key, value, None))
+            for _ in range(ATTEMPTS_MAX):
+                record = await self._get(key)
+                conditions.check(record)
+                revision = ABSENT if record is None else record.offset
+                try:
+                    return await self._client.run(self.writer.write(key, value, revision))
+                except Conflict as error:
+                    if error.outcome_unknown:
+                        raise
+        raise NotReady(f"other clients have changed the key before each of {ATTEMPTS_MAX} attempts; try again")
+
+    async def _get(self, key: bytes) -> Record | None:
+        await self._client.run(self._reader.catch_up())
+        return self._reader.copy.records.get(key)
+
+    @contextlib.asynccontextmanager
+    async def _turn(self) -> AsyncIterator[None]:
+        try:
+            async with asyncio.timeout(self._client.timeout):
+                await self._lock.acquire()
+        except TimeoutError:
+            raise NotReady(f"earlier requests for table {self._reader.topic.name!r} are not done yet") from None
+        try:
+            yield
+        finally:
+            self._lock.release()

@@ -1,1 +1,0 @@
-"""What a node and the gateway for Kafka's clients both need. The gateway itself is `zbroker.kafka`, a client."""

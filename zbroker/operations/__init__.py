@@ -1,0 +1,1 @@
+"""Tools for whoever runs a cluster: deploying it, watching it, and being told of trouble."""

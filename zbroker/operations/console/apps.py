@@ -1,0 +1,73 @@
+"""Stream apps and views as pages get them. One app that cannot be read does not keep a page from the other apps."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+from typing import Any, NamedTuple
+
+from zbroker.client.records import GroupDescription
+from zbroker.data.views.definition import newest_note
+from zbroker.errors import Forbidden, InvalidApp, UnknownGroup, ZBrokerError
+from zbroker.operations.console.client import CLIENT_ID, ConsoleClient
+from zbroker.streams.admin import AppAdmin, AppDescription
+
+
+class UnreadableApp(NamedTuple):
+    """An app that cannot be described, and why."""
+
+    name: str
+    error: ZBrokerError
+
+
+class AppReader:
+    """Describes apps, in a thread."""
+
+    def __init__(self, admin: AppAdmin) -> None:
+        self._admin = admin
+        self._refused: dict[str, UnreadableApp] = {}
+        """These apps are not asked for again, since each refusal is a line in the node's audit log."""
+
+    async def describe(self, name: str) -> AppDescription | UnreadableApp:
+        """Returns an app's description, or the error that keeps it from being read."""
+        return self._refused.get(name) or await asyncio.to_thread(self._describe, name)
+
+    def _describe(self, name: str) -> AppDescription | UnreadableApp:
+        try:
+            return self._admin.describe_app(name)
+        except Forbidden as error:
+            return self._refused.setdefault(name, UnreadableApp(name, error))
+        except ZBrokerError as error:
+            return UnreadableApp(name, error)
+        except Exception as error:  # an app's user can write anything to its topics, and others need the page
+            sentence = f"the internal topics of app {name} cannot be read ({error}); only the app may write to them"
+            return UnreadableApp(name, InvalidApp(sentence))
+
+
+@contextlib.asynccontextmanager
+async def reading_apps(client: ConsoleClient) -> AsyncIterator[AppReader]:
+    """Yields a reader with the key of a page's client."""
+    admin = AppAdmin(client.servers, client.timeout, key=client.key, client_id=CLIENT_ID)
+    try:
+        yield AppReader(admin)
+    finally:
+        await asyncio.to_thread(admin.close)
+
+
+def describe_view(group: GroupDescription) -> dict[str, Any]:
+    """Returns the data of the event `view`. Raises `UnknownGroup` if the group is no view's."""
+    note = newest_note(one.note for one in group.offsets)
+    if note is None:
+        raise UnknownGroup(
+            f"{group.name} is no view, or the topics that it reads were deleted, or you may not read them"
+        )
+    inputs = [one for one in group.offsets if one.topic != group.name]
+    is_known = not group.hides_offsets and all(one.lag is not None for one in inputs)
+    return {
+        "definition": note.definition,
+        "is_cut": note.is_cut,
+        "refreshed_at": note.refreshed_at or None,
+        "inputs": sorted({one.topic for one in inputs}),
+        "lag": sum(one.lag or 0 for one in inputs) if is_known else None,
+    }

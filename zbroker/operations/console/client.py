@@ -1,0 +1,66 @@
+"""The console's connections. Each open page and each action has a client of its own, so a closed page costs nothing.
+
+The console is connected to the nodes only while one of its pages is visible.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections import Counter
+from collections.abc import AsyncIterator, Iterable
+
+from msgspec.structs import replace
+
+from zbroker.base.units import Address
+from zbroker.client.admin.operations import Operation, ask, optional_request
+from zbroker.client.records import NodeDescription
+from zbroker.errors import NotReady
+from zbroker.gateways.reading.client import FetchingClient
+from zbroker.protocol import messages
+from zbroker.shared.security.keys import KeyFile
+
+CLIENT_ID = "zbroker-console"
+CLIENTS_MAX = 16
+"""Pages and actions that one key may have at a time. Each has a thread and about 8 file descriptors for each node."""
+
+
+class ConsoleClient(FetchingClient):
+    """A client that also lists the connections of each node."""
+
+    async def client_lists(self, *, with_writes: bool = False) -> tuple[bool, dict[str, messages.StatusReply | None]]:
+        """Returns whether the cluster has keys, and each node's clients; None for a node that does not answer."""
+        return await self._call(_client_lists(with_writes))
+
+
+def _client_lists(with_writes: bool) -> Operation[tuple[bool, dict[str, messages.StatusReply | None]]]:
+    reply = yield from ask(messages.Metadata(topics=[]), messages.MetadataReply)
+    status = messages.Status(include_clients=True, include_writes=with_writes)
+    outcomes = yield [optional_request(replace(status), node) for node in reply.nodes]
+    statuses = [one if isinstance(one, messages.StatusReply) else None for one in outcomes]
+    return bool(reply.user), {node.name: status for node, status in zip(reply.nodes, statuses, strict=True)}
+
+
+class Clients:
+    """Opens clients of one cluster. No request has a say in where they connect."""
+
+    def __init__(self, servers: str, timeout: float) -> None:
+        self._servers, self._timeout = servers.split(","), timeout
+        self._nodes: list[str] = []
+        self._open: Counter[str] = Counter()
+
+    def remember(self, nodes: Iterable[NodeDescription]) -> None:
+        """Notes all nodes, so that a page opens when the one in `--servers` is down."""
+        self._nodes = [str(Address(node.host, node.port)) for node in nodes]
+
+    @contextlib.asynccontextmanager
+    async def open(self, key: KeyFile | None, *, known: bool = True) -> AsyncIterator[ConsoleClient]:
+        """A client with a key. All keys that are not `known` to be valid share one limit."""
+        owner = key.pair.public if key and known else ""
+        if self._open[owner] >= CLIENTS_MAX:
+            raise NotReady(f"{CLIENTS_MAX} pages or requests are open already; close some, or try again in a moment")
+        self._open[owner] += 1
+        try:
+            async with ConsoleClient([*self._servers, *self._nodes], self._timeout, key, CLIENT_ID) as client:
+                yield client
+        finally:
+            self._open[owner] -= 1

@@ -1,0 +1,60 @@
+"""A queue's first dead jobs for its page, with the beginning of their keys and values."""
+
+from __future__ import annotations
+
+from functools import partial
+from time import monotonic
+from typing import Any
+
+import msgspec
+
+from zbroker.errors import ZBrokerError
+from zbroker.gateways.reading.reading import aside
+from zbroker.operations.console.client import ConsoleClient
+from zbroker.operations.console.forms import KEY_PREVIEW_BYTES, Row, row_of, visible
+from zbroker.operations.console.reading import Emit, read_one
+
+JOBS_MAX = 100
+READING_S = 1.0
+"""After so long, the other records wait for the next look, so that the counts go on."""
+
+
+class DeadJobs:
+    """Sends the list when it has changed. Each record is read once, after its job is shown."""
+
+    def __init__(self, client: ConsoleClient, queue: str, emit: Emit) -> None:
+        self._client, self._queue, self._emit = client, queue, emit
+        self._rows: dict[tuple[str, int, int], Row | None] = {}
+        self._sent: list[dict[str, Any]] | None = None
+
+    async def refresh(self) -> None:
+        """Asks for the jobs, and reads records that it lacks."""
+        found = await self._client.jobs(self._queue, "dead", JOBS_MAX)
+        jobs = {(job.topic, job.partition, job.offset): job for job in found}
+        self._rows = {place: row for place, row in self._rows.items() if place in jobs}
+
+        async def send() -> None:
+            shown = [
+                {"topic": job.topic, "partition": job.partition, "offset": job.offset, "attempts": job.attempts}
+                | {"error": visible(job.error), "record": self._rows.get(place)}
+                for place, job in jobs.items()
+            ]
+            if shown != self._sent:
+                self._sent = shown
+                await self._emit("dead", shown)
+
+        await send()
+        until = monotonic() + READING_S
+        for place in jobs:
+            if place not in self._rows and monotonic() < until:
+                self._rows[place] = await self._read(*place)
+        await send()
+
+    async def _read(self, topic: str, partition: int, offset: int) -> Row | None:
+        try:
+            record = await read_one(self._client, topic, partition, offset)
+            schema = (await self._client.find(topic)).schema
+            row = await aside(partial(row_of, record, schema, KEY_PREVIEW_BYTES))
+        except ZBrokerError:  # the job's button tries again, and says why
+            return None
+        return msgspec.structs.replace(row, cells=[])

@@ -1,0 +1,372 @@
+"""How records flow: writers, topics, apps, views, bridges, groups and queues, and the arrows between them. Pure.
+
+========= ====================================================== ==============================================
+part      is known from                                          has stopped if
+========= ====================================================== ==============================================
+writer    the nodes' memory of who has written where             it has no connection. It is then `gone`
+app       its group's offsets, and its tasks' last commits       its group has no member, or a task has failed
+view      its group's offsets, which carry its definition        its writer has no connection
+bridge    the client id of its writer, or of its group's members its group has no member; else, as a writer
+group     its offsets                                            it has had members, and has none
+queue     its declaration                                        jobs wait, and it has no worker
+========= ====================================================== ==============================================
+
+An app, a view and a bridge with a group keep the id of that group, so a part stays in its place when it stops.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Literal, NamedTuple
+
+import msgspec
+
+from zbroker.base.text import format_count
+from zbroker.client.part_names import APP_PREFIX, BRIDGE_READER_PREFIX, VIEW_PREFIX, parse_bridge_writer
+from zbroker.client.records import Finding, GroupDescription, GroupOffset, QueueDescription, TopicDescription
+from zbroker.operations.console.forms import visible
+from zbroker.operations.console.progress import BEHIND_S, Ends, Writer
+from zbroker.operations.console.views import is_bookkeeping
+from zbroker.protocol.view_notes import is_view_note
+from zbroker.shared.security.rights import ADMIN, ANONYMOUS
+
+Kind = Literal["writer", "topic", "app", "view", "bridge", "group", "queue"]
+Mark = Literal["", "gone", "stopped", "behind", "problem"]
+
+ARCHIVE_PREFIX = f"{BRIDGE_READER_PREFIX}parquet:"
+TOPIC_FINDINGS = ("no_leader", "schema_violations")
+NOT_CONNECTED = "It is connected to no node."
+BEHIND = f"It has not finished the records that were waiting {BEHIND_S} s ago."
+
+
+class Part(msgspec.Struct, omit_defaults=True):
+    """Something that writes, keeps or reads records.
+
+    Attributes:
+        detail: where the part runs or writes to, or how many processes it has.
+        why: the fact behind `mark`, as a sentence.
+        rate: a topic's records a second.
+        waiting: a queue's jobs that no worker has taken.
+    """
+
+    id: str
+    kind: Kind
+    name: str
+    detail: str = ""
+    mark: Mark = ""
+    why: str = ""
+    findings: list[Finding] = []
+    rate: float | None = None
+    waiting: int | None = None
+
+    def set_mark(self, mark: Mark, why: str) -> None:
+        """Marks the part, unless it has a mark already."""
+        if not self.mark:
+            self.mark = mark
+            self.why = why
+
+
+class Arrow(msgspec.Struct, omit_defaults=True):
+    """The way of records into a topic, or out of a topic. A figure is None if the cluster does not know it.
+
+    Attributes:
+        wrote_ago: seconds since the source's last write.
+        pipelines: those of an app that read or write the topic. A record goes through only one of them.
+    """
+
+    source: str
+    target: str
+    rate: float | None = None
+    lag: int | None = None
+    wrote_ago: float | None = None
+    pipelines: list[str] = []
+
+
+class PipelineFacts(NamedTuple):
+    """The topics that a pipeline reads and writes."""
+
+    name: str
+    inputs: Sequence[str]
+    outputs: Sequence[str]
+
+
+class AppFacts(NamedTuple):
+    """What an app's tasks have committed. `error` is empty unless it has stopped a task."""
+
+    pipelines: Sequence[PipelineFacts] = ()
+    error: str = ""
+
+
+class Facts(msgspec.Struct, frozen=True):
+    """All that is drawn, as far as the visitor's key may see it.
+
+    Attributes:
+        earlier_ends: where the partitions ended at least `BEHIND_S` ago. Empty until that is known.
+        is_whole: whether the key may see everything, and all nodes and coordinators have answered. Only then is it a
+            fact that something is missing.
+    """
+
+    topics: Sequence[TopicDescription] = ()
+    writers: Sequence[Writer] = ()
+    groups: Sequence[GroupDescription] = ()
+    apps: Mapping[str, AppFacts] = {}
+    queues: Sequence[QueueDescription] = ()
+    findings: Sequence[Finding] = ()
+    earlier_ends: Ends = {}
+    is_whole: bool = False
+
+
+class Flow:
+    """The parts by their ids, and the arrows by their sources and targets."""
+
+    def __init__(self, facts: Facts) -> None:
+        self.parts: dict[str, Part] = {}
+        self.arrows: dict[tuple[str, str], Arrow] = {}
+        self._topics = {topic.name: topic for topic in facts.topics if not is_bookkeeping(topic.name)}
+        self._earlier_ends = facts.earlier_ends
+        self._is_whole = facts.is_whole
+        self._running: set[str] = set()
+        """The ids of the parts that have a connected writer."""
+        self._subjects: dict[tuple[str, str], set[str]] = defaultdict(set)
+        """The ids of the parts that a finding means, by the kind of finding and its subject."""
+        groups = {group.name: group for group in facts.groups}
+        for topic in self._topics.values():
+            self._add_topic(topic)
+        for name, app in facts.apps.items():
+            self._add_app(name, app, groups.pop(name, None))
+        for group in groups.values():
+            self._add_group(group)
+        for queue in facts.queues:
+            self._add_queue(queue)
+        self._add_writers(facts.writers)
+        if facts.is_whole:
+            self._note_missing_writers(facts.writers)
+        for group in facts.groups:
+            self._mark_if_behind(group)
+        if facts.is_whole:
+            self._note_missing_topics(facts.apps)
+        for finding in facts.findings:
+            self._add_finding(finding)
+
+    def _add(self, part_id: str, kind: Kind, name: str) -> Part:
+        self._subjects[kind, name].add(part_id)
+        return self.parts.setdefault(part_id, Part(part_id, kind, visible(name)))
+
+    def _arrow(self, source: str, target: str) -> Arrow:
+        return self.arrows.setdefault((source, target), Arrow(source, target))
+
+    def _shown(self, topics: Iterable[str]) -> list[str]:
+        """Returns the ids of those topics that are drawn."""
+        return [f"topic:{name}" for name in topics if name in self._topics]
+
+    def _add_topic(self, topic: TopicDescription) -> None:
+        part = self._add(f"topic:{topic.name}", "topic", topic.name)
+        rates = [partition.records_rate for partition in topic.partitions if partition.records_rate is not None]
+        part.rate = sum(rates, 0.0) if len(rates) == len(topic.partitions) else None
+        if offline := sum(not partition.leader for partition in topic.partitions):
+            part.set_mark("stopped", f"There is no leader for {format_count(offline, 'partition')}.")
+
+    # Readers ---
+
+    def _add_app(self, name: str, app: AppFacts, group: GroupDescription | None) -> None:
+        part = self._add(f"group:{name}", "app", name)
+        for pipeline in app.pipelines:
+            for topic in self._shown(pipeline.inputs):
+                self._arrow(topic, part.id).pipelines.append(pipeline.name)
+            for topic in self._shown(pipeline.outputs):
+                self._arrow(part.id, topic).pipelines.append(pipeline.name)
+        if app.error:
+            part.set_mark("stopped", f"An error has stopped it: {visible(app.error)}")
+        if group is not None:
+            part.detail = format_count(len(group.members), "worker")
+            self._add_lags(part, group.offsets)
+        has_stopped = self._is_whole if group is None else not group.members
+        if has_stopped:
+            part.set_mark("stopped", "No worker is running.")
+
+    def _add_group(self, group: GroupDescription) -> None:
+        offsets = self._inputs(group)
+        if not offsets:
+            return
+        sinks = sorted({one.client for one in group.members if one.client.startswith(BRIDGE_READER_PREFIX)})
+        kind: Kind = "view" if _is_view(group) else "bridge" if sinks else "group"
+        part = self._add(f"group:{group.name}", kind, group.name)
+        if sinks:
+            part.detail = visible(", ".join(f"to {sink.removeprefix(BRIDGE_READER_PREFIX)}" for sink in sinks))
+        elif group.members:
+            part.detail = format_count(len(group.members), "member")
+        self._add_lags(part, offsets)
+        if kind == "view":
+            for topic in self._shown([group.name]):
+                self._arrow(part.id, topic)
+        elif not group.members and group.epoch > 0:  # some readers commit without ever joining
+            part.set_mark("stopped", "No member of its group is running.")
+
+    def _inputs(self, group: GroupDescription) -> list[GroupOffset]:
+        """Returns a group's offsets in the topics that are drawn. A view's offset in its own topic is no input."""
+        own_topic = group.name if _is_view(group) else None
+        return [one for one in group.offsets if one.topic in self._topics and one.topic != own_topic]
+
+    def _add_lags(self, part: Part, offsets: Iterable[GroupOffset]) -> None:
+        by_topic: dict[str, list[GroupOffset]] = defaultdict(list)
+        for one in offsets:
+            by_topic[one.topic].append(one)
+        for name, own in by_topic.items():
+            lags = [one.lag for one in own if one.lag is not None]
+            is_known = lags and all(one.high_watermark is not None for one in own)
+            for topic in self._shown([name]):
+                self._arrow(topic, part.id).lag = sum(lags) if is_known else None
+
+    def _mark_if_behind(self, group: GroupDescription) -> None:
+        part = self.parts.get(f"group:{group.name}")
+        # An archive commits only when it writes a file.
+        if part is None or any(member.client.startswith(ARCHIVE_PREFIX) for member in group.members):
+            return
+        inputs = self._inputs(group)
+        # A group keeps its offsets in a topic that its members no longer read.
+        for one in [one for one in inputs if one.member] or inputs:
+            if one.lag is None or one.high_watermark is None:
+                continue
+            earlier_end = self._earlier_ends.get((self._topics[one.topic].id, one.partition)) or 0
+            # Kafka's clients commit behind their last record, and so stay before a transaction's marker.
+            if one.high_watermark - one.lag + 1 < min(earlier_end, one.high_watermark):
+                part.set_mark("behind", BEHIND)
+
+    def _add_queue(self, queue: QueueDescription) -> None:
+        part = self._add(f"queue:{queue.name}", "queue", queue.name)
+        part.waiting = queue.waiting
+        part.detail = format_count(queue.workers, "worker")
+        for topic in self._shown(queue.topics):
+            self._arrow(topic, part.id).rate = self.parts[topic].rate
+        if queue.incomplete:
+            return
+        if queue.waiting and not queue.workers:
+            part.set_mark("stopped", "Jobs wait, and no worker is running.")
+        arrived = self._arrived_lately(queue.topics)
+        if arrived is not None and queue.waiting > arrived:
+            part.set_mark("behind", BEHIND)
+
+    def _arrived_lately(self, topics: Iterable[str]) -> int | None:
+        """Returns how many records some topics have got since `earlier_ends`, or None if that is not known."""
+        arrived = 0
+        for name in topics:
+            if (topic := self._topics.get(name)) is None:
+                return None
+            for partition in topic.partitions:
+                earlier_end = self._earlier_ends.get((topic.id, partition.partition))
+                if earlier_end is None or partition.high_watermark is None:
+                    return None
+                arrived += partition.high_watermark - earlier_end
+        return arrived
+
+    # Writers ---
+
+    def _add_writers(self, writers: Iterable[Writer]) -> None:
+        owners: dict[str, Part] = {}
+        for writer in writers:
+            if (part := self._part_of(writer)) is None:
+                continue
+            owners[part.id] = part
+            if writer.connections:
+                self._running.add(part.id)
+            for name, writes in writer.writes.items():
+                for topic in self._shown([name]):
+                    arrow = self._arrow(part.id, topic)
+                    if writes.rate is not None:
+                        arrow.rate = (arrow.rate or 0.0) + writes.rate
+                    arrow.wrote_ago = writes.ago if arrow.wrote_ago is None else min(arrow.wrote_ago, writes.ago)
+        bridges = [(source, topic) for source, topic in self.arrows if self.parts[source].kind == "bridge"]
+        bridged = {topic for bridge, topic in bridges if bridge in self._running}
+        not_replaced = {bridge for bridge, topic in bridges if topic not in bridged}
+        for part in owners.values():
+            if part.id in self._running:
+                part.detail = part.detail or "running"
+            # A bridge without a name becomes another part when its source is changed.
+            elif part.kind == "writer" or (part.id.startswith("unnamed:") and part.id not in not_replaced):
+                part.set_mark("gone", NOT_CONNECTED)
+            elif part.kind == "view" or not part.id.startswith("group:"):  # the others' groups have members
+                part.set_mark("stopped", NOT_CONNECTED)
+
+    def _part_of(self, writer: Writer) -> Part | None:
+        """Returns the part that a client belongs to. Adds a part for any other client that has written to a topic."""
+        for prefix, kind in ((APP_PREFIX, "app"), (VIEW_PREFIX, "view")):
+            part = self.parts.get(f"group:{writer.name.removeprefix(prefix)}")
+            if writer.name.startswith(prefix) and part is not None and part.kind == kind:
+                return part
+        view = writer.name.removeprefix(VIEW_PREFIX)
+        if view != writer.name and view in writer.writes and view in self._topics:
+            return self._add(f"group:{view}", "view", view)  # its offsets were deleted with its inputs, or are hidden
+        topics = [name for name in writer.writes if name in self._topics]
+        if not topics:
+            return None
+        place = writer.address if writer.user == ANONYMOUS.name else f"{writer.user} at {writer.address}"
+        bridge = parse_bridge_writer(writer.name)
+        if bridge is None:
+            part = self._add(f"writer:{place} {writer.name}", "writer", _name_of(writer))
+            part.detail = place
+            return part
+        name = bridge.name or bridge.group
+        if bridge.group and (part := self.parts.get(f"group:{bridge.group}")) and part.kind in ("group", "bridge"):
+            part.kind = "bridge"
+        elif name:  # a service's bridge may move to another machine
+            part = self._add(f"bridge:{name} {min(topics)}", "bridge", name)
+            if writer.connections or not part.detail:
+                part.detail = place
+        else:
+            part = self._add(f"unnamed:{place} {bridge.source}", "bridge", bridge.source or "no name")
+            part.detail = place
+        # Findings call a bridge without a name by its sink, which reads like a topic's id.
+        for subject in [name] if name else self._shown(topics):
+            self._subjects["bridge", subject].add(part.id)
+        return part
+
+    # What is missing ---
+
+    def _note_missing_writers(self, writers: Iterable[Writer]) -> None:
+        """Adds what follows if the nodes know no writer, as after their restart."""
+        written = {topic for writer in writers for topic in self._shown(writer.writes)}
+        # Views before 0.21.0 write under the default client id.
+        kept = {topic for writer in writers if writer.connections for topic in self._shown(writer.writes)}
+        for part in self.parts.values():
+            if part.kind == "topic" and part.id not in written:
+                part.detail = "no write is known since its leaders started"
+            elif part.kind == "view" and part.id not in self._running and f"topic:{part.name}" not in kept:
+                part.set_mark("stopped", NOT_CONNECTED)
+        for arrow in self.arrows.values():
+            if arrow.target.startswith("topic:") and arrow.wrote_ago is None:
+                arrow.rate = 0.0
+
+    def _note_missing_topics(self, apps: Mapping[str, AppFacts]) -> None:
+        """Explains an app's mark. A missing topic alone is no mark, since an edited app may no longer use it."""
+        for name, app in apps.items():
+            part = self.parts[f"group:{name}"]
+            used = {topic for pipeline in app.pipelines for topic in (*pipeline.inputs, *pipeline.outputs)}
+            missing = sorted(topic for topic in used - self._topics.keys() if not is_bookkeeping(topic))
+            if part.mark and missing:
+                part.why += f" It has used topics that no longer exist: {visible(', '.join(missing))}."
+
+    # Findings ---
+
+    def _add_finding(self, finding: Finding) -> None:
+        kind = "topic" if finding.code in TOPIC_FINDINGS else finding.code.partition("_")[0]
+        subject = finding.subject
+        if kind == "service":  # a service's bridge has the service's name
+            kind = "bridge"
+            subject = subject.partition("@")[0]
+        for part_id in self._subjects.get((kind, subject), ()):
+            part = self.parts[part_id]
+            part.findings.append(finding)
+            part.set_mark("problem", "")
+
+
+def _name_of(writer: Writer) -> str:
+    """Returns a writer's client id, or what tells the writer from others if nobody has chosen an id."""
+    if writer.name not in ("", "zbroker-producer"):
+        return writer.name
+    return writer.address if writer.user in (ANONYMOUS.name, ADMIN.name) else writer.user
+
+
+def _is_view(group: GroupDescription) -> bool:
+    """Returns whether a group has a view's offsets."""
+    return any(is_view_note(one.note) for one in group.offsets)

@@ -1,0 +1,246 @@
+"""Messages, and the digest that makes few messages of many records. Pure.
+
+Keys and values never reach a title, which becomes a mail's header, and stay on their line in a body.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Sequence
+from datetime import datetime
+from itertools import islice
+from typing import TYPE_CHECKING, Literal, NamedTuple
+
+from msgspec.structs import replace
+
+from zbroker.base.text import command_line, escape_text, format_count
+from zbroker.errors import ZBrokerError
+from zbroker.formats.values import readable
+from zbroker.operations.notify.alarm_sentences import Cleared, Raised, describe_alarm, local_time, parse_alarm
+from zbroker.operations.notify.pacing import BURST
+from zbroker.protocol.messages import TopicSchema
+
+if TYPE_CHECKING:
+    from zbroker.client.records import Record
+
+ITEMS_MAX = 100
+"""Problems or different records in one message."""
+RECORDS_KEPT = 10_000
+"""Different records that wait for one URL as text. Beyond that, only the first record of as many further keys does."""
+VALUE_BYTES_MAX = 500
+KEY_BYTES_MAX = 100
+LATE_S = 300
+"""The age from which a record is listed with its time, so that it is not taken for a new alarm."""
+TIMES_MAX = 20
+"""How many of equal records keep their times."""
+
+
+class Message(NamedTuple):
+    """A message.
+
+    Attributes:
+        items: a text for each problem or record, the most important first.
+        stand_in: what is sent if the service refuses even the beginning of the first item. It has no key or value.
+    """
+
+    title: str
+    kind: Literal["info", "success", "warning", "failure"]
+    items: Sequence[str]
+    stand_in: str = ""
+
+    @property
+    def body(self) -> str:
+        """The items, each on a new line."""
+        return "\n".join(self.items)
+
+
+def show_bytes(data: bytes, size_max: int) -> str:
+    """Returns the beginning of a key or a value as one line of text."""
+    text = escape_text(data[:size_max].decode("utf-8", "backslashreplace"))
+    if len(data) > size_max:
+        text += "..."
+    return text
+
+
+def as_readable(record: Record, schema: TopicSchema | None) -> Record:
+    """Returns a record with JSON in place of a value that its topic's schema has in another encoding."""
+    if record.value is None or schema is None:
+        return record
+    try:
+        return replace(record, value=readable(record.value, schema))
+    except ZBrokerError as error:  # the alarm must go out all the same
+        return replace(record, value=f"(not decoded: {error}) ".encode() + record.value)
+
+
+class Line(NamedTuple):
+    """Equal records.
+
+    Attributes:
+        source: the topic and the key.
+        value: None for records that are only counted.
+        first: how many records the digest had got before the first of these records.
+        last: the same for the last of these records.
+        offset: the offset of the first record, in `partition`.
+        timestamps: the timestamps of the last records, up to `TIMES_MAX`.
+        first_back: how many records from the end the first record is, as of `next_lines`.
+        is_return: whether the key has returned to this value after another value.
+        alarm: the value, if it is a record of `Stream.alarm`.
+    """
+
+    topic: str
+    source: str
+    value: str | None
+    partition: int
+    offset: int
+    first: int
+    last: int
+    timestamps: tuple[int, ...]
+    times: int = 1
+    first_back: int = 0
+    is_return: bool = False
+    alarm: Raised | Cleared | None = None
+
+    @property
+    def text(self) -> str:
+        """The line in a message."""
+        if self.value is None:
+            command = command_line("consume", self.topic, last=self.first_back)
+            return f"{self.topic}: {self.times:,} more, too many to list. See: {command}"
+        repeats = f" ({self.times:,} times)" if self.times > 1 else ""
+        return f"{self.source}: {self.value}{repeats}"
+
+
+class RecordDigest:
+    """Records that wait for a URL until a message has named them. Equal records are counted, and memory is bounded.
+
+    A key's last line is always its latest record, or "on, off, on" would end with "off". So a value that returns gets
+    a second line, which moves to the end each time. The first line keeps its place, so repeats never postpone it.
+
+    Attributes:
+        added: how many records it has ever got.
+    """
+
+    def __init__(self) -> None:
+        self.added = 0
+        self._lines: dict[str, dict[tuple[str | None, bool], Line]] = {}
+        """By source, and then by value and `is_return`."""
+        self._kept = 0
+        self._told: deque[set[str]] = deque(maxlen=BURST)
+        """The sources of the last messages."""
+
+    def __len__(self) -> int:
+        return self._kept
+
+    @property
+    def settled(self) -> int:
+        """How many records were added before the first record that still waits."""
+        return min((line.first for lines in self._lines.values() for line in lines.values()), default=self.added)
+
+    @property
+    def has_quiet_source(self) -> bool:
+        """Whether a record waits whose key was not in most of the last messages, and so has not caused the storm."""
+        return any(2 * sum(source in told for told in self._told) < BURST for source in self._lines)
+
+    def add(self, records: Iterable[Record]) -> None:
+        """Adds records."""
+        for record in records:
+            source, value = self._place_of(record)
+            lines = self._lines.setdefault(source, {})
+            is_return = (value, False) in lines and next(reversed(lines)) != (value, False)
+            slot = (value, is_return)
+            if line := lines.pop(slot, None):
+                timestamps = (*line.timestamps, record.timestamp)[-TIMES_MAX:]
+                lines[slot] = line._replace(last=self.added, timestamps=timestamps, times=line.times + 1)
+            else:
+                lines[slot] = Line(
+                    record.topic,
+                    source,
+                    value,
+                    record.partition,
+                    record.offset,
+                    self.added,
+                    self.added,
+                    (record.timestamp,),
+                    is_return=is_return,
+                    alarm=None if value is None else _alarm_in(record),
+                )
+                self._kept += 1
+            self.added += 1
+
+    def _place_of(self, record: Record) -> tuple[str, str | None]:
+        source = record.topic
+        if record.key:
+            source += f" {show_bytes(record.key, KEY_BYTES_MAX)}"
+        value = "(no value)"
+        if record.value:
+            value = show_bytes(record.value, VALUE_BYTES_MAX)
+        lines = self._lines.get(source, {})
+        kept_max = RECORDS_KEPT if lines else 2 * RECORDS_KEPT
+        if (value, False) in lines or self._kept < kept_max:
+            return source, value
+        return record.topic, None
+
+    def next_lines(self) -> list[Line]:
+        """Returns the lines for the next message. Keys take turns, so that a noisy device does not delay the others."""
+        turns = [
+            (turn, line)
+            for lines in islice(self._lines.values(), ITEMS_MAX)
+            for turn, line in enumerate(islice(lines.values(), ITEMS_MAX))
+        ]
+        turns.sort(key=lambda pair: pair[0])
+        return [line._replace(first_back=self.added - line.first) for _, line in turns[:ITEMS_MAX]]
+
+    def on_delivered(self, named: Sequence[Line]) -> None:
+        """Removes the lines that a message has named. Equal records that have come meanwhile stay."""
+        self._told.append({sent.source for sent in named})
+        for sent in named:
+            lines = self._lines.pop(sent.source)
+            slot = (sent.value, sent.is_return)
+            line = lines[slot]
+            if line.times > sent.times:
+                left = line.times - sent.times
+                lines[slot] = line._replace(first=sent.last + 1, times=left, timestamps=line.timestamps[-left:])
+            else:
+                del lines[slot]
+                self._kept -= 1
+            if lines:
+                self._lines[sent.source] = lines
+
+
+def _alarm_in(record: Record) -> Raised | Cleared | None:
+    return parse_alarm(record.value) if record.value and len(record.value) <= VALUE_BYTES_MAX else None
+
+
+def list_records(cluster: str, lines: Sequence[Line], now: datetime | None = None) -> Message:
+    """Returns a message with all the lines. Records that are late at `now` get their times.
+
+    Times are in the zone of `now`, or in this machine's zone if `now` has none.
+    """
+    count = format_count(sum(line.times for line in lines), "record")
+    topics = ", ".join(sorted({line.topic for line in lines}))
+    first = lines[0]
+    stand_in = f"{first.topic}/{first.partition} offset {first.offset}: a record whose text was refused"
+    items = [_describe(line, now) for line in lines]
+    return Message(make_title(cluster, f"{count} in {topics}"), "warning", items, stand_in)
+
+
+def _describe(line: Line, now: datetime | None) -> str:
+    if line.alarm is None:
+        return line.text + _times_if_late(line, now)
+    return line._replace(value=describe_alarm(line.alarm, now.tzinfo if now else None)).text
+
+
+def _times_if_late(line: Line, now: datetime | None) -> str:
+    """Returns a further line with the times of equal records if any of them is late, and else empty text."""
+    if now is None or not any(0 < timestamp / 1000 <= now.timestamp() - LATE_S for timestamp in line.timestamps):
+        return ""
+    if line.times == 1 or line.value is None:  # records that are only counted have nothing in common
+        return f"\n  timestamp: {local_time(line.timestamps[-1], now.tzinfo)}"
+    times = ", ".join(dict.fromkeys(local_time(timestamp, now.tzinfo) for timestamp in line.timestamps))
+    which = f" of the last {len(line.timestamps)}" if line.times > len(line.timestamps) else ""
+    return f"\n  timestamps{which}: {times}"
+
+
+def make_title(cluster: str, summary: str) -> str:
+    """Returns a title that begins with the cluster's name."""
+    return escape_text(f"zbroker {cluster}: {summary}")

@@ -1,0 +1,209 @@
+"""Turns what the cluster answers into problems. Pure."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, NamedTuple
+
+from zbroker.client.causes import group_by_cause
+from zbroker.client.reachability import unreachable_nodes
+from zbroker.operations.notify.witnesses import Witnesses
+
+if TYPE_CHECKING:
+    from zbroker.client.records import ClusterDescription, ServiceDescription
+
+
+class ProblemId(NamedTuple):
+    """What makes a problem the same problem over time, and for all copies of the command.
+
+    Attributes:
+        code: a finding's code, or one of the codes below.
+        subject: the finding's subject, a topic, a node, or a URL's id.
+        key: for `SILENT`, the records' key as text.
+    """
+
+    code: str
+    subject: str = ""
+    key: str = ""
+
+
+SILENT = "silent"
+WHOLE_TOPIC = "\0"
+"""The key of a silent topic that has no known key. No real key has this text."""
+UNREADABLE = "unreadable"
+UNREACHABLE = "unreachable"
+UNDELIVERED = "undelivered"
+BAD_URL = "bad_url"
+URL_CODES = (UNDELIVERED, BAD_URL)
+"""Problems whose subject is a URL's id."""
+WATCHED_CODES = (SILENT, UNREADABLE, *URL_CODES)
+"""Problems that only a copy with the option or the URL can see."""
+LOCAL_CODES = (UNREACHABLE, UNDELIVERED, UNREADABLE)
+"""Problems that a copy may have while another copy does not."""
+UNAVAILABLE = ProblemId("unavailable")
+"""No node answers, or there is no majority. An outage that is each in turn is one problem."""
+NOT_ADMIN = ProblemId("not_admin")
+_FAILED_JOBS = re.compile(r"queue '[^']*' has (?:lost )?([\d,]+) (?:dead )?job")
+_REFUSED_KEY = re.compile(r"""the (?:app|bridge) .*? (?:with|for) the key ('.*?'|".*?")[: ]""")
+
+
+def refused_keys(sentence: str) -> frozenset[str]:
+    """Returns the key whose records an app or a bridge sets aside, or no key for another kind of problem."""
+    found = _REFUSED_KEY.match(sentence)
+    return frozenset(found.groups() if found else ())
+
+
+def count_failed_jobs(sentence: str) -> int:
+    """Returns the number of dead or lost jobs in a problem's sentence, or 0 for another kind of problem.
+
+    The sentence is the source, because released nodes and their ledgers have the number nowhere else.
+    """
+    found = _FAILED_JOBS.match(sentence)
+    return int(found[1].replace(",", "")) if found else 0
+
+
+def watch_id(code: str, subject: str) -> ProblemId:
+    """Returns the name under which the ledger notes that a copy watches a subject for one of `WATCHED_CODES`."""
+    return ProblemId("watched", subject, code)
+
+
+class Problem(NamedTuple):
+    """A problem in words.
+
+    Attributes:
+        unhealthy: as in a finding.
+        age_s: how long it lasts before it can be seen.
+        is_age_known: whether its beginning was seen, even if the last observation did not cover it.
+        cause: the problem of the same observation that explains this problem.
+    """
+
+    sentence: str
+    command: str = ""
+    unhealthy: bool = True
+    age_s: float = 0.0
+    is_age_known: bool = False
+    cause: ProblemId | None = None
+
+
+class Observation(NamedTuple):
+    """The problems at one moment.
+
+    Attributes:
+        covers: whether a problem would be among `problems` if it existed. Nothing is known about the others.
+    """
+
+    problems: Mapping[ProblemId, Problem]
+    covers: Callable[[ProblemId], bool]
+
+    @property
+    def is_well(self) -> bool:
+        """Whether no problem is unhealthy."""
+        return not any(problem.unhealthy for problem in self.problems.values())
+
+
+def combine(observations: Iterable[Observation]) -> Observation:
+    """Returns one observation with everything that several observations know."""
+    parts = list(observations)
+    problems = {name: problem for part in parts for name, problem in part.problems.items()}
+    return Observation(problems, lambda name: any(part.covers(name) for part in parts))
+
+
+def observe_outage(reason: str) -> Observation:
+    """Returns the observation of a cluster that did not answer."""
+    return _unavailable(Problem(f"no node answers: {reason}"))
+
+
+def observe_cluster(
+    cluster: ClusterDescription,
+    witnesses: Witnesses,
+    host: str,
+    *,
+    expects_findings: bool,
+    services: Sequence[ServiceDescription] | None = (),
+) -> Observation:
+    """Returns the problems in a cluster's description, which the copy on `host` has got.
+
+    Without a controller the findings are incomplete, and most of them follow from the outage. So they neither begin
+    nor end.
+    """
+    if cluster.controller is None:
+        return _unavailable(_no_majority(cluster))
+    have_answered = witnesses.observe(cluster, services)
+    problems = {
+        ProblemId(UNREACHABLE, node): Problem(sentence)
+        for node, sentence in unreachable_nodes(cluster, f"`zbroker notify` on {host}").items()
+    }
+    knows_findings = expects_findings and has_findings(cluster)
+    if knows_findings:
+        problems |= _problems_of_findings(cluster, services or ())
+    elif expects_findings:
+        sentence = "the key of `zbroker notify` is no longer an administrator's, so findings are not reported"
+        problems[NOT_ADMIN] = Problem(sentence)
+
+    def covers(name: ProblemId) -> bool:
+        if name == UNAVAILABLE:
+            return True
+        if name.code in WATCHED_CODES or not (knows_findings or name.code == UNREACHABLE):
+            return False
+        return name == NOT_ADMIN or have_answered(name.code, name.subject)
+
+    return Observation(problems, covers)
+
+
+def _problems_of_findings(
+    cluster: ClusterDescription, services: Sequence[ServiceDescription]
+) -> dict[ProblemId, Problem]:
+    problems = {}
+    for cause, consequences in group_by_cause(cluster, services).items():
+        cause_id = ProblemId(cause.code, cause.subject)
+        problems[cause_id] = Problem(cause.sentence, cause.command, cause.unhealthy)
+        for one in consequences:
+            problems[ProblemId(one.code, one.subject)] = Problem(
+                one.sentence, one.command, one.unhealthy, cause=cause_id
+            )
+    return problems
+
+
+def observe_url(url_id: str, failure: str, *, has_worked: bool) -> Observation:
+    """Returns the observation of a URL. `failure` is why messages wait, or empty. Only a delivery ends the problem."""
+    undelivered = ProblemId(UNDELIVERED, url_id)
+    problems = {}
+    if failure:
+        problems[undelivered] = Problem(failure, "zbroker notify --test", unhealthy=False)
+    return Observation(problems, lambda name: has_worked and name == undelivered)
+
+
+def observe_flaw(url_id: str, flaw: str) -> Observation:
+    """Returns the observation of a URL's text. `flaw` says which part of the URL has no effect, or is empty."""
+    bad_url = ProblemId(BAD_URL, url_id)
+    problems = {}
+    if flaw:
+        problems[bad_url] = Problem(flaw, "zbroker notify --test", unhealthy=False)
+    return Observation(problems, lambda name: name == bad_url)
+
+
+def observe_topic(topic: str, refusal: str) -> Observation:
+    """Returns the observation of a topic that is to be read. `refusal` is why it cannot be, or empty."""
+    unreadable = ProblemId(UNREADABLE, topic)
+    problems = {}
+    if refusal:
+        problems[unreadable] = Problem(f"`zbroker notify` cannot read topic {topic}: {refusal}")
+    return Observation(problems, lambda name: name == unreadable)
+
+
+def has_findings(cluster: ClusterDescription) -> bool:
+    """Returns whether the node has included its findings. Like `can_lose`, they are only for administrators."""
+    return cluster.can_lose is not None
+
+
+def _no_majority(cluster: ClusterDescription) -> Problem:
+    sentence = "the cluster has no majority"
+    causes = [finding for finding in cluster.findings if finding.code in ("no_controller", "waiting")]
+    if not causes:
+        return Problem(f"{sentence}: too few of its voters are up to elect a controller")
+    return Problem(f"{sentence}: {causes[0].sentence}", causes[0].command)
+
+
+def _unavailable(problem: Problem) -> Observation:
+    return Observation({UNAVAILABLE: problem}, lambda name: name == UNAVAILABLE)

@@ -1,0 +1,1 @@
+"""The rules that both nodes and clients apply: settings, rights, schemas and placement."""
