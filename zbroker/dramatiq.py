@@ -20,11 +20,13 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from zbroker import Admin, Job, Producer, QueueWorker, job_headers
 from zbroker.base.extras import missing_extra
 from zbroker.base.forks import exit_if_forked
-from zbroker.client.worker.job import error_text
+from zbroker.client.admin.admin import Admin
+from zbroker.client.producer.producer import Producer
+from zbroker.client.worker.job import Job, error_text, job_headers
 from zbroker.client.worker.shared_connection import SharedConnection
+from zbroker.client.worker.worker import QueueWorker
 from zbroker.errors import DeliveryTimeout, ServersUnreachable, UnknownQueue, UnknownTopic, ZBrokerError
 
 try:

@@ -16,7 +16,7 @@ from zbroker.errors import UnknownTopic
 from zbroker.formats.zones import moment_at
 
 if TYPE_CHECKING:
-    from zbroker import Admin
+    from zbroker.client.admin.admin import Admin
 
 _LAST_SECOND = 253_402_300_799
 """The end of the year 9999, which is the last that Python can show."""

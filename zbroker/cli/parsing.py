@@ -21,7 +21,7 @@ from zbroker.formats.times import now_ms, parse_start
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
 
-    from zbroker import Admin
+    from zbroker.client.admin.admin import Admin
     from zbroker.client.records import PartitionDescription, TopicDescription
 
     ParamType = click.ParamType[Any]

@@ -12,7 +12,8 @@ from zbroker.errors import ZBrokerError
 from zbroker.protocol.unreadable import describe_unreadable
 
 if TYPE_CHECKING:
-    from zbroker import Consumer, Record, TopicPartition
+    from zbroker.client.consumer.consumer import Consumer
+    from zbroker.client.records import Record, TopicPartition
 
 
 class UnreadableRecords:

@@ -16,8 +16,9 @@ import time
 from pathlib import Path
 from typing import Any, TextIO
 
-from zbroker import Consumer, MemberFenced, ZBrokerError
 from zbroker.base.system import node_processes
+from zbroker.client.consumer.consumer import Consumer
+from zbroker.errors import MemberFenced, ZBrokerError
 from zbroker.testing.journals import Journal, read_journal
 
 POLL_S = 0.5

@@ -24,7 +24,7 @@ from zbroker.base.system import node_processes
 from zbroker.base.system.locks import lock_range, unlock_range
 
 if TYPE_CHECKING:
-    from zbroker import Admin
+    from zbroker.client.admin.admin import Admin
 
 PORTS_A_NODE = 4
 LOWEST_PORT, HIGHEST_PORT = 10_000, 30_000
@@ -299,7 +299,7 @@ class NodeProcess:
     @property
     def admin(self) -> Admin:
         """An `Admin` client. It outlasts a restart of the node, and is closed by `close`."""
-        from zbroker import Admin
+        from zbroker.client.admin.admin import Admin
 
         if self._admin is None:
             self._admin = Admin(self.servers, key=self.key)
@@ -472,7 +472,7 @@ class ClusterProcesses:
     @property
     def admin(self) -> Admin:
         """An `Admin` client that is closed together with the cluster."""
-        from zbroker import Admin
+        from zbroker.client.admin.admin import Admin
 
         if self._admin is None:
             self._admin = Admin(self.servers, key=next(iter(self.nodes.values())).key)
@@ -504,7 +504,7 @@ class ClusterProcesses:
             raise TimeoutError(f"{error}: {'; '.join(wrong)}") from None
 
     def _what_is_wrong(self) -> list[str]:
-        from zbroker import ZBrokerError
+        from zbroker.errors import ZBrokerError
 
         try:
             found = self.admin.cluster()

@@ -39,7 +39,7 @@ from zbroker.formats.times import now_ms
 from zbroker.shared.placement.machines import count_machines, group_by_host
 
 if TYPE_CHECKING:
-    from zbroker import Admin
+    from zbroker.client.admin.admin import Admin
     from zbroker.client.admin.operations import VoterAction
     from zbroker.client.records import (
         ClusterDescription,

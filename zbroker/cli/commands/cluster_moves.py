@@ -14,7 +14,8 @@ from zbroker.cli.terminal import Interrupted, can_ask, confirm, print_info, prin
 from zbroker.errors import InvalidRequest
 
 if TYPE_CHECKING:
-    from zbroker import Admin, MovePlan, MoveProgress
+    from zbroker.client.admin.admin import Admin
+    from zbroker.client.records import MovePlan, MoveProgress
 
 WAIT_PAUSE_S = 1.0
 """Seconds between two looks at the progress. Each look has every node list its logs, while the moves keep it busy."""

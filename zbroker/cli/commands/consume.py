@@ -44,8 +44,9 @@ from zbroker.formats.message_parts import FRAMES, USE_EXPORT, OmittedParts
 from zbroker.formats.times import Start, now_ms, parse_past_time, parse_start
 
 if TYPE_CHECKING:
-    from zbroker import Admin, Consumer, Record
-    from zbroker.client.records import PartitionDescription
+    from zbroker.client.admin.admin import Admin
+    from zbroker.client.consumer.consumer import Consumer
+    from zbroker.client.records import PartitionDescription, Record
     from zbroker.formats.record_format import FormatRecords
     from zbroker.formats.record_table import SchemaOf
     from zbroker.protocol.messages import Isolation, TopicSchema
@@ -253,7 +254,7 @@ def consume(
             loop.write(records)
             if has_end or loop.remaining == 0:
                 return
-        from zbroker import Consumer
+        from zbroker.client.consumer.consumer import Consumer
 
         open_consumer = partial(
             Consumer,
@@ -681,7 +682,7 @@ def read_last(
     Raises:
         RequestTimedOut: no record came for `timeout` seconds.
     """
-    from zbroker import Consumer
+    from zbroker.client.consumer.consumer import Consumer
 
     last: dict[TopicPartition, deque[Record]] = {}
     ends: dict[TopicPartition, int] = {}

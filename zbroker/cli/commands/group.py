@@ -41,7 +41,7 @@ from zbroker.client.held_back import open_transaction
 from zbroker.formats.times import Start
 
 if TYPE_CHECKING:
-    from zbroker import Admin
+    from zbroker.client.admin.admin import Admin
     from zbroker.client.records import GroupDescription, OffsetChange
 
 SAMPLE_PAUSE_S = 2.0

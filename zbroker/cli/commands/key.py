@@ -23,7 +23,7 @@ from zbroker.cli.parsing import LocalPath, with_admin
 from zbroker.cli.terminal import print_info
 
 if TYPE_CHECKING:
-    from zbroker import Admin
+    from zbroker.client.admin.admin import Admin
     from zbroker.shared.security.keys import KeyFile
 
 _RESTART = "run `zbroker cluster deploy`, or copy it to every node and restart them one by one"

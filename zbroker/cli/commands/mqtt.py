@@ -16,7 +16,7 @@ from zbroker.cli.terminal import print_info, print_json, print_table
 from zbroker.errors import UnknownGroup, UnknownTopic
 
 if TYPE_CHECKING:
-    from zbroker import Admin
+    from zbroker.client.admin.admin import Admin
     from zbroker.gateways.mqtt.status import SessionStatus
 
 

@@ -58,8 +58,8 @@ from zbroker.formats.escapes import escape_bytes
 from zbroker.formats.times import parse_moment
 
 if TYPE_CHECKING:
-    from zbroker import Producer
     from zbroker.cli.loading.file_once import OnceSender
+    from zbroker.client.producer.producer import Producer
     from zbroker.formats.record_format import RecordSplitter
     from zbroker.formats.rows import ReadOptions
     from zbroker.protocol.messages import TopicSchema
@@ -319,7 +319,8 @@ def produce(
         raise click.UsageError(f"--outbox and --acks {acks} cannot be used together")
     check_file_options(how, is_csv=as_csv, is_jsonl=jsonl, is_parquet=parquet is not None)
     check_separator(separator, null)
-    from zbroker import Producer, job_headers
+    from zbroker.client.producer.producer import Producer
+    from zbroker.client.worker.job import job_headers
     from zbroker.shared.schemas.encodings import has_packed_numbers
 
     headers = [*record_headers, *job_headers(**(delay or not_before or {}))]

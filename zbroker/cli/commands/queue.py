@@ -36,7 +36,7 @@ from zbroker.cli.terminal import (
 from zbroker.errors import InvalidSetting, ZBrokerError
 
 if TYPE_CHECKING:
-    from zbroker import Admin
+    from zbroker.client.admin.admin import Admin
     from zbroker.client.admin.batch_client import BatchClient
     from zbroker.client.records import JobDescription, QueueDescription
     from zbroker.protocol.batch import PayloadRecord

@@ -16,8 +16,9 @@ from zbroker.cli.terminal import log_to_stderr, print_error, print_info, print_j
 from zbroker.errors import Forbidden
 
 if TYPE_CHECKING:
-    from zbroker import Admin, SchemaCheck
+    from zbroker.client.admin.admin import Admin
     from zbroker.client.admin.schema_operations import Encoding
+    from zbroker.client.records import SchemaCheck
     from zbroker.protocol.messages import SchemaEncoding, SchemaMode, TopicSchema
 
 _topic_argument = click.argument("name", metavar="TOPIC", type=TopicName())

@@ -15,7 +15,8 @@ from zbroker.cli.parsing import SECONDS, NodeName, json_option, with_admin
 from zbroker.cli.terminal import print_error, print_info, print_json, print_line, print_table
 
 if TYPE_CHECKING:
-    from zbroker import Admin, ServiceDescription
+    from zbroker.client.admin.admin import Admin
+    from zbroker.client.records import ServiceDescription
 
 COLUMNS = ("name", "node", "state", "pid", "for", "restarts", "last exit", "last message")
 

@@ -21,7 +21,9 @@ from zbroker.cli.parsing import SECONDS, TopicName, WholeNumber, check_exclusive
 from zbroker.cli.programs import cannot_start, check_program
 
 if TYPE_CHECKING:
-    from zbroker import KeyValueTable, Record, TableLock
+    from zbroker.client.records import Record
+    from zbroker.client.table.lock import TableLock
+    from zbroker.client.table.table import KeyValueTable
 
 LOCK_STATUS = 75
 """`EX_TEMPFAIL` of sysexits.h: the lock is held by another, or was lost."""

@@ -54,7 +54,7 @@ from zbroker.formats.times import Start
 from zbroker.protocol.view_notes import is_view_note
 
 if TYPE_CHECKING:
-    from zbroker import Admin
+    from zbroker.client.admin.admin import Admin
     from zbroker.client.records import ClusterDescription, PartitionDescription, TopicDescription
     from zbroker.shared.topics import TopicSettings
 

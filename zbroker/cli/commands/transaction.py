@@ -13,7 +13,7 @@ from zbroker.cli.parsing import TransactionalId, json_option, with_admin, yes_op
 from zbroker.cli.terminal import confirm, print_info, print_json, print_list
 
 if TYPE_CHECKING:
-    from zbroker import Admin
+    from zbroker.client.admin.admin import Admin
 
 _id_argument = click.argument("name", metavar="ID", type=TransactionalId())
 

@@ -29,7 +29,8 @@ from zbroker.operations.deploy.resources.user_entries import (
 )
 
 if TYPE_CHECKING:
-    from zbroker import Admin, User
+    from zbroker.client.admin.admin import Admin
+    from zbroker.protocol.messages import User
 
 LINES_SHOWN = 20
 

@@ -29,8 +29,9 @@ from zbroker.cli.terminal import ReaderGone, is_reader_gone, log_to_stderr, prin
 from zbroker.formats.message_parts import OmittedParts
 
 if TYPE_CHECKING:
-    from zbroker import Job, QueueWorker
     from zbroker.base.system.children import Child, Keeper
+    from zbroker.client.worker.job import Job
+    from zbroker.client.worker.worker import QueueWorker
 
 REJECT_STATUS = 65
 """`EX_DATAERR` of sysexits.h: the input is wrong."""
@@ -119,8 +120,8 @@ def work(
     and releases their jobs. A command's child processes are killed when its job fails or times out, and when the worker
     exits for any reason.
     """
-    from zbroker import QueueWorker
     from zbroker.base.system.children import Keeper
+    from zbroker.client.worker.worker import QueueWorker
 
     if concurrency + prefetch > LEASES_MAX:
         raise click.UsageError(

@@ -23,8 +23,8 @@ from zbroker.errors import (
 )
 
 if TYPE_CHECKING:
-    from zbroker import Producer
     from zbroker.client.producer.delivery import Delivery, DeliveryGroup
+    from zbroker.client.producer.producer import Producer
     from zbroker.client.producer.transaction import Transaction
     from zbroker.formats.record_format import InputRecord
 

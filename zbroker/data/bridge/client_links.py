@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from math import inf
 
-from zbroker import Admin, Consumer, Producer, TopicPartition
 from zbroker.client.admin import operations
+from zbroker.client.admin.admin import Admin
 from zbroker.client.admin.partition_history import run_operation
 from zbroker.client.base_client import BaseClient
+from zbroker.client.consumer.consumer import Consumer
+from zbroker.client.producer.producer import Producer
+from zbroker.client.records import TopicPartition
 from zbroker.protocol.messages import Produce
 
 

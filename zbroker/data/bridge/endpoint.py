@@ -20,7 +20,7 @@ from zbroker.data.bridge.waits import Waits
 from zbroker.errors import UnknownPartition, UnknownTopic, ZBrokerError
 
 if TYPE_CHECKING:
-    from zbroker import Record, TopicPartition
+    from zbroker.client.records import Record, TopicPartition
 
 T = TypeVar("T")
 

@@ -10,11 +10,11 @@ from collections.abc import Iterator
 from concurrent.futures import Future, wait
 from typing import Any
 
-from zbroker import TopicDescription, TopicPartition
 from zbroker.base.extras import missing_extra
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import find_topic
 from zbroker.client.outcomes import OutcomeReports, Totals, reporting_outcomes
+from zbroker.client.records import TopicDescription, TopicPartition
 from zbroker.client.topic_patterns import is_pattern, matches
 from zbroker.data.bridge.copy.sink import TopicSink
 from zbroker.data.bridge.drop_reports import reported_name, reporting_drops

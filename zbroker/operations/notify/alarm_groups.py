@@ -15,8 +15,8 @@ from collections.abc import Sequence
 from math import inf
 from time import monotonic
 
-from zbroker import Consumer
 from zbroker.base.text import quote_word
+from zbroker.client.consumer.consumer import Consumer
 from zbroker.errors import Forbidden, GroupNotEmpty, ZBrokerError
 from zbroker.operations.notify.alarm_starts import AlarmStarts, Offsets, committed_offsets
 from zbroker.operations.notify.alarm_topics import AlarmTopics

@@ -7,7 +7,8 @@ import time
 from collections.abc import Iterable, Sequence
 from math import inf
 
-from zbroker import Consumer, Record, TopicPartition
+from zbroker.client.consumer.consumer import Consumer
+from zbroker.client.records import Record, TopicPartition
 from zbroker.errors import Diverged, Forbidden, InvalidRequest, MemberFenced, NotOwned, OffsetOutOfRange, ZBrokerError
 from zbroker.operations.notify.alarm_groups import AlarmGroups
 from zbroker.operations.notify.context import TICK_S, Context

@@ -11,8 +11,9 @@ import threading
 import time
 from collections.abc import Iterable
 
-from zbroker import Admin, Consumer, TopicPartition
-from zbroker.client.records import TopicDescription
+from zbroker.client.admin.admin import Admin
+from zbroker.client.consumer.consumer import Consumer
+from zbroker.client.records import TopicDescription, TopicPartition
 from zbroker.errors import Forbidden, UnknownGroup, UnknownTopic, ZBrokerError
 from zbroker.operations.notify.context import Context
 from zbroker.operations.notify.shared_ledger import SavedStarts, Start, ledger_topic

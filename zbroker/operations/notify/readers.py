@@ -9,10 +9,10 @@ from contextlib import closing
 from math import inf
 from typing import Any
 
-from zbroker import Consumer, Record, TopicPartition
-from zbroker.client.consumer.consumer import MAX_RECORDS
+from zbroker.client.consumer.consumer import MAX_RECORDS, Consumer
 from zbroker.client.consumer.skipping import poll_skipping
 from zbroker.client.lasting_warning import LastingWarning, RecurringWarning, grace_for
+from zbroker.client.records import Record, TopicPartition
 from zbroker.errors import Diverged, MemberFenced, TopicChanged, ZBrokerError
 from zbroker.operations.notify.context import TICK_S, Context
 from zbroker.operations.notify.problems import Observation

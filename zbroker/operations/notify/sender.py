@@ -9,9 +9,9 @@ from functools import partial
 from math import inf
 from time import monotonic
 
-from zbroker import Record
 from zbroker.base.service_reports import Wait
 from zbroker.client.lasting_warning import LastingWarning, grace_for
+from zbroker.client.records import Record
 from zbroker.errors import ZBrokerError
 from zbroker.operations.notify.context import TICK_S, Context
 from zbroker.operations.notify.destination import Destination

@@ -17,7 +17,8 @@ from typing import NamedTuple, TypeVar
 
 import msgspec
 
-from zbroker import KeyValueTable, Record
+from zbroker.client.records import Record
+from zbroker.client.table.table import KeyValueTable
 from zbroker.errors import LeaseLost, TopicExists, UnknownTopic
 from zbroker.operations.notify.context import Context
 from zbroker.operations.notify.problems import ProblemId

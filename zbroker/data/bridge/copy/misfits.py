@@ -6,9 +6,10 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import groupby
 from operator import attrgetter
 
-from zbroker import Delivery, Record
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import find_topic
+from zbroker.client.producer.delivery import Delivery
+from zbroker.client.records import Record
 from zbroker.data.bridge.set_aside.refused_messages import RefusedMessages
 from zbroker.errors import InvalidRecord, InvalidSchema, UnknownTopic, ZBrokerError, is_schema_refusal
 from zbroker.protocol import messages

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from zbroker import Admin, Record
+from zbroker.client.admin.admin import Admin
 from zbroker.client.admin.partition_history import PartitionHistory, find_topic
 from zbroker.client.lineage import Lineage
-from zbroker.client.records import Headers
+from zbroker.client.records import Headers, Record
 from zbroker.data.bridge.copy.labels import SOURCE_HEADER, inherited_headers, label_prefix, source_label
 from zbroker.protocol import messages
 

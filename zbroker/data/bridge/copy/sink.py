@@ -19,14 +19,14 @@ from operator import attrgetter
 from time import monotonic
 from typing import NamedTuple, NoReturn
 
-from zbroker import Delivery, Record, TopicPartition
 from zbroker.base.text import command_line
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import PartitionHistory, find_topic
 from zbroker.client.lineage import Lineage
+from zbroker.client.producer.delivery import Delivery
 from zbroker.client.producer.late_attempts import LateAttempts
 from zbroker.client.producer.producer import GaplessProducer
-from zbroker.client.records import Headers
+from zbroker.client.records import Headers, Record, TopicPartition
 from zbroker.client.topic_patterns import matches
 from zbroker.data.bridge.client_links import Upload, disconnects
 from zbroker.data.bridge.copy.circles import CircleGuard, check_name_circle

@@ -10,10 +10,11 @@ import contextlib
 from functools import cache, partial
 from hashlib import blake2b
 
-from zbroker import Producer, Record, TopicPartition
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import find_topic
+from zbroker.client.producer.producer import Producer
 from zbroker.client.producer.transaction import Transaction
+from zbroker.client.records import Record, TopicPartition
 from zbroker.data.bridge.copy.misfits import refusing_checker
 from zbroker.data.bridge.copy.retried import RetriedCopies
 from zbroker.data.bridge.endpoint import BridgeRun

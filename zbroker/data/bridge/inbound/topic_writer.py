@@ -7,14 +7,13 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from time import monotonic, time
 
-from zbroker import Delivery, Producer, TopicDescription
 from zbroker.base.text import command_line
 from zbroker.base.units import parse_size
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.part_names import BridgeWriter
-from zbroker.client.producer.delivery import OnDelivery
-from zbroker.client.producer.producer import BUFFER_BYTES, TIMEOUT_MAX
-from zbroker.client.records import Headers
+from zbroker.client.producer.delivery import Delivery, OnDelivery
+from zbroker.client.producer.producer import BUFFER_BYTES, TIMEOUT_MAX, Producer
+from zbroker.client.records import Headers, TopicDescription
 from zbroker.data.bridge.client_links import Upload
 from zbroker.data.bridge.early_buffer import EarlyBuffer
 from zbroker.data.bridge.endpoint import TICK_S, BridgeError, BridgeRun, Stopped

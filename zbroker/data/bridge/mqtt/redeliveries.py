@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from paho.mqtt.client import MQTTMessage
 
-from zbroker import Delivery
+from zbroker.client.producer.delivery import Delivery
 from zbroker.errors import ZBrokerError
 
 Outcome = Delivery | ZBrokerError

@@ -11,7 +11,7 @@ from typing import Any
 from paho.mqtt.client import Client
 from paho.mqtt.reasoncodes import ReasonCode
 
-from zbroker import Record
+from zbroker.client.records import Record
 from zbroker.data.bridge.endpoint import TICK_S, Away, BridgeError, BridgeRun, Sink
 from zbroker.data.bridge.mqtt.circles import Marker, size_of
 from zbroker.data.bridge.mqtt.connection import WINDOW, Connection

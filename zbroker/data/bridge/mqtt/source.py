@@ -16,9 +16,10 @@ from paho.mqtt.client import Client, MQTTMessage
 from paho.mqtt.reasoncodes import ReasonCode
 from paho.mqtt.subscribeoptions import SubscribeOptions
 
-from zbroker import Admin, Delivery
 from zbroker.base.text import format_count
+from zbroker.client.admin.admin import Admin
 from zbroker.client.admin.partition_history import find_topic
+from zbroker.client.producer.delivery import Delivery
 from zbroker.data.bridge.early_buffer import ENDED_EARLY, EarlyBuffer, Origin
 from zbroker.data.bridge.endpoint import TICK_S, Away, BridgeError, BridgeRun
 from zbroker.data.bridge.inbound.source import Source

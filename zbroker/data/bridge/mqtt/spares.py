@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from operator import attrgetter
 from time import monotonic, time
 
-from zbroker import Consumer
+from zbroker.client.consumer.consumer import Consumer
 from zbroker.data.bridge.early_buffer import EarlyMessage
 from zbroker.data.bridge.endpoint import TICK_S
 from zbroker.data.bridge.settings import BridgeSettings

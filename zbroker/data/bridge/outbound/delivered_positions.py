@@ -10,9 +10,10 @@ from collections.abc import Mapping, Sequence
 from operator import attrgetter
 from time import time
 
-from zbroker import Admin, Record, TopicPartition
+from zbroker.client.admin.admin import Admin
 from zbroker.client.admin.partition_history import PartitionHistory
 from zbroker.client.positions import Position, Verdict, digest_of, verify
+from zbroker.client.records import Record, TopicPartition
 from zbroker.data.bridge.endpoint import BridgeRun
 from zbroker.data.bridge.outbound.resuming import find_open_topic
 

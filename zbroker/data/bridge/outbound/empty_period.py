@@ -7,8 +7,9 @@ from collections.abc import Iterator, Sequence
 from datetime import datetime
 from itertools import islice
 
-from zbroker import Admin, Consumer
+from zbroker.client.admin.admin import Admin
 from zbroker.client.admin.partition_history import PartitionHistory, find_topic
+from zbroker.client.consumer.consumer import Consumer
 from zbroker.data.bridge.endpoint import BridgeRun
 from zbroker.errors import ZBrokerError
 

@@ -11,10 +11,11 @@ from collections.abc import Hashable
 from enum import IntEnum
 from functools import cache
 
-from zbroker import Admin, Record
+from zbroker.client.admin.admin import Admin
 from zbroker.client.admin.partition_history import find_topic
 from zbroker.client.newest_value import newest_partition
 from zbroker.client.producer.partitioner import partition_of
+from zbroker.client.records import Record
 from zbroker.errors import ZBrokerError
 from zbroker.formats.row_versions import row_in
 from zbroker.formats.times import now_ms

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Collection
 from time import monotonic
 
-from zbroker import Admin, TopicPartition
+from zbroker.client.admin.admin import Admin
 from zbroker.client.other_members import REPORT_AFTER_S, are_abandoned, ends_of_others
+from zbroker.client.records import TopicPartition
 from zbroker.data.bridge.endpoint import RETRY_S, BridgeRun
 
 

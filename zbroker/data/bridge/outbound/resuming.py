@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from zbroker import Admin
+from zbroker.client.admin.admin import Admin
 from zbroker.client.admin.partition_history import PartitionHistory, find_topic
 from zbroker.client.lineage import NO_END
 from zbroker.client.positions import Position, Verdict, find_resumption, is_omitted_by_restore

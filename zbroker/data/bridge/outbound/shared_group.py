@@ -14,8 +14,9 @@ import socket
 import threading
 from collections.abc import Iterable, Iterator
 
-from zbroker import Admin, MemberDescription
+from zbroker.client.admin.admin import Admin
 from zbroker.client.part_names import BRIDGE, BRIDGE_READER_PREFIX
+from zbroker.client.records import MemberDescription
 from zbroker.client.topic_patterns import matches
 from zbroker.data.archive.locations import is_s3
 from zbroker.data.bridge.endpoint import BridgeRun

@@ -7,7 +7,7 @@ import threading
 from collections.abc import Iterator
 from time import monotonic
 
-from zbroker import Admin
+from zbroker.client.admin.admin import Admin
 from zbroker.client.admin.partition_history import find_topic
 from zbroker.client.topic_patterns import is_pattern, matches
 from zbroker.data.bridge.endpoint import BridgeRun

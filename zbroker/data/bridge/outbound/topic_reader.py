@@ -14,10 +14,11 @@ from math import inf
 from time import monotonic
 from typing import Any
 
-from zbroker import Admin, Consumer, Record, TopicPartition
 from zbroker.base.text import format_count
-from zbroker.client.consumer.consumer import ResumableConsumer
+from zbroker.client.admin.admin import Admin
+from zbroker.client.consumer.consumer import Consumer, ResumableConsumer
 from zbroker.client.consumer.skipping import poll_skipping
+from zbroker.client.records import Record, TopicPartition
 from zbroker.data.bridge.client_links import disconnects, read_positions, unread_partitions
 from zbroker.data.bridge.endpoint import TICK_S, Away, BridgeError, BridgeRun, PositionsMoved, Sink, Stopped
 from zbroker.data.bridge.outbound.delivered_positions import DeliveredPositions

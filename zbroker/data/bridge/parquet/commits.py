@@ -9,8 +9,8 @@ from concurrent.futures import Future
 from math import inf
 from time import monotonic
 
-from zbroker import Consumer, TopicPartition
-from zbroker.client.consumer.consumer import commit_waiting
+from zbroker.client.consumer.consumer import Consumer, commit_waiting
+from zbroker.client.records import TopicPartition
 from zbroker.errors import MemberFenced, NotOwned, UnknownPartition, UnknownTopic, ZBrokerError
 from zbroker.shared.lag import WAIT_RENEWAL_MS
 

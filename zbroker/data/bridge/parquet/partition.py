@@ -13,11 +13,11 @@ from typing import Any, NamedTuple
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from zbroker import PartitionDescription, TopicPartition
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import PartitionHistory
 from zbroker.client.lineage import Lineage
 from zbroker.client.positions import Position
+from zbroker.client.records import PartitionDescription, TopicPartition
 from zbroker.data.archive import files
 from zbroker.data.archive.columns import RAW_COLUMNS, Layout, declared_types
 from zbroker.data.archive.continuation import (

@@ -12,10 +12,10 @@ from collections.abc import Iterator, Sequence
 
 import msgspec
 
-from zbroker import Consumer, Record
+from zbroker.client.consumer.consumer import Consumer
 from zbroker.client.consumer.skipping import poll_skipping
 from zbroker.client.periods import LATEST, Period
-from zbroker.client.records import Headers
+from zbroker.client.records import Headers, Record
 from zbroker.data.bridge.endpoint import TICK_S, BridgeError, BridgeRun
 from zbroker.errors import Diverged, TopicChanged
 

@@ -9,9 +9,9 @@ from collections.abc import Iterator, Mapping
 from math import inf
 from typing import NamedTuple
 
-from zbroker import PartitionDescription
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import find_topic
+from zbroker.client.records import PartitionDescription
 from zbroker.client.topic_patterns import matches
 from zbroker.data.archive.log_reader import append_time_at
 from zbroker.data.bridge.endpoint import BridgeRun

@@ -15,11 +15,12 @@ from functools import partial
 from math import inf
 from time import monotonic
 
-from zbroker import Consumer, PartitionDescription, TopicPartition
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import PartitionHistory, find_topic
+from zbroker.client.consumer.consumer import Consumer
 from zbroker.client.consumer.late_records import LateRecordSearch
 from zbroker.client.periods import Period
+from zbroker.client.records import PartitionDescription, TopicPartition
 from zbroker.client.topic_patterns import matches
 from zbroker.data.archive.folders import check_conditional_writes, create_archive, is_archive, open_store
 from zbroker.data.archive.log_reader import FETCH_BYTES

@@ -5,8 +5,9 @@ from __future__ import annotations
 from math import inf
 from typing import NamedTuple
 
-from zbroker import Delivery, Producer, Record
-from zbroker.client.records import Headers
+from zbroker.client.producer.delivery import Delivery
+from zbroker.client.producer.producer import Producer
+from zbroker.client.records import Headers, Record
 from zbroker.data.bridge.client_links import Upload
 from zbroker.data.bridge.endpoint import BridgeError
 from zbroker.data.bridge.settings import BridgeSettings

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections import deque
 from time import monotonic
 
-from zbroker import Delivery, Record
+from zbroker.client.producer.delivery import Delivery
+from zbroker.client.records import Record
 from zbroker.data.bridge.endpoint import TICK_S, BridgeRun, Stopped
 from zbroker.data.bridge.set_aside.error_topic import ErrorTopic, Message
 from zbroker.errors import ZBrokerError

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Generator, Mapping
 
-from zbroker import Consumer, Record, TopicPartition
+from zbroker.client.consumer.consumer import Consumer
+from zbroker.client.records import Record, TopicPartition
 from zbroker.client.topic_patterns import matches
 from zbroker.data.bridge.endpoint import TICK_S, BridgeRun
 from zbroker.data.bridge.inbound.topic_writer import sink_cluster

@@ -6,8 +6,9 @@ import contextlib
 from collections.abc import Collection
 from time import monotonic
 
-from zbroker import Consumer, Record, TopicPartition
+from zbroker.client.consumer.consumer import Consumer
 from zbroker.client.lasting_warning import describe_wait
+from zbroker.client.records import Record, TopicPartition
 from zbroker.data.bridge.client_links import unread_partitions
 from zbroker.data.bridge.endpoint import TICK_S, BridgeRun
 from zbroker.data.bridge.speed.pacing import Pace

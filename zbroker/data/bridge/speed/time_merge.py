@@ -9,7 +9,7 @@ import heapq
 from collections import deque
 from collections.abc import Collection, Iterable, Sequence
 
-from zbroker import Record, TopicPartition
+from zbroker.client.records import Record, TopicPartition
 from zbroker.data.bridge.early_buffer import size_of
 
 READ_AHEAD_BYTES = 32 << 20

@@ -10,7 +10,7 @@ from typing import Any
 import sqlalchemy as sa
 from sqlalchemy import exc
 
-from zbroker import Record
+from zbroker.client.records import Record
 from zbroker.data.bridge.endpoint import Away, BridgeError, BridgeRun
 from zbroker.data.bridge.sql.replica_identity import give_identity, identity_advice, lacks_identity
 

@@ -11,9 +11,10 @@ from collections.abc import Mapping, Sequence
 
 import sqlalchemy as sa
 
-from zbroker import Admin, Record
 from zbroker.base.text import format_count
+from zbroker.client.admin.admin import Admin
 from zbroker.client.admin.last_records import last_records
+from zbroker.client.records import Record
 from zbroker.client.topic_patterns import is_pattern
 from zbroker.data.bridge.endpoint import BridgeRun
 from zbroker.data.bridge.sql.database import Database

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from time import monotonic
 
-from zbroker import Delivery, Record
 from zbroker.client.admin.batch_client import BatchClient
+from zbroker.client.producer.delivery import Delivery
+from zbroker.client.records import Record
 from zbroker.client.topic_patterns import matches
 from zbroker.data.bridge.endpoint import BridgeError, BridgeRun
 from zbroker.data.bridge.inbound.topic_writer import describe_for_writing, open_error_topic

@@ -17,11 +17,11 @@ import msgspec
 import sqlalchemy as sa
 from sqlalchemy import exc
 
-from zbroker import Record, TopicPartition
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import PartitionHistory
 from zbroker.client.lineage import Lineage
 from zbroker.client.positions import Position, furthest, position_after
+from zbroker.client.records import Record, TopicPartition
 from zbroker.data.bridge.endpoint import BridgeRun, PositionsMoved
 from zbroker.data.bridge.outbound.resuming import find_open_topic, resume
 from zbroker.data.bridge.set_aside.own_topic import own_topic

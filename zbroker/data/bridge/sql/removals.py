@@ -13,7 +13,7 @@ from typing import NamedTuple
 import sqlalchemy as sa
 from sqlalchemy import exc
 
-from zbroker import Record
+from zbroker.client.records import Record
 from zbroker.data.bridge.endpoint import BridgeRun
 from zbroker.data.bridge.sql.database import create_if_missing, lacks_right
 from zbroker.data.bridge.sql.rows import Columns, Row, key_text

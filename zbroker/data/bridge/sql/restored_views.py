@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from zbroker import TopicPartition
 from zbroker.base.text import format_count
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import PartitionHistory
 from zbroker.client.lineage import Lineage
+from zbroker.client.records import TopicPartition
 from zbroker.client.topic_patterns import is_pattern
 from zbroker.data.bridge.endpoint import BridgeRun
 from zbroker.data.bridge.outbound.resuming import find_open_topic

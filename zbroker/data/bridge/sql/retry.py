@@ -7,9 +7,9 @@ from collections.abc import Sequence
 
 import sqlalchemy as sa
 
-from zbroker import Record, TopicPartition
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import find_topic
+from zbroker.client.records import Record, TopicPartition
 from zbroker.data.bridge.endpoint import BridgeError, BridgeRun, PositionsMoved
 from zbroker.data.bridge.set_aside.retry import own_misfit, read_until_end
 from zbroker.data.bridge.sql.errors import Place, place_of

@@ -26,7 +26,7 @@ from zbroker.formats.row_versions import is_withdrawal, row_in, shown_key
 from zbroker.formats.values import why_no_message
 
 if TYPE_CHECKING:
-    from zbroker import Record
+    from zbroker.client.records import Record
     from zbroker.shared.schemas.fields import ColumnType
 
 Kind = Literal["boolean", "integer", "number", "float", "text", "json", "time", "date", "other"]

@@ -21,9 +21,9 @@ from typing import Literal
 import sqlalchemy as sa
 from sqlalchemy import exc
 
-from zbroker import Record, TopicPartition
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import find_topic
+from zbroker.client.records import Record, TopicPartition
 from zbroker.client.topic_patterns import is_pattern
 from zbroker.data.bridge.endpoint import TICK_S, Away, BridgeError, BridgeRun, PositionsMoved, Sink
 from zbroker.data.bridge.outbound.newest import Ages

@@ -7,8 +7,8 @@ from contextlib import suppress
 from math import inf
 from time import monotonic
 
-from zbroker import Record, TopicPartition
 from zbroker.client.admin.batch_client import BatchClient
+from zbroker.client.records import Record, TopicPartition
 from zbroker.data.bridge.endpoint import BridgeRun
 from zbroker.data.bridge.sql.positions import POSITIONS, Positions
 from zbroker.errors import ZBrokerError

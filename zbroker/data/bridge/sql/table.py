@@ -18,7 +18,7 @@ import sqlalchemy as sa
 from msgspec.structs import replace
 from sqlalchemy import exc
 
-from zbroker import Record, TopicPartition
+from zbroker.client.records import Record, TopicPartition
 from zbroker.data.bridge.endpoint import BridgeError
 from zbroker.data.bridge.outbound.newest import Age, Ages, older_and_newer_times
 from zbroker.data.bridge.sql.database import Refused

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Sequence
 
-from zbroker import Admin, Record
+from zbroker.client.admin.admin import Admin
+from zbroker.client.records import Record
 from zbroker.data.bridge.early_buffer import size_of
 from zbroker.data.bridge.endpoint import BridgeRun
 from zbroker.data.bridge.outbound.newest import CONFLICT_WARNING_S, Age, Ages, describe_conflict

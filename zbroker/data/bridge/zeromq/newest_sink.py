@@ -11,8 +11,8 @@ from time import monotonic
 
 import zmq
 
-from zbroker import Record
 from zbroker.base.zmq_calls import NOBLOCK, POLLIN, poll
+from zbroker.client.records import Record
 from zbroker.data.bridge.endpoint import TICK_S, BridgeRun
 from zbroker.data.bridge.zeromq.sinks import PushSink
 from zbroker.data.bridge.zeromq.sockets import frames_of

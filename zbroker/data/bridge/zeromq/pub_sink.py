@@ -15,9 +15,10 @@ from time import monotonic
 
 import zmq
 
-from zbroker import Admin, Record, TopicPartition
 from zbroker.base.text import format_count
 from zbroker.base.zmq_calls import POLLIN, poll
+from zbroker.client.admin.admin import Admin
+from zbroker.client.records import Record, TopicPartition
 from zbroker.data.bridge.client_links import cluster_id_of
 from zbroker.data.bridge.endpoint import TICK_S, BridgeRun
 from zbroker.data.bridge.outbound.topic_reader import read_to_end

@@ -8,8 +8,8 @@ from time import monotonic
 
 import zmq
 
-from zbroker import Record
 from zbroker.base.zmq_calls import NOBLOCK, POLLIN, POLLOUT, poll, send
+from zbroker.client.records import Record
 from zbroker.data.bridge.endpoint import TICK_S, BridgeRun, Sink
 from zbroker.data.bridge.zeromq.sockets import BridgeSocket, frames_of
 from zbroker.errors import ERRORS_BY_CODE

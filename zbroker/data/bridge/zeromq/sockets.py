@@ -24,8 +24,7 @@ from zbroker.data.bridge.settings import HWM, PEERS, BridgeSettings
 from zbroker.formats.message_parts import FRAME_HEADER, further_parts
 
 if TYPE_CHECKING:
-    from zbroker import Record
-    from zbroker.client.records import Headers
+    from zbroker.client.records import Headers, Record
 
 KEEP_ALIVE = {zmq.TCP_KEEPALIVE: 1, zmq.TCP_KEEPALIVE_IDLE: 10, zmq.TCP_KEEPALIVE_INTVL: 5, zmq.TCP_KEEPALIVE_CNT: 3}
 """A silent peer that has lost its power is given up after 25 seconds."""

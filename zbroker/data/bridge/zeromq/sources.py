@@ -11,9 +11,9 @@ from time import monotonic, sleep
 
 import zmq
 
-from zbroker import Delivery
 from zbroker.base.zmq_calls import NOBLOCK, POLLIN, poll
 from zbroker.client.admin.batch_client import BatchClient
+from zbroker.client.producer.delivery import Delivery
 from zbroker.data.bridge.client_links import cluster_id_of
 from zbroker.data.bridge.early_buffer import ENDED_EARLY, drop_waiting
 from zbroker.data.bridge.endpoint import TICK_S, BridgeError, BridgeRun
