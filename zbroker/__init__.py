@@ -7,11 +7,14 @@ first asked for, so that `import zbroker` costs next to nothing and brings no Ze
 from __future__ import annotations
 
 import importlib
-from typing import TYPE_CHECKING, Any
 
+from zbroker.base import old_names as _old_names
 from zbroker.version import __version__
 
+TYPE_CHECKING = False  # importing `typing` would take longer than all the rest
 if TYPE_CHECKING:
+    from typing import Any
+
     from zbroker.client.admin.admin import Admin
     from zbroker.client.aio.admin import AsyncAdmin
     from zbroker.client.aio.consumer import AsyncConsumer
@@ -179,9 +182,13 @@ _MODULES = {
     "to_pandas": "data.queries.frames",
 }
 
+_old_names.serve_old_names()
+
 
 def __getattr__(name: str) -> Any:
     """Loads a public name on its first use (PEP 562); every error class is one too."""
+    if name in _old_names.NEW_NAMES:  # such a module used to become an attribute once any part had imported it
+        return importlib.import_module(f"zbroker.{name}")
     if name not in __all__:
         raise AttributeError(f"module 'zbroker' has no attribute {name!r}")
     module = _MODULES.get(name, "errors")

@@ -19,19 +19,12 @@ from pathlib import Path
 
 from zbroker import Admin, KeyValueTable, Producer
 from zbroker.backup import backup
+from zbroker.notify.context import Context, NotifySettings
+from zbroker.notify.destination import Destination
+from zbroker.notify.shared_ledger import SavedSilences, ledger_topic
+from zbroker.notify.silence import Silence
 from zbroker.testing.nodes import running_node, wait_for
 from zbroker.testing.web import WebProcess
-
-try:  # a release up to 0.22
-    from zbroker.notify.context import Context, NotifySettings
-    from zbroker.notify.destination import Destination
-    from zbroker.notify.shared_ledger import SavedSilences, ledger_topic
-    from zbroker.notify.silence import Silence
-except ImportError:
-    from zbroker.operations.notify.context import Context, NotifySettings
-    from zbroker.operations.notify.destination import Destination
-    from zbroker.operations.notify.shared_ledger import SavedSilences, ledger_topic
-    from zbroker.operations.notify.silence import Silence
 
 sys.path.append(str(Path(__file__).parents[2]))  # a release runs this program without `tests` on its path
 from support.patience import PATIENCE

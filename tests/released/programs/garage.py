@@ -15,12 +15,8 @@ import tempfile
 from pathlib import Path
 
 from zbroker import Producer
+from zbroker.security.keys import cluster_key
 from zbroker.testing.nodes import free_ports, running_node
-
-try:  # a release up to 0.22
-    from zbroker.security.keys import cluster_key
-except ImportError:
-    from zbroker.shared.security.keys import cluster_key
 
 sys.path.append(str(Path(__file__).parents[2]))  # a release runs this program without `tests` on its path
 from released.programs import open_windows

@@ -15,13 +15,9 @@ from zbroker import Consumer, Producer
 from zbroker.backup import backup
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.protocol.messages import BridgeDrops, PartOutcomes, ReportOutcomes
+from zbroker.security.keys import cluster_key
 from zbroker.streams import App, count, tumbling
 from zbroker.testing.nodes import wait_for
-
-try:  # a release up to 0.22
-    from zbroker.security.keys import cluster_key
-except ImportError:
-    from zbroker.shared.security.keys import cluster_key
 
 sys.path.append(str(Path(__file__).parents[2]))  # a release runs this program without `tests` on its path
 from released.clocks import node_at

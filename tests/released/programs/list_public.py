@@ -16,12 +16,8 @@ import yaml
 from samples import sample
 
 import zbroker
+from zbroker import config
 from zbroker.cli.root import cli
-
-try:  # a release up to 0.22
-    from zbroker import config
-except ImportError:
-    from zbroker.node import config
 
 PACKAGE = Path(zbroker.__file__).parent
 MODULES = {

@@ -17,23 +17,14 @@ import zmq
 
 from zbroker import Admin, Consumer, Producer
 from zbroker.backup import backup
+from zbroker.config.cluster_folders import parse_node, write_folders
+from zbroker.deploy import model, survey
+from zbroker.deploy.folder import Folder
+from zbroker.deploy.package import Package
+from zbroker.log.journal import frames
 from zbroker.node.disk.files import RealFiles
+from zbroker.security.keys import KeyPair, cluster_key
 from zbroker.testing.nodes import running_node, wait_for
-
-try:  # a release up to 0.22
-    from zbroker.config.cluster_folders import parse_node, write_folders
-    from zbroker.deploy import model, survey
-    from zbroker.deploy.folder import Folder
-    from zbroker.deploy.package import Package
-    from zbroker.log.journal import frames
-    from zbroker.security.keys import KeyPair, cluster_key
-except ImportError:
-    from zbroker.core.log.journal import frames
-    from zbroker.node.config.cluster_folders import parse_node, write_folders
-    from zbroker.operations.deploy import model, survey
-    from zbroker.operations.deploy.folder import Folder
-    from zbroker.operations.deploy.package import Package
-    from zbroker.shared.security.keys import KeyPair, cluster_key
 
 sys.path.append(str(Path(__file__).parents[2]))  # a release runs this program without `tests` on its path
 from released.programs import bakery

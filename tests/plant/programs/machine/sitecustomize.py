@@ -29,12 +29,9 @@ def reroute(routes):
 
 
 def let_days_pass(file):
-    try:  # a release up to 0.22
-        from zbroker.broker.coordinator import group_shard
-        from zbroker.metadata.cluster_clock import ClusterClock
-    except ImportError:
-        from zbroker.core.broker.coordinator import group_shard
-        from zbroker.core.metadata.cluster_clock import ClusterClock
+    # Releases run this too, and know only the old names.
+    from zbroker.broker.coordinator import group_shard
+    from zbroker.metadata.cluster_clock import ClusterClock
 
     advance = ClusterClock.advance
 

@@ -3,13 +3,8 @@
 import sys
 
 import zbroker
-
-try:  # a release up to 0.22
-    from zbroker.metadata.quorum import MetadataQuorum
-    from zbroker.metadata.raft.snapshot_manager import SnapshotManager, SnapshotSettings
-except ImportError:
-    from zbroker.core.metadata.quorum import MetadataQuorum
-    from zbroker.core.metadata.raft.snapshot_manager import SnapshotManager, SnapshotSettings
+from zbroker.metadata.quorum import MetadataQuorum
+from zbroker.metadata.raft.snapshot_manager import SnapshotManager, SnapshotSettings
 
 install = SnapshotManager.install
 

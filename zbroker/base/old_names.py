@@ -1,0 +1,119 @@
+"""Serves each module under the name that it had up to version 0.22, for programs and pickles of that time.
+
+An old name gives the same module object as the new name. zbroker itself uses only the new names.
+`import zbroker` loads this module, so it imports only what Python has loaded anyway.
+"""
+
+from __future__ import annotations
+
+import importlib
+import sys
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from importlib.machinery import ModuleSpec
+    from types import ModuleType
+
+NEW_NAMES = {
+    "_system": "base.system",
+    "_util": "base",
+    "archive": "data.archive",
+    "bridge": "data.bridge",
+    "broker": "core.broker",
+    "config": "node.config",
+    "console": "operations.console",
+    "deploy": "operations.deploy",
+    "groups": "core.groups",
+    "kafka": "gateways.kafka",
+    "kafka_shared": "shared.kafka",
+    "log": "core.log",
+    "machines": "shared.placement.machines",
+    "metadata": "core.metadata",
+    "mqtt": "gateways.mqtt",
+    "mqtt_shared": "shared.mqtt",
+    "mqtt_shared.patterns": "protocol.mqtt_patterns",
+    "notify": "operations.notify",
+    "placement": "shared.placement",
+    "plain": "gateways.plain",
+    "protocol.lag": "shared.lag",
+    "queries": "data.queries",
+    "queue_settings": "shared.queue_settings",
+    "queues": "core.queues",
+    "replication": "core.replication",
+    "reserve": "core.admin_reserve",
+    "schemas": "shared.schemas",
+    "security": "shared.security",
+    "serving": "gateways.reading",
+    "serving.connection": "gateways.http.connection",
+    "serving.http_server": "gateways.http.server",
+    "serving.parameters": "gateways.http.parameters",
+    "topics": "shared.topics",
+    "transactions": "core.transactions",
+    "units": "base.units",
+    "views": "data.views",
+    "web": "gateways.web",
+}
+"""The new name for each old name, both below `zbroker`. A package's modules follow it, unless they have a row."""
+
+
+def new_name(name: str) -> str:
+    """Returns today's name of a module.
+
+    >>> new_name("zbroker.security.keys"), new_name("zbroker.client"), new_name("shop.units")
+    ('zbroker.shared.security.keys', 'zbroker.client', 'shop.units')
+    """
+    top, *parts = name.split(".")
+    if top == "zbroker":
+        for end in range(len(parts), 0, -1):
+            if moved := NEW_NAMES.get(".".join(parts[:end])):
+                return ".".join([top, moved, *parts[end:]])
+    return name
+
+
+def _half_new_names() -> dict[str, str]:
+    """Returns today's names for the modules that have left a package, by the package's new name and their old one.
+
+    Python asks for such a name, since `from zbroker.serving import http_server` appends to the package's `__name__`.
+    """
+    left = [f"zbroker.{old}".rpartition(".") for old in NEW_NAMES if "." in old]
+    return {f"{new_name(package)}.{module}": new_name(f"{package}.{module}") for package, _, module in left}
+
+
+class OldNameImporter:
+    """A finder and loader for `sys.meta_path`.
+
+    It has to come before Python's finders. These would find an old name's file in its package's new folder, and
+    would run the module a second time.
+    """
+
+    def __init__(self) -> None:
+        self._half_new_names = _half_new_names()
+
+    def find_spec(self, name: str, _path: object = None, _target: object = None) -> ModuleSpec | None:
+        """Returns a spec for an old name, whose `loader_state` is the module's own spec."""
+        target = self._half_new_names.get(name) or new_name(name)
+        if target == name:
+            return None
+        from importlib.machinery import ModuleSpec
+        from importlib.util import find_spec
+
+        own = find_spec(target)
+        if own is None:
+            return None
+        return ModuleSpec(name, self, loader_state=own)  # type: ignore[arg-type]
+
+    def create_module(self, spec: ModuleSpec) -> ModuleType:
+        """Returns the module, imported by its new name."""
+        module = importlib.import_module(spec.loader_state.name)
+        spec.loader_state = module.__spec__  # the import has made its own spec
+        return module
+
+    def exec_module(self, module: ModuleType) -> None:
+        """Gives the module its own spec back, which Python has just replaced by that of the old name."""
+        if module.__spec__ and module.__spec__.loader is self:  # type: ignore[comparison-overlap]
+            module.__spec__ = module.__spec__.loader_state
+
+
+def serve_old_names() -> None:
+    """Puts the importer at the front of `sys.meta_path`."""
+    sys.meta_path.insert(0, OldNameImporter())
