@@ -85,6 +85,9 @@ FORBIDDEN = [
     ("streams", "zbroker.node.config", "Clients do not import the node"),
     ("streams/task", "zbroker.streams.worker", "Stream processing is layered"),
     ("streams/task", "sqlite3", "A stream task does no I/O"),
+    ("shared/placement", "zbroker.shared.security", "The shared rules are layered"),
+    ("base/system", "zbroker.base.text", "The modules for systems"),
+    ("node/config", "zbroker.node.reactor", "The configuration imports nothing else"),
     ("protocol", "time", "What decides touches no clock"),
     ("shared/placement", "zmq", "What decides touches no clock"),
     ("protocol", "os.path", "What decides touches no clock"),
@@ -106,3 +109,8 @@ def test_each_forbidden_import_breaks_its_contract(skeleton: Path) -> None:
         if not any(name.startswith(contract) and f".offender{number} ->" in text for name, text in reports.items())
     ]
     assert unnoticed == [], done.stdout
+
+
+def test_units_import_not_even_the_errors(skeleton: Path) -> None:
+    (skeleton / "zbroker/base/units.py").write_text("import zbroker.errors\n")
+    assert "Units import nothing of zbroker BROKEN" in lint(skeleton).stdout

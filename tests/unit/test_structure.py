@@ -65,6 +65,12 @@ def test_no_two_modules_import_each_other() -> None:
     assert not cycles
 
 
+@pytest.mark.slow
+def test_no_module_imports_the_public_face() -> None:
+    """import-linter cannot follow such an import, since the names are loaded at their first use."""
+    assert [name for name, tree in modules().items() if "zbroker" in imports(tree)] == []
+
+
 def sets_state(node: ast.AST) -> bool:
     match node:
         case ast.Assign([ast.Attribute(ast.Name("self"), "state" | "_state")], ast.Constant(str())):
