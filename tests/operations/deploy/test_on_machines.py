@@ -16,6 +16,7 @@ pytestmark = [pytest.mark.long, pytest.mark.keyless("`cluster init` makes the ke
 
 GUIDE = ROOT / "docs/guides/plant.md"
 DEPLOYING_RELEASE = "5d30de64"
+LAST_RELEASE = "80a94cd5"
 
 
 @pytest.fixture(scope="module")
@@ -232,7 +233,7 @@ def test_two_commands_bring_a_plant_back_while_its_devices_write(tmp_path, new_w
         assert "Nothing to do" in plant.deploy()
 
 
-def test_a_folder_of_the_last_release_is_upgraded_and_rolled_back(tmp_path, new_wheels):
+def test_a_folder_of_the_first_deploying_release_is_upgraded_and_rolled_back(tmp_path, new_wheels):
     checkout = released(DEPLOYING_RELEASE, EXTRAS)
     with fresh_plant(tmp_path) as plant:
         plant.use_example_of(checkout)
@@ -259,6 +260,34 @@ def test_a_folder_of_the_last_release_is_upgraded_and_rolled_back(tmp_path, new_
         refusal = plant.deploy("--rollback", fails=True)
         assert "this zbroker knows up to 3" in refusal
         assert "Nothing has changed on the nodes" in refusal
+        plant.assert_alarm_limit(240)
+
+
+def test_the_last_release_is_upgraded_and_rolled_back_without_touching_its_code(tmp_path, new_wheels):
+    """A running node imports some modules at their first use, so new code must go to another place."""
+    checkout = released(LAST_RELEASE, EXTRAS)
+
+    def installed_code():
+        machines = plant.machines.values()
+        files = [file for each in machines for file in each.root.glob("opt/zbroker/envs/*/lib/*/*/zbroker/**/*.py")]
+        return {(file, file.stat().st_ctime_ns) for file in files}
+
+    with fresh_plant(tmp_path) as plant:
+        plant.use_example_of(checkout)
+        plant.variables["PYTHONPATH"] = str(checkout)
+        install(plant, checkout / "wheels")
+        old_code = installed_code()
+        assert old_code
+        plant.variables["PYTHONPATH"] = str(ROOT)
+        assert "Nothing to do" in plant.deploy()
+        plant.use_wheels(new_wheels)
+        plant.deploy()
+        assert old_code < installed_code()
+        assert all(
+            "Type=notify" in each.run(f"systemctl cat zbroker-{name}").stdout for name, each in plant.machines.items()
+        )
+        plant.assert_alarm_limit(240)
+        assert "return to zbroker 0.22.0" in plant.deploy("--rollback")
         plant.assert_alarm_limit(240)
 
 
