@@ -110,8 +110,9 @@ class OldNameImporter:
 
     def exec_module(self, module: ModuleType) -> None:
         """Gives the module its own spec back, which Python has just replaced by that of the old name."""
-        if module.__spec__ and module.__spec__.loader is self:  # type: ignore[comparison-overlap]
-            module.__spec__ = module.__spec__.loader_state
+        spec = module.__spec__
+        if spec and spec.name != module.__name__:
+            module.__spec__ = spec.loader_state
 
 
 def serve_old_names() -> None:
