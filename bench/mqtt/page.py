@@ -10,7 +10,7 @@ from bench.mqtt.command import SECONDS
 from bench.mqtt.goals import GOALS, measured
 from bench.mqtt.servers import SYSTEMS
 from bench.report import further
-from bench.report.figures import is_lower_bound, number, with_spread
+from bench.report.figures import is_lower_bound, with_spread
 
 TITLES = {
     (cases.DEVICES, cases.RATE): "acknowledged messages a second",
@@ -33,11 +33,10 @@ def publishable(path: Path) -> Results:
     results = further.read(path)
     faults = {
         f"it has a shorter --seconds than {SECONDS:g}": results.head["seconds"] < SECONDS,
-        "a system is missing": SYSTEMS.keys() - results.head["versions"].keys(),
+        "a system is missing": not SYSTEMS.keys() <= results.head["versions"].keys(),
         "a figure is missing": len(list(measured(results))) < len(GOALS),
     }
-    if reasons := [reason for reason, applies in faults.items() if applies]:
-        raise SystemExit(f"{path} cannot be published: {'; '.join(reasons)}.")
+    further.refuse_faults(path, faults)
     return results
 
 
@@ -63,11 +62,3 @@ def medians(results: Results) -> list[list[str]]:
         cells = {row.system: cell(row) for row in results.of(cases.SCENARIO, case, metric)}
         lines.append([f"{case}: {title}", *(cells.get(name, "") for name in SYSTEMS)])
     return lines
-
-
-def goals(results: Results) -> list[list[str]]:
-    """Returns a row for each goal: its limit, what was measured, and whether that meets it."""
-    return [
-        [goal.title, goal.bound, number(value), "yes" if goal.is_met(value) else "**no**"]
-        for goal, value in measured(results)
-    ]

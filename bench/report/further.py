@@ -38,6 +38,12 @@ def read(path: Path) -> Results:
     return results
 
 
+def refuse_faults(path: Path, faults: dict[str, bool]) -> None:
+    """Ends the program if any of the faults applies. Each key is the reason to show."""
+    if reasons := [reason for reason, applies in faults.items() if applies]:
+        raise SystemExit(f"{path} cannot be published: {'; '.join(reasons)}.")
+
+
 def conditions(results: Results, published: Results) -> str:
     """The command, the commit, and what ran beside zbroker."""
     command, versions = results.head["command"].partition(" --json")[0], results.head["versions"]

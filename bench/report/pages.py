@@ -9,6 +9,7 @@ import re
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from pathlib import Path
+from types import ModuleType
 
 from bench.harness.results import Results, Row
 from bench.harness.worker import ROOT
@@ -166,24 +167,22 @@ def queues(path: Path) -> str:
     return "\n".join((said, table(header, races), table(("zbroker alone", "measured"), alone)))
 
 
-def mqtt(path: Path) -> str:
-    """Returns the figures of `python -m bench mqtt`, which has a file of its own."""
+def _with_goals(page: ModuleType, goal_title: str, path: Path) -> str:
+    """Returns the figures and the goals of a command that has a file of its own. `page` is its module `page`."""
     if not path.exists():
         return "No run has been published.\n"
-    results = mqtt_page.publishable(path)
-    header, *rows = mqtt_page.medians(results)
-    goals = table(("zbroker's goal", "limit", "measured", "met"), mqtt_page.goals(results))
-    return "\n".join((mqtt_page.conditions(results), table(header, rows), goals))
+    results = page.publishable(path)
+    header, *rows = page.medians(results)
+    goals = [
+        (goal.title, goal.bound, figures.number(value), "yes" if goal.is_met(value) else "**no**")
+        for goal, value in page.measured(results)
+    ]
+    goal_header = (goal_title, "limit", "measured", "met")
+    return "\n".join((page.conditions(results), table(header, rows), table(goal_header, goals)))
 
 
-def views(path: Path) -> str:
-    """Returns the figures of `python -m bench views`, which has a file of its own."""
-    if not path.exists():
-        return "No run has been published.\n"
-    results = views_page.publishable(path)
-    header, *rows = views_page.medians(results)
-    goals = table(("a view's goal", "limit", "measured", "met"), views_page.goals(results))
-    return "\n".join((views_page.conditions(results), table(header, rows), goals))
+mqtt = partial(_with_goals, mqtt_page, "zbroker's goal")
+views = partial(_with_goals, views_page, "a view's goal")
 
 
 def lan(_published: Results) -> str:

@@ -18,8 +18,7 @@ def publishable(path: Path) -> Results:
         f"it has a shorter --seconds than {SECONDS:g}": results.head["seconds"] < SECONDS,
         "a figure is missing": len(list(measured(results))) < len(GOALS),
     }
-    if reasons := [reason for reason, applies in faults.items() if applies]:
-        raise SystemExit(f"{path} cannot be published: {'; '.join(reasons)}.")
+    further.refuse_faults(path, faults)
     return results
 
 
@@ -41,11 +40,3 @@ def medians(results: Results) -> list[list[str]]:
         cells.setdefault(f"{row.case}: {row.metric}", {})[row.system] = cell
     body = [[title, *(found.get(system, "") for system in SYSTEMS)] for title, found in cells.items()]
     return [["case", *SYSTEMS.values()], *body]
-
-
-def goals(results: Results) -> list[list[str]]:
-    """Returns a row for each goal: its limit, what was measured, and whether that meets it."""
-    return [
-        [goal.title, goal.bound, number(value), "yes" if goal.is_met(value) else "**no**"]
-        for goal, value in measured(results)
-    ]

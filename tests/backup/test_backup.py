@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 from backup.cluster_content import content, ends, positions, records
+from backup.commands import run
 
 from zbroker import Admin, Consumer, Producer
 from zbroker.backup import backup, backup_folder, partition_copier, restore, restore_job
@@ -61,14 +62,6 @@ def send(node: NodeProcess, topic: str, count: int, **settings: Any) -> None:
             )  # fmt: skip
             if at % 40 == 0:
                 producer.flush()
-
-
-def run(node: NodeProcess, *arguments: str, **settings: Any) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(
-        [sys.executable, "-m", "zbroker", *arguments],
-        capture_output=True, text=True, timeout=60, check=False,
-        env={**os.environ, "ZBROKER_SERVERS": node.servers}, **settings,
-    )  # fmt: skip
 
 
 # What comes back ---

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
-
 import pytest
+from backup.commands import run
 from click.testing import CliRunner
 
 from zbroker import Admin, Producer
@@ -52,18 +50,12 @@ def test_key_files_work_in_the_new_cluster_and_a_removed_user_stays_so(old, tmp_
     assert restore(old[0].servers, "saved").users == 0
 
 
-def run_command(*arguments):
-    """Runs a command in its own process. A thread writes its warnings, and only a process's exit waits for it."""
-    command = [sys.executable, "-m", "zbroker", *arguments]
-    return subprocess.run(command, capture_output=True, text=True, check=False)
-
-
 def test_resources_and_a_restore_keep_a_pattern_inside_a_level_with_a_warning(old, tmp_path):
     (tmp_path / "resources.yaml").write_text("users: {hall1: {publish: [meter-%u/#]}}")
-    applied = run_command("apply", "resources.yaml", "--yes", "--servers", old[0].servers)
+    applied = run(old[0], "apply", "resources.yaml", "--yes")
     backup(old[0].servers, "saved")
     with running_node(tmp_path / "new", key="cluster.key") as node, Admin(node.servers) as admin:
-        restored = run_command("restore", "saved", "--servers", node.servers)
+        restored = run(node, "restore", "saved")
         assert [user.publish for user in admin.users()] == [("meter-%u/#",)]
     for result in (applied, restored):
         assert (result.returncode, result.stderr.count("as in 'meter-hall1/#'")) == (0, 1), result.stderr

@@ -8,7 +8,7 @@ import re
 import pytest
 
 from zbroker.protocol.messages import User
-from zbroker.shared.mqtt.filters import covers, filter_problem, matches, overlap, topic_problem, written_filter_problem
+from zbroker.shared.mqtt.filters import covers, filter_problem, matches, overlap, written_filter_problem
 from zbroker.shared.mqtt.routes import Route, route_problem, routed_topics, topic_for
 from zbroker.shared.security.rights import may_get_some, may_mqtt
 
@@ -45,8 +45,7 @@ def test_covering_and_overlapping_are_those_of_the_matched_topics():
 
 
 @pytest.mark.parametrize("text", ["", "a\0", "\ud800", "ä" * 32_768, "a/#/b", "a#", "a/b+"], ids=range(7))
-def test_what_is_neither_a_topic_nor_a_filter(text):
-    assert topic_problem(text)
+def test_what_is_not_a_filter(text):
     assert filter_problem(text)
 
 

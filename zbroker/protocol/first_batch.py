@@ -7,7 +7,6 @@ so the producer's CRC holds in both layouts. Both say version 1; only the header
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator
 
 from msgspec.structs import astuple
 
@@ -18,7 +17,6 @@ from zbroker.protocol.batch import BatchHeader, Buffer, crc32c
 HEADER_SIZE = 88
 
 _SHARED = 76
-_LENGTH_AT = 12
 _STAMP_END_AT = 84
 """Where today's layout has the leader epoch and the stamp's attributes, which take 8 bytes."""
 _CRC_AT = 84
@@ -46,15 +44,6 @@ def payload_intact(data: Buffer, at: int, header: BatchHeader) -> bool:
     """As `batch.payload_intact`."""
     view = memoryview(data)[at : at + header.size]
     return len(view) == header.size and crc32c(view[HEADER_SIZE:], crc32c(view[: batch.CRC_AT])) == header.crc
-
-
-def iter_first(chunk: Buffer) -> Iterator[memoryview]:
-    """The batches in a chunk of the first layout. Nothing is checked, so the last one may be cut short."""
-    rest = memoryview(chunk)
-    while rest:
-        size = HEADER_SIZE + int.from_bytes(rest[_LENGTH_AT : _LENGTH_AT + _U32.size], "little")
-        yield rest[:size]
-        rest = rest[size:]
 
 
 def to_current(first: Buffer) -> bytes:

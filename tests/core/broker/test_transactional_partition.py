@@ -7,6 +7,7 @@ import pytest
 from core.broker.simulated_node import SimulatedNode, batch, rows
 from core.broker.test_retention_clock import pass_time
 from core.broker.test_turns import outcomes, record, turn
+from support.first_batches import iter_first
 
 from zbroker.core.broker.requests.transactional_produce import append_marker
 from zbroker.errors import TransactionAborted
@@ -255,7 +256,7 @@ def test_a_client_of_the_first_release_gets_committed_records():
     node = mixed()
     node.send_frames(wire.encode({"op": "fetch", "id": 99, "topic": "t", "wait": 0}), client=b"first")
     node.run()
-    chunk = b"".join(map(first_batch.to_current, first_batch.iter_first(node.chunk(99, b"first"))))
+    chunk = b"".join(map(first_batch.to_current, iter_first(node.chunk(99, b"first"))))
     assert rows(chunk) == [(1, b"committed")]
     assert [node.answer(99, b"first")[name] for name in ("next", "high_watermark")] == [4, 4]
 

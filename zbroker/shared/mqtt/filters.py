@@ -14,19 +14,11 @@ SHARE_PREFIX = "$share/"
 _WILDCARDS = ("+", "#")
 
 
-def topic_problem(topic: str) -> str:
-    """Returns what a text lacks to be an MQTT topic, as the end of a sentence. Empty if it is one.
-
-    >>> topic_problem("plant/oven1"), topic_problem("plant/+")
-    ('', 'expected an MQTT topic without + and #')
-    """
-    if "+" in topic or "#" in topic:
-        return "expected an MQTT topic without + and #"
-    return _text_problem(topic)
-
-
 def filter_problem(topic_filter: str) -> str:
-    """Returns what a text lacks to be a filter, like `topic_problem`. A `$share/NAME/` must be removed first."""
+    """Returns what a text lacks to be a filter, as the end of a sentence, or an empty string if it is a filter.
+
+    The caller must remove a `$share/NAME/` first.
+    """
     levels = topic_filter.split("/")
     if "#" in levels[:-1] or any(len(level) > 1 and ("+" in level or "#" in level) for level in levels):
         return "expected + as a whole level of the filter, and # as its whole last level"
