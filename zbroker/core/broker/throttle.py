@@ -1,9 +1,9 @@
-"""Slows users that have a rate: a token bucket for each user's writes, and one for its reads.
+"""Throttles users that have a rate limit: each has one token bucket for its writes, and one for its reads.
 
-What is over the rate waits here, and the partitions of a user's clients take turns. Clients have only a few requests
-unanswered, so waiting slows them down. Nothing waits until its client would give up on the node: it is given up here
-before, in a way that makes the client ask again, and its turn is kept. A request is never split: it may leave its
-bucket in debt.
+A request that exceeds the rate waits here, and the partitions of a user's clients take turns. A client has only a few
+requests in flight, so the wait slows it down. Before a waiting request would time out, the node gives it up: it sends
+a response that makes the client retry, and the retry keeps the request's turn. A request is never split, so it may
+leave its bucket with a negative balance.
 """
 
 from __future__ import annotations
@@ -20,28 +20,30 @@ from zbroker.protocol.messages import Slowed, User
 Direction = Literal["write", "read"]
 
 REQUEST_BYTES = 1024
-"""What a request counts as at least. Thousands of tiny ones cost a node more than a large one."""
+"""The minimum cost of a request. Thousands of tiny requests cost a node more than one large request."""
 USER_SHARE = 4
-"""One user's waiting batches take at most one of so many parts of the memory for all users'."""
+"""One user's waiting batches may take at most 1/`USER_SHARE` of the memory for all waiting batches."""
 LATE_MS = 20
-"""How long after a refusal a write counts as sent before it. Clients pause for longer before they try again."""
+"""A write that arrives this soon after a refusal was already in flight, and is refused too. Retries come later."""
 EXPIRE_MS = 50
-"""The time between two looks for requests that have waited too long."""
+"""The interval between checks for requests that have waited too long."""
 TURN_KEPT_MS = 10_000
-"""How long a lane that was given up keeps its turn. Else one far back would never get to the front in time."""
+"""How long a lane that was given up keeps its turn. Otherwise a lane far back would never reach the front in time."""
 SLOWED_MS = 100
-"""A user counts as slowed once it has waited so long, and for over a tenth of the time. Short waits are usual."""
+"""A user counts as slowed once it has waited this long, and for over a tenth of the time. Short waits are normal."""
 REPORTED_MS = 60_000
-"""How long a node's status names a user after it was slowed."""
+"""How long a node's status lists a user after the user was slowed."""
 
 
 class Request(NamedTuple):
-    """A request of a user with a rate.
+    """A request of a user that has a rate limit.
 
     Attributes:
-        cost: bytes that it counts as. `size`: bytes of memory that it holds while it waits.
-        deadline: when it is given up, monotonic ms.
-        start: carries it out. `give_up`: answers it without that; None if it has to be carried out in any case.
+        cost: how many bytes the request takes from its bucket.
+        size: how many bytes of memory the request holds while it waits.
+        deadline: when the request is given up, in monotonic ms.
+        start: executes the request.
+        give_up: responds to the request without executing it; None if the request must be executed in any case.
     """
 
     cost: int
@@ -52,11 +54,14 @@ class Request(NamedTuple):
 
 
 class _Lane:
-    """One client's requests for one partition. Behind one that is given up, all are: records stay in order.
+    """One client's waiting requests for one partition.
+
+    If a request is given up, all requests behind it are given up too, so that records stay in order.
 
     Attributes:
-        refusals: of requests for which there was no room. They are sent late, or the client would be back at once.
-        turn: the lane with the lowest one is next.
+        refusals: the `give_up` callbacks of requests for which there was no memory. They are called late, because the
+            client would otherwise retry at once.
+        turn: the lane's position in line. The lane with the lowest turn is served next.
     """
 
     __slots__ = ("deadline", "refusals", "turn", "waiting")
@@ -66,16 +71,16 @@ class _Lane:
         self.refusals: list[Callable[[], None]] = []
         self.turn = 0
         self.deadline = 0
-        """That of the first refusal."""
+        """The deadline of the first request in `refusals`."""
 
 
 class Bucket:
-    """One user's writes or reads. It holds a second's worth of bytes.
+    """The token bucket for one user's writes or reads. It holds as many bytes as the rate allows in a second.
 
     Attributes:
-        slowed_ms: for how long the user has been held back in all.
-        slowed_at: when it last was, monotonic ms.
-        now: the time of the last call.
+        slowed_ms: the total time for which the user has been slowed.
+        slowed_at: when the user was last slowed, in monotonic ms.
+        now: the latest time that a caller has passed in, in monotonic ms.
     """
 
     def __init__(self, rate: int, memory: MemoryQuota, active: dict[Bucket, None]) -> None:
@@ -87,10 +92,10 @@ class Bucket:
         self._memory, self._active = memory, active
         self._lanes: dict[Hashable, _Lane] = {}
         self._turns: dict[Hashable, _Lane] = {}
-        """The lanes with waiting requests, the next one first."""
+        """The lanes that have waiting requests, in the order in which they are served."""
         self._numbers = count()
         self._kept_turns: dict[Hashable, tuple[int, int]] = {}
-        """Of lanes that were given up: the turn, and until when it is kept."""
+        """For each lane that was given up, its turn and the time until which the turn is kept."""
         self._is_sorted = True
         self._refused_at: dict[Hashable, int] = {}
         self._is_stale = False
@@ -98,13 +103,13 @@ class Bucket:
 
     @property
     def due(self) -> int | None:
-        """When a waiting request can start, monotonic ms."""
+        """When the next waiting request can start, in monotonic ms; None if no request waits."""
         if not self._lanes:
             return None
         return self.now + (0 if self._is_stale else max(0, ceil(-self._tokens * 1000 / self.rate)))
 
     def add(self, name: Hashable, request: Request, now: int) -> None:
-        """Starts a request now, or later in its lane's order, or gives it up."""
+        """Starts a request, queues it in the lane `name`, or gives it up."""
         self._advance(now)
         if request.size and request.give_up and now < self._refused_at.get(name, -LATE_MS) + LATE_MS:
             request.give_up()
@@ -128,11 +133,11 @@ class Bucket:
             lane.refusals.append(request.give_up)
 
     def take(self, size: int) -> None:
-        """Corrects the cost of a request that has started."""
+        """Adds `size` bytes to the cost of a request that has started. A negative size is a refund."""
         self._tokens = min(self._tokens - size, self.rate)
 
     def take_push(self, size: int, now: int, pause_ms: int) -> bool:
-        """Counts a pushed batch. False: the user is over its rate, and is to get no more for `pause_ms`."""
+        """Charges a pushed batch. Returns False if the user exceeds its rate, and must get no push for `pause_ms`."""
         self._advance(now)
         self._tokens -= size
         if self._tokens < 0:
@@ -140,13 +145,16 @@ class Bucket:
         return self._tokens >= 0
 
     def on_user_changed(self, rate: int) -> None:
-        """What waits is given up at the next tick: its rights are checked again when it comes back."""
+        """Applies the user's current rate, and makes the next tick give up all waiting requests.
+
+        The user's rights may have changed too, and they are checked again when the client retries.
+        """
         if rate and rate != self.rate:
             self.rate, self._tokens = rate, min(max(self._tokens, 0.0), rate)
         self._is_stale = bool(self._lanes)
 
     def on_tick(self, now: int) -> None:
-        """Starts what the rate allows, and gives up what has waited too long."""
+        """Starts the requests that the rate allows, and gives up those that have waited too long."""
         self._advance(now)
         if not self._is_sorted and self._tokens >= 0:
             self._turns, self._is_sorted = dict(sorted(self._turns.items(), key=lambda item: item[1].turn)), True
@@ -208,7 +216,7 @@ class Bucket:
 
 
 class Limits(NamedTuple):
-    """A user with a rate, and its buckets."""
+    """A user that has a rate limit, and its buckets."""
 
     user: User
     write: Bucket
@@ -216,10 +224,11 @@ class Limits(NamedTuple):
 
 
 class Throttle:
-    """The buckets of all users with a rate, on one node.
+    """One node's buckets for all users that have a rate limit.
 
     Attributes:
-        users: by name; empty in most clusters. A user whose rate is gone stays until nothing of it waits.
+        users: the limits by user name; empty in most clusters. A user whose rate limit was removed stays until none
+            of its writes wait.
         by_key: the read buckets, by public key.
     """
 
@@ -232,13 +241,13 @@ class Throttle:
 
     @property
     def due(self) -> int | None:
-        """When `on_tick` is wanted, monotonic ms."""
+        """When `on_tick` should be called next, in monotonic ms; None if no request waits."""
         if not self._active:
             return None
         return min((due for bucket in self._active if (due := bucket.due) is not None), default=None)
 
     def on_users(self, users: Mapping[str, User]) -> None:
-        """Takes the committed users."""
+        """Updates the buckets from the users in the committed metadata."""
         self._ended = []
         for name, limits in self.users.items():
             if (user := users.get(name) or User(name=name)) != limits.user:
@@ -253,20 +262,20 @@ class Throttle:
         self.by_key = {key: one.read for one in self.users.values() if one.user.rate for key in one.user.keys}
 
     def on_tick(self, now: int) -> None:
-        """About every 100 ms, and when it is `due`."""
+        """Serves the waiting requests. The owner calls this about every 100 ms, and at the time `due`."""
         for bucket in list(self._active):
             bucket.on_tick(now)
         while self._ended and self.users[self._ended[-1]].write.due is None:
             del self.users[self._ended.pop()]
 
     def buckets(self) -> Iterator[tuple[str, Direction, Bucket]]:
-        """Each bucket with its user's name and its direction."""
+        """Yields the user's name, the direction and the bucket, for each bucket."""
         for name, limits in self.users.items():
             yield name, "write", limits.write
             yield name, "read", limits.read
 
     def slowed(self, asker: User, now: int) -> list[Slowed]:
-        """Who was held back lately. Only an administrator learns of others."""
+        """Returns the users that were slowed recently. Only an administrator sees users other than itself."""
         return [
             Slowed(user=name, direction=direction, ago=max(0, now - bucket.slowed_at))
             for name, direction, bucket in self.buckets()

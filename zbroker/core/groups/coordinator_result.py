@@ -1,6 +1,7 @@
-"""What a coordinator decides: records, applied as they are made, and answers that rest on them.
+"""Collects a coordinator's decisions: the records to append, and the answers that depend on those records.
 
-Owns the order in which both come. The only place of a coordinator that changes the state.
+Each record is applied to the state as soon as it is written, and no other part of a coordinator changes the state.
+This module also keeps the records and the answers in order.
 """
 
 from __future__ import annotations
@@ -14,16 +15,16 @@ from zbroker.errors import ZBrokerError
 from zbroker.protocol.messages import Reply
 
 Requester = Any
-"""The request to respond to, as the owner knows it."""
+"""Identifies the request to respond to. Only the coordinator's owner interprets it."""
 
 
 class CoordinatorResult:
-    """What was decided since it was last taken.
+    """The records and answers that a coordinator has produced since the last call of `take`.
 
     Attributes:
-        state: what the records are applied to.
-        refusal: why nothing can be appended for now.
-        events: what happened, for the node's log: names and facts. The owner clears it.
+        state: the state to which the records are applied.
+        refusal: the error that explains why no record can be appended for now, or None.
+        events: the name and the fields of each event for the node's log. The coordinator's owner clears the list.
     """
 
     def __init__(self, state: GroupsState) -> None:
@@ -34,36 +35,36 @@ class CoordinatorResult:
         self._answers: list[tuple[Requester, Reply | ZBrokerError]] = []
 
     def take(self) -> tuple[list[Record], list[tuple[Requester, Reply | ZBrokerError]]]:
-        """Records to append, and answers to give once they are committed."""
+        """Removes and returns the records to append, and the answers to send once those records are committed."""
         decided = self._records, self._answers
         self._records, self._answers = [], []
         return decided
 
     def check_writable(self) -> None:
-        """Called before a decision that needs records. Raises `refusal`, if there is one."""
+        """Raises `refusal`, if it is set. A coordinator calls this before a decision that writes records."""
         if self.refusal is not None:
             raise self.refusal
 
     def write(self, record: Record) -> None:
-        """One more record: it is true from now on."""
+        """Queues a record to be appended, and applies it to the state at once."""
         self._records.append(record)
         self.state.apply(record)
 
     def write_commit(self, records: Iterable[Record]) -> None:
-        """Writes the records of a commit. An offset that is set or deleted no longer counts as expired."""
+        """Writes the records of an offset commit. An offset that is set or deleted no longer counts as expired."""
         for record in records:
             self.write(record)
             if isinstance(record, OffsetRecord) and record.key in self.state.expired.get(record.key.group, ()):
                 self.write(ExpiredRecord(record.key, None))
 
     def write_member(self, group: Group, member: str, value: MemberValue | None) -> None:
-        """A member's record; no value: it is out."""
+        """Writes a member's record. A value of None removes the member from the group."""
         self.write(MemberRecord(MemberKey(group.name, member), value))
 
     def report(self, event: str, **facts: Any) -> None:
-        """Something for the node's log."""
+        """Queues an event for the node's log."""
         self.events.append((event, facts))
 
     def answer(self, requester: Requester, found: Reply | ZBrokerError) -> None:
-        """One more answer."""
+        """Queues an answer, which is sent once the records are committed."""
         self._answers.append((requester, found))

@@ -1,4 +1,4 @@
-"""Runs the views of one process in turn, in one thread, and keeps one view's failure from the others."""
+"""Runs the views of one process in turn, in one thread. A view that fails does not stop the others."""
 
 from __future__ import annotations
 
@@ -41,15 +41,18 @@ from zbroker.errors import (
 from zbroker.shared.security.keys import KeyOption
 
 OUTAGE_GRACE_S = 30.0
-"""An outage that ends sooner, such as a fail-over, is no finding, and is not logged."""
+"""An outage that is shorter than this, such as a fail-over, is neither reported as a finding nor logged."""
 FENCED_PAUSE_S = 10.0
-"""Within this time a newer worker stores its note. Without such a note, the cluster has lost the producer's id."""
+"""How long a fenced worker waits for a sign of its successor, which commits a `Note` with the view's offsets.
+If no newer note appears, the worker was fenced because the cluster has lost the producer's id."""
 REPLACED_PAUSE_S = 60.0
+"""How long a replaced worker waits between checks of whether its successor still writes the view."""
 WAIT_MAX_S = 5.0
+"""The longest time that the worker sleeps between two steps."""
 
 
 class Settings(NamedTuple):
-    """What holds for all views of a worker."""
+    """The settings that all views of a worker share."""
 
     servers: str | None = None
     key: KeyOption = None
@@ -61,13 +64,13 @@ class Settings(NamedTuple):
 
 @dataclass
 class _Job:
-    """A view, and how it fares.
+    """A view, with the state of its scheduling and its failures.
 
     Attributes:
-        upstream: the views of this worker whose rows it reads.
-        error: why its last turn has failed.
-        has_caught_up: whether it has been up to date, or has waited for a first record.
-        logged: the last problem in the log.
+        upstream: the names of this worker's views whose rows this view reads.
+        error: the error of the view's last turn, if that turn failed.
+        has_caught_up: whether the view has ever been up to date, or has waited for its first record.
+        logged: the problem that was logged last.
         is_outage_logged: whether that problem is an outage that still lasts.
     """
 
@@ -85,14 +88,15 @@ class _Job:
 
 
 class Worker:
-    """The views. Only `stop` and `troubles` may be used from another thread.
+    """Runs a set of views. Only `stop` and `troubles` may be used from another thread.
 
     Args:
-        messages: returns where a view's lines go; for an empty name, the lines about the copies.
-        explain: returns an error's sentence.
+        messages: returns the log callbacks for a view's name. The empty name stands for the messages about the local
+            copies of the input topics.
+        explain: returns the message to show for an error.
 
     Attributes:
-        troubles: by view, what the nodes should report.
+        troubles: the problems that the nodes should report, by view name.
     """
 
     def __init__(
@@ -124,7 +128,7 @@ class Worker:
 
     @property
     def errors(self) -> dict[str, Exception]:
-        """By view, why it is not up to date."""
+        """The errors that keep views from being up to date, by view name."""
         errors = {name: job.error or job.view.error for name, job in self._jobs.items()}
         return {name: error for name, error in errors.items() if error is not None}
 
@@ -134,12 +138,12 @@ class Worker:
         return all(job.is_over for job in self._jobs.values())
 
     def explain(self, error: Exception) -> str:
-        """Returns an error's sentence."""
+        """Returns the message to show for an error."""
         return str(error) if isinstance(error, Replaced) else self._explain(error)
 
     def run(self) -> None:
-        """Works until `stop` is called, or `is_over`."""
-        with contextlib.suppress(KeyboardInterrupt):  # that is how an interrupted statement ends
+        """Runs the views until `stop` is called, or until `is_over` is true."""
+        with contextlib.suppress(KeyboardInterrupt):  # an interrupted SQL statement raises it
             while not self._is_stopping:
                 self._feeds.bell.clear()
                 self.step()
@@ -150,13 +154,13 @@ class Worker:
                     self._feeds.bell.wait(min(wait, WAIT_MAX_S))
         for job in self._jobs.values():
             if job.error is None:
-                with contextlib.suppress(ZBrokerError):  # the next worker only shows some lag
+                with contextlib.suppress(ZBrokerError):  # if this fails, the next worker merely starts with some lag
                     job.view.finish()
 
     def step(self) -> None:
-        """Gives each view that has something to do one turn."""
+        """Gives one turn to each view that has work to do."""
         planned: dict[str, list[Feed]] = {}
-        # All plans come first, so that a copy is made once for the needs of all views.
+        # All views plan before any of them reads, so that one copy of a topic meets the needs of all views.
         for name, job in self._jobs.items():
             if self._due_at(job) <= time.monotonic():
                 with self._turn(job):
@@ -177,16 +181,16 @@ class Worker:
         self._heap.on_tick()
 
     def stop(self) -> None:
-        """Has `run` return soon."""
+        """Makes `run` return soon."""
         self._is_stopping = True
         self._feeds.bell.set()
 
     def interrupt(self) -> None:
-        """Ends the SQL that runs, after `stop`."""
+        """Interrupts the running SQL statement. Call `stop` first."""
         self._cache.interrupt()
 
     def close(self) -> None:
-        """Closes the connections, and removes the copies."""
+        """Closes the connections, and removes the local copies of the input topics."""
         self._stack.close()
 
     def _new_producer(self, name: str) -> Producer:
@@ -207,7 +211,7 @@ class Worker:
         for other in map(self._jobs.__getitem__, job.upstream):
             has_failed = other.error is not None and not self._settings.until_end
             if other is not job and not (other.has_caught_up or other.is_over or has_failed or other.view.written):
-                return math.inf  # the topic may not exist yet
+                return math.inf  # the upstream view's topic may not exist yet
             if other is not job and self._settings.until_end and not other.is_over:
                 return math.inf
         return max(job.rests_until, job.view.due_at())
@@ -226,7 +230,7 @@ class Worker:
 
     @contextlib.contextmanager
     def _turn(self, job: _Job) -> Iterator[None]:
-        """Makes a view rest after some work, and for longer if the work fails."""
+        """Wraps a view's work, and delays its next turn afterwards. The delay is longer if the work fails."""
         cpu_before = time.thread_time()
         try:
             yield
@@ -270,14 +274,14 @@ class Worker:
             is_patient = settings.wait_for_cluster or (self._has_reached_cluster and not settings.until_end)
             job.is_over = not is_patient
             if job.is_over and isinstance(error, ServersUnreachable):
-                for other in self._jobs.values():  # each would wait for the timeout
+                for other in self._jobs.values():  # each view would otherwise wait for the same timeout
                     if not other.is_over:
                         other.error, other.is_over, other.rests_until = error, True, math.inf
         else:
             job.is_over = settings.until_end or isinstance(error, Replaced) or not job.view.is_proven
 
     def _log_state(self, job: _Job) -> None:
-        """Logs each new problem once, and its end. Whoever runs the worker tells of the errors that end it."""
+        """Logs each new problem once, and logs its end. The worker's caller reports the errors that end the worker."""
         error = job.error or job.view.error
         if error is not None and (self.is_over or (self._settings.until_end and job.is_over)):
             return
@@ -286,7 +290,7 @@ class Worker:
             self._cluster_wait.note(error, time.monotonic())
             return
         if error is not None and _may_pass(error) and (_is_brief(job) or job.is_outage_logged):
-            return  # the sentence names another node with each attempt
+            return  # each attempt's message names another node, and would be logged as a new problem
         job.is_outage_logged = error is not None and _may_pass(error)
         if error is not None:
             outlook = "it stands by" if isinstance(error, Replaced) else "the view keeps its rows, and keeps trying"
@@ -326,4 +330,4 @@ def _views_read_by(view: View, names: list[str]) -> list[str]:
     try:
         return sorted(set(filter(None, view.query.topics_among(names).values())))
     except InvalidRequest:
-        return []  # the view's first turn reports it
+        return []  # the view's first turn reports the error
