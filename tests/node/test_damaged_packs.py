@@ -6,7 +6,7 @@ from support.patience import PATIENCE
 
 from zbroker import Consumer, Producer
 from zbroker.cli.root import cli
-from zbroker.core.log.packs.encoder import PACK_BYTES
+from zbroker.core.log.packs.encoder import PACK_TARGET_BYTES
 from zbroker.errors import DataDamaged
 from zbroker.protocol.batch import HEADER_SIZE
 from zbroker.testing.nodes import ClusterProcesses, wait_for
@@ -57,5 +57,5 @@ def test_without_another_replica_only_the_damaged_pack_is_lost(tmp_path):
             consumer.skip_damaged()
             values.extend(record.value for record in consumer)
     first, behind = caught.value.details["first"], caught.value.details["next"]
-    assert 0 < behind - first < PACK_BYTES // HEADER_SIZE
+    assert 0 < behind - first < PACK_TARGET_BYTES // HEADER_SIZE
     assert values == VALUES[:first] + VALUES[behind:]

@@ -23,7 +23,7 @@ from zbroker.protocol.batch import (
     stamped,
     validate_batch,
 )
-from zbroker.protocol.packs import PACK_BYTES, may_pack, read_columns, rebuild, without_packs
+from zbroker.protocol.packs import PACK_BYTES_MAX, may_pack, read_columns, rebuild, without_packs
 from zbroker.protocol.runs import Pack, join_runs
 
 PLAIN = ["plain", "plain"]
@@ -94,7 +94,7 @@ def test_there_is_no_pack_that_would_lose_something_or_save_nothing():
     assert pack_of([*batches[:5], *batches[6:]]) is None
     assert pack_of([*batches, stamped(last, 19, TIME, TIME, 1, 0)[0]]) is None
     assert pack_of([*batches, stamped(last, 19, -MAX_INT64, TIME, 0, 0)[0]]) is None
-    assert pack_of(readings(PACK_BYTES // HEADER_SIZE)) is None
+    assert pack_of(readings(PACK_BYTES_MAX // HEADER_SIZE)) is None
     assert pack_of([last]) is None
 
 

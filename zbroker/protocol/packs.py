@@ -41,7 +41,7 @@ from zbroker.protocol.batch import (
     stamp,
 )
 
-PACK_BYTES = 256 << 10
+PACK_BYTES_MAX = 256 << 10
 """The protocol's limit for the bytes of the batches in a pack. A node may make smaller packs."""
 SMALL_BYTES = 4 << 10
 """The largest payload, uncompressed, of a batch that joins a run or a pack."""
@@ -117,7 +117,7 @@ def make_pack(chunk: Buffer, positions: Sequence[int], headers: Sequence[BatchHe
     """Returns the pack of some batches; None unless it is smaller than they are, and gives them back exactly.
 
     The batches must pass `may_pack`, and follow each other in the chunk and by offset, with one leader epoch and the
-    same stamp attributes. Together they have at most `PACK_BYTES`.
+    same stamp attributes. Together they have at most `PACK_BYTES_MAX`.
     """
     start = positions[0]
     original = bytearray(chunk[start : positions[-1] + headers[-1].size])
@@ -298,7 +298,7 @@ def _plain_parts(chunk: Buffer, start: int, size: int) -> Iterator[tuple[Buffer,
 
 
 def _read_payload(chunk: Buffer, at: int, header: BatchHeader) -> _Payload:
-    if max(header.uncompressed_size, header.span) > PACK_BYTES or header.stamp_attributes > APPEND_TIME:
+    if max(header.uncompressed_size, header.span) > PACK_BYTES_MAX or header.stamp_attributes > APPEND_TIME:
         raise InvalidBatch("it is too large, or has an unknown stamp attribute")
     return _decode_payload(chunk[at + HEADER_SIZE : at + header.size])
 
@@ -321,7 +321,7 @@ def _numbers(column: _Column) -> list[int]:
 
 def _decompress(column: _Column) -> Buffer:
     length, frame = column
-    if not 0 < length <= PACK_BYTES:
+    if not 0 < length <= PACK_BYTES_MAX:
         raise InvalidBatch(f"a column declares {length} bytes")
     return compression.decompress(compression.ZSTD, frame, length)
 

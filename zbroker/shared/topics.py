@@ -37,6 +37,9 @@ FsyncPolicy = Literal["always", "interval", "never"]
 TimestampType = Literal["create", "append"]
 CleanupPolicy = Literal["delete", "compact", "compact,delete"]
 
+TopicIdPartition = tuple[str, int]
+"""A topic's id and a partition's number."""
+
 KIB, MIB, GIB = 1 << 10, 1 << 20, 1 << 30
 SECOND, HOUR, DAY = 1000, 3_600_000, 86_400_000
 

@@ -32,7 +32,7 @@ from zbroker.streams.retrying import POLL_INTERVAL, Retry, StageName, UnusableRe
 from zbroker.streams.skipping import find_skips
 from zbroker.streams.task.commit_log import read_progress_as
 from zbroker.streams.task.partition import RemotePartition, describe, partitions_of
-from zbroker.streams.task.progress import Destination, Offsets, Place, ProgressSummary
+from zbroker.streams.task.progress import Destination, InputOffset, Offsets, ProgressSummary
 from zbroker.streams.task.restored_inputs import carry_offsets
 from zbroker.streams.task.scheduler import Scheduler
 from zbroker.streams.topology import check_app_name, commit_log_topic, internal_topic, is_app_topic
@@ -194,14 +194,14 @@ class AppAdmin(StreamsClient):
 
         async def describe_task(scheduler: Scheduler, log: RemotePartition) -> TaskDescription:
             progress, lag = ProgressSummary(), None
-            places: list[Place] = []
+            places: list[InputOffset] = []
             outputs: dict[str, Destination] = {}
             late = failed = tuple[str, ...]()
             clocks: tuple[tuple[str, str], ...] = ()
             histories: tuple[tuple[str, int], ...] = ()
             try:
                 progress = await read_progress_as(log, ProgressSummary)
-                places = [*_decode(log, progress.positions, dict[str, Place], POSITIONS_BYTES_MAX).values()]
+                places = [*_decode(log, progress.positions, dict[str, InputOffset], POSITIONS_BYTES_MAX).values()]
                 outputs = _decode(log, progress.outputs, dict[str, Destination], POSITIONS_BYTES_MAX)
                 late = _decode(log, progress.late_topics, tuple[str, ...], TEXT_MAX)
                 failed = _decode(log, progress.error_topics, tuple[str, ...], TEXT_MAX)
@@ -409,7 +409,7 @@ def _decode(log: RemotePartition, encoded: msgspec.Raw, kind: type[T], limit: in
 async def _add_task(scheduler: Scheduler, footprint: Footprint, log: RemotePartition, starts: Offsets) -> None:
     """Adds what a task has read and written to the footprint of its pipeline."""
     progress = await read_progress_as(log, ProgressSummary)
-    places = _decode(log, progress.positions, dict[str, Place], POSITIONS_BYTES_MAX)
+    places = _decode(log, progress.positions, dict[str, InputOffset], POSITIONS_BYTES_MAX)
     outputs = _decode(log, progress.outputs, dict[str, Destination], POSITIONS_BYTES_MAX)
     footprint.has_state |= progress.counts.state_keys > 0
     footprint.written.update(output.topic for output in outputs.values())
@@ -425,7 +425,7 @@ async def _add_task(scheduler: Scheduler, footprint: Footprint, log: RemoteParti
 
 
 async def _total_lag(
-    scheduler: Scheduler, log: RemotePartition, places: list[Place], topics: dict[str, messages.Topic]
+    scheduler: Scheduler, log: RemotePartition, places: list[InputOffset], topics: dict[str, messages.Topic]
 ) -> int:
     """Takes a few requests for each partition that exists, whatever the places say. Adds the topics that it finds."""
     if max(Counter((place.topic, place.partition) for place in places).values()) > READS_MAX:
@@ -444,7 +444,7 @@ def _offset_in(partition: RemotePartition, offsets: Offsets) -> int:
     return carry_offsets(offsets, [partition.topic]).get(partition.topic.topic_id, {}).get(partition.number, 0)
 
 
-async def _lag(partition: RemotePartition, position: Place) -> int:
+async def _lag(partition: RemotePartition, position: InputOffset) -> int:
     ends = await partition.offsets()
     offset = _offset_in(partition, {position.topic_id: {position.partition: position.offset}})
     first = max(offset, ends.log_start_offset)

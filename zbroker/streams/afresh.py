@@ -20,7 +20,7 @@ from zbroker.streams.admin import AppAdmin
 from zbroker.streams.emptying import Output
 from zbroker.streams.task.edits import WAY_TO_KEEP
 from zbroker.streams.task.partition import partitions_of
-from zbroker.streams.task.progress import Place
+from zbroker.streams.task.progress import InputOffset
 from zbroker.streams.task.restored_inputs import carry_offsets
 from zbroker.streams.task.scheduler import Scheduler
 from zbroker.streams.topology import Pipeline, internal_topic
@@ -88,7 +88,7 @@ class FreshStart:
 
     async def _find_expired(self, scheduler: Scheduler) -> set[str]:
         """Returns the inputs that have lost processed records."""
-        needed: list[Place] = []
+        needed: list[InputOffset] = []
         for entry in (entry for entry in self._registry.values() if not entry.is_temporary):
             needed += await first_processed(commit_logs(self._app, [entry]), entry.starts, scheduler)
         expired = await expired_topics(needed, scheduler)

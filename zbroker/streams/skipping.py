@@ -15,7 +15,7 @@ from zbroker.errors import Forbidden
 from zbroker.protocol import messages
 from zbroker.streams.task.commit_log import DELETED, SKIP, read_progress
 from zbroker.streams.task.partition import RemotePartition, describe, partitions_of
-from zbroker.streams.task.progress import Place, Position, Progress
+from zbroker.streams.task.progress import InputOffset, Position, Progress
 from zbroker.streams.task.restored_inputs import carry_position
 from zbroker.streams.task.scheduler import Scheduler
 from zbroker.streams.topology import is_app_topic
@@ -56,7 +56,7 @@ class _Inputs:
     def __init__(self, scheduler: Scheduler) -> None:
         self._scheduler = scheduler
         self._topics: dict[str, messages.Topic | None] = {}
-        self._starts: dict[tuple[str, int], Place] = {}
+        self._starts: dict[tuple[str, int], InputOffset] = {}
 
     async def has_stopped(self, progress: Progress) -> bool:
         """Returns whether deleted input has stopped a task."""
@@ -65,7 +65,7 @@ class _Inputs:
             return False
         return bool(await self.find_deleted({skip.name: progress.positions[skip.name]}))
 
-    async def find_deleted(self, positions: Mapping[str, Position]) -> dict[str, Place]:
+    async def find_deleted(self, positions: Mapping[str, Position]) -> dict[str, InputOffset]:
         """Returns the partition's start for each position whose next record is gone."""
         deleted = {}
         for name, position in positions.items():
@@ -75,7 +75,7 @@ class _Inputs:
                 deleted[name] = start
         return deleted
 
-    def describe_loss(self, position: Position, start: Place) -> str:
+    def describe_loss(self, position: Position, start: InputOffset) -> str:
         """Returns a sentence about a result of `find_deleted`."""
         topic = self._topics[start.topic]
         assert topic is not None
@@ -85,7 +85,7 @@ class _Inputs:
             return f"the topic of {partition} was {'restored' if topic.restored_from else 'deleted and created again'}"
         return f"offsets {position.offset} to {start.offset - 1} of {partition} were deleted"
 
-    async def _start_of(self, name: str, number: int) -> Place | None:
+    async def _start_of(self, name: str, number: int) -> InputOffset | None:
         if name not in self._topics:
             self._topics[name] = await self._find_topic(name)
         topic = self._topics[name]
@@ -93,7 +93,7 @@ class _Inputs:
             return None
         if (name, number) not in self._starts:
             ends = await RemotePartition(self._scheduler, topic, number).offsets()
-            self._starts[name, number] = Place(name, topic.topic_id, number, ends.log_start_offset)
+            self._starts[name, number] = InputOffset(name, topic.topic_id, number, ends.log_start_offset)
         return self._starts[name, number]
 
     async def _find_topic(self, name: str) -> messages.Topic | None:

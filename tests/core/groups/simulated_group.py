@@ -15,7 +15,7 @@ import msgspec
 
 from zbroker.core.groups.coordinator import GroupCoordinator
 from zbroker.core.groups.records import Record, decode, encode
-from zbroker.core.groups.state import GroupsState, TopicIdPartition
+from zbroker.core.groups.state import GroupsState
 from zbroker.core.groups.topic_catalog import CatalogTopic, TopicCatalog
 from zbroker.errors import MemberFenced, ZBrokerError
 from zbroker.protocol.messages import (
@@ -26,6 +26,7 @@ from zbroker.protocol.messages import (
     Reply,
     TopicPartitions,
 )
+from zbroker.shared.topics import TopicIdPartition
 
 GROUP = "g"
 SESSION = 10_000

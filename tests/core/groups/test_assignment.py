@@ -12,8 +12,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from zbroker.core.groups.assignment import Assignment, MemberSubscription, assign
-from zbroker.core.groups.state import TopicIdPartition
 from zbroker.core.groups.topic_catalog import CatalogTopic, TopicCatalog
+from zbroker.shared.topics import TopicIdPartition
 
 NODES = ["n1", "n2", "n3"]
 RACKS = {"n1": "left", "n2": "left", "n3": "right"}

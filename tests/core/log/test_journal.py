@@ -452,7 +452,7 @@ def test_a_replay_creates_no_segment_and_keeps_the_entries_of_a_lost_one():
 
 def test_no_content_passes_for_a_frame():
     forger = frames.Ring(1 << 20)
-    forger.head = frames.Place(99, 0)
+    forger.head = frames.RingPosition(99, 0)
     forged = forger.add([], forger.head)[1][:40]
     disk = Node(logs=0).disk
     for padding in range(PAGE - 120, PAGE):

@@ -22,7 +22,7 @@ from zbroker.gateways.web import bodies, connection, downloads, idempotency, log
 from zbroker.gateways.web.file_budget import FileBudget
 from zbroker.gateways.web.login import Login, closing
 from zbroker.gateways.web.tables import Conditions
-from zbroker.gateways.web.writing import Place
+from zbroker.gateways.web.writing import PartitionOffset
 from zbroker.protocol.messages import Ancestor, Topic
 from zbroker.shared.security.keys import cluster_key, find_key
 from zbroker.testing.nodes import wait_for
@@ -49,7 +49,7 @@ def test_a_repeated_post_is_stored_once_in_a_recreated_topic(caller, admin, topi
 
 
 def test_a_repeated_write_sends_only_the_records_that_a_restored_topic_lacks():
-    attempt = AsyncMock(side_effect=lambda indexes: [Place(0, index) for index in indexes])
+    attempt = AsyncMock(side_effect=lambda indexes: [PartitionOffset(0, index) for index in indexes])
     restored = Topic(name="t", topic_id="new", ancestors=(Ancestor("old", end_offsets=(1,)),))
     write = idempotency.KeyedWrite("u", b"", 2)
     for topic in (Topic(name="t", topic_id="old"), None, restored, restored):
@@ -80,7 +80,7 @@ def test_a_retry_attaches_to_the_pending_write_and_never_resends_an_unknown_reco
     async def attempt(indexes):
         sent.append(indexes)
         await is_back.wait()
-        return [[Place(0, 7), NotReady("", outcome_unknown=True), NotReady("")][index] for index in indexes]
+        return [[PartitionOffset(0, 7), NotReady("", outcome_unknown=True), NotReady("")][index] for index in indexes]
 
     async def run():
         keys = idempotency.IdempotencyKeys()

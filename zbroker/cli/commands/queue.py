@@ -41,14 +41,16 @@ if TYPE_CHECKING:
     from zbroker.client.records import JobDescription, QueueDescription
     from zbroker.protocol.batch import PayloadRecord
 
-Place = tuple[str, int, int]
+
+JobLocation = tuple[str, int, int]
+"""A job's topic, partition and offset."""
 
 SHOWN_BYTES = 40
 """Of a key or a value in a table."""
 READ_BYTES = 64 << 10
 
 _COUNTS = ("workers", "waiting", "delayed", "leased", "dead", "lost")
-_PLACE = re.compile(r"([^/]+)/([0-9]{1,9})/([0-9]{1,18})")
+_JOB_LOCATION = re.compile(r"([^/]+)/([0-9]{1,9})/([0-9]{1,18})")
 
 
 def _read_setting(text: str) -> tuple[str, str]:
@@ -65,8 +67,8 @@ def _read_setting(text: str) -> tuple[str, str]:
     return name, value
 
 
-def _read_place(text: str) -> Place:
-    if not (found := _PLACE.fullmatch(text)):
+def _read_job_location(text: str) -> JobLocation:
+    if not (found := _JOB_LOCATION.fullmatch(text)):
         raise ValueError(f"found {text!r}, expected TOPIC/PARTITION/OFFSET, such as photos/0/17")
     return found[1], int(found[2]), int(found[3])
 
@@ -80,7 +82,7 @@ set_option = click.option(
     help="A setting of the queue, such as attempts=3. Can be repeated.",
 )
 _queue_argument = click.argument("name", metavar="QUEUE", type=QueueName())
-_jobs_argument = click.argument("places", metavar="[JOB]...", nargs=-1, type=ParsedText(_read_place))
+_jobs_argument = click.argument("places", metavar="[JOB]...", nargs=-1, type=ParsedText(_read_job_location))
 _all_option = click.option("--all", "every", is_flag=True, help="All dead jobs.")
 
 
@@ -283,7 +285,7 @@ def _beginning(data: bytes | None) -> str:
 @_jobs_argument
 @_all_option
 @with_admin
-def redrive(admin: Admin, name: str, places: tuple[Place, ...], every: bool) -> None:
+def redrive(admin: Admin, name: str, places: tuple[JobLocation, ...], every: bool) -> None:
     """Requeue dead jobs, and reset their attempts.
 
     A JOB is TOPIC/PARTITION/OFFSET, as `zbroker queue jobs` shows it. The exit status is 1 if a job was not dead.
@@ -300,7 +302,7 @@ def redrive(admin: Admin, name: str, places: tuple[Place, ...], every: bool) -> 
 @_all_option
 @yes_option
 @with_admin
-def discard(admin: Admin, name: str, places: tuple[Place, ...], every: bool, yes: bool) -> None:
+def discard(admin: Admin, name: str, places: tuple[JobLocation, ...], every: bool, yes: bool) -> None:
     """Discard waiting, delayed or dead jobs without running them.
 
     A JOB is TOPIC/PARTITION/OFFSET, as `zbroker queue jobs` shows it. For a waiting job, `zbroker consume` with --json
@@ -315,13 +317,13 @@ def discard(admin: Admin, name: str, places: tuple[Place, ...], every: bool, yes
     _report(name, admin.discard(name, chosen), chosen, "discarded", why_not)
 
 
-def _choose(places: tuple[Place, ...], every: bool) -> list[Place] | None:
+def _choose(places: tuple[JobLocation, ...], every: bool) -> list[JobLocation] | None:
     if bool(places) == every:
         raise click.UsageError("give either jobs, such as photos/0/17, or --all")
     return None if every else list(dict.fromkeys(places))
 
 
-def _report(name: str, count: int, chosen: list[Place] | None, done: str, why_not: str) -> None:
+def _report(name: str, count: int, chosen: list[JobLocation] | None, done: str, why_not: str) -> None:
     if chosen is not None and count < len(chosen):
         raise click.ClickException(
             f"queue {name}: {count:,} of {format_count(len(chosen), 'job')} {done}, since {len(chosen) - count:,} "

@@ -14,14 +14,14 @@ import msgspec
 from zbroker.protocol.outbox_epochs import FIRST_EPOCHS
 
 
-class Place(msgspec.Struct, frozen=True):
+class OutboxLocation(msgspec.Struct, frozen=True):
     """Where an outbox is. `zbroker.base.system.identity` finds these facts."""
 
     file_number: int | None
     board_ids: dict[str, str]
     adapter_addresses: dict[str, str]
 
-    def difference_from(self, earlier: Place) -> str:
+    def difference_from(self, earlier: OutboxLocation) -> str:
         """Returns what has changed, for a warning's sentence, or an empty string."""
         if _differ(self.board_ids, earlier.board_ids) or _differ(self.adapter_addresses, earlier.adapter_addresses):
             return "on other hardware"
@@ -29,9 +29,9 @@ class Place(msgspec.Struct, frozen=True):
             return "in another file"
         return ""
 
-    def completed_by(self, earlier: Place) -> Place:
+    def completed_by(self, earlier: OutboxLocation) -> OutboxLocation:
         """Returns this place, with the earlier facts that cannot be read at present."""
-        return Place(
+        return OutboxLocation(
             self.file_number or earlier.file_number,
             earlier.board_ids | self.board_ids,
             earlier.adapter_addresses | self.adapter_addresses,
@@ -47,10 +47,10 @@ class Identity(msgspec.Struct, frozen=True):
     """What an outbox remembers of itself. By `first_epoch`, a partition knows which producer ids are one outbox's."""
 
     first_epoch: Annotated[int, msgspec.Meta(ge=FIRST_EPOCHS.start, lt=FIRST_EPOCHS.stop)]
-    place: Place
+    place: OutboxLocation
 
 
-def identify(saved: Identity | None, place: Place, random: Callable[[], float]) -> tuple[Identity, str]:
+def identify(saved: Identity | None, place: OutboxLocation, random: Callable[[], float]) -> tuple[Identity, str]:
     """Returns an outbox's identity from now on, and how its place has changed. A copy becomes an outbox of its own."""
     difference = "" if saved is None else place.difference_from(saved.place)
     if saved is None or difference:

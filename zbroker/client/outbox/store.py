@@ -30,7 +30,7 @@ from zbroker.base.system import identity as system
 from zbroker.base.system.disk_space import allocate
 from zbroker.base.system.forks import after_fork_in_child
 from zbroker.client.outbox.contents import Backlog, Batch, Change, Chunk, Refused, SavedRecord
-from zbroker.client.outbox.identity import Identity, Place
+from zbroker.client.outbox.identity import Identity, OutboxLocation
 from zbroker.client.outbox.lock import OutboxLock
 from zbroker.errors import InvalidRequest, UnsupportedVersion
 
@@ -284,10 +284,10 @@ class OutboxStore:
                 return msgspec.msgpack.decode(data or b"", type=Identity)
         return None
 
-    def find_place(self) -> Place:
+    def find_place(self) -> OutboxLocation:
         """Returns where the file is now."""
         with _translating_errors():
-            return Place(system.file_number(self.path), system.board_ids(), system.adapter_addresses())
+            return OutboxLocation(system.file_number(self.path), system.board_ids(), system.adapter_addresses())
 
     # Writing ---
 

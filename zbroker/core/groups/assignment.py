@@ -21,8 +21,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 
 import msgspec
 
-from zbroker.core.groups.state import TopicIdPartition
 from zbroker.core.groups.topic_catalog import TopicCatalog
+from zbroker.shared.topics import TopicIdPartition
 
 Assignment = dict[str, list[TopicIdPartition]]
 """Partitions by member."""

@@ -39,7 +39,7 @@ from zbroker.core.groups.description import describe, list_entry
 from zbroker.core.groups.doubted_members import DoubtedMembers
 from zbroker.core.groups.records import GroupKey, GroupRecord, GroupValue
 from zbroker.core.groups.sessions import MemberSession, Sessions
-from zbroker.core.groups.state import Group, GroupsState, Member, TopicIdPartition, member_size
+from zbroker.core.groups.state import Group, GroupsState, Member, member_size
 from zbroker.core.groups.target_assignments import GroupRuntime, TargetAssignments, new_member, with_subscription
 from zbroker.core.groups.topic_catalog import TopicCatalog
 from zbroker.core.groups.validation import check_heartbeat
@@ -59,6 +59,7 @@ from zbroker.protocol.messages import (
     ListGroupsReply,
 )
 from zbroker.protocol.peer_messages import Marker
+from zbroker.shared.topics import TopicIdPartition
 
 GroupRequest = GroupHeartbeat | CommitOffsets | FetchOffsets | DescribeGroup | DeleteGroup
 

@@ -8,10 +8,11 @@ from typing import Literal
 from zbroker.core.groups import classic, offsets
 from zbroker.core.groups.rebalance import TargetAssignment, is_reached
 from zbroker.core.groups.sessions import MemberSession, Sessions
-from zbroker.core.groups.state import Group, Member, TopicIdPartition
+from zbroker.core.groups.state import Group, Member
 from zbroker.core.groups.topic_catalog import TopicCatalog
 from zbroker.protocol.messages import DescribeGroupReply, GroupListing, GroupMember, TopicPartitions
 from zbroker.protocol.view_notes import is_final_rows_note
+from zbroker.shared.topics import TopicIdPartition
 
 GroupState = Literal["empty", "stable", "assigning"]
 MemberState = Literal["stable", "releasing", "waiting", "away"]

@@ -22,11 +22,12 @@ from zbroker.core.groups.records import (
     PendingValue,
     Record,
 )
-from zbroker.core.groups.state import Group, GroupsState, TopicIdPartition, by_topic_id
+from zbroker.core.groups.state import Group, GroupsState, by_topic_id
 from zbroker.core.groups.topic_catalog import TopicCatalog
 from zbroker.errors import NotReady
 from zbroker.protocol.messages import CommitOffsets, TopicPartitions
 from zbroker.protocol.peer_messages import GROUP, Marker, Unfinished
+from zbroker.shared.topics import TopicIdPartition
 
 
 def hold(group: Group | None, records: Iterable[Record], request: CommitOffsets, number: int) -> Iterator[Record]:

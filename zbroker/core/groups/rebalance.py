@@ -27,8 +27,9 @@ import msgspec
 
 from zbroker.core.groups.assignment import MemberSubscription, assign
 from zbroker.core.groups.records import MemberValue
-from zbroker.core.groups.state import Group, Member, TopicIdPartition, by_topic_id
+from zbroker.core.groups.state import Group, Member, by_topic_id
 from zbroker.core.groups.topic_catalog import TopicCatalog
+from zbroker.shared.topics import TopicIdPartition
 
 
 class TargetAssignment(msgspec.Struct):

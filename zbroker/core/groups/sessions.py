@@ -20,8 +20,8 @@ from typing import Any
 
 import msgspec
 
-from zbroker.core.groups.state import TopicIdPartition
 from zbroker.protocol.messages import GroupMember, KafkaMember
+from zbroker.shared.topics import TopicIdPartition
 
 CLOCK_STEP_MAX_MS = 1000
 """Ms by which the clock advances at most from one reading to the next."""

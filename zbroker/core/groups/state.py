@@ -38,13 +38,11 @@ from zbroker.core.groups.records import (
     Record,
 )
 from zbroker.protocol.messages import ClassicGeneration
+from zbroker.shared.topics import TopicIdPartition
 
 K = TypeVar("K")
 J = TypeVar("J")
 V = TypeVar("V")
-
-TopicIdPartition = tuple[str, int]
-"""A topic's id, and a partition's number."""
 
 
 ENTRY_BYTES, NAME_BYTES = 200, 60

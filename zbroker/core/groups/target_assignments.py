@@ -28,9 +28,10 @@ from zbroker.core.groups.description import group_by_topic
 from zbroker.core.groups.rebalance import TargetAssignment
 from zbroker.core.groups.records import GroupKey, GroupRecord, GroupValue, MemberValue
 from zbroker.core.groups.sessions import MemberSession, Sessions
-from zbroker.core.groups.state import Group, Member, TopicIdPartition
+from zbroker.core.groups.state import Group, Member
 from zbroker.core.groups.topic_catalog import TopicCatalog
 from zbroker.protocol.messages import GroupHeartbeat, GroupHeartbeatReply
+from zbroker.shared.topics import TopicIdPartition
 
 REBALANCE_DELAY_MS = 50
 """How long one group's target stands at least."""

@@ -22,9 +22,9 @@ COMMIT_S = 5.0
 RENEWAL_S = 86_400.0
 """Nodes before 0.18.0 let the group of an idle view expire without a commit."""
 
-Place = tuple[str, str, int]
+ProgressKey = tuple[str, str, int]
 """A topic's name, its id and a partition."""
-Offsets = dict[Place, int]
+Offsets = dict[ProgressKey, int]
 
 
 def offsets_of(feeds: Iterable[Feed], *, at_start: bool = False) -> Offsets:
@@ -121,7 +121,7 @@ class Progress:
         )
         return self._committed_at + (RENEWAL_S if is_current else COMMIT_S)
 
-    def commit(self, topics: Topics, others: Mapping[Place, int] | None = None) -> None:
+    def commit(self, topics: Topics, others: Mapping[ProgressKey, int] | None = None) -> None:
         """Commits `done`, with the note. With `--each`, an offset in the view's topic carries `FinalRows`."""
         assert self.turn is not None
         self._committed_at = time.monotonic()

@@ -15,6 +15,7 @@ import msgspec
 from zbroker.gateways.kafka.errors import Code, KafkaError
 from zbroker.gateways.kafka.wire import Message
 from zbroker.protocol import messages
+from zbroker.shared.topics import TopicIdPartition
 
 OPEN, CLOSE = 0, -1
 """Epochs of requests."""
@@ -31,9 +32,6 @@ ERRORS = {
 """Kafka would forget a gap. But each offset that goes out has a record, so its job is kept as a dead one."""
 FAILURES_MAX = 100
 """In one request, so that it fits into a head. The others are held until the next."""
-
-Place = tuple[str, int]
-"""A topic's id and a partition's number."""
 
 
 class _Lock(msgspec.Struct):
@@ -62,7 +60,7 @@ class ShareSession:
         self.lease = 0
         self._worker_id = worker_id
         self._number = 0
-        self._locks: dict[tuple[Place, int], _Lock] = {}
+        self._locks: dict[tuple[TopicIdPartition, int], _Lock] = {}
 
     @property
     def unsettled(self) -> int:
@@ -84,7 +82,7 @@ class ShareSession:
             if lock.outcome is None and lock.ends_at <= now:
                 lock.outcome = EXPIRED
 
-    def acknowledge(self, place: Place, batches: list[Message], may_renew: bool, now: float) -> set[bytes]:
+    def acknowledge(self, place: TopicIdPartition, batches: list[Message], may_renew: bool, now: float) -> set[bytes]:
         """Notes all acknowledgements of one partition, or none. Returns their receipts. Raises `KafkaError`."""
         found, previous = [], -1
         for batch in batches:

@@ -17,7 +17,7 @@ from zbroker.gateways.mqtt.limits import Limits
 from zbroker.gateways.mqtt.sessions.crowding import crowdings_of
 from zbroker.gateways.mqtt.store.directory import Directory, Problem
 from zbroker.gateways.mqtt.store.membership import SILENCE_MAX_S, Membership
-from zbroker.gateways.mqtt.store.requests import TOPIC_GONE, Place, Requests
+from zbroker.gateways.mqtt.store.requests import TOPIC_GONE, NamedPartition, Requests
 from zbroker.gateways.mqtt.store.table import Table
 from zbroker.gateways.mqtt.takeover import TakeOver
 from zbroker.gateways.mqtt.tasks import FailOver, Resignation, Task, Tasks
@@ -119,7 +119,9 @@ class Server:
         relays = self._gate.relays
         await directory.until_ready()
         self._layout = {STATE_TOPIC: directory.layout[STATE_TOPIC]}
-        table = Table(self._requests, Place(STATE_TOPIC, directory.topics[STATE_TOPIC].topic_id, 0), relays.on_claim)
+        table = Table(
+            self._requests, NamedPartition(STATE_TOPIC, directory.topics[STATE_TOPIC].topic_id, 0), relays.on_claim
+        )
         self._heartbeats = self._tasks.spawn(self._membership.run())
         standing_by = [self._tasks.spawn(table.follow()), self._tasks.spawn(relays.beat())]
         await self._membership.until_owner()

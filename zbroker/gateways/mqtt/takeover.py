@@ -17,7 +17,7 @@ from zbroker.gateways.mqtt.snapshot import FORMAT, POSITIONS_KEY, Claim, Era, Of
 from zbroker.gateways.mqtt.store.directory import Directory, settings_of
 from zbroker.gateways.mqtt.store.log import Log, Partition
 from zbroker.gateways.mqtt.store.reading import fetch
-from zbroker.gateways.mqtt.store.requests import Place, Requests
+from zbroker.gateways.mqtt.store.requests import NamedPartition, Requests
 from zbroker.gateways.mqtt.store.reservation import reserve
 from zbroker.gateways.mqtt.store.resumption import find_divergence
 from zbroker.gateways.mqtt.store.routing import Routing
@@ -115,7 +115,7 @@ class TakeOver:
         self._valid_below[name] = valid_below
         follower.begin_at(position)
 
-    async def _resume(self, place: Place, end: int) -> tuple[Position, int]:
+    async def _resume(self, place: NamedPartition, end: int) -> tuple[Position, int]:
         """Returns where to read on in a partition, and up to where the snapshot's offsets mean the same records."""
         position = Position(*self._saved.positions.get(place.name, (0,)))
         saved_id = self._saved.topic_ids.get(place.topic, place.topic_id)

@@ -10,7 +10,7 @@ from time import monotonic
 from typing import TypeVar
 
 from zbroker.gateways.plain.client import UserClient
-from zbroker.gateways.plain.tokens import Place
+from zbroker.gateways.plain.tokens import PositionFields
 from zbroker.gateways.reading.partitions import PartitionReader
 from zbroker.gateways.reading.positions import Position
 from zbroker.gateways.reading.spans import Span
@@ -22,10 +22,10 @@ READ_BYTES = 1000
 """What a read counts as, beside its records."""
 
 T = TypeVar("T")
-_Key = tuple[UserClient, str, int, Place]
+_Key = tuple[UserClient, str, int, PositionFields]
 
 
-def place_of(position: Position) -> Place:
+def place_of(position: Position) -> PositionFields:
     """Returns a position as a cursor holds it."""
     return position.offset, position.fingerprint, position.since, position.epoch
 
@@ -78,12 +78,12 @@ class Reads:
         """Whether there is plenty of room for further records."""
         return self._kept_bytes < KEPT_BYTES_MAX // 4
 
-    def finished(self, client: UserClient, topic: Topic, places: Iterable[tuple[int, Place]]) -> list[Read]:
+    def finished(self, client: UserClient, topic: Topic, places: Iterable[tuple[int, PositionFields]]) -> list[Read]:
         """Returns the reads that have a result, given each partition's place."""
         kept = (self._kept.get((client, topic.topic_id, number, place)) for number, place in places)
         return [read for read in kept if read is not None and read.result is not None]
 
-    def at(self, client: UserClient, topic: Topic, partition: int, place: Place, size: int) -> Read:
+    def at(self, client: UserClient, topic: Topic, partition: int, place: PositionFields, size: int) -> Read:
         """Returns the read at a place, and starts a fetch of about `size` bytes if that is needed."""
         key = client, topic.topic_id, partition, place
         if running := self._running.get(key):
@@ -112,7 +112,7 @@ class Reads:
         for waiter in read.waiters:
             wake(waiter)
 
-    def advance(self, read: Read, span: Span, taken: int) -> Place:
+    def advance(self, read: Read, span: Span, taken: int) -> PositionFields:
         """Returns the place behind the first records of a read's span, and keeps the others for the next request."""
         rest = span.entries[taken:]
         place = place_of(span.entries[taken - 1].position if rest else span.position)

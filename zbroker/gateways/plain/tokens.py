@@ -26,7 +26,7 @@ TIMEOUT_MAX_S = 3600
 
 _Partition = Annotated[int, Meta(ge=0, lt=PARTITIONS_MAX)]
 _Count = Annotated[int, Meta(ge=0, le=2**62)]
-Place = tuple[_Count, Annotated[int, Meta(ge=-1, le=2**63 - 1)], _Count, Epoch]
+PositionFields = tuple[_Count, Annotated[int, Meta(ge=-1, le=2**63 - 1)], _Count, Epoch]
 """The fields of a `Position`."""
 
 
@@ -74,7 +74,7 @@ class Cursor(msgspec.Struct, array_like=True):
     topic_id: Id
     records_max: Annotated[int, Meta(ge=1, le=RECORDS_MAX)]
     is_long: bool
-    places: dict[_Partition, Place] = {}
+    places: dict[_Partition, PositionFields] = {}
     member: Member | None = None
     turn: _Count = 0
     is_warned: bool = False

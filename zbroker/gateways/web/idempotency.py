@@ -14,7 +14,7 @@ import msgspec
 from zbroker.client.lineage import Lineage
 from zbroker.errors import Overloaded, WaitTimedOut, ZBrokerError
 from zbroker.gateways.web.problems import HttpError
-from zbroker.gateways.web.writing import Outcome, Place
+from zbroker.gateways.web.writing import Outcome, PartitionOffset
 from zbroker.protocol.messages import Topic
 
 KEPT_S = 900.0
@@ -108,7 +108,7 @@ class KeyedWrite:
             results = [error] * len(missing)
         for index, result in zip(missing, results, strict=True):
             outcomes[index] = result
-            if isinstance(result, Place):
+            if isinstance(result, PartitionOffset):
                 self._partitions[index], self._offsets[index] = result
             elif result.outcome_unknown:
                 outcomes[index] = _given_up(str(result))
@@ -117,7 +117,7 @@ class KeyedWrite:
         return outcomes
 
     def _known(self, otherwise: ZBrokerError) -> list[Outcome]:
-        places = map(Place, self._partitions, self._offsets)
+        places = map(PartitionOffset, self._partitions, self._offsets)
         return [place if place.partition >= 0 else otherwise for place in places]
 
 

@@ -16,7 +16,7 @@ from zbroker.gateways.web.idempotency import Attempt, IdempotencyKeys, digest
 from zbroker.gateways.web.login import Login
 from zbroker.gateways.web.request import Request, json_response
 from zbroker.gateways.web.tables import Conditions, etag_of
-from zbroker.gateways.web.writing import Outcome, Place
+from zbroker.gateways.web.writing import Outcome, PartitionOffset
 from zbroker.protocol.messages import Topic
 from zbroker.shared.topics import check_name
 
@@ -79,7 +79,7 @@ class WriteRoutes:
         async def attempt(_indexes: list[int]) -> list[Outcome]:
             await login.wait_if_away()
             table = await login.table(name)
-            return [Place(0, await table.write(key, value, conditions))]
+            return [PartitionOffset(0, await table.write(key, value, conditions))]
 
         (outcome,) = await self._write_once(request, login, name, (key, value), 1, attempt)
         if isinstance(outcome, ZBrokerError):

@@ -35,14 +35,14 @@ from zbroker.protocol.messages import TopicSchema
 from zbroker.shared.schemas.encodings import warning_for_text
 
 
-class Place(NamedTuple):
+class PartitionOffset(NamedTuple):
     """Where a record is stored."""
 
     partition: int
     offset: int
 
 
-Outcome = Place | ZBrokerError
+Outcome = PartitionOffset | ZBrokerError
 
 WRITES_MAX = 1000
 """Requests of one user that wait for their records to be committed, as they do above the user's rate."""
@@ -114,7 +114,7 @@ async def _outcome_of(login: Login, delivery: AsyncDelivery | ZBrokerError) -> O
         metadata: RecordMetadata = await delivery
     except ZBrokerError as error:
         return _noted(login, error)
-    return Place(metadata.partition, metadata.offset)
+    return PartitionOffset(metadata.partition, metadata.offset)
 
 
 def _noted(login: Login, error: ZBrokerError) -> ZBrokerError:

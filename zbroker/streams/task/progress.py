@@ -114,7 +114,7 @@ class Position(msgspec.Struct, array_like=True):
     first: int = 0
     earlier: dict[str, EarlierTopic] = {}
 
-    def is_before(self, start: Place) -> bool:
+    def is_before(self, start: InputOffset) -> bool:
         """Returns whether the next record is gone from a partition that begins at `start`."""
         return self.topic_id != start.topic_id or self.offset < start.offset
 
@@ -330,8 +330,8 @@ class Progress(msgspec.Struct):
     absent: dict[str, Position] = {}
 
 
-class Place(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The beginning of a `Position`."""
+class InputOffset(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """An offset in an input partition. The fields are the first four of a `Position`, which decodes as this type."""
 
     topic: str
     topic_id: str

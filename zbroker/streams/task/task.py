@@ -44,9 +44,9 @@ from zbroker.streams.task.progress import (
     NO_GOAL,
     Goal,
     InputClock,
+    InputOffset,
     Offsets,
     Outcomes,
-    Place,
     Position,
     Progress,
     RateMeter,
@@ -198,11 +198,11 @@ class Task:
         self.scheduler.wake()
         return True
 
-    def committed_places(self) -> list[Place]:
+    def committed_places(self) -> list[InputOffset]:
         """Returns the positions of the inputs as of this owner's last commit; none before its first commit."""
         positions = self.progress.positions
         return [
-            Place(positions[name].topic, positions[name].topic_id, positions[name].partition, offset)
+            InputOffset(positions[name].topic, positions[name].topic_id, positions[name].partition, offset)
             for name, offset in self._committed_offsets.items()
         ]
 
@@ -414,7 +414,7 @@ class Task:
     ) -> Position:
         topic, position = partition.topic, self.progress.positions.get(name)
         at = partial(Position, topic.name, topic.topic_id, partition.number)
-        start = (self._log.get(DELETED, dict[str, Place]) or {}).get(name)
+        start = (self._log.get(DELETED, dict[str, InputOffset]) or {}).get(name)
         if start is not None and start.topic_id == topic.topic_id and position and position.is_before(start):
             skip = Skip("input", name, start.offset)
         if skip is not None and (skip.kind, skip.name) == ("input", name):

@@ -21,7 +21,7 @@ from zbroker.protocol import messages
 from zbroker.streams.task.commit_log import read_progress
 from zbroker.streams.task.late_keys import LateKeys
 from zbroker.streams.task.partition import RemotePartition, describe
-from zbroker.streams.task.progress import Place, Position
+from zbroker.streams.task.progress import InputOffset, Position
 from zbroker.streams.task.scheduler import TOPIC_GONE, Host, Scheduler
 from zbroker.streams.task.task import Task
 from zbroker.streams.task.task_manager import TaskId, TaskManager
@@ -205,7 +205,7 @@ class LagReporter:
         self._reported |= {place: (offset, note) for place, offset in offsets.items()}
 
 
-def _lowest(positions: Iterable[Position | Place]) -> Offsets:
+def _lowest(positions: Iterable[Position | InputOffset]) -> Offsets:
     """Returns the lowest offset in each partition."""
     lowest: Offsets = {}
     for position in positions:

@@ -7,13 +7,13 @@ from collections.abc import Iterable
 from zbroker.protocol.unreadable import VOID
 from zbroker.streams.task.commit_log import read_progress
 from zbroker.streams.task.partition import describe, partitions_of
-from zbroker.streams.task.progress import Offsets, Place
+from zbroker.streams.task.progress import InputOffset, Offsets
 from zbroker.streams.task.restored_inputs import carry_offsets, carry_position
 from zbroker.streams.task.scheduler import Scheduler
 from zbroker.streams.topology import Pipeline, is_app_topic
 
 
-async def first_processed(logs: list[str], starts: Offsets, scheduler: Scheduler) -> list[Place]:
+async def first_processed(logs: list[str], starts: Offsets, scheduler: Scheduler) -> list[InputOffset]:
     """Returns the first record that the tasks with some commit logs have processed of each input partition."""
     tasks = [await read_progress(log) for log in await partitions_of(scheduler, logs)]
     positions = [one for task in tasks for one in task.positions.values() if not is_app_topic(one.topic)]
@@ -24,11 +24,11 @@ async def first_processed(logs: list[str], starts: Offsets, scheduler: Scheduler
         one = carry_position(stored, topics[stored.topic]) if stored.topic in topics else stored
         first = max(one.first, starts.get(one.topic_id, {}).get(one.partition, 0))
         if first < one.offset:
-            places.append(Place(one.topic, one.topic_id, one.partition, first))
+            places.append(InputOffset(one.topic, one.topic_id, one.partition, first))
     return places
 
 
-async def expired_topics(places: Iterable[Place], scheduler: Scheduler) -> set[str]:
+async def expired_topics(places: Iterable[InputOffset], scheduler: Scheduler) -> set[str]:
     """Returns the topics that have lost any of some records. A recreated input counts as a corrected input."""
     needed = list(places)
     inputs = await partitions_of(scheduler, sorted({place.topic for place in needed}))
@@ -40,7 +40,9 @@ async def expired_topics(places: Iterable[Place], scheduler: Scheduler) -> set[s
 async def incomplete_inputs(pipeline: Pipeline, scheduler: Scheduler) -> set[str]:
     """Returns the inputs of a pipeline that have lost any record."""
     inputs = await partitions_of(scheduler, [source.topic for source in pipeline.sources])
-    return await expired_topics((Place(one.topic.name, one.topic.topic_id, one.number, 0) for one in inputs), scheduler)
+    return await expired_topics(
+        (InputOffset(one.topic.name, one.topic.topic_id, one.number, 0) for one in inputs), scheduler
+    )
 
 
 async def lost_inputs(logs: list[str], starts: Offsets, scheduler: Scheduler) -> set[str]:

@@ -66,7 +66,7 @@ def entry_size(folder: str, data_size: int) -> int:
 _decode_entries = msgspec.msgpack.Decoder(list[Entry]).decode
 
 
-class Place(NamedTuple):
+class RingPosition(NamedTuple):
     """A frame's number, and how many bytes of the ring were used before it, in all laps together."""
 
     number: int
@@ -83,7 +83,7 @@ class Ring:
 
     def __init__(self, size: int) -> None:
         self._size = size
-        self.head = Place(0, 0)
+        self.head = RingPosition(0, 0)
         self.tail = self.head
 
     @property
@@ -101,11 +101,11 @@ class Ring:
         length = _frame_length(body)
         return self._start_of(length) + length + PAGE - self.tail.distance <= self._size
 
-    def add(self, entries: list[Entry], first_live: Place) -> tuple[int, bytes]:
+    def add(self, entries: list[Entry], first_live: RingPosition) -> tuple[int, bytes]:
         """Returns the next frame's position in the file, and its bytes."""
         frame = _encode(self.head.number, first_live.number, entries, self._size)
         start = self._start_of(len(frame))
-        self.head = Place(self.head.number + 1, start + len(frame))
+        self.head = RingPosition(self.head.number + 1, start + len(frame))
         assert self.head.distance - self.tail.distance <= self._size, "a live frame would be overwritten"
         return start % self._size, frame
 

@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from zbroker.core.log import file_names
-from zbroker.core.log.journal.frames import Entry, Place
+from zbroker.core.log.journal.frames import Entry, RingPosition
 from zbroker.core.log.journal.requests import FlushSegments
 from zbroker.core.log.storage import StorageRequest
 from zbroker.core.log.write_requests import DeleteFolder
@@ -51,7 +51,7 @@ class Retirement:
 
     def __init__(self) -> None:
         self.running: set[StorageRequest] = set()
-        self.end = Place(0, 0)
+        self.end = RingPosition(0, 0)
         self._new = _Generation()
         self._new_since = 0
         self._retiring = _Generation()
@@ -105,7 +105,7 @@ class Retirement:
         """Returns whether a request waits for the new entries, or they have grown old."""
         return bool(self._new.held) or now - self._new_since >= AGE_MAX_MS
 
-    def begin(self, end: Place) -> None:
+    def begin(self, end: RingPosition) -> None:
         """Begins a round for all live entries."""
         assert not self.is_running
         self.end = end

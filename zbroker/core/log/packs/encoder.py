@@ -14,7 +14,7 @@ from zbroker.protocol.batch import BatchHeader, Buffer, iter_batches
 from zbroker.protocol.packs import make_pack, may_pack
 from zbroker.protocol.runs import RUN_MIN
 
-PACK_BYTES = 64 << 10
+PACK_TARGET_BYTES = 64 << 10
 """The most bytes of batches in a block, unless it has only one batch. One damaged byte makes so much unreadable.
 At half this size, 200 sensors' readings take more than a tenth of their plain size, and readers are slower."""
 
@@ -43,7 +43,7 @@ def read_slice(files: Files, path: str, position: int, size: int) -> bytes:
     return chunk
 
 
-def encode_slice(chunk: bytes, start: Border, pack_bytes: int = PACK_BYTES) -> Slice | None:
+def encode_slice(chunk: bytes, start: Border, pack_bytes: int = PACK_TARGET_BYTES) -> Slice | None:
     """Returns the blocks for the first batches of a chunk, which begins at a border; None if the chunk has damage."""
     groups = _group_by_size(chunk, start.offset, pack_bytes)
     if not groups:

@@ -31,7 +31,7 @@ from zbroker.core.log.damage import merge_ranges
 from zbroker.core.log.events import LogEvent, PackingDelayed
 from zbroker.core.log.log_view import LogView
 from zbroker.core.log.os_errors import LIMIT_ERRORS
-from zbroker.core.log.packs.encoder import PACK_BYTES, Slice, encode_slice
+from zbroker.core.log.packs.encoder import PACK_TARGET_BYTES, Slice, encode_slice
 from zbroker.core.log.packs.forms import PackWriter
 from zbroker.core.log.packs.requests import DiscardPacked, Encode, EncodeSlice, ExchangePacked, WritePacked
 from zbroker.core.log.segment import Segment
@@ -53,13 +53,13 @@ class PackTools(msgspec.Struct, frozen=True):
         encode: encodes a slice, and yields the processor to other work.
         encode_urgently: encodes a slice that something waits for.
         raise_format: see `WritePacked`.
-        pack_bytes: see `encoder.PACK_BYTES`. Simulations lower it.
+        pack_bytes: see `encoder.PACK_TARGET_BYTES`. Simulations lower it.
     """
 
     encode: Encode = encode_slice
     encode_urgently: Encode = encode_slice
     raise_format: Callable[[], None] = lambda: None
-    pack_bytes: int = PACK_BYTES
+    pack_bytes: int = PACK_TARGET_BYTES
 
 
 class _Retry(NamedTuple):

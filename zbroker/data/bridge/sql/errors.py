@@ -12,7 +12,7 @@ from zbroker.client.topic_patterns import matches
 from zbroker.data.bridge.endpoint import BridgeError, BridgeRun
 from zbroker.data.bridge.inbound.topic_writer import describe_for_writing, open_error_topic
 
-Place = tuple[str, int, int]
+TopicPartitionOffset = tuple[str, int, int]
 """A record's topic, partition and offset."""
 
 
@@ -24,7 +24,7 @@ class SqlMisfits:
         if matches([settings.source.address], name):
             raise BridgeError(f"{settings.source} reads {name!r} too; choose another --errors-to")
         self._topic = open_error_topic(job, describe_for_writing(admin, name), settings.servers, settings.key)
-        self._sent: dict[Place, Delivery] = {}
+        self._sent: dict[TopicPartitionOffset, Delivery] = {}
 
     def close(self) -> None:
         self._topic.close()
@@ -49,7 +49,7 @@ class SqlMisfits:
             for place, delivery in self._sent.items()
         )
 
-    def forget(self, places: Iterable[Place]) -> None:
+    def forget(self, places: Iterable[TopicPartitionOffset]) -> None:
         """Forgets that records were sent, once the table's positions are past them."""
         for place in places:
             self._sent.pop(place, None)
@@ -58,14 +58,14 @@ class SqlMisfits:
         self._sent.clear()
 
 
-def _problem(place: Place) -> str:
+def _problem(place: TopicPartitionOffset) -> str:
     return f"{describe(place)} makes no row"
 
 
-def place_of(record: Record) -> Place:
+def place_of(record: Record) -> TopicPartitionOffset:
     return record.topic, record.partition, record.offset
 
 
-def describe(place: Place) -> str:
+def describe(place: TopicPartitionOffset) -> str:
     topic, partition, offset = place
     return f"offset {offset} of {topic}/{partition}"

@@ -27,6 +27,7 @@ from zbroker.data.bridge.outbound.resuming import find_open_topic, resume
 from zbroker.data.bridge.set_aside.own_topic import own_topic
 from zbroker.data.bridge.sql.database import create_if_missing
 from zbroker.protocol.messages import Topic
+from zbroker.shared.topics import TopicIdPartition
 
 POSITIONS = sa.Table(
     "zbroker_positions",
@@ -40,9 +41,6 @@ POSITIONS = sa.Table(
 )
 ADD_FINGERPRINT = f"ALTER TABLE {POSITIONS.name} ADD COLUMN fingerprint TEXT"
 REFILL = f"to refill the table, stop the bridge, drop the table and delete its rows in {POSITIONS.name}"
-
-Place = tuple[str, int]
-"""A topic's id, and a partition."""
 
 
 class Positions:
@@ -59,7 +57,7 @@ class Positions:
         self._stored_name = ""
         """The table's name in `POSITIONS`: as the first bridge wrote it."""
         self._has_fingerprints = False
-        self._loaded: dict[Place, Position] = {}
+        self._loaded: dict[TopicIdPartition, Position] = {}
         self._lineages: dict[tuple[str, int], Lineage] = {}
         self._stored: dict[tuple[str, int], dict[str, Position]] = {}
         """By partition and topic id: the positions as this bridge has read or written them."""

@@ -12,7 +12,7 @@ from zbroker.client.admin.partition_history import find_topic
 from zbroker.client.records import Record, TopicPartition
 from zbroker.data.bridge.endpoint import BridgeError, BridgeRun, PositionsMoved
 from zbroker.data.bridge.set_aside.retry import own_misfit, read_until_end
-from zbroker.data.bridge.sql.errors import Place, place_of
+from zbroker.data.bridge.sql.errors import TopicPartitionOffset, place_of
 from zbroker.data.bridge.sql.positions import Positions
 from zbroker.data.bridge.sql.sink import SqlSink
 
@@ -22,7 +22,7 @@ class _ErrorPositions(Positions):
 
     def __init__(self, job: BridgeRun, admin: BatchClient) -> None:
         super().__init__(job, admin)
-        self.set_aside_as: dict[Place, Record] = {}
+        self.set_aside_as: dict[TopicPartitionOffset, Record] = {}
 
     def move(self, connection: sa.Connection, records: Sequence[Record]) -> None:
         super().move(connection, [self.set_aside_as[place_of(record)] for record in records])
@@ -39,15 +39,17 @@ def retry_into_table(job: BridgeRun, admin: BatchClient) -> None:
             tp: start for tp, start in job.persist(lambda: sink.starts(partitions)).items() if start != "earliest"
         }
         job.is_ready = True
-        seen: set[Place] = set()
+        seen: set[TopicPartitionOffset] = set()
         with contextlib.closing(read_until_end(job, starts)) as polls:
             for records in polls:
                 _write(job, sink, positions, records, seen)
 
 
-def _write(job: BridgeRun, sink: SqlSink, positions: _ErrorPositions, records: list[Record], seen: set[Place]) -> None:
+def _write(
+    job: BridgeRun, sink: SqlSink, positions: _ErrorPositions, records: list[Record], seen: set[TopicPartitionOffset]
+) -> None:
     positions.set_aside_as.clear()
-    originals: dict[Place, Record] = {}
+    originals: dict[TopicPartitionOffset, Record] = {}
     for record in records:
         # A bridge that was killed may have set a record aside twice. The later copy's position covers both.
         if (misfit := own_misfit(job.settings, record)) and (place := place_of(misfit.original)) not in seen:

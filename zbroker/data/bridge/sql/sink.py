@@ -31,7 +31,7 @@ from zbroker.data.bridge.set_aside.own_topic import use_own_topic
 from zbroker.data.bridge.sql.added import AddedColumns
 from zbroker.data.bridge.sql.database import Database, Duplicate, Locked, Refused, Unsuitable, may_pass, reason_of
 from zbroker.data.bridge.sql.earlier_updates import EarlierUpdates
-from zbroker.data.bridge.sql.errors import Place, SqlMisfits, describe, place_of
+from zbroker.data.bridge.sql.errors import SqlMisfits, TopicPartitionOffset, describe, place_of
 from zbroker.data.bridge.sql.filled import FilledColumns
 from zbroker.data.bridge.sql.layout import rules_of
 from zbroker.data.bridge.sql.positions import POSITIONS, Positions
@@ -130,7 +130,7 @@ class SqlSink(Sink):
         self._compare_at = monotonic() + COLUMNS_KEPT_S
         self._limit: int | None = None
         """The most rows in a transaction, from a refusal to the end of the backlog."""
-        self._refused: dict[Place, str] = {}
+        self._refused: dict[TopicPartitionOffset, str] = {}
         self._last_schemas: dict[str, TopicSchema | None] = {}
         self._schema_of = cache(self._find_schema)
         self._declared_in = lru_cache(maxsize=64)(schema_fields)

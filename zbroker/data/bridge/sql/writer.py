@@ -10,7 +10,7 @@ import sqlalchemy as sa
 from zbroker.client.topic_patterns import is_pattern
 from zbroker.data.bridge.endpoint import BridgeRun
 from zbroker.data.bridge.outbound.newest import CONFLICT_WARNING_S, describe_conflict
-from zbroker.data.bridge.sql.errors import Place, place_of
+from zbroker.data.bridge.sql.errors import TopicPartitionOffset, place_of
 from zbroker.data.bridge.sql.filled import FilledColumns
 from zbroker.data.bridge.sql.removals import Plan, Removals
 from zbroker.data.bridge.sql.row_versions import RowVersions
@@ -92,7 +92,7 @@ class RowWriter:
         """Updates rows in place where the primary key finds them. Deletions then make room for the other rows."""
         groups = self._versions.by_key(plan.rows, columns)
         without_key = groups.pop((), [])
-        done: set[Place] = set()
+        done: set[TopicPartitionOffset] = set()
         for key, rows in groups.items():
             stored = list(compress(rows, self._table.has_each(connection, rows, key)))
             self._upsert(connection, stored, columns, key, key)
@@ -103,7 +103,7 @@ class RowWriter:
             self._upsert(connection, [row for row in rows if place_of(row.record) not in done], columns, key, key)
         self._table.insert(connection, without_key)
 
-    def _delete_places(self, connection: sa.Connection, places: list[Row], written: set[Place]) -> None:
+    def _delete_places(self, connection: sa.Connection, places: list[Row], written: set[TopicPartitionOffset]) -> None:
         """Deletes rows, except those just written: a table that is refilled gets the listed records again."""
         self._table.delete_matching(connection, [place for place in places if place_of(place.record) not in written])
 

@@ -17,9 +17,10 @@ from zbroker.gateways.kafka.client.cluster_client import TIMEOUT
 from zbroker.gateways.kafka.errors import REFUSALS, Code, KafkaError, Refusal, share_failure
 from zbroker.gateways.kafka.gateway import Session
 from zbroker.gateways.kafka.pacing import paced
-from zbroker.gateways.kafka.share_session import CLOSE, OPEN, Place, ShareSession, runs_of
+from zbroker.gateways.kafka.share_session import CLOSE, OPEN, ShareSession, runs_of
 from zbroker.gateways.kafka.wire import Fields, Message
 from zbroker.protocol import messages
+from zbroker.shared.topics import TopicIdPartition
 
 RESPONSE_MAX = 1 << 20
 """About the bytes of records in a response. One record always fits."""
@@ -64,7 +65,7 @@ def _failure(session: Session, request: Message, error: Refusal) -> Fields:
     return share_failure(error, Code.REQUEST_TIMED_OUT)
 
 
-def _response(share: ShareSession, parts: dict[Place, Fields]) -> Fields:
+def _response(share: ShareSession, parts: dict[TopicIdPartition, Fields]) -> Fields:
     by_topic = defaultdict(list)
     for (topic_id, number), part in parts.items():
         by_topic[topic_id].append({"partition_index": number, **part})
@@ -91,16 +92,16 @@ def _share_session(session: Session, request: Message) -> ShareSession:
 
 async def _exchange(
     session: Session, request: Message, deadline: float | None
-) -> tuple[ShareSession, list[messages.LeasedJob], dict[Place, Fields]]:
+) -> tuple[ShareSession, list[messages.LeasedJob], dict[TopicIdPartition, Fields]]:
     """Settles a request's acknowledgements, and with a deadline takes jobs. Raises `KafkaError` or `ZBrokerError`."""
     share, client = _share_session(session, request), session.client
     is_closing, prefix = request.share_session_epoch == CLOSE, "" if deadline is None else "acknowledge_"
     if any(topic.topic_id not in client.topic_names for topic in request.topics):
         await changes.refresh(session)  # another gateway may just have assigned it
-    parts: dict[Place, Fields] = {}
-    receipts: dict[Place, set[bytes]] = {}
+    parts: dict[TopicIdPartition, Fields] = {}
+    receipts: dict[TopicIdPartition, set[bytes]] = {}
 
-    def refuse(place: Place, error: KafkaError) -> None:
+    def refuse(place: TopicIdPartition, error: KafkaError) -> None:
         parts[place] |= {f"{prefix}error_code": error.code, f"{prefix}error_message": str(error)}
 
     async for topic, asked in paced((named, each) for named in request.topics for each in named.partitions):
@@ -191,7 +192,10 @@ def _ask_for_jobs(
 
 
 async def _add_records(
-    session: Session, jobs: list[messages.LeasedJob], topics: dict[str, messages.Topic], parts: dict[Place, Fields]
+    session: Session,
+    jobs: list[messages.LeasedJob],
+    topics: dict[str, messages.Topic],
+    parts: dict[TopicIdPartition, Fields],
 ) -> None:
     gateway, by_partition = session.gateway, defaultdict(list)
     codec = codecs.BY_NAME[gateway.settings.fetch_compression]

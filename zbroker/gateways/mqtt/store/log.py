@@ -17,7 +17,7 @@ from zbroker.gateways.mqtt.store.directory import settings_of
 from zbroker.gateways.mqtt.store.follower import Follower
 from zbroker.gateways.mqtt.store.order import Order
 from zbroker.gateways.mqtt.store.origins import Origins
-from zbroker.gateways.mqtt.store.requests import Place, Requests
+from zbroker.gateways.mqtt.store.requests import NamedPartition, Requests
 from zbroker.gateways.mqtt.store.routing import Routing
 from zbroker.gateways.mqtt.store.writer import Write, Writer
 from zbroker.gateways.mqtt.tasks import Resignation
@@ -59,7 +59,7 @@ class Log:
             self.update(topic)
 
     def _open(self, topic: Topic, number: int, claim: Claim) -> Writer:
-        writer = Writer(self.requests, Place(topic.name, topic.topic_id, number), claim, 0)
+        writer = Writer(self.requests, NamedPartition(topic.name, topic.topic_id, number), claim, 0)
         follower = Follower(self.requests, writer, claim.producer_id, self._order)
         writer.on_committed = partial(self._on_committed, follower)
         writer.on_refused = partial(self._on_refused, follower, topic.name)

@@ -10,7 +10,7 @@ from zbroker.client.batch_records import to_records
 from zbroker.client.records import Record
 from zbroker.errors import DataDamaged, InvalidRecord, OffsetOutOfRange
 from zbroker.gateways.mqtt.events import Events
-from zbroker.gateways.mqtt.store.requests import Place, Requests
+from zbroker.gateways.mqtt.store.requests import NamedPartition, Requests
 from zbroker.protocol.chunks import Batch, checked_fetch, single_batches
 from zbroker.protocol.messages import Fetch, FetchReply, Isolation
 from zbroker.protocol.unreadable import LogGap, find_gap
@@ -22,7 +22,7 @@ WAIT_MS = 1000
 class Chunk(msgspec.Struct):
     """What one fetch has brought. A gap has no batches, and its reply has only `next_offset`."""
 
-    place: Place
+    place: NamedPartition
     batches: list[Batch]
     reply: FetchReply
     gap: LogGap | None = None
@@ -54,7 +54,7 @@ class Chunk(msgspec.Struct):
 
 async def fetch(
     requests: Requests,
-    place: Place,
+    place: NamedPartition,
     offset: int,
     *,
     size: int = FETCH_BYTES,

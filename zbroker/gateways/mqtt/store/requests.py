@@ -18,8 +18,8 @@ WARN_AFTER_S = 20.0
 TOPIC_GONE = (UnknownTopic, UnknownPartition, TopicChanged)
 
 
-class Place(NamedTuple):
-    """A partition."""
+class NamedPartition(NamedTuple):
+    """A partition, with its topic's name and id."""
 
     topic: str
     topic_id: str

@@ -5,12 +5,12 @@ from __future__ import annotations
 from zbroker.client.positions import Absence, Verdict, judge
 from zbroker.client.records import Record
 from zbroker.gateways.mqtt.store.reading import fetch
-from zbroker.gateways.mqtt.store.requests import Place, Requests
+from zbroker.gateways.mqtt.store.requests import NamedPartition, Requests
 from zbroker.gateways.reading.positions import NONE, Position
 from zbroker.protocol.messages import ListOffsets
 
 
-async def find_divergence(requests: Requests, place: Place, position: Position, end: int) -> int | None:
+async def find_divergence(requests: Requests, place: NamedPartition, position: Position, end: int) -> int | None:
     """Returns None if a partition has what was read before a position, and otherwise the offset at which to go on.
 
     Args:
@@ -26,7 +26,7 @@ async def find_divergence(requests: Requests, place: Place, position: Position, 
     return min(offset, end)
 
 
-async def _record_at(requests: Requests, place: Place, offset: int) -> Record | Absence:
+async def _record_at(requests: Requests, place: NamedPartition, offset: int) -> Record | Absence:
     while True:
         chunk = await fetch(requests, place, offset, size=1)
         if chunk.gap is not None:

@@ -9,7 +9,7 @@ from zbroker.errors import Conflict, Diverged, OffsetOutOfRange
 from zbroker.gateways.mqtt import snapshot
 from zbroker.gateways.mqtt.snapshot import SERVER_KEY, Claim
 from zbroker.gateways.mqtt.store.reading import Chunk, fetch
-from zbroker.gateways.mqtt.store.requests import Place, Requests
+from zbroker.gateways.mqtt.store.requests import NamedPartition, Requests
 from zbroker.gateways.mqtt.store.writer import PRODUCE_TIMEOUT_MS
 from zbroker.gateways.mqtt.tasks import FailOver
 from zbroker.protocol.batch import encode_batch
@@ -27,7 +27,7 @@ class Table:
         former: the claim that this server's claim has replaced.
     """
 
-    def __init__(self, requests: Requests, place: Place, on_claim: Callable[[Claim | None], None]) -> None:
+    def __init__(self, requests: Requests, place: NamedPartition, on_claim: Callable[[Claim | None], None]) -> None:
         self.place = place
         self.values: dict[bytes, bytes] = {}
         self.claim: Claim | None = None

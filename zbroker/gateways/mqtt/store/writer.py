@@ -15,7 +15,7 @@ from zbroker.gateways.mqtt.clock import AFTERMATH_S
 from zbroker.gateways.mqtt.snapshot import Claim
 from zbroker.gateways.mqtt.store.order import Run, Track
 from zbroker.gateways.mqtt.store.pauses import Pauses
-from zbroker.gateways.mqtt.store.requests import Place, Requests
+from zbroker.gateways.mqtt.store.requests import NamedPartition, Requests
 from zbroker.gateways.mqtt.tasks import Resignation, Signal
 from zbroker.protocol.batch import HEADER_SIZE, Buffer, Headers, encode_batch
 from zbroker.protocol.markers import encode_fence
@@ -69,7 +69,9 @@ class Writer:
         on_refused: takes a record that the topic does not take, and the reason.
     """
 
-    def __init__(self, requests: Requests, place: Place, claim: Claim, max_batch: int, sequence: int = 0) -> None:
+    def __init__(
+        self, requests: Requests, place: NamedPartition, claim: Claim, max_batch: int, sequence: int = 0
+    ) -> None:
         self.place = place
         self.max_batch = max_batch
         self.batch_bytes = BATCH_BYTES
