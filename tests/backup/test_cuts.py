@@ -98,7 +98,7 @@ def test_only_the_open_transaction_is_omitted_among_records_that_overlap(books):
 
     books.before("take_cut", overlap)
     books.before("copy_to", lambda: books.history.commit().send(b"later"))
-    assert (books.back_up().problems, books.saved.format) == ([], manifest.FORMAT_WITHOUT_PACKS)
+    assert (books.back_up().problems, books.saved.format) == ([], manifest.FORMAT_WITH_OMISSIONS)
     assert books.restored() == [[b"first", b"earlier", b"plain", b"other"], [b"first", b"earlier", b"other"]]
     assert books.report.records == 7
     assert f"{books.a} is restored without 2 records of transactions" in books.report.notes[0]

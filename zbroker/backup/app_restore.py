@@ -36,12 +36,10 @@ from zbroker.backup.manifest import Manifest, SavedPartition, SavedTopic
 from zbroker.base.text import command_line, format_count
 from zbroker.errors import InvalidApp
 from zbroker.protocol.batch import iter_batches, read_header
+from zbroker.shared.topics import TopicIdPartition
 from zbroker.streams.task.commit_log import FORMER_IDENTITY, IDENTITY, OPEN, OUTPUT, PROGRESS, TABLE_IDS
 from zbroker.streams.task.progress import EarlierTopic, OutputProgress, Progress, StateFormat
 from zbroker.streams.worker.registry import PipelineEntry
-
-Place = tuple[str, int]
-"""A topic's id in the backup, and a partition."""
 
 
 class _Task(msgspec.Struct):
@@ -78,8 +76,8 @@ class AppRestore:
         self._folder, self._manifest, self._states = folder, manifest, states
         self._chosen = {topic.topic_id: topic for topic in chosen}
         self._registries: dict[str, dict[bytes, PipelineEntry]] = {}
-        self._tasks: dict[Place, _Task | None] = {}
-        self._ahead: dict[Place, dict[int, int]] = defaultdict(dict)
+        self._tasks: dict[TopicIdPartition, _Task | None] = {}
+        self._ahead: dict[TopicIdPartition, dict[int, int]] = defaultdict(dict)
         """The batches to leave out: the number of records by base offset."""
         for app in sorted({app_of(topic.name) for topic in chosen if states[topic.topic_id] != "done"} - {""}):
             try:
@@ -114,7 +112,7 @@ class AppRestore:
         if registry is None:
             raise InvalidApp("its list of pipelines is not restored with it")
         entries = {key: _entry(value) for _, key, value in saved_records(self._folder, registry.partitions[0]) if value}
-        tasks: dict[Place, _Task | None] = {}
+        tasks: dict[TopicIdPartition, _Task | None] = {}
         for name, (topic_id, _) in (item for entry in entries.values() for item in entry.topics.items()):
             if self._is_restored(name, topic_id) and is_commit_log(name):
                 tasks |= {(topic_id, one.partition): self._read_task(one) for one in self._chosen[topic_id].partitions}

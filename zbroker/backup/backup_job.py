@@ -22,7 +22,7 @@ from zbroker.backup.cut import Cut, CutSpoiled, copy_to, take_cut
 from zbroker.backup.cut_restore import takes_part_in_cuts
 from zbroker.backup.manifest import OUTSIDE_CUT, Manifest, SavedOffset, SavedPartition, SavedTopic
 from zbroker.backup.parallel import run_parallel
-from zbroker.backup.partition_copier import BackupReport, PartitionCopier, Place, Progress, now_ms
+from zbroker.backup.partition_copier import BackupReport, PartitionCopier, Progress, now_ms
 from zbroker.backup.queues import save_queues
 from zbroker.backup.service_stops import save_stops
 from zbroker.backup.transaction_watch import TransactionWatch
@@ -44,6 +44,7 @@ from zbroker.errors import (
 )
 from zbroker.protocol import messages
 from zbroker.shared.mqtt.routes import STATE_TOPIC
+from zbroker.shared.topics import TopicIdPartition
 
 FILE_NAME_MAX = 255
 TIMEOUTS_MAX = 3
@@ -109,7 +110,7 @@ class BackupJob:
         self._apps = AppBackup(client, folder, manifest, self.report, self._copier)
         self._topics: dict[str, tuple[messages.Topic, SavedTopic]] = {}
         """The chosen topics and their copies by id, without the internal topics of apps."""
-        self._is_saved: dict[Place, bool] = {}
+        self._is_saved: dict[TopicIdPartition, bool] = {}
         """For each partition that was read, whether it is saved to its end."""
         self._has_user = False
         self._timeouts = 0
@@ -270,9 +271,7 @@ class BackupJob:
             self._manifest.topics.append(saved)
         saved.settings, saved.kafka_configs = dict(topic.settings), dict(topic.kafka_configs)
         saved.ancestors = ancestors_of(topic)
-        if (saved.schema, saved.protobuf) != (topic.json_schema, topic.protobuf):
-            saved.schema, saved.protobuf = topic.json_schema, topic.protobuf
-            self._manifest.choose_format()
+        saved.schema, saved.protobuf = topic.json_schema, topic.protobuf
         self._topics[topic.topic_id] = topic, saved
         for part in topic.partitions:
             folder = partition_folder(topic.name, topic.topic_id, part.partition)
@@ -384,7 +383,7 @@ class BackupJob:
         copy_to(cut, self._copies(), self._copier, self._client.close)
         return cut
 
-    def _copies(self) -> dict[Place, SavedPartition]:
+    def _copies(self) -> dict[TopicIdPartition, SavedPartition]:
         """Returns the copies that a cut goes through."""
         return {
             (topic.topic_id, copy.partition): copy
@@ -470,7 +469,7 @@ class BackupJob:
         manifest.groups = {name: offsets for name, offsets in groups.items() if offsets}
         for queue in manifest.queues:
             queue.topics = [one for one in queue.topics if one.topic_id in known]
-        manifest.set_queues([queue for queue in manifest.queues if queue.topics or not queue.deleted])
+        manifest.queues = [queue for queue in manifest.queues if queue.topics or not queue.deleted]
 
     def _count_totals(self) -> None:
         report = self.report

@@ -14,13 +14,14 @@ from typing import NamedTuple, TypeVar
 
 from zbroker.backup.manifest import SavedPartition
 from zbroker.backup.parallel import run_parallel
-from zbroker.backup.partition_copier import PartitionCopier, PartitionEnd, Place, now_ms
+from zbroker.backup.partition_copier import PartitionCopier, PartitionEnd, now_ms
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.operations import Kind, expect_reply
 from zbroker.client.admin.requests import AdminRequest, target_of
 from zbroker.client.records import TopicPartition
 from zbroker.errors import TopicChanged, UnknownTopic, ZBrokerError
 from zbroker.protocol import messages
+from zbroker.shared.topics import TopicIdPartition
 
 RENEW_S = 0.2
 """Seconds after which a pause is renewed. It lasts one second."""
@@ -48,8 +49,8 @@ class Cut(NamedTuple):
     time: int
     topics: list[messages.Topic]
     offsets: dict[str, list[messages.GroupOffset]]
-    ends: dict[Place, PartitionEnd]
-    omitted: dict[Place, list[tuple[int, int]]]
+    ends: dict[TopicIdPartition, PartitionEnd]
+    omitted: dict[TopicIdPartition, list[tuple[int, int]]]
 
 
 def take_cut(
@@ -82,12 +83,14 @@ def take_cut(
     return Cut(now_ms(), topics, offsets, ends, {})
 
 
-def copy_to(cut: Cut, copies: dict[Place, SavedPartition], copier: PartitionCopier, abort: Callable[[], None]) -> None:
+def copy_to(
+    cut: Cut, copies: dict[TopicIdPartition, SavedPartition], copier: PartitionCopier, abort: Callable[[], None]
+) -> None:
     """Extends the copies to a cut. `abort` is that of `run_parallel`, and the errors are those of `take_cut`."""
     topics = {topic.topic_id: topic for topic in cut.topics}
     errors: list[Exception] = []  # an error that left a job would close the client
 
-    def extend(place: Place) -> None:
+    def extend(place: TopicIdPartition) -> None:
         topic = topics[place[0]]
         try:
             omitted = [] if errors else copier.extend(topic, copies[place], cut.ends[place])
@@ -104,7 +107,7 @@ def copy_to(cut: Cut, copies: dict[Place, SavedPartition], copier: PartitionCopi
         raise errors[0]
 
 
-def _read_ends(pause: _Pause, topics: list[messages.Topic]) -> dict[Place, PartitionEnd]:
+def _read_ends(pause: _Pause, topics: list[messages.Topic]) -> dict[TopicIdPartition, PartitionEnd]:
     """Returns the ends, with their open transactions. A transaction that ends between the two questions is aborted."""
     requests = {
         (topic.topic_id, part.partition): messages.ListOffsets(topic.name, topic.topic_id, part.partition)

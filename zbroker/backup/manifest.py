@@ -1,14 +1,14 @@
 """The manifest of a backup: `manifest.json`, which lists the other files in the folder with their sizes.
 
 Only what the manifest lists belongs to the backup. Files that it does not name, and bytes beyond a listed size, were
-left behind by an interrupted run. This module makes and reads the manifest's bytes, and touches no file.
+left behind by an interrupted run. This module encodes and decodes the manifest, and does no I/O.
 
     manifest.json                      the cluster, its topics with settings, their files, groups, queues, users
-    lock                               held by the backup or restore that runs; `lock.held` if the disk has no locks
+    lock                               held by the running backup or restore; `lock.held` if the disk has no locks
     topics/NAME-ID/PARTITION/BASE.log  batches and packs back to back, as fetched: `zbroker log show` reads them
 
-`ID` is the beginning of the topic's id: a topic that was deleted and made again gets another folder. `BASE` is an
-offset of 20 digits. No batch in the file begins before it.
+`ID` is a prefix of the topic's id, so a topic that was deleted and created again gets another folder. `BASE` is an
+offset of 20 digits. No batch in the file begins before that offset.
 """
 
 from __future__ import annotations
@@ -26,25 +26,31 @@ UNFINISHED = "manifest.tmp"
 LOCK = "lock"
 LOCK_BY_NAME = "lock.held"
 TOPICS = "topics"
-FORMAT = 7
-"""That of a backup with packs. An older tool would send them to the nodes, which refuse them."""
-FORMAT_WITHOUT_PACKS = 6
-"""That of a backup that omits a transaction. An older tool would restore a part of the transaction."""
-FORMAT_WITHOUT_OMISSIONS = 5
-"""That of a backup with Protobuf schemas. An older tool would drop them, and readers would see only bytes."""
-FORMAT_WITHOUT_PROTOBUF = 4
-"""That of a backup with MQTT users. An older tool would drop their passwords and rights."""
-FORMAT_WITHOUT_MQTT = 3
-"""That of a backup with schemas. An older tool would restore topics that take anything."""
-FORMAT_WITHOUT_SCHEMAS = 2
-"""That of a backup with queues. A tool that knows only format 1 would drop them, and workers would repeat every job."""
-FORMAT_WITHOUT_QUEUES = 1
+
+# A backup gets the oldest format that can hold its contents, so that older releases can read it whenever that is safe.
+FORMAT_WITH_TOPICS = 1
+"""The format of a backup that needs none of the later formats."""
+FORMAT_WITH_QUEUES = 2
+"""An older release would drop the queues, and workers would repeat every job."""
+FORMAT_WITH_SCHEMAS = 3
+"""An older release would drop the JSON schemas, and the restored topics would accept any value."""
+FORMAT_WITH_MQTT_USERS = 4
+"""An older release would drop the passwords and rights of MQTT users."""
+FORMAT_WITH_PROTOBUF = 5
+"""An older release would drop the Protobuf schemas, and readers would see only bytes."""
+FORMAT_WITH_OMISSIONS = 6
+"""An older release would restore part of a transaction that the backup omits."""
+FORMAT_WITH_PACKS = 7
+"""An older release would send the packs to the nodes, which refuse them."""
+FORMAT = FORMAT_WITH_PACKS
+"""The newest format that this release can read."""
+
 OUTSIDE_CUT = -1
-"""The `cut` of a partition that may have a part of a transaction."""
+"""The `cut` of a partition whose copy does not end at a cut, and so may contain part of a transaction."""
 
 
 class SavedFile(msgspec.Struct, omit_defaults=True):
-    """A file of a partition. Only its first `size` bytes count.
+    """A file of a partition. Only its first `size` bytes belong to the backup.
 
     Attributes:
         saved_by_packs: how many bytes larger the file would be with the original batches; 0 if it has no pack.
@@ -67,18 +73,19 @@ class SavedPartition(msgspec.Struct):
 
     Attributes:
         folder: the folder of its files, below the backup's folder.
-        start_offset, end_offset: the copy has the records from the first offset to before the second.
+        start_offset, end_offset: the range of offsets that the copy covers. The end is exclusive.
         log_start: the cluster's log start offset when it was last read.
         removed_until: the newest timestamp below `log_start`, if the cluster knew it.
-        epoch: the leader epoch of the last record. By it, the cluster tells whether it still has the same records.
-        read_at: when the last run began that read to the end, or else the run that began the copy. In ms since the
-            epoch. Compaction keeps tombstones behind `end_offset` for `tombstone_grace` from then on.
-        read_in_epoch: the only leader epoch for which `read_at` holds, until the copy reaches the end; then -1.
-        tombstones: the cluster had removed the tombstones below this offset when the copy was begun.
-        behind: the last run ended before it had saved the whole partition.
+        epoch: the leader epoch of the last record. The cluster uses it to check that it has the same records.
+        read_at: the start time of the last run that read to the partition's end, or else of the run that began the
+            copy, in ms since the epoch. Compaction keeps the tombstones after `end_offset` for `tombstone_grace` from
+            that time.
+        read_in_epoch: the only leader epoch for which `read_at` is valid; -1 once the copy has reached the end.
+        tombstones: the offset below which the cluster had removed the tombstones when the copy began.
+        behind: whether the last run ended before it had saved the whole partition.
         cut: the time of the cut at which the copy ends, in ms since the epoch, or `OUTSIDE_CUT`. It is 0 if the
             cluster had no transactions, or if an older version saved the partition.
-        omitted: the records of transactions that were open at the cut, as ranges: first offset, and offset behind.
+        omitted: the offset ranges of the transactions that were open at the cut. Each range's end is exclusive.
     """
 
     partition: int
@@ -97,18 +104,23 @@ class SavedPartition(msgspec.Struct):
     omitted: list[tuple[int, int]] = []
 
     def leave_cut(self) -> None:
-        """Notes that the copy goes beyond its cut. The omitted records were committed since, so they now count."""
+        """Marks the copy as going beyond its cut, and includes the omitted records, which were committed since."""
         if self.cut:
             self.cut = OUTSIDE_CUT
             self.omitted = []
 
     def files_from(self, offset: int) -> list[SavedFile]:
-        """The files with records from an offset on."""
+        """Returns the files that have records at or after an offset."""
         return [file for file in self.files if file.end_offset > offset]
 
 
 class SavedTopic(msgspec.Struct):
-    """The copy of a topic, which the cluster may have `deleted` since. `ancestors` are those of the topic."""
+    """The copy of a topic.
+
+    Attributes:
+        deleted: whether the cluster has deleted the topic since it was saved.
+        ancestors: the topics from which the saved topic was itself restored.
+    """
 
     name: str
     topic_id: str
@@ -135,9 +147,9 @@ class SavedJobs(msgspec.Struct):
     """A queue's jobs in one topic.
 
     Attributes:
-        cursors: by partition; None if no run could read them.
-        pages: the unfinished jobs, also some beyond the cursors. There may be millions, so each page is a list of
-            `JobListing` in MessagePack, compressed by zlib.
+        cursors: the queue's cursor in each partition; None if no run could read the cursors.
+        pages: the unfinished jobs, including some beyond the cursors. There may be millions, so each page is a list
+            of `JobListing` in MessagePack, compressed by zlib.
     """
 
     topic_id: str
@@ -146,7 +158,7 @@ class SavedJobs(msgspec.Struct):
 
 
 class SavedQueue(msgspec.Struct):
-    """A queue. One that the cluster has `deleted` is kept only with topics that were deleted too."""
+    """The copy of a queue. If the cluster has `deleted` the queue, it is kept only for topics that were deleted too."""
 
     name: str
     queue_id: str
@@ -160,20 +172,21 @@ class Manifest(msgspec.Struct):
 
     Attributes:
         started: when the last run began, in ms since the epoch.
-        finished: when the last run ended that saved everything, in ms since the epoch. -1 if there was none.
-        topics: in the order in which they were first saved.
-        groups: committed offsets by the groups' names.
-        replaced: folders of old copies. The cluster then had other records than these, and was copied anew.
-        users: None if they were never saved. `cluster_keys`: the cluster's public keys when they were.
-        apps: the stream apps that can go on from their saved topics.
-        wanted_apps: those that runs have set out to save, whether or not they did.
+        finished: when the last complete run ended, in ms since the epoch; -1 if no run has saved everything.
+        topics: the topics, in the order in which they were first saved.
+        groups: the committed offsets, by group name.
+        replaced: the folders of old copies that were replaced because the cluster's records differed from them.
+        users: the users; None if they were never saved.
+        cluster_keys: the cluster's public keys at the time when the users were saved.
+        apps: the stream apps that can resume from their saved topics.
+        wanted_apps: the stream apps that runs have tried to save, whether or not they succeeded.
         software: the version of zbroker that began the backup, or gave it its format.
-        origin: the id of the first cluster that the cluster continues; empty if it was never restored.
+        origin: the id of the first cluster in this cluster's chain of restores; empty if it was never restored.
     """
 
     cluster_id: str
     cluster_name: str
-    format: int = FORMAT_WITHOUT_QUEUES
+    format: int = FORMAT_WITH_TOPICS
     started: int = -1
     finished: int = -1
     topics: list[SavedTopic] = []
@@ -188,29 +201,24 @@ class Manifest(msgspec.Struct):
     origin: str = ""
     stopped_services: list[str] = []
 
-    def set_queues(self, queues: list[SavedQueue]) -> None:
-        """Replaces the queues."""
-        self.queues = queues
-        self.choose_format()
-
     def choose_format(self) -> None:
-        """Takes the oldest format that can have the queues, the schemas, the users, omitted records and packs."""
-        needed = FORMAT_WITHOUT_SCHEMAS if self.queues else FORMAT_WITHOUT_QUEUES
+        """Sets `format` to the oldest one that can hold the contents. `BackupFolder.save` calls this."""
+        needed = FORMAT_WITH_QUEUES if self.queues else FORMAT_WITH_TOPICS
         if any(topic.schema is not None for topic in self.topics):
-            needed = FORMAT_WITHOUT_MQTT
+            needed = FORMAT_WITH_SCHEMAS
         if any(map(uses_mqtt, self.users or ())):
-            needed = FORMAT_WITHOUT_PROTOBUF
+            needed = FORMAT_WITH_MQTT_USERS
         if any(topic.protobuf is not None for topic in self.topics):
-            needed = FORMAT_WITHOUT_OMISSIONS
+            needed = FORMAT_WITH_PROTOBUF
         if any(copy.omitted for topic in self.topics for copy in topic.partitions):
-            needed = FORMAT_WITHOUT_PACKS
+            needed = FORMAT_WITH_OMISSIONS
         if any(file.saved_by_packs for topic in self.topics for copy in topic.partitions for file in copy.files):
-            needed = FORMAT
+            needed = FORMAT_WITH_PACKS
         if needed != self.format:
             self.format, self.software = needed, __version__
 
     def topic(self, topic_id: str) -> SavedTopic | None:
-        """The topic of that id."""
+        """Returns the topic with this id, or None."""
         return next((topic for topic in self.topics if topic.topic_id == topic_id), None)
 
     def ancestors_of_restored(self, topic: SavedTopic) -> tuple[Ancestor, ...]:
@@ -220,7 +228,7 @@ class Manifest(msgspec.Struct):
 
 
 class _ChecksummedFile(msgspec.Struct):
-    """The file: the manifest, and the checksum of its bytes."""
+    """The contents of `manifest.json`: the manifest, and the checksum of its bytes."""
 
     crc32c: str
     backup: msgspec.Raw
@@ -232,13 +240,13 @@ class _Format(msgspec.Struct):
 
 
 def encode(manifest: Manifest) -> bytes:
-    """The file's bytes, indented for people."""
+    """Returns the bytes of `manifest.json`, indented so that people can read them."""
     body = msgspec.json.format(msgspec.json.encode(manifest), indent=1)
     return b'{\n"crc32c": "%08x",\n"backup": %s\n}\n' % (crc32c(body), body)
 
 
 def decode(data: bytes, path: str) -> Manifest:
-    """The manifest in a file's bytes.
+    """Decodes the bytes of `manifest.json`. `path` is used only in error messages.
 
     Raises:
         BackupError: the file was changed or damaged.

@@ -46,8 +46,6 @@ HELD_BACK_PAUSE = 0.1
 
 Progress = Callable[[int, int, int], None]
 """Gets the number of bytes that were copied, and how many partitions of how many are done."""
-Place = tuple[str, int]
-"""A topic's id, and a partition."""
 
 
 class PartitionEnd(NamedTuple):

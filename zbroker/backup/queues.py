@@ -75,7 +75,7 @@ def save_queues(
             queues.append(old)
         elif kept := [one for one in old.topics if one.topic_id in deleted]:  # for `restore --removed`
             queues.append(replace(old, topics=kept, deleted=True))
-    manifest.set_queues(queues)
+    manifest.queues = queues
 
 
 def _read_jobs(client: BatchClient, queue: messages.Queue, wanted: Mapping[str, str]) -> dict[str, SavedJobs]:

@@ -19,7 +19,6 @@ def save_users(client: BatchClient, cluster: MetadataReply, manifest: Manifest, 
     try:
         manifest.users = client.users() if cluster.cluster_keys else []
         manifest.cluster_keys = list(cluster.cluster_keys)
-        manifest.choose_format()
     except Forbidden:
         report.notes.append(f"the users {stays}: that requires the cluster's key, or a user with --admin")
     except ClientClosed:
