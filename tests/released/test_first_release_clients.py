@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgpack
 import pytest
 from core.broker.simulated_node import SimulatedNode, batch, rows
+from support.first_batches import iter_first
 
 from zbroker.core.broker import first_release
 from zbroker.protocol import first_batch, frames
@@ -35,7 +36,7 @@ def ask(node, op, *bodies, connection=b"old", req=False, **fields):
 
 
 def first_rows(chunk):
-    return rows(b"".join(map(first_batch.to_current, first_batch.iter_first(chunk))))
+    return rows(b"".join(map(first_batch.to_current, iter_first(chunk))))
 
 
 def first(*values):

@@ -11,7 +11,7 @@ key                              value
 `o/<topic id>/<partition>/<n>`   batches for an output partition, until they are delivered
 `progress`                       the `Progress`; the last record of each commit
 `waive`                          a `Skip`, written by `zbroker app skip`
-`waive-deleted`                  from the same command: a `InputOffset` for each input that has lost records
+`waive-deleted`                  from the same command: an `InputOffset` for each input that has lost records
 `retry/<partition>/<offsets>`    a `Parcel` of records from `zbroker app retry`, until they are processed
 `former-identity/<producer id>`  from a restore: the task has written restored results with this id
 `table-ids`                      from a restore: by a restored table's id, the id that the state knows
