@@ -48,7 +48,7 @@ def test_the_list_of_commands_imports_none_of_them():
     ours = {
         name.removeprefix("zbroker.") for name in python(LIST_IMPORTS, "--help").stderr.split() if "zbroker." in name
     }
-    assert {name for name in ours if not name.startswith(("_system", "_util"))} == {
+    assert {name for name in ours if not name.startswith("base")} == {
         "cli", "cli.command_table", "cli.errors", "cli.formatting", "cli.help", "cli.path_arguments", "cli.root",
         "cli.terminal", "errors", "formats", "formats.escapes", "version",
     }  # fmt: skip

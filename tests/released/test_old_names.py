@@ -76,10 +76,21 @@ def test_pickles_load_in_a_program_that_has_imported_nothing():
 
 def test_an_old_name_is_an_attribute_and_has_its_files():
     program = """
-import importlib.resources, zbroker
+import importlib.resources, pkgutil, runpy, zbroker
+assert pkgutil.get_data("zbroker.console", "static/mesh.js") and "parse_size" in runpy.run_module("zbroker.units")
 print(zbroker.units.parse_size("1KiB"), (importlib.resources.files("zbroker.web") / "openapi.yaml").is_file())
 """
     assert run(program) == "1024 True\n"
+
+
+def test_finding_an_old_name_imports_nothing():
+    """A finder runs under the global import lock, so a wait for another thread's import would never end."""
+    program = """
+import sys, zbroker
+before = set(sys.modules)
+print(sys.meta_path[0].find_spec("zbroker.config.services").origin, set(sys.modules) - before)
+"""
+    assert run(program).replace("\\", "/").endswith("zbroker/node/config/services.py set()\n")
 
 
 def test_the_folder_that_an_installation_leaves_behind_does_not_hide_a_module(tmp_path):
@@ -95,7 +106,7 @@ def test_a_module_that_never_existed_is_missed_by_the_name_that_was_asked_for():
 
 def test_importing_zbroker_loads_no_library():
     program = "import sys; before = set(sys.modules); import zbroker; print(*sorted(set(sys.modules) - before))"
-    loaded = set(run(program).split()) - {"__future__", "importlib", "warnings"}
+    loaded = set(run(program).split()) - {"__future__", "importlib", "importlib.machinery", "warnings"}
     assert {name for name in loaded if not name.startswith("importlib._")} == {
         "zbroker",
         "zbroker.base",

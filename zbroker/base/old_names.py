@@ -1,18 +1,22 @@
 """Serves each module under the name that it had up to version 0.22, for programs and pickles of that time.
 
 An old name gives the same module object as the new name. zbroker itself uses only the new names.
-`import zbroker` loads this module, so it imports only what Python has loaded anyway.
+`import zbroker` loads this module, so it imports next to nothing.
 """
 
 from __future__ import annotations
 
 import importlib
+import os
 import sys
+from importlib.machinery import ModuleSpec, PathFinder
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from importlib.machinery import ModuleSpec
     from types import ModuleType
+    from typing import Any
+
+_PACKAGE_FOLDER = os.path.dirname(os.path.dirname(__file__))
 
 NEW_NAMES = {
     "_system": "base.system",
@@ -79,8 +83,8 @@ def _half_new_names() -> dict[str, str]:
     return {f"{new_name(package)}.{module}": new_name(f"{package}.{module}") for package, _, module in left}
 
 
-class OldNameImporter:
-    """A finder and loader for `sys.meta_path`.
+class _Finder:
+    """Finds old names for `sys.meta_path`.
 
     It has to come before Python's finders. These would find an old name's file in its package's new folder, and
     would run the module a second time.
@@ -90,31 +94,44 @@ class OldNameImporter:
         self._half_new_names = _half_new_names()
 
     def find_spec(self, name: str, _path: object = None, _target: object = None) -> ModuleSpec | None:
-        """Returns a spec for an old name, whose `loader_state` is the module's own spec."""
+        """Returns the spec of an old name. It imports nothing, since Python holds its global import lock meanwhile."""
         target = self._half_new_names.get(name) or new_name(name)
         if target == name:
             return None
-        from importlib.machinery import ModuleSpec
-        from importlib.util import find_spec
-
-        own = find_spec(target)
-        if own is None:
+        folder = os.path.join(_PACKAGE_FOLDER, *target.split(".")[1:-1])
+        found = PathFinder.find_spec(target, [folder])
+        if found is None:
             return None
-        return ModuleSpec(name, self, loader_state=own)  # type: ignore[arg-type]
+        spec = ModuleSpec(name, _Loader(found), origin=found.origin)  # type: ignore[arg-type]
+        spec.submodule_search_locations = found.submodule_search_locations
+        return spec
 
-    def create_module(self, spec: ModuleSpec) -> ModuleType:
-        """Returns the module, imported by its new name."""
-        module = importlib.import_module(spec.loader_state.name)
-        spec.loader_state = module.__spec__  # the import has made its own spec
+
+class _Loader:
+    """Loads a module by its new name. `found` is the spec of that name."""
+
+    def __init__(self, found: ModuleSpec) -> None:
+        self._found: Any = found
+
+    def create_module(self, _spec: ModuleSpec) -> ModuleType:
+        """Imports the module, and remembers its spec."""
+        module = importlib.import_module(self._found.name)
+        self._found = module.__spec__
         return module
 
     def exec_module(self, module: ModuleType) -> None:
         """Gives the module its own spec back, which Python has just replaced by that of the old name."""
-        spec = module.__spec__
-        if spec and spec.name != module.__name__:
-            module.__spec__ = spec.loader_state
+        module.__spec__ = self._found
+
+    def get_code(self, _name: str) -> Any:
+        """Returns the module's code, for `python -m`."""
+        return self._found.loader.get_code(self._found.name)
+
+    def get_data(self, path: str) -> Any:
+        """Returns the bytes of a package's file, for `pkgutil.get_data`."""
+        return self._found.loader.get_data(path)
 
 
 def serve_old_names() -> None:
-    """Puts the importer at the front of `sys.meta_path`."""
-    sys.meta_path.insert(0, OldNameImporter())
+    """Makes the old names importable."""
+    sys.meta_path.insert(0, _Finder())

@@ -1,4 +1,4 @@
-"""Reads partitions at any offset for `zbroker web`, the plain port and the console, and reports the gaps.
+"""Reads partitions at any offset for the gateways and the console, and reports the gaps.
 
 ============ ====================================================================
 module       owns
