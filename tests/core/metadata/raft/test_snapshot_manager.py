@@ -459,7 +459,7 @@ def test_followers_take_the_records_of_a_leader_that_has_only_a_snapshot(case: s
         encode = snapshot_file.encode
         monkeypatch.setattr(snapshot_file, "encode", lambda state, offset, epoch, _=0: encode(state, offset, epoch))
     else:
-        monkeypatch.setattr("metadata.quorum_simulation.FIRST_LEVEL", FEATURE_LEVEL)
+        monkeypatch.setattr("core.metadata.quorum_simulation.FIRST_LEVEL", FEATURE_LEVEL)
     world, leader = running()
     late, other = (node for node in world.nodes.values() if node is not leader)
     away(world, late)
