@@ -7,7 +7,6 @@ An old name gives the same module object as the new name. zbroker itself uses on
 from __future__ import annotations
 
 import importlib
-import os
 import sys
 from importlib.machinery import ModuleSpec, PathFinder
 
@@ -15,8 +14,6 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from types import ModuleType
     from typing import Any
-
-_PACKAGE_FOLDER = os.path.dirname(os.path.dirname(__file__))
 
 NEW_NAMES = {
     "_system": "base.system",
@@ -41,6 +38,12 @@ NEW_NAMES = {
     "plain": "gateways.plain",
     "protocol.lag": "shared.lag",
     "queries": "data.queries",
+    "queries.binding": "data.queries.column_types.binding",
+    "queries.column_uses": "data.queries.column_types.column_uses",
+    "queries.corrections": "data.queries.column_types.corrections",
+    "queries.exact_types": "data.queries.column_types.exact_types",
+    "queries.null_columns": "data.queries.column_types.null_columns",
+    "queries.pitfalls": "data.queries.column_types.pitfalls",
     "queue_settings": "shared.queue_settings",
     "queues": "core.queues",
     "replication": "core.replication",
@@ -98,8 +101,8 @@ class _Finder:
         target = self._half_new_names.get(name) or new_name(name)
         if target == name:
             return None
-        folder = os.path.join(_PACKAGE_FOLDER, *target.split(".")[1:-1])
-        found = PathFinder.find_spec(target, [folder])
+        packages = target.split(".")[1:-1]
+        found = PathFinder.find_spec(target, ["/".join([top, *packages]) for top in sys.modules["zbroker"].__path__])
         if found is None:
             return None
         spec = ModuleSpec(name, _Loader(found), origin=found.origin)  # type: ignore[arg-type]

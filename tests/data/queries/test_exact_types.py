@@ -15,10 +15,11 @@ from zbroker import InvalidRequest
 from zbroker.client.periods import ALWAYS
 from zbroker.data.archive.columns import Layout, convert
 from zbroker.data.archive.folders import TopicArchive, create_archive, open_store
-from zbroker.data.queries.binding import Binder, Input
 from zbroker.data.queries.catalog import Catalog
 from zbroker.data.queries.checked_files import CheckedFiles
-from zbroker.data.queries.exact_types import SAMPLE_ROWS
+from zbroker.data.queries.column_types.binding import Binder
+from zbroker.data.queries.column_types.exact_types import SAMPLE_ROWS
+from zbroker.data.queries.column_types.typed_rows import Input
 from zbroker.data.queries.expressions import Expressions
 from zbroker.data.queries.statement import syntax_nodes
 from zbroker.data.queries.topic_table import TopicTable

@@ -148,7 +148,7 @@ def query(
         )
         stack.callback(session.close)
         with BatchClient(servers, timeout) as client:
-            result = session.run(client, sql, is_fetched_now=True)
+            result = session.run(client, sql, is_fetched_now=True, keeps_variants=as_json)
         show_progress("running the query", 0, None)
         if parquet is not None:
             write = partial(query_output.write_parquet, result, parquet, session.part_bytes)

@@ -97,7 +97,7 @@ def has_debezium_changes(connection: duckdb.DuckDBPyConnection, rows: Rows, layo
     if {"op", "source", "after"} <= names:
         value = "json_object('op', op, 'source', try_cast(source as json), 'after', null)"
     elif {"schema", "payload"} <= names:
-        value = "payload"
+        value = "try_cast(payload as json)"
     else:
         return False
     sql = f"select encode({value}::text) from ({rows.sql}) limit {SAMPLE_VALUES}"

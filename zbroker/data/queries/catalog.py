@@ -10,11 +10,11 @@ import duckdb
 
 from zbroker.base.text import format_count
 from zbroker.data.archive.columns import ColumnType, Layout
-from zbroker.data.queries import corrections
 from zbroker.data.queries.basis import field_columns
-from zbroker.data.queries.corrections import NUMBER, QueryType, has_column
+from zbroker.data.queries.column_types import corrections
+from zbroker.data.queries.column_types.corrections import NUMBER, QueryType, has_column
+from zbroker.data.queries.column_types.pitfalls import Pitfalls
 from zbroker.data.queries.expressions import Expressions, column_of
-from zbroker.data.queries.pitfalls import Pitfalls
 from zbroker.data.queries.scope import Rows, Scope
 from zbroker.data.queries.sql_errors import first_line
 from zbroker.data.queries.statement import Node, TablePath, identifier, may_use, nodes_in, rename_table, syntax_nodes
@@ -47,7 +47,7 @@ class Catalog:
     """The views of one query."""
 
     def __init__(self, connection: duckdb.DuckDBPyConnection) -> None:
-        self._connection = connection
+        self.connection = connection
         self._views: dict[TablePath, View] = {}
         self._with_number: list[TablePath] = []
 
@@ -63,12 +63,19 @@ class Catalog:
         corrected = corrected_view(rows, stored, declared)
         self._views[path] = View(*corrections.with_types(corrected.rows, corrected.layout, chosen or {}))
         self._with_number = [other for other in self._with_number if other != path]
-        create_view(self._connection, _free_path(path), self._views[path].rows)
+        create_view(self.connection, _free_path(path), self._views[path].rows)
         return self._views[path]
 
     def view_names(self) -> list[str]:
         """Returns the names of the views in SQL."""
         return list(map(_name, self._views))
+
+    def renamed(self, sql: str) -> str:
+        """Returns a query with the views' names for those topics whose names DuckDB would misread."""
+        for path in self._views:
+            if _free_path(path) != path:
+                sql = rename_table(sql, path, _free_path(path))
+        return sql
 
     def bind(self, sql: str, parameters: Any) -> duckdb.DuckDBPyRelation:
         """Returns a query's result.
@@ -76,9 +83,7 @@ class Catalog:
         Only a query that fails without `_number` gets that column. So the column changes neither `select *`, nor a
         query that has a field or an alias of that name.
         """
-        for path in self._views:
-            if _free_path(path) != path:
-                sql = rename_table(sql, path, _free_path(path))
+        sql = self.renamed(sql)
         try:
             return self._bind(sql, parameters)
         except duckdb.BinderException as error:
@@ -93,8 +98,8 @@ class Catalog:
     def notes(self, sql: str, parameters: Any, scopes: Mapping[str, Scope]) -> Iterator[str]:
         """Yields what the user has to know about the types in a bound query."""
         layouts = {_name(path): view.layout for path, view in self._views.items()}
-        expressions = Expressions(self._connection, parameters)
-        nodes = syntax_nodes(self._connection, sql)
+        expressions = Expressions(self.connection, parameters)
+        nodes = syntax_nodes(self.connection, sql)
         pitfalls = Pitfalls(nodes, expressions, layouts)
         yield from pitfalls.notes()
         for table, layout in layouts.items():
@@ -115,7 +120,7 @@ class Catalog:
 
     def _count(self, rows: Rows, conditions: Iterable[str]) -> tuple[int, ...]:
         counts = ", ".join(f"count_if({condition})" for condition in conditions)
-        return tuple(self._connection.execute(f"select {counts} from ({rows.sql})", rows.parameters).fetchall()[0])
+        return tuple(self.connection.execute(f"select {counts} from ({rows.sql})", rows.parameters).fetchall()[0])
 
     def _nan_notes(self, layout: Layout, rows: Rows, doubles: list[Node], expressions: Expressions) -> Iterator[str]:
         names = {column.name.casefold(): column.name for column in layout.columns} | {NUMBER: NUMBER}
@@ -146,10 +151,10 @@ class Catalog:
         if nans and not _TESTS_FOR_NAN.search(sql):
             yield _describe_nan_column(topic, NUMBER, nans)
         if rounded:
-            yield f"{column} rounds {format_count(rounded, 'large integer')}; write try_cast({VALUE} as hugeint)"
+            yield f"{column} rounds {format_count(rounded, 'large integer')}; {VALUE} has their digits"
 
     def _bind(self, sql: str, parameters: Any) -> duckdb.DuckDBPyRelation:
-        result = self._connection.sql(sql, params=parameters)
+        result = self.connection.sql(sql, params=parameters)
         _ = result.columns  # has DuckDB check all names now
         return result
 
@@ -157,7 +162,7 @@ class Catalog:
         for path, view in self._views.items():
             is_plain = has_column(view.layout, VALUE) or not view.layout.columns
             if is_plain and not has_column(view.layout, NUMBER):
-                create_view(self._connection, _free_path(path), corrections.with_number(view.rows, view.layout))
+                create_view(self.connection, _free_path(path), corrections.with_number(view.rows, view.layout))
                 if has_column(view.layout, VALUE):
                     self._with_number.append(path)
 

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import copy
+import itertools
 import json
 import re
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 import duckdb
 
-from zbroker.data.queries.statement import Node, nodes_in, syntax_tree
+from zbroker.data.queries.statement import Node, literal, nodes_in, syntax_tree
 
 CLOCK_NAMES = frozenset(("current_date", "current_timestamp", "localtimestamp"))
 """DuckDB parses these names as columns, and reads the clock if there is no such column."""
@@ -19,6 +20,7 @@ _CLOCK_FUNCTIONS = CLOCK_NAMES | {"now", "today", "ago", "get_current_timestamp"
 _CLOCK_CALLS = sorted({*_CLOCK_FUNCTIONS, "age", "current_localtime", "get_current_time", "transaction_timestamp"})
 _CLOCK_WORDS = sorted({*CLOCK_NAMES, "current_time", "localtime"})
 _CLOCK_TEXT = re.compile(rf"\b(({'|'.join(_CLOCK_CALLS)})\s*\(|({'|'.join(_CLOCK_WORDS)})\b)", re.IGNORECASE)
+_EXTRACTIONS = ("->>", "->", "json_extract_string", "json_extract")
 _PURE_FUNCTION = re.compile(
     r"[-+*/]|\|\||to_\w+|make_\w+|date_?(add|trunc|part)|epoch\w*|trunc|strptime|timezone|time_bucket|last_day|year"
 )
@@ -40,8 +42,7 @@ class Expressions:
         """Returns an expression as SQL."""
         tree = syntax_tree(self._connection, "select 1")
         tree["statements"][0]["node"]["select_list"] = [expression | {"alias": ""}]
-        rows = self._connection.execute("select json_deserialize_sql(?)", [json.dumps(tree)]).fetchall()
-        return str(rows[0][0]).removeprefix("SELECT ")
+        return self._sql_of(tree).removeprefix("SELECT ")
 
     def value(self, sql: str, expression: Node | list[Node]) -> Any:
         """Returns the first value of a query that contains an expression's text; None if the query fails.
@@ -71,6 +72,23 @@ class Expressions:
         used = {node["identifier"].casefold() for node in nodes_in(expression) if node.get("class") == "PARAMETER"}
         return {name: value for name, value in self._parameters.items() if name in used}
 
+    def with_parameters(self, sql: str) -> str:
+        """Returns a query with a constant for each placeholder: a text or an integer, or else a null of its type."""
+        if not self._parameters:
+            return sql
+        tree = syntax_tree(self._connection, sql)
+        for node in [node for node in nodes_in(tree) if node.get("class") == "PARAMETER"]:
+            value = self.constant(node)
+            if type(value) in (str, int):
+                constant = literal(value) if isinstance(value, str) else str(value)
+            else:
+                constant = f"null::{self._connection.execute('select typeof(?)', [value]).fetchall()[0][0]}"
+            (parsed,) = syntax_tree(self._connection, f"select {constant}")["statements"][0]["node"]["select_list"]
+            parsed["alias"] = node["alias"]
+            node.clear()
+            node.update(parsed)
+        return sql if tree["error"] else self._sql_of(tree)
+
     def constant(self, expression: Node) -> Any:
         """Returns a placeholder's value, or a literal's text."""
         if expression["class"] == "PARAMETER":
@@ -88,6 +106,9 @@ class Expressions:
         sql = f"select epoch_ms((({self.text(expression)}){suffix})::timestamptz)"
         time: int | None = self.value(sql, expression)
         return time
+
+    def _sql_of(self, tree: Node) -> str:
+        return str(self._connection.execute("select json_deserialize_sql(?)", [json.dumps(tree)]).fetchall()[0][0])
 
 
 def reads_clock(expression: Node) -> bool:
@@ -115,12 +136,37 @@ def arguments_of(node: Node) -> list[Node]:
     return [argument["expression"] for argument in node.get("arguments", ())]
 
 
-def unqualified(expression: Node) -> Node:
-    """Returns an expression without the names of tables before its columns."""
+def table_names(nodes: Sequence[Node]) -> set[str]:
+    """Returns the names that can qualify a column in a query, in lower case."""
+    tables = [node for node in nodes if "sample" in node]
+    paths = [node["qualified_name"]["path"] for node in tables if "qualified_name" in node]
+    return {name.casefold() for name in (*(node.get("alias", "") for node in tables), *itertools.chain(*paths))}
+
+
+def unqualified(expression: Node, tables: Collection[str]) -> Node:
+    """Returns an expression without the names of tables before its columns. `t.air.celsius` becomes `air.celsius`."""
     bare = copy.deepcopy(expression)
     for column in filter(column_of, nodes_in(bare)):
-        del column["column_names"][:-1]
+        names = column["column_names"]
+        while len(names) > 1 and names[0].casefold() in tables:
+            del names[0]
     return bare
+
+
+def dotted(node: Node) -> Node | None:
+    """Returns `air.celsius` for `air->>'celsius'` and for `air->>'$.celsius'`; None for any other expression."""
+    if node.get("class") == "LAMBDA":  # DuckDB parses `air->'celsius'` so
+        parent, key = node["lhs"], node["expr"]
+    elif function_of(node) in _EXTRACTIONS and len(arguments_of(node)) == 2:
+        parent, key = arguments_of(node)
+    else:
+        return None
+    column = parent if column_of(parent) else dotted(parent)
+    if column is None or key.get("literal", {}).get("kind") != "STRING":
+        return None
+    text = key["literal"]["text"]
+    keys = text.split(".")[1:] if re.fullmatch(r"\$(\.\w+)+", text) else [text]
+    return None if keys[0][:1] in "$/" else column | {"column_names": [*column["column_names"], *keys]}
 
 
 def column_named(name: str) -> Node:

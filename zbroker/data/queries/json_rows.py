@@ -24,6 +24,8 @@ def json_cells(result: duckdb.DuckDBPyRelation, *, drops_zero_fractions: bool = 
             if drops_zero_fractions:
                 is_whole = f"abs({column}) <= {EXACT_IN_FLOAT} and {column} = trunc({column})"
                 cell = f"if({is_whole}, to_json({column}::bigint), {cell})"
+        elif str(kind) == "VARIANT" and drops_zero_fractions:
+            cell = rf"regexp_replace({cell}, '^(-?\d+)\.0$', '\1')::json"
         cells.append(cell)
     return cells
 

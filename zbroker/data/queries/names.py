@@ -60,8 +60,8 @@ def explaining_columns(
         yield
     except duckdb.BinderException as error:
         if "column" not in first_line(error).lower():
-            mismatch = TypeMismatch(error, expressions, catalog.view_names())
-            raise InvalidRequest(mismatch.message(nodes)) from None
+            mismatch = TypeMismatch(error, expressions, catalog.view_names(), nodes)
+            raise InvalidRequest(mismatch.message()) from None
         columns = [
             f"; {topic} has the columns {listed(table.layout.star_names())}"
             + (f"; {ADVICE[table.foreign_format]}" if table.foreign_format else "")

@@ -23,7 +23,7 @@ from zbroker.data.archive.files import DataFile, Footer, schema_digest
 from zbroker.data.archive.folders import TopicFiles
 from zbroker.data.archive.log_reader import PIECE_BYTES, PIECE_RECORDS
 from zbroker.data.archive.store import ArchiveError
-from zbroker.data.queries.corrections import NUMBER
+from zbroker.data.queries.column_types.corrections import NUMBER
 from zbroker.data.queries.live_files import LiveFiles
 from zbroker.formats.record_json import VALUE
 from zbroker.formats.values import is_protobuf

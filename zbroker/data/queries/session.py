@@ -7,7 +7,6 @@ import re
 import shutil
 import tempfile
 import weakref
-from collections import Counter
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -17,15 +16,15 @@ import duckdb
 from zbroker.base.text import command_line, format_count
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.periods import ALWAYS, Period
-from zbroker.data.archive.conversion import NO_COLUMN, describe_misfits
 from zbroker.data.archive.folders import TopicArchive, archived_topics, check_archive, open_store
 from zbroker.data.archive.gaps import describe_gaps
 from zbroker.data.archive.store import ArchiveError, Store
 from zbroker.data.queries import basis, parts_column
-from zbroker.data.queries.binding import Binder, Input
 from zbroker.data.queries.catalog import Catalog, View
 from zbroker.data.queries.checked_files import CheckedFiles
-from zbroker.data.queries.corrections import has_column, may_add_misfits
+from zbroker.data.queries.column_types.binding import Binder
+from zbroker.data.queries.column_types.corrections import has_column
+from zbroker.data.queries.column_types.typed_rows import Input
 from zbroker.data.queries.expressions import CLOCK_NAMES, Expressions
 from zbroker.data.queries.joins import join_notes, names_of_others
 from zbroker.data.queries.names import check_syntax, explaining_columns, explaining_topics, listed, topics_by_path
@@ -92,6 +91,7 @@ class QuerySession:
         self._on_note = note
         self._notes: list[str] = []
         self._views: dict[str, View] = {}
+        self._binder: Binder | None = None
         self._nodes: list[Node] = []
         self._scopes: dict[str, Scope] = {}
         self._on_progress = on_progress
@@ -104,9 +104,19 @@ class QuerySession:
         set_named_zone(self.connection, time_zone or "local", self._note)
 
     def run(
-        self, client: BatchClient, sql: str, parameters: Any = None, *, is_fetched_now: bool = False
+        self,
+        client: BatchClient,
+        sql: str,
+        parameters: Any = None,
+        *,
+        is_fetched_now: bool = False,
+        keeps_variants: bool = False,
     ) -> duckdb.DuckDBPyRelation:
-        """Reads the query's topics, and returns its result, which DuckDB computes when it is fetched."""
+        """Reads the query's topics, and returns its result, which DuckDB computes when it is fetched.
+
+        Args:
+            keeps_variants: whether a mixed field's numbers stay numbers, as JSON can have them. Otherwise all is text.
+        """
         with explaining_errors():
             check_syntax(self.connection, sql)  # a syntax error does not wait for the cluster
         if self._selection.period.since > self._selection.period.until:
@@ -135,6 +145,7 @@ class QuerySession:
             ):
                 result = binder.bind(sql, self._nodes, parameters)
             self._views = binder.views
+            self._binder = binder
             for note in dict.fromkeys([*binder.notes, *self._catalog.notes(sql, parameters, self._scopes)]):
                 self._note(note)
             self._report_joins()
@@ -142,7 +153,9 @@ class QuerySession:
                 if self._store is not None and name not in archived and not table.is_whole_in_log:
                     self._note(f"the archive has no files of {name}, so only the cluster answers")
                 self._report(table, without_columns_of(sql, names_of_others(self._nodes, name, names)))
-        return result
+            for note in binder.notes_on_left_out(self._scopes):
+                self._note(note)
+            return result if keeps_variants else binder.without_variants(result)
 
     def find_basis(self) -> basis.Basis:
         """Returns what the answer rests on. This takes another scan of the period's timestamps."""
@@ -152,7 +165,7 @@ class QuerySession:
                 rows = self._queried_rows(name)
                 records = basis.count_records(self.connection, rows)
                 unreadable = basis.count_unreadable(self.connection, rows, table.layout)
-                misfits = dict(self._count_misfits(table))
+                misfits = dict(self._binder.count_misfits(name, self._scopes[name])) if self._binder else {}
                 topics.append(basis.TopicBasis(name, *records, unreadable, misfits, tuple(table.gaps), table.is_live))
             return basis.basis_of(self.connection, topics, self._notes)
 
@@ -215,12 +228,6 @@ class QuerySession:
     def _files_of(self, topic: str) -> TopicArchive | None:
         return None if self._store is None else TopicArchive(self._store, topic)
 
-    def _count_misfits(self, table: TopicTable) -> Counter[str]:
-        is_corrected = may_add_misfits(table.layout, self._views[table.layout.topic].layout)
-        if not is_corrected and not table.misfits and not any(file.has_misfits for file in table.archived):
-            return Counter()
-        return basis.count_misfits(self.connection, self._queried_rows(table.layout.topic), table.layout)
-
     def _report_joins(self) -> None:
         newest_only = [name for name, table in self._tables.items() if table.is_newest_only]
         for note in join_notes(self._nodes, self._tables, newest_only, has_start=self._selection.since is not None):
@@ -252,12 +259,6 @@ class QuerySession:
             )
         for note in table.outdated.notes(layout, lambda name: is_by_position or may_use(sql, name)):
             self._note(note)
-        for name, count in sorted(self._count_misfits(table).items()):
-            if name == NO_COLUMN or is_by_position or may_use(sql, name):
-                self._note(describe_misfits(layout, name, count))
-        for column in layout.columns:
-            if column.name != column.field and may_use(sql, column.field):
-                self._note(f"the field {column.field!r} of {layout.topic} is in the column {column.name!r}")
 
     def _report_updates(self, table: TopicTable) -> None:
         if self._selection.all_versions or table.is_newest_only or table.is_table:

@@ -11,15 +11,23 @@ from collections.abc import Iterable, Iterator, Sequence
 import duckdb
 
 from zbroker.base.text import escape_text
-from zbroker.data.queries.corrections import number_in
-from zbroker.data.queries.expressions import Expressions, arguments_of, column_of, function_of, unqualified
+from zbroker.data.queries.column_types.corrections import number_in
+from zbroker.data.queries.column_types.pitfalls import takes_json_numbers
+from zbroker.data.queries.expressions import (
+    Expressions,
+    arguments_of,
+    column_of,
+    dotted,
+    function_of,
+    table_names,
+    unqualified,
+)
 from zbroker.data.queries.statement import Node, identifier, literal, nodes_in
 
 LINES_MAX = 8
 
 _FAILED_CALL = re.compile(r"""(?:argument types '|function call ")"?(.+?)"?\(""")
 _FAILED_COMPARISON = re.compile(r"Cannot (compare|mix) values")
-_FAILED_FIELD = re.compile(r"Cannot extract field '(.+?)' from expression")
 _MISSING_COLUMN = re.compile("[Cc]olumn|Referenced table")
 """In a correlated subquery, DuckDB goes on to look for a missing column in the outer query, and misses the table."""
 _COMPARISONS = ("COMPARISON", "BETWEEN", "OPERATOR", "CASE")
@@ -83,36 +91,27 @@ class TypeMismatch:
 
     Args:
         views: the names of the topics' views in SQL.
+        nodes: all nodes of the query's syntax tree.
     """
 
-    def __init__(self, error: duckdb.Error, expressions: Expressions, views: Sequence[str]) -> None:
+    def __init__(
+        self, error: duckdb.Error, expressions: Expressions, views: Sequence[str], nodes: Sequence[Node]
+    ) -> None:
         self._error = error
         self._cause = first_line(error)
         self._expressions = expressions
         self._views = views
+        self._nodes = nodes
+        self._tables = table_names(nodes)
 
-    def message(self, nodes: Sequence[Node]) -> str:
-        """Returns the error's message, given all nodes of the query's syntax tree."""
-        if field := _FAILED_FIELD.search(self._cause):
-            hints = [hint for node in nodes for hint in self._nested_hints(node, field[1])]
-            return message_of(self._error, list(dict.fromkeys(hints)))
-        culprits = self._culprits(nodes)
+    def message(self) -> str:
+        """Returns the error's message."""
+        culprits = self._culprits(self._nodes)
         places = [f"in {self._expressions.text(node)}" for node in culprits]
         hints = [hint for node in culprits for hint in self._text_hints(node)] if "VARCHAR" in self._cause else []
         if hints:  # DuckDB's list of signatures would only hide them
             return _joined(dict.fromkeys([self._cause, *places, *hints]))
         return message_of(self._error, list(dict.fromkeys(places)))
-
-    def _nested_hints(self, node: Node, field: str) -> Iterator[str]:
-        """Yields what to write for a name such as `oven.celsius`, which has `field` behind a column."""
-        names = node.get("column_names", [])
-        if field not in names[1:]:
-            return
-        start = names.index(field, 1)
-        column = self._expressions.text(node | {"column_names": names[:start]})
-        value = "->".join([column, *map(literal, names[start:-1])]) + f"->>{literal(names[-1])}"
-        written = self._expressions.text(node)
-        yield f"{column} has no columns; for {written} in its JSON, write {value}, or ({value})::double for a number"
 
     def _culprits(self, nodes: Sequence[Node]) -> list[Node]:
         """Returns the innermost expression that has the same error by itself, or else all calls of the function."""
@@ -128,7 +127,7 @@ class TypeMismatch:
         return suspects if call else []
 
     def _has_same_error(self, node: Node) -> bool:
-        text = self._expressions.text(unqualified(node))
+        text = self._expressions.text(unqualified(node, self._tables))
         errors = (self._expressions.error(f"select {text} from {view} limit 0", node) for view in self._views)
         return any(error is not None and first_line(error) == self._cause for error in errors)
 
@@ -140,30 +139,33 @@ class TypeMismatch:
 
     def _text_hint(self, operand: Node, view: str) -> str | None:
         """Returns what to write for an operand that is text, judged by its values; None for other operands."""
-        cell = self._expressions.text(unqualified(operand))
+        cell = self._expressions.text(unqualified(operand, self._tables))
         if self._expressions.value(f"select typeof((select {cell} from {view} limit 0))", operand) != "VARCHAR":
             return None
         counts = [
             "count(cell)",
             f"count({number_in('cell')})",
-            r"count(*) filter (regexp_full_match(cell, '-?\d{1,12}(\.\d{1,26})?'))",
-            r"coalesce(max(len(regexp_extract(cell, '\.(\d+)', 1))), 0)",
             f"count(*) filter (regexp_matches(cell, {literal(_LIKE_A_TIME)}))",
             "count(try_cast(cell as timestamptz))",
         ]
         found = self._expressions.value(
             f"select [{', '.join(counts)}] from (select {cell} as cell from {view})", operand
         )
-        values, numbers, decimals, scale, times, iso_times = found or [0] * len(counts)
+        values, numbers, times, iso_times = found or [0] * len(counts)
         text = self._expressions.text(operand)
-        if values and decimals == values:
-            return f"{text} is text; write {text}::decimal({18 if scale <= 6 else 38}, {scale}) for its exact numbers"
         if numbers * 2 > values:
-            return f"{text} is text; write try_cast({text} as double) for its numbers"
+            return f"{text} is text; write {self._as_numbers(operand, view)} for its numbers"
         if times * 2 > values:
             cast = f", or {text}::timestamptz" if iso_times == values else ""
             return f"{text} is text; write _timestamp for the record's time{cast}"
         return f"{text} is text"
+
+    def _as_numbers(self, operand: Node, view: str) -> str:
+        """Returns the expression for an operand's numbers. A decimal's scale would round later values."""
+        path = dotted(operand)
+        if path is not None and takes_json_numbers(self._expressions, unqualified(operand, self._tables), view):
+            return self._expressions.text(path)
+        return f"try_cast({self._expressions.text(operand)} as double)"
 
 
 def _picked_from(expression: Node) -> Node:

@@ -111,11 +111,20 @@ def may_use(sql: str, column: str) -> bool:
     >>> may_use("select avg(V) from t", "v"), may_use("select count(*) from t", "v"), may_use("from t", "v")
     (True, False, True)
     """
+    return has_name(sql, column) or takes_all_columns(sql)
+
+
+def takes_all_columns(sql: str) -> bool:
+    """Returns whether a query may get columns without naming them, as with `*`."""
     text = re.sub(r"count\s*\(\s*\*\s*\)", "", sql.casefold())
-    name = identifier(column.casefold())[1:-1]
-    is_named = re.search(rf"(?<!\w){re.escape(name)}(?!\w)", text)
     takes_all = re.search(r"[\s,.(]\*\s*(?:[,)]|$|from|exclude|replace|rename)|columns\s*\(", text)
-    return bool(is_named or takes_all or "select" not in text)
+    return bool(takes_all or "select" not in text)
+
+
+def has_name(sql: str, column: str) -> bool:
+    """Returns whether a query's text has a column's name."""
+    name = identifier(column.casefold())[1:-1]
+    return re.search(rf"(?<!\w){re.escape(name)}(?!\w)", sql.casefold()) is not None
 
 
 def uses_positions(nodes: Collection[Node]) -> bool:

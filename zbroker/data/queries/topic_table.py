@@ -31,7 +31,7 @@ from zbroker.data.archive.gaps import FileGaps
 from zbroker.data.archive.live_partition import LivePartition
 from zbroker.data.archive.log_reader import PIECE_BYTES, LogReader
 from zbroker.data.archive.store import ArchiveError
-from zbroker.data.queries.corrections import corrected_layout
+from zbroker.data.queries.column_types.corrections import corrected_layout
 from zbroker.data.queries.expressions import CLOCK_NAMES
 from zbroker.data.queries.live_files import LiveFiles
 from zbroker.data.queries.outdated_files import OutdatedFiles, find_outdated

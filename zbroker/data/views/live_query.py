@@ -10,10 +10,13 @@ import duckdb
 from zbroker.base.log_limits import LogLimiter
 from zbroker.client.periods import ALWAYS, Period
 from zbroker.data.archive.columns import RAW_COLUMNS
-from zbroker.data.archive.conversion import NO_COLUMN, describe_misfits
 from zbroker.data.queries import parts_column
-from zbroker.data.queries.binding import Binder, Input
 from zbroker.data.queries.catalog import Catalog
+from zbroker.data.queries.column_types.binding import Binder
+from zbroker.data.queries.column_types.field_types import Choice
+from zbroker.data.queries.column_types.left_out import LeftOut
+from zbroker.data.queries.column_types.pitfalls import WrongResult
+from zbroker.data.queries.column_types.typed_rows import Input
 from zbroker.data.queries.expressions import Expressions
 from zbroker.data.queries.names import check_syntax, explaining_columns, topics_by_path, unknown_topic
 from zbroker.data.queries.scope import Scope
@@ -24,8 +27,11 @@ from zbroker.data.queries.views import time_literal, with_arrival_if_named
 from zbroker.data.queries.zone_names import set_named_zone
 from zbroker.data.views.feed import NEVER, Feed, Need, Reader
 from zbroker.data.views.feeds import Feeds
+from zbroker.data.views.late_records import KEY_LENGTH_SHOWN
+from zbroker.data.views.left_out_keys import KEYS_MAX, LeftOutKeys
 from zbroker.data.views.topic_copy import TopicCopy
 from zbroker.errors import InvalidRequest
+from zbroker.formats.times import now_ms
 
 _LIMITS = "_timestamp >= getvariable('zbroker since') and _timestamp < getvariable('zbroker until')"
 _TIME_MAX = 10**15
@@ -45,11 +51,19 @@ class LiveQuery:
     Attributes:
         connection: has the query's time zone, and its names for the topics.
         inputs: by topic, once `open` has succeeded.
+        choice: the types of the nested and mixed fields.
+        mistake: why the result is certainly not what the SQL's author meant; empty if there is no such reason.
     """
 
     def __init__(self, feeds: Feeds, sql: str, time_zone: str, archive: str, note: Callable[[str], None]) -> None:
         self.connection = feeds.cache.connect()
         self.inputs: dict[str, tuple[Feed, Reader]] = {}
+        self.choice: Choice = {}
+        self.mistake = ""
+        self._left_out: list[tuple[LeftOut, Scope]] = []
+        self._left_out_keys = LeftOutKeys()
+        self._searched: dict[str, tuple[TopicCopy | None, dict[int, int]]] = {}
+        """By topic, the copy and the offsets up to which it was searched for values that are left out."""
         self._feeds = feeds
         self._sql = sql
         self._archive = archive
@@ -68,6 +82,11 @@ class LiveQuery:
     def feeds(self) -> list[Feed]:
         """The feeds of the query's topics."""
         return [feed for feed, _ in self.inputs.values()]
+
+    @property
+    def doubt(self) -> str:
+        """Why the result may be wrong; empty if there is no such reason."""
+        return self.mistake or self._left_out_keys.describe(now_ms())
 
     def topics_among(self, names: list[str]) -> dict[TablePath, str | None]:
         """Returns the topic for each table that the SQL reads, as far as it has one of these names."""
@@ -149,24 +168,48 @@ class LiveQuery:
             self._shape = shape
         return self._result
 
+    def find_left_out(self, period: Period) -> None:
+        """Notes the keys of new records whose values the bound query leaves out. The copies must be complete."""
+        now = now_ms()
+        # After a restart, the records' own times keep old values from raising the warning again.
+        began = str(now) if self._searched else "epoch_ms(min(_timestamp))"
+        for (topic, field, rows, _), scope in self._left_out:
+            self.limit(period)
+            sql, parameters = scope.narrowed(f"from ({rows}) where {self._is_unsearched(topic)}")
+            keys = f"select left(_key, {KEY_LENGTH_SHOWN}), {began} from ({sql}) group by 1 order by 1 limit {KEYS_MAX}"
+            self._left_out_keys.add(topic, field, self.connection.execute(keys, parameters).fetchall(), now)
+        self._searched = {name: (feed.copy, feed.positions) for name, (feed, _) in self.inputs.items()}
+
+    def _is_unsearched(self, topic: str) -> str:
+        """Returns the condition that `find_left_out` has not seen a record."""
+        copy, offsets = self._searched.get(topic, (None, {}))
+        if copy is not self.inputs[topic][0].copy or not offsets:
+            return "true"
+        return " and ".join(f"(_partition <> {number} or _offset >= {offset})" for number, offset in offsets.items())
+
     def _bind(
         self, copies: dict[str, TopicCopy], limited: Collection[str], *, has_notes: bool
     ) -> duckdb.DuckDBPyRelation:
         expressions = Expressions(self.connection)
         tables = {name: copy.table for name, copy in copies.items()}
-        inputs = {name: Input(copy.table, self._rows(copy, name in limited), ALWAYS) for name, copy in copies.items()}
+        inputs = {
+            name: Input(copy.table, self._rows(copy, name in limited), ALWAYS, copy.survey)
+            for name, copy in copies.items()
+        }
         binder = Binder(self._catalog, expressions, self._paths, inputs)
         with explaining_errors():
             if not self.nodes:
                 self._drop_pivot_types()
             with explaining_columns(tables, self._catalog, self.nodes, expressions):
                 result = binder.bind(self._sql, self.nodes, None)
+            self.choice = binder.choice
             if has_notes:
                 scopes = {name: Scope(self.nodes, name, expressions, is_fetched_now=True) for name in copies}
-                for note in (*binder.notes, *self._catalog.notes(self._sql, None, scopes)):
+                self._left_out = [(one, scopes[one.topic]) for one in binder.left_out]
+                notes = [*binder.notes, *self._catalog.notes(self._sql, None, scopes)]
+                self.mistake = next((note for note in notes if isinstance(note, WrongResult)), "")
+                for note in (*notes, *binder.notes_on_left_out(scopes)):
                     self._note(note)
-                for copy in copies.values():
-                    self._note_misfits(copy)
         return result
 
     def _rows(self, copy: TopicCopy, is_limited: bool) -> str:
@@ -182,11 +225,6 @@ class LiveQuery:
         sql = "select type_name from duckdb_types() where starts_with(type_name, '__pivot_enum')"
         for (name,) in self.connection.execute(sql).fetchall():
             self.connection.execute(f"drop type if exists {identifier(name)}")
-
-    def _note_misfits(self, copy: TopicCopy) -> None:
-        for column, count in sorted(copy.misfits.items()):
-            if column == NO_COLUMN or may_use(self._sql, column):
-                self._note(describe_misfits(copy.table.layout, column, count))
 
     def _note(self, note: str) -> None:
         if self._told.admits(re.sub(r"[\d,]+ (\w+?)s?\b", r"\1", note)):  # a count may have grown

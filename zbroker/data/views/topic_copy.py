@@ -15,6 +15,7 @@ from zbroker.client.periods import ALWAYS, Period
 from zbroker.client.records import Record
 from zbroker.data.archive.columns import Layout, declared_types
 from zbroker.data.archive.conversion import Converter
+from zbroker.data.queries.column_types.survey import Survey
 from zbroker.data.queries.replaced_rows import find_replaced
 from zbroker.data.queries.statement import identifier
 from zbroker.data.queries.topic_table import LIVE_ARRIVAL, TopicTable
@@ -49,6 +50,7 @@ class TopicCopy:
     Attributes:
         table: the columns and their types, as a query's binder takes them.
         misfits: by column, how many values have had another type.
+        survey: what the values are like, as far as queries have asked.
     """
 
     def __init__(self, cache: Cache, topic: messages.Topic, *, raw: bool, table: TopicTable | None = None) -> None:
@@ -62,6 +64,7 @@ class TopicCopy:
         self.misfits: Counter[str] = self.converter.misfits
         self._connection = cache.connection
         self._name = cache.new_table_name()
+        self.survey = Survey(self._connection, f"from {self._name}")
         self._raw = raw
         self._columns: set[str] = set()
         self._inexact: set[str] = set()
@@ -75,7 +78,7 @@ class TopicCopy:
         """Changes whenever a query might be bound with other columns or types."""
         table = self.table
         flags = (self._has_versions, table.is_table, self.has_parts)
-        return self._name, table.layout, frozenset(self._inexact), frozenset(self.misfits), flags
+        return self._name, table.layout, frozenset(self._inexact), frozenset(self.misfits), self.survey.version, flags
 
     @property
     def has_parts(self) -> bool:
@@ -109,6 +112,7 @@ class TopicCopy:
         self._connection.register("part", part)
         try:
             self._connection.execute(f"insert into {self._name} by name from part")
+            self.survey.add("from part")
         finally:
             self._connection.unregister("part")
         self._note_inexact(part)
@@ -136,6 +140,7 @@ class TopicCopy:
         table.is_table |= converter.is_table
         table.foreign_format = table.foreign_format or converter.foreign_format
         table.null_fields |= converter.null_fields
+        table.misfits |= self.misfits
         table.correct_types(lambda column, _is_changed: column.name in self.misfits)
         self._add_columns()
         spans = self._spans

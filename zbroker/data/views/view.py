@@ -116,7 +116,8 @@ class View:
     @property
     def doubt(self) -> str:
         """Why rows may be wrong although the view follows its input; empty if there is no such reason."""
-        return self._difference or next(iter(self._strays.values()), "; ".join(self._recent_losses().values()))
+        own = self._difference or next(iter(self._strays.values()), "; ".join(self._recent_losses().values()))
+        return "; ".join(filter(None, (own, self.query.doubt)))
 
     @property
     def written(self) -> int:
@@ -397,7 +398,11 @@ class View:
             return
         self.is_waiting = False
         if not self.is_proven:
+            if self.query.mistake:
+                raise InvalidRequest(self.query.mistake)
             self._check_split(rows)
+        with explaining_errors():
+            self.query.find_left_out(Period(self._since, ALWAYS.until))
         if self._awaited is None:
             self._awaited = (offsets_of(self.query.feeds), set(schedule.due))
         self._run_periods(rows, ALWAYS)
@@ -420,10 +425,11 @@ class View:
 
     def _bind(self) -> Rows:
         with limiting_time(self.query.connection):
+            choice = self.query.choice
             bound = self.query.bind(self._limited, Period(self._since, ALWAYS.until))
             if self._bound is None or self._bound[0] is not bound:
-                if self._bound is not None and self._bound[0].columns != bound.columns:
-                    self._schedule.touch_all()  # as after a new field with `select *`
+                if self._bound is not None and (self._bound[0].columns, choice) != (bound.columns, self.query.choice):
+                    self._schedule.touch_all()  # as after a new field with `select *`, or a new kind of value
                 self._bound = (bound, result.rows_of(bound, self._definition, self._grouped_columns(bound)))
         return self._bound[1]
 

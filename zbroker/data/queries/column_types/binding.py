@@ -1,40 +1,39 @@
-"""Binds a query with the first types that suit it.
-
-All types with which an earlier version may have run the query come first, so that such a query keeps its answer.
-"""
+"""Binds a query to its topics, with the types that the package's rules choose."""
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Mapping, Sequence
+import re
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import duckdb
 
-from zbroker.client.periods import Period
 from zbroker.data.archive.columns import ColumnType
+from zbroker.data.archive.conversion import NO_COLUMN, describe_misfits
+from zbroker.data.queries.basis import count_misfits
 from zbroker.data.queries.catalog import Catalog, View, corrected_view
-from zbroker.data.queries.exact_types import Choice, ExactTypes, Source
+from zbroker.data.queries.column_types import field_types, left_out, plan_uses
+from zbroker.data.queries.column_types.corrections import may_add_misfits
+from zbroker.data.queries.column_types.exact_types import Choice, ExactTypes, Source
+from zbroker.data.queries.column_types.mixed_types import Use
+from zbroker.data.queries.column_types.named_fields import NamedFields
+from zbroker.data.queries.column_types.null_columns import find_null_columns, is_empty, with_null_columns
+from zbroker.data.queries.column_types.typed_rows import Input
 from zbroker.data.queries.expressions import Expressions
-from zbroker.data.queries.null_columns import find_null_columns, is_empty, with_null_columns
+from zbroker.data.queries.scope import Scope
 from zbroker.data.queries.sql_errors import first_line, may_lack_column
-from zbroker.data.queries.statement import Node, TablePath
-from zbroker.data.queries.topic_table import TopicTable
+from zbroker.data.queries.statement import Node, TablePath, identifier
 from zbroker.data.queries.views import of_period
 from zbroker.errors import InvalidRequest
 
 _UNSUITABLE = (duckdb.BinderException, InvalidRequest)
+_VARIANT = re.compile(r'("(?:[^"]|"")*")|\bVARIANT\b(?=[,)\[]|$)')
+"""Finds the type in a type's name, and skips the names of a STRUCT's fields."""
 
 _Corrections = dict[str, dict[str, ColumnType]]
 """The schema's types that apply, by topic and field."""
-
-
-class Input(NamedTuple):
-    """A topic's table, the query for its stored rows, and the period outside which the user's query selects no row."""
-
-    table: TopicTable
-    rows: str
-    period: Period
 
 
 class _Attempt(NamedTuple):
@@ -44,15 +43,100 @@ class _Attempt(NamedTuple):
 
 
 class Binder:
-    """Binds one query.
+    """Binds one query, by all of the package's rules.
 
     Args:
         catalog: gets the topics' views.
         paths: the topic for each name of a table.
 
     Attributes:
-        views: by topic, with the types of the last attempt.
+        views: by topic, with the chosen types.
         notes: what the user has to know about the chosen types.
+        choice: the nested and mixed fields that do not keep their stored types.
+        left_out: the values that the named fields do not hold, unless the query looks after `_misfits` itself.
+    """
+
+    def __init__(
+        self,
+        catalog: Catalog,
+        expressions: Expressions,
+        paths: Mapping[TablePath, str],
+        inputs: Mapping[str, Input],
+    ) -> None:
+        self.views: dict[str, View] = {}
+        self.notes: list[str] = []
+        self.choice: field_types.Choice = {}
+        self.left_out: list[left_out.LeftOut] = []
+        self._catalog = catalog
+        self._expressions = expressions
+        self._paths = paths
+        self._inputs = inputs
+        self._may_use: Callable[[str, str], bool] = lambda _topic, _column: False
+
+    def bind(self, sql: str, nodes: Sequence[Node], parameters: Any) -> duckdb.DuckDBPyRelation:
+        """Returns the query's result."""
+        connection = self._catalog.connection
+
+        def try_bind(inputs: Mapping[str, Input]) -> str | None:
+            try:
+                _ColumnBinder(self._catalog, self._expressions, self._paths, inputs).bind(sql, nodes, parameters)
+            except (duckdb.ProgrammingError, duckdb.DataError, duckdb.NotSupportedError, InvalidRequest) as error:
+                return first_line(error)
+            return None
+
+        def find_uses() -> Counter[Use]:
+            return plan_uses.find_uses(connection, self._expressions.with_parameters(self._catalog.renamed(sql)))
+
+        named = NamedFields(connection, sql, nodes, self._inputs)
+        types = field_types.FieldTypes(connection, nodes, named, try_bind, find_uses)
+        binder = _ColumnBinder(self._catalog, self._expressions, self._paths, types.choose())
+        result = binder.bind(sql, nodes, parameters)
+        self.views = binder.views
+        self.notes = [*named.notes, *types.notes, *binder.notes]
+        if any(node.get("show_type") == "DESCRIBE" for node in nodes):
+            self.notes += named.describe_nested()
+        self.choice = types.choice
+        self._may_use = named.may_use
+        mixed = [field for field in named.mixed if not named.is_named(field.topic, "_misfits")]
+        self.left_out = [left_out.in_misfits(one.topic, one.column, self.views[one.topic].rows) for one in mixed]
+        self.left_out += types.left_out_of_json(self._inputs)
+        return result
+
+    def count_misfits(self, topic: str, scope: Scope) -> Counter[str]:
+        """Returns by column how many values in a scope do not fit the chosen types."""
+        table = self._inputs[topic].table
+        view = self.views[topic]
+        has_stored = table.misfits or any(file.has_misfits for file in table.archived)
+        is_converted = any(field.topic == topic for field in self.choice) or may_add_misfits(table.layout, view.layout)
+        if not has_stored and not is_converted:
+            return Counter()
+        return count_misfits(self._catalog.connection, scope.narrowed(view.rows), table.layout)
+
+    def notes_on_left_out(self, scopes: Mapping[str, Scope]) -> Iterator[str]:
+        """Yields a note that counts the values for each field that the query uses, and that leaves values out."""
+        for topic, scope in scopes.items():
+            for name, count in sorted(self.count_misfits(topic, scope).items()):
+                if name == NO_COLUMN or self._may_use(topic, name):
+                    yield describe_misfits(self.views[topic].layout, name, count)
+        notes = (one.note(self._catalog.connection, scopes[one.topic]) for one in self.left_out if one.holds)
+        yield from filter(None, notes)
+
+    def without_variants(self, result: duckdb.DuckDBPyRelation) -> duckdb.DuckDBPyRelation:
+        """Returns a result with text for mixed fields. Of a VARIANT, Arrow and Parquet would have only bytes."""
+        if not any("variant" in chosen for chosen in self.choice.values()):
+            return result
+        columns = []
+        for number, (name, kind) in enumerate(zip(result.columns, result.types, strict=True), 1):
+            as_text = _VARIANT.sub(lambda found: found[1] or "VARCHAR", str(kind))
+            cast = "" if as_text == str(kind) else f"::{as_text}"
+            columns.append(f"#{number}{cast} as {identifier(name)}")
+        return result.project(", ".join(columns))
+
+
+class _ColumnBinder:
+    """Binds a query with the first column types that suit it.
+
+    All types with which an earlier version may have run the query come first, so that such a query keeps its answer.
     """
 
     def __init__(
@@ -148,7 +232,7 @@ class Binder:
             yield {topic: table.corrections | table.retyped for topic, table in tables.items()}
 
     def _sources(self, corrections: _Corrections) -> Iterator[Source]:
-        for topic, (table, rows, period) in self._inputs.items():
+        for topic, (table, rows, period, _) in self._inputs.items():
             view = corrected_view(of_period(rows, period), table.layout, corrections[topic])
             yield Source(view.rows, view.layout, table.declared)
 
@@ -156,7 +240,7 @@ class Binder:
         if self._created == (corrections, choice):
             return
         for path, topic in self._paths.items():
-            table, rows, _ = self._inputs[topic]
+            table, rows, *_ = self._inputs[topic]
             types = {field: kind for (owner, field), kind in choice.items() if owner == topic}
             self.views[topic] = self._catalog.add(path, rows, table.layout, corrections[topic], types)
         self._created = (corrections, choice)

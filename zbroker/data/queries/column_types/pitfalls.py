@@ -5,13 +5,22 @@ The syntax tree gives the suspects. Each suspect is then tried on the topics' vi
 
 from __future__ import annotations
 
-import copy
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from zbroker.data.archive.columns import Layout
-from zbroker.data.queries.corrections import NUMBER, has_column, number_in
-from zbroker.data.queries.expressions import Expressions, arguments_of, column_named, column_of, function_of
+from zbroker.data.queries.column_types.corrections import NUMBER, has_column, number_in
+from zbroker.data.queries.column_types.fields import is_json_number
+from zbroker.data.queries.expressions import (
+    Expressions,
+    arguments_of,
+    column_named,
+    column_of,
+    dotted,
+    function_of,
+    table_names,
+    unqualified,
+)
 from zbroker.data.queries.joins import names_of_others
 from zbroker.data.queries.statement import Node, literal, nodes_in
 from zbroker.formats.record_json import VALUE
@@ -32,6 +41,10 @@ _DATE = re.compile(r"(?:(?P<year>\d{4})|\d\d?)(?P<mark>[-./])\d\d?(?P=mark)(?(ye
 _WINTER_AND_SUMMER = "(select now() - to_months(months::integer) as moment from range(0, 12, 3) months(months))"
 
 
+class WrongResult(str):
+    """A note about a result that is certainly not what the query's author meant."""
+
+
 class Pitfalls:
     """Checks one query.
 
@@ -44,6 +57,7 @@ class Pitfalls:
         self._nodes = nodes
         self._expressions = expressions
         self._views = views
+        self._tables = table_names(nodes)
         topics = [layout.topic for layout in views.values()]
         self._others = {topic: names_of_others(nodes, topic, topics) for topic in topics}
         selected = [one for node in nodes for one in node.get("select_list", ())]
@@ -166,7 +180,8 @@ class Pitfalls:
                 cells = self._samples(written, "DOUBLE", "double") if column_of(operand) else []
                 if cells and all(cell.endswith(".0") for cell in cells):
                     text = self._expressions.text(operand)
-                    yield f"{text} is a double, so it is compared as a text such as '{cells[0]}'; write {text}::bigint"
+                    remedy = f"printf('%.16g', {text})"
+                    yield f"{text} is a double, so it is compared as a text such as '{cells[0]}'; write {remedy}"
 
     def _samples(self, written: Node, kind: str, *column_types: str) -> list[str]:
         """Returns an expression's first values as text, if it has the SQL type `kind` and uses `column_types`."""
@@ -192,7 +207,7 @@ class Pitfalls:
                 suspects = texts | ({"_misfits"} if "modifiers" in node else {"_misfits", "_key"})
                 for written in self._operands(node, view, layout):
                     operand = self._expanded(written)
-                    if not suspects.isdisjoint(map(column_of, nodes_in(operand))):
+                    if not suspects.isdisjoint(_columns_in(operand)):
                         yield from self._text_order(operand, view, layout)
 
     def _is_of_other_topic(self, operand: Node, layout: Layout) -> bool:
@@ -208,12 +223,13 @@ class Pitfalls:
         # Digits with a leading zero are a code.
         is_numeric = f"count({number_in('cell')}) * 2 >= count(*) and not bool_and(regexp_matches(cell, '^0[0-9]'))"
         if self._expressions.value(f"select {is_numeric} from ({sample})", operand):
-            is_plain = column_of(operand) == VALUE and not has_column(layout, NUMBER)
-            remedy = NUMBER if is_plain else f"try_cast({text} as double)"
-            yield (
-                f"{text} of {layout.topic} is text, so its numbers are compared letter by letter, and 9 is above 10; "
-                f"write {remedy} instead"
-            )
+            note = f"{text} of {layout.topic} is text, so its numbers are compared letter by letter, and 9 is above 10"
+            if (path := dotted(operand)) and takes_json_numbers(self._expressions, operand, view):
+                yield WrongResult(f"{note}; write {self._expressions.text(path)} instead")
+            elif column_of(operand) == VALUE and not has_column(layout, NUMBER):
+                yield f"{note}; write {NUMBER} instead"
+            else:
+                yield f"{note}; write try_cast({text} as double) instead"
 
     def _divisions(self) -> Iterator[str]:
         rounded = [one for node in self._nodes if function_of(node) in ("floor", "trunc") for one in arguments_of(node)]
@@ -234,10 +250,7 @@ class Pitfalls:
                 cells = self._samples(operand, "DOUBLE", "double")
                 if cells and all(cell.endswith(".0") for cell in cells):
                     text = self._expressions.text(operand)
-                    yield (
-                        f"{text} is a double here, so its result with a decimal is not exact; "
-                        f"if it has only whole numbers, write {text}::bigint"
-                    )
+                    yield f"{text} is a double here, so its result with a decimal is not exact; cast it to decimal too"
 
     def _is_cast_to_decimal(self, expression: Node) -> bool:
         has_cast = any(part.get("type_expr", {}).get("type_name") == "DECIMAL" for part in nodes_in(expression))
@@ -268,16 +281,25 @@ class Pitfalls:
 
     def _expanded(self, expression: Node, expanding: frozenset[str] = frozenset()) -> Node:
         """Returns an expression in terms of a view's columns: without aliases, and without the names of tables."""
-        expanded = copy.deepcopy(expression)
-        for node in list(filter(column_of, nodes_in(expanded))):
+        expanded = unqualified(expression, self._tables)
+        for written, node in zip(
+            *(list(filter(column_of, nodes_in(one))) for one in (expression, expanded)), strict=True
+        ):
             name = column_of(node)
-            meant = self._aliases.get(name)
-            if meant is None or name in expanding or node in nodes_in(meant):
-                node["column_names"] = node["column_names"][-1:]
-            else:
+            meant = self._aliases.get(name) if len(node["column_names"]) == 1 else None
+            if meant is not None and name not in expanding and written not in nodes_in(meant):
                 node.clear()
                 node.update(self._expanded(meant, expanding | {name}))
         return expanded
+
+
+def takes_json_numbers(expressions: Expressions, extraction: Node, view: str) -> bool:
+    """Returns whether an expression such as `air->>'celsius'` takes numbers without quotes out of a field's object."""
+    operands = arguments_of(extraction) or [extraction["lhs"], extraction["expr"]]
+    parent, key = map(expressions.text, operands)
+    is_number = is_json_number(f"json_extract({parent}, {key})")
+    sql = f"select true from {view} where {is_number} limit 1"
+    return "_misfits" not in _columns_in(extraction) and bool(expressions.value(sql, extraction))
 
 
 def _time_separators(values: Iterable[object]) -> set[str]:
@@ -300,7 +322,8 @@ def _columns_of_type(layout: Layout, *types: str) -> set[str]:
 
 
 def _columns_in(expression: Node) -> set[str]:
-    return set(filter(None, map(column_of, nodes_in(expression))))
+    """Returns the names of an expression's columns. For `air.celsius`, these are both names."""
+    return {name.casefold() for node in filter(column_of, nodes_in(expression)) for name in node["column_names"]}
 
 
 def _ordered_by(node: Node, layout: Layout) -> list[Node]:

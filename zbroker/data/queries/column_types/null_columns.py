@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 
 from zbroker.data.archive.columns import ARRIVAL, FIRST_COLUMNS, LAST_COLUMNS, RAW_COLUMNS
-from zbroker.data.queries.corrections import NUMBER
+from zbroker.data.queries.column_types.corrections import NUMBER
 from zbroker.data.queries.expressions import Expressions, column_of
 from zbroker.data.queries.joins import table_of
 from zbroker.data.queries.statement import Node, identifier, nodes_in

@@ -64,7 +64,7 @@ def corrected_rows(rows: str, stored: Layout, corrected: Layout, declared: Colle
     """
     nested = [identifier(column.name) for column in stored.columns if column.type == "json"]
     if nested:
-        repairs = ", ".join(f"{_valid_json(name)} as {name}" for name in nested)
+        repairs = ", ".join(f"{valid_json(name)} as {name}" for name in nested)
         rows = f"select * replace ({repairs}) from ({rows})"
     for old, new in zip(stored.columns, corrected.columns, strict=True):
         if old != new:
@@ -100,33 +100,38 @@ def may_add_misfits(stored: Layout, converted: Layout) -> bool:
     return bool(changes - {("double", "integer")})
 
 
-def _misfit_of(column: Column) -> str:
+def misfit_of(column: Column) -> str:
     """Returns an expression for a column's entry in `_misfits`, as JSON."""
-    pointer = "/" + column.field.replace("~", "~0").replace("/", "~1")
-    return f"json_extract(_misfits, {literal(pointer)})"
+    return f"json_extract(_misfits, {pointer(column.field)})"
+
+
+def pointer(key: str) -> str:
+    """Returns the JSON pointer to an object's key, as a constant."""
+    return literal("/" + key.replace("~", "~0").replace("/", "~1"))
 
 
 def _with_type(rows: str, column: Column, wanted: ColumnType) -> str:
     name = identifier(column.name)
     if {column.type, wanted} == {"integer", "unsigned"}:  # much faster than by way of text
-        misfit = _converted(f"({_misfit_of(column)} ->> '$')", wanted)
-        return _with_value(rows, column, f"coalesce(try_cast({name} as {_INTEGERS[wanted]}), {misfit})")
+        misfit = _converted(f"({misfit_of(column)} ->> '$')", wanted)
+        return with_value(rows, column, f"coalesce(try_cast({name} as {_INTEGERS[wanted]}), {misfit})")
     stored = f"{name}::varchar"
     if column.type == "time":  # as Protobuf's JSON has it, with 0, 3 or 6 decimals
         text = f"strftime(make_timestamp(epoch_us({name})), '%Y-%m-%dT%H:%M:%S.%fZ')"
         stored = rf"regexp_replace({text}, '(\.000)?000Z', 'Z')"
     if column.type == "double":
         stored = rf"regexp_replace({stored}, '\.0$', '')"
-    return _with_value(rows, column, _converted(f"coalesce({stored}, {_misfit_of(column)} ->> '$')", wanted))
+    return with_value(rows, column, _converted(f"coalesce({stored}, {misfit_of(column)} ->> '$')", wanted))
 
 
 def _with_misfits(rows: str, column: Column) -> str:
     """Returns rows in which a column also has the misfits that convert to its type, such as "2.55" among numbers."""
-    converted = _converted(f"({_misfit_of(column)} ->> '$')", column.type)
-    return _with_value(rows, column, f"coalesce({identifier(column.name)}, {converted})")
+    converted = _converted(f"({misfit_of(column)} ->> '$')", column.type)
+    return with_value(rows, column, f"coalesce({identifier(column.name)}, {converted})")
 
 
-def _with_value(rows: str, column: Column, value: str) -> str:
+def with_value(rows: str, column: Column, value: str) -> str:
+    """Returns rows with another value for a column. `_misfits` gets what the column loses, and loses what it gets."""
     name = identifier(column.name)
     # In a patch, null removes the entry.
     patch = f"json_object({literal(column.field)}, {name})"
@@ -151,7 +156,7 @@ def _converted(text: str, wanted: ColumnType) -> str:
     return text
 
 
-def _valid_json(name: str) -> str:
+def valid_json(name: str) -> str:
     r"""Returns an expression that repairs older files, which have `\xb0` for a byte that is not UTF-8.
 
     A control character, which JSON cannot contain, stands in for escaped backslashes meanwhile.

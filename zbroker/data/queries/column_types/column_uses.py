@@ -19,6 +19,7 @@ from zbroker.data.queries.expressions import (
     column_named,
     column_of,
     function_of,
+    table_names,
     unqualified,
 )
 from zbroker.data.queries.statement import Node, literal, nodes_in
@@ -102,6 +103,7 @@ class ColumnUses:
         self._change = change
         self._columns = set(columns)
         self._aliases = _aliases(nodes)
+        self._tables = table_names(nodes)
         self._printed = set(map(id, _printed_texts(nodes))) if change == "whole" else set()
         self.dependent: set[str] = set()
         self.calculated: set[str] = set()
@@ -117,7 +119,8 @@ class ColumnUses:
 
     def _visit(self, node: Node) -> None:
         self.shown |= self._columns_in(node.get("select_list", ()))
-        if id(node) in self._printed or re.fullmatch(_SHOWS_TYPE[self._change], function_of(node)):
+        shows_type = re.fullmatch(_SHOWS_TYPE[self._change], function_of(node)) or self._is_exact_product(node)
+        if shows_type or id(node) in self._printed:
             self.shown |= self._columns_in(_operands(node))
         for name in self._columns if node.get("ref_type") == "NATURAL" else node.get("using_columns", ()):
             self._check_common_type([column_named(name)], is_result=False)
@@ -139,6 +142,8 @@ class ColumnUses:
         kind = node.get("class")
         if kind in (None, "STAR") or node["type"] in _TESTS or id(node) in self._printed:
             return _Roles()
+        if self._is_exact_product(node):
+            return _Roles()
         if function_of(node):
             return self._roles_in_call(function_of(node), arguments_of(node))
         if kind == "CASE":
@@ -153,6 +158,19 @@ class ColumnUses:
         if _COMPARES.fullmatch(node["type"]):
             return _Roles(compared=_operands(node))
         return _Roles() if _is_cast(node, _SAME_CAST[self._change]) else _Roles(dependent=_operands(node))
+
+    def _is_exact_product(self, node: Node) -> bool:
+        """Returns whether a node multiplies by a decimal. As a double, a whole number would make that inexact."""
+        return self._change == "whole" and function_of(node) == "*" and self._is_decimal(node)
+
+    def _is_decimal(self, node: Node, aliases_seen: frozenset[str] = frozenset()) -> bool:
+        name = column_of(node)
+        if name:
+            meant = () if name in aliases_seen else self._aliases.get(name, ())
+            return any(self._is_decimal(one, aliases_seen | {name}) for one in meant)
+        if function_of(node) in ("*", "+", "-") or node["type"] == "OPERATOR_COALESCE":
+            return any(self._is_decimal(one, aliases_seen) for one in _operands(node))
+        return _is_cast(node, "DECIMAL")
 
     def _roles_in_call(self, name: str, arguments: list[Node]) -> _Roles:
         if _PICKS_FIRST.fullmatch(name):
@@ -216,7 +234,7 @@ class ColumnUses:
 
     def _types_of(self, expression: Node) -> set[str]:
         """Returns an expression's type in each view that has all of its columns."""
-        text = self._expressions.text(unqualified(expression))
+        text = self._expressions.text(unqualified(expression, self._tables))
         queries = (f"select typeof((select {text} from {view} limit 0))" for view in self._views)
         return {self._expressions.value(sql, expression) for sql in queries} - {None}
 

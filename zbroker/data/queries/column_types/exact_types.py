@@ -10,8 +10,8 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from zbroker.data.archive.columns import PLAIN_TYPES, Column, ColumnType, Layout
-from zbroker.data.queries.column_uses import Change, ColumnUses
-from zbroker.data.queries.corrections import QueryType, with_types
+from zbroker.data.queries.column_types.column_uses import Change, ColumnUses
+from zbroker.data.queries.column_types.corrections import QueryType, with_types
 from zbroker.data.queries.expressions import Expressions
 from zbroker.data.queries.statement import Node, identifier, may_use, uses_positions
 from zbroker.formats.record_table import EXACT_IN_FLOAT

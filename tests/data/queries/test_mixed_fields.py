@@ -1,0 +1,172 @@
+"""A field whose values have several kinds: calculations use its numbers, and grouping and joining lose no value."""
+
+from __future__ import annotations
+
+import functools
+from decimal import Decimal
+
+import duckdb
+import pyarrow as pa
+import pytest
+from data.queries.sent_json import Topics
+
+from zbroker.data.queries.column_types import plan_uses
+from zbroker.data.queries.column_types.fields import SQL_TYPES
+
+IDS = [1001, 1001.0, "1001", 1002, "A-17", 9, "007", None]
+
+
+@pytest.fixture(scope="module")
+def topics():
+    with duckdb.connect() as connection:
+        yield functools.partial(Topics, connection)
+
+
+@pytest.fixture(params=["v", "o.v", "l[1]"])
+def ask(request, topics):
+    """Runs SQL in which V is a field of `t` with some values, at each depth. Returns the rows and the notes."""
+
+    def ask(sql, values, parameters=None, **others):
+        asked = topics(t=[{"v": value, "o": {"v": value}, "l": [value]} for value in values], **others)
+        return asked(sql.replace("V", request.param), parameters), asked.notes
+
+    return ask
+
+
+@pytest.mark.parametrize("garbage", ["n/a", False, "", {"error": 1}])
+@pytest.mark.parametrize("times", [1, 50])
+def test_one_devices_garbage_changes_no_calculation(garbage, times, ask):
+    values = [*[garbage] * times, 9, 100.5, "20"]
+    for sql, expected in {
+        "select max(V), min(V) from t": [(100.5, 9)],
+        "select sum(V) from t": [(129.5,)],
+        "select sum(V::decimal(18, 2)) from t": [(Decimal("129.50"),)],
+        "select count(*) from t where V > 10": [(2,)],
+        "select _offset - " + str(times) + " from t order by V desc limit 1": [(1,)],
+    }.items():
+        rows, notes = ask(sql, values)
+        assert (rows, f"in place of {times} value" in notes) == (expected, True), sql
+
+
+def test_names_with_a_stray_number_keep_their_order_as_text(ask):
+    rows, notes = ask("select min(V), max(V) from t", ["b", 5, "a", "c"])
+    assert (rows, "in place of 1 value" in notes) == ([("a", "c")], True)
+    assert ask("select count(V), count(upper(V)) from t", ["b", 5, "a", "c"]) == ([(4, 4)], "")
+
+
+def test_booleans_stay_booleans_beside_ones_and_zeros(ask):
+    assert ask("select count(*) from t where V", [True, True, True, 0, 1])[0] == [(3,)]
+
+
+@pytest.mark.parametrize(
+    ("sql", "expected"),
+    [
+        (
+            "select V, count(*) from t group by all order by all limit 5",
+            [(9, 1), (1001, 3), (1002, 1), ("007", 1), ("A-17", 1)],
+        ),
+        ("select count(distinct V) from t", [(5,)]),
+        ("select count(*) from (select distinct V from t)", [(6,)]),
+        (
+            "with a as (select V as k from t) select max(n) from (select count(*) over (partition by k) n from a)",
+            [(3,)],
+        ),
+        ("select V::varchar from t limit 5", [("1001",), ("1001",), ("1001",), ("1002",), ("A-17",)]),
+        ("select count(*) from t where V = 'A-17' or V = '1002'", [(2,)]),
+        ("select count(*) from t where V like 'A-%'", [(1,)]),
+        ("select V from t where V <> 1001 and V not in (9, 1002) group by 1 order by 1", [("007",), ("A-17",)]),
+        ("select count(*) from (select V as k from t) a join (select V as k from t) b using (k)", [(13,)]),
+        ("select count(*) from (select V as k from t) a, (select V as k from t) b where a.k = b.k", [(13,)]),
+        ("select count(*) from (select V from t union select 'A-17' union select '9')", [(6,)]),
+        ("select count(*) from (select V from t except select V from t where _offset = 4)", [(5,)]),
+    ],
+)
+def test_grouping_and_joining_lose_no_value(sql, expected, ask):
+    assert ask(sql, IDS) == (expected, "")
+
+
+@pytest.mark.parametrize("others", [[1001, 1002], [1001, 2.5], ["1001", "B-2", "C-3"], [1001, 5, "B-2"]], ids=str)
+@pytest.mark.parametrize("nr", ["u.nr", "u.part.nr"])
+def test_a_join_with_another_field_loses_no_value(others, nr, ask):
+    articles = [{"nr": one, "part": {"nr": one}, "name": f"name {one}"} for one in others]
+    sql = f"select V::varchar, count(name) from t left join u on V = {nr} where V is not null group by V"
+    expected = [("007", 0), ("1001", 3), ("1002", int(1002 in others)), ("9", 0), ("A-17", 0)]
+    rows, notes = ask(sql, IDS, u=articles)
+    assert (sorted(rows), notes) == (expected, "")
+
+
+def test_a_chain_of_joins_and_a_union_lose_no_value(ask):
+    others = {"u": [{"nr": 1001}], "w": [{"id": 1001}, {"id": 5}]}
+    sql = "select count(distinct V), count(id) from t left join u on V = nr left join w on nr = id"
+    assert ask(sql, IDS, **others) == ([(5, 3)], "")
+    assert ask("select count(*) from (select V from t union select id from w)", IDS, **others) == ([(7,)], "")
+
+
+def test_fractions_sort_among_whole_numbers_and_texts_keep_their_digits(ask):
+    rows, _ = ask("select V from t group by 1 order by 1", [3, 2.5, 1, 1.1, "1.1", "1.10", 7])
+    assert rows == [(1,), (1.1,), (2.5,), (3,), (7,), ("1.10",)]
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "select count(distinct V), max(V) from t",
+        "select count(distinct V) from t where V = 1001.0 or true",
+        "select count(distinct V) from t where V in (select range from range(2000)) or true",
+    ],
+)
+def test_a_query_that_also_calculates_gets_the_numbers_and_a_note(sql, ask):
+    rows, notes = ask(sql, IDS)
+    assert (rows[0][0], "in place of 2 values" in notes) == (3, True)
+
+
+@pytest.mark.parametrize("times", [1, 50])
+def test_a_query_may_sort_the_garbage_out_itself(times, ask):
+    assert ask("select avg(V::double) from t where V <> 'n/a'", [1, 2, *["n/a"] * times]) == ([(1.5,)], "")
+
+
+@pytest.mark.parametrize(("parameter", "count"), [("A-17", 1), (1001, 3), (1001.0, 3)])
+def test_a_parameter_counts_as_a_constant(parameter, count, ask):
+    assert ask("select count(*) from t where V = ? group by V", IDS, [parameter])[0] == [(count,)]
+
+
+def test_a_field_that_is_only_shown_keeps_its_type(topics):
+    ask = topics(t=[{"id": one} for one in IDS])
+    assert ask.result("select id from t").types == ["bigint"]
+    assert "in place of 2 values" in ask.notes
+
+
+def test_a_variant_reaches_arrow_as_text(topics):
+    ask = topics(t=[{"id": one} for one in IDS])
+    sql = """select id, list(id) as ids, {'VARIANT': id} as s, 1 as id from t where _offset < ? group by 1 order by 1"""
+    table = ask.result(sql, [5], keeps_variants=False).to_arrow_table()
+    assert table.schema.types[:3] == [
+        pa.string(),
+        pa.list_(pa.field("l", pa.string())),
+        pa.struct({"VARIANT": pa.string()}),
+    ]
+    assert table.column(0).to_pylist() == ["1001", "1002", "A-17"]
+
+
+@pytest.mark.parametrize(("sql", "uses"), plan_uses.KNOWN_QUERIES.items())
+def test_this_duckdb_has_the_plans_that_are_relied_on(sql, uses):
+    with duckdb.connect() as connection:
+        connection.execute(f"create table t (v {SQL_TYPES['marked']}, n double)")
+        assert set(plan_uses.uses_in_plan(connection, sql)) == uses
+
+
+def test_a_plan_of_another_form_is_not_guessed_at(topics, monkeypatch, request):
+    request.addfinalizer(plan_uses._reads_known_queries.cache_clear)
+    plan_uses._reads_known_queries.cache_clear()
+    monkeypatch.setattr(plan_uses, "_KEYS", ("renamed",))
+    ask = topics(t=[{"id": one, "n": 1} for one in IDS])
+    assert ask("select count(distinct id) from t") == [(3,)]
+    assert "cannot read the plans of DuckDB" in ask.notes
+    assert "in place of 3 values" in ask.notes
+    assert (ask("select count(distinct n) from t"), ask.notes) == ([(1,)], "")
+
+
+def test_a_pivot_says_that_it_has_only_the_usual_values(topics):
+    ask = topics(t=[{"id": one, "n": 1} for one in IDS])
+    assert len(ask("pivot (select id, n from t) on n using count(*) group by id")) == 4
+    assert "DuckDB shows no plan for this kind of query" in ask.notes

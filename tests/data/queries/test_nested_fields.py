@@ -1,0 +1,138 @@
+"""Objects and lists are what they are in JSON, if the query looks inside them."""
+
+from __future__ import annotations
+
+import functools
+from decimal import Decimal
+
+import duckdb
+import pytest
+from data.queries.sent_json import Topics
+
+from zbroker.data.queries.column_types.nested_types import DEPTH_MAX, KEYS_MAX
+
+ORDERS = [
+    {"tags": ["dark-red", "sale"], "air": {"p": 9, "in": {"c": 20.5}}, "items": [{"q": 2, "price": 19.99}], "n": 3},
+    {"tags": ["red"], "air": {"p": 100, "unit": "hPa"}, "items": [{"q": 1, "price": 2}, {"q": 3, "price": 4}], "n": 1},
+    {"tags": [], "air": {}, "items": [], "n": 2},
+]
+
+
+@pytest.fixture(scope="module")
+def topics():
+    with duckdb.connect() as connection:
+        yield functools.partial(Topics, connection)
+
+
+@pytest.mark.parametrize(
+    ("sql", "expected"),
+    [
+        ("select len(tags), tags[1], 'red' in tags from t limit 1", [(2, "dark-red", False)]),
+        ("with a as (select tags as x from t) select max(len(x)) from a", [(2,)]),
+        ("select unnest(tags) from t", [("dark-red",), ("sale",), ("red",)]),
+        ("select max(o.air.p), avg(air['in'].c), count(AIR.UNIT) from t o", [(100, 20.5, 1)]),
+        ("select sum(i.q * i.price::decimal(18, 2)) from t, unnest(items) u(i)", [(Decimal("53.98"),)]),
+        ("select sum(q) from (select unnest(items, recursive := true) from t)", [(6,)]),
+        ("select list_sum([i.q for i in items]) from t", [(2,), (4,), (None,)]),
+        ("select unit from (select air.* from t) where p = 100", [("hPa",)]),
+        ("select tags, air.p from t limit 1", [('["dark-red", "sale"]', 9)]),
+        ("select len(tags::varchar), air->>'p' from t limit 1", [(20, "9")]),
+        ("select epoch_ms(air.p)::varchar from t limit 1", [("1970-01-01 00:00:00.009",)]),
+        ("pivot (select air.p as p, len(tags) as n from t) on n in (1, 2) using max(p)", [(100, 9)]),
+        ("pivot (select air.p as p, len(tags) as n from t where n > 0) on n using max(p)", [(None, 100, 9)]),
+    ],
+)
+def test_a_query_looks_inside(sql, expected, topics):
+    ask = topics(t=ORDERS)
+    assert (ask(sql), ask.notes) == (expected, "")
+
+
+def test_a_list_that_the_query_takes_for_text_gets_a_note(topics):
+    ask = topics(t=ORDERS)
+    assert ask("select count(*), max(i.q) from t, unnest(items) u(i) where tags like '%red%'") == [(3, 3)]
+    assert ask.notes == "the list 'tags' of t is JSON text here, as the SQL asks"
+
+
+@pytest.mark.parametrize(
+    ("sql", "cause"),
+    [
+        ("select air.p, nope from t", "nope"),
+        ("select tags like 'a', nope from t", "nope"),
+        ("select air.q from t", '"q"'),
+    ],
+)
+def test_an_error_names_the_querys_own_mistake(sql, cause, topics):
+    with pytest.raises(duckdb.BinderException, match=cause):
+        topics(t=ORDERS)(sql)
+
+
+def test_numbers_that_are_compared_as_text_get_the_advice_for_dots(topics):
+    ask = topics(t=[{"air": {"p": 9, "s": "9"}}, {"air": {"p": 100, "s": "100"}}])
+    assert ask("select max(air->>'p') from t") == [("9",)]
+    assert ask.notes.endswith("write air.p instead")
+    assert ask("select max(t.air.s) from t") == [("9",)]
+    assert ask.notes.endswith("write try_cast(air.s as double) instead")
+
+
+def test_describe_keeps_its_rows_and_lists_the_fields_inside(topics):
+    ask = topics(t=[*ORDERS, {"air": {"Phase 1": 2}}])
+    assert [row[:2] for row in ask("describe t")][4:6] == [("tags", "VARCHAR"), ("air", "VARCHAR")]
+    listed = ask.notes.removeprefix("a query of t can also name ").split(", ")
+    assert set(listed) == {"tags[1]", "air.p", "air.in.c", "air.unit", 'air."Phase 1"', "items[1].q", "items[1].price"}
+    assert len(ask(f"select {', '.join(listed)} from t")) == 4
+
+
+def test_empty_values_and_nulls_suit_any_use(topics):
+    ask = topics(t=[{"items": [], "air": {}, "o": {"p": None}}])
+    assert ask("select sum(i.q), max(air.p), avg(o.p) from t left join unnest(items) u(i) on true") == [(None,) * 3]
+
+
+def test_large_integers_are_exact(topics):
+    ids = [2**53 + 1, 2**64 - 1]
+    assert topics(t=[{"o": {"id": one}} for one in ids])("select o.id from t") == [(one,) for one in ids]
+
+
+def test_an_object_with_ever_new_keys_is_a_map(topics):
+    ask = topics(t=[*({"o": {f"k{number}": number}} for number in range(KEYS_MAX + 1)), {"o": {"k7": "n/a"}}])
+    assert ask("select sum(o.k7), count(o['k' || _offset]) from t") == [(7, KEYS_MAX + 1)]
+    assert "the field 'o' of t has its numbers here, and is null in place of 1 value" in ask.notes
+
+
+def test_one_record_with_endless_depth_harms_no_other(topics):
+    deep = functools.reduce(lambda inner, _: {"x": inner}, range(3 * DEPTH_MAX), 1)
+    assert topics(t=[{"o": {"p": 1}}, {"o": deep}])("select sum(o.p) from t") == [(1,)]
+
+
+@pytest.mark.parametrize("path", ["{}", "o.{}", "l[1].{}"])
+def test_two_spellings_are_one_field_unless_a_record_has_both(path, topics):
+    def at_each_depth(*objects):
+        return topics(t=[one | {"o": one, "l": [one]} for one in objects])
+
+    name = path.format("temp")
+    ask = at_each_depth({"Temp": 20, "x": 1}, {"temp": 30}, {"temp": "40"}, {"temp": "n/a"})
+    assert ask(f"select sum({name}) from t") == [(90,)]
+    assert "in place of 1 value" in ask.notes
+    ask = at_each_depth({"Temp": 20, "temp": 1}, {"temp": 30})
+    assert ask(f"select sum({name}) from t") == [(20,)]
+    assert "temp_2'" in ask.notes
+    assert ask(f"select sum({name}_2) from t") == [(31,)]
+
+
+@pytest.mark.parametrize("garbage", [1, 50])
+@pytest.mark.parametrize("path", ["air.p", "o.air.p"])
+def test_text_in_the_place_of_an_object_harms_no_other_record(path, garbage, topics):
+    values = [{"air": "n/a"}] * garbage + [{"air": {"p": 1}}, {"air": {"p": 2}}, {"air": [5]}]
+    ask = topics(t=[one | {"o": one} for one in values])
+    assert ask(f"select sum({path}) from t") == [(3,)]
+    assert "is null in place of" in ask.notes
+
+
+def test_a_whole_number_times_a_decimal_is_exact(topics):
+    ask = topics(t=[{"qty": 3, "price": 19.99, "packs": 1, "kilos": 0.5}] * 30)
+    for sql in (
+        "select sum(qty * price::decimal(18, 2)) from t",
+        "select sum(price::numeric(18, 2) * qty * packs * 1.0) from t",
+        "select sum(qty * euros) from (select qty, price::decimal(18, 2) as euros from t)",
+    ):
+        assert (ask(sql), ask.notes) == ([(Decimal("1799.10"),)], "")
+    assert ask("select max(kilos * price::decimal(18, 2)) from t") == [(9.995,)]

@@ -1,0 +1,343 @@
+"""Gives each nested or mixed field the type that a query asks of it.
+
+No single type suits all SQL: `avg(celsius)` must ignore "n/a", `group by id` must keep "A-17", and `select tags` must
+stay JSON text while `len(tags)` counts elements. So the query is bound to empty tables with other types. These trials
+show what it does with a field, through any alias or subquery.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import cast
+
+import duckdb
+
+from zbroker.data.queries.column_types import left_out, typed_rows
+from zbroker.data.queries.column_types.fields import CONTAINERS, Field, FieldType, Member, PlainType
+from zbroker.data.queries.column_types.mixed_types import Census, Use, Wanted, wanted_for
+from zbroker.data.queries.column_types.named_fields import NamedFields
+from zbroker.data.queries.column_types.nested_types import NestedType, Shape
+from zbroker.data.queries.column_types.plan_uses import UnreadablePlan
+from zbroker.data.queries.column_types.typed_rows import Input
+from zbroker.data.queries.statement import Node, identifier
+
+Choice = dict[Field, FieldType]
+
+_NUMBERS = ("integer", "double", "unsigned")
+_WANTED: dict[str, Wanted] = {
+    "integer": "numbers",
+    "double": "numbers",
+    "unsigned": "numbers",
+    "boolean": "boolean",
+    "json": "json",
+    "text": "text",
+}
+
+
+class FieldTypes:
+    """The choice for one query.
+
+    Args:
+        try_bind: binds the query to some inputs, and returns its error, or None.
+        find_uses: returns what the query that was bound last does with the marked type.
+
+    Attributes:
+        choice: the fields that do not keep their stored types.
+        notes: what the user has to know about the choice.
+    """
+
+    def __init__(
+        self,
+        connection: duckdb.DuckDBPyConnection,
+        nodes: Sequence[Node],
+        named: NamedFields,
+        try_bind: Callable[[Mapping[str, Input]], str | None],
+        find_uses: Callable[[], Counter[Use]],
+    ) -> None:
+        self.choice: Choice = {}
+        self.notes: list[str] = []
+        self._connection = connection
+        self._nodes = nodes
+        self._named = named
+        self._try_bind = try_bind
+        self._find_uses = find_uses
+        self._errors: dict[frozenset[tuple[Field, FieldType]], str | None] = {}
+        self._json = [field for field in named.fields if field.column.type == "json"]
+        self._mixed = [field for field in named.mixed if field not in self._json and not self._is_declared(field)]
+
+    def choose(self) -> dict[str, Input]:
+        """Returns the inputs with the chosen types."""
+        if (self._json or self._mixed) and self._make_valid():
+            self.notes += self._lists_as_text()
+            for field in self._mixed_fields():
+                self._suit_uses(field)
+        self.choice = {field: chosen for field, chosen in self.choice.items() if chosen != "stored"}
+        self.notes += self._renamed_members()
+        inputs = dict(self._named.inputs)
+        for field, chosen in self._outermost(self.choice):
+            if isinstance(chosen, NestedType):
+                inputs[field.topic] = typed_rows.with_nested_type(inputs[field.topic], chosen)
+            else:
+                inputs[field.topic] = typed_rows.with_plain_type(inputs[field.topic], field.column, _plain(chosen))
+        return inputs
+
+    def left_out_of_json(self, stored: Mapping[str, Input]) -> Iterator[left_out.LeftOut]:
+        """Yields what the mixed fields inside objects and lists leave out."""
+        for nested in self._nested(self.choice):
+            if nested.shape.is_mixed and nested.type is not None:
+                yield from filter(None, [left_out.in_json(nested.field, nested.type, stored[nested.field.topic].rows)])
+
+    def _renamed_members(self) -> Iterator[str]:
+        for field in (nested.field for nested in self._nested(self.choice)):
+            member = field.path[-1] if field.path else None
+            if not isinstance(member, Member) or member.name in member.keys:
+                continue
+            if self._named.may_be_inside(field.topic, member.keys[0]):
+                yield f"the field {member.keys[0]!r} of {field.topic} is in {field.label!r}"
+
+    # Types with which the query is valid ---
+
+    def _make_valid(self) -> bool:
+        """Chooses types with which the query is valid, and returns whether there are any."""
+        start = next((choice for choice in self._starts() if self._binds(choice)), None)
+        if start is None:
+            self.choice = self._choice_for_error()
+            return False
+        self.choice = start
+        decided: set[Field] = set()
+        while field := next((one for one in self._open_fields() if one not in decided), None):
+            decided.add(field)
+            found = next(filter(self._binds, self._candidates(field)), None)
+            if found is None:
+                self.choice = self._choice_for_error()
+                return False
+            self.choice = found
+        return True
+
+    def _starts(self) -> Iterator[Choice]:
+        """Yields first guesses. Once the query is valid, each field can be tried by itself."""
+        yield {}
+        yield self._typed
+        mixed = [*self._mixed, *self._mixed_inside(self._typed)]
+        yield self._typed | dict.fromkeys(mixed, "null")
+        yield dict.fromkeys([*self._json, *self._mixed], "null")
+        for field in self._json:
+            yield self._typed | {field: "stored"}
+
+    def _choice_for_error(self) -> Choice:
+        """Returns the types with which DuckDB's error names the query's own mistake."""
+        is_beside_the_fields = self._error({}) == self._error(dict.fromkeys(self._json, "null"))
+        return {} if is_beside_the_fields else self._typed
+
+    @functools.cached_property
+    def _typed(self) -> Choice:
+        return {field: "list" if self._shape(field).usual_kind == "list" else "object" for field in self._json}
+
+    def _open_fields(self) -> list[Field]:
+        return [*self._json, *self._mixed, *self._mixed_inside(self.choice)]
+
+    def _candidates(self, field: Field) -> Iterator[Choice]:
+        """Yields the present choice with each type for a field, the preferred first."""
+        if field in self._json:
+            if self._binds(self.choice | {field: "opaque"}):  # the query does not look inside
+                yield self.choice | {field: "stored"}
+            if not self._searches_json:
+                yield from self._with_container(field, self._typed[field])
+        usual = self._usual_type(field, self._shape(field)) if field.path else "stored"
+        for wanted in (usual, self._numbers(field), "text", "boolean"):
+            yield from self._with_container(field, wanted) if wanted in CONTAINERS else [self.choice | {field: wanted}]
+        for container in CONTAINERS:
+            if self._shape(field).kinds.keys() & {container, "unknown"}:
+                yield from self._with_container(field, container)
+
+    def _with_container(self, field: Field, container: FieldType) -> Iterator[Choice]:
+        """Yields a choice, and then the same with the mixed fields inside left open."""
+        choice = self.choice | {field: container}
+        yield choice
+        yield dict.fromkeys(self._mixed_inside(choice), "null") | choice
+
+    def _lists_as_text(self) -> Iterator[str]:
+        for field in self._json:
+            is_taken_for_text = self._kind(field) == "json" and not self._binds(self.choice | {field: "opaque"})
+            if is_taken_for_text and self._shape(field).usual_kind == "list":
+                yield f"the list {field.label!r} of {field.topic} is JSON text here, as the SQL asks"
+
+    @property
+    def _searches_json(self) -> bool:
+        """Whether a constant has JSON's quotes, as in `contains(tags, '"red"')`."""
+        return any('"' in node.get("literal", {}).get("text", "") for node in self._nodes)
+
+    # Types that suit the uses of mixed fields ---
+
+    def _mixed_fields(self) -> Iterator[Field]:
+        """Yields the mixed fields of plain values, but none that has meanwhile become a variant with another field."""
+        for field in self._open_fields():
+            is_mixed = bool(field.path) or field in self._named.mixed
+            is_handled = not field.path and self._named.is_named(field.topic, "_misfits")
+            if is_mixed and not is_handled and self._kind(field) in _WANTED:
+                yield field
+
+    def _suit_uses(self, field: Field) -> None:
+        usual = _WANTED[self._kind(field)]
+        try:
+            group, uses = self._with_partners(field)
+        except UnreadablePlan as error:
+            self.notes.append(
+                f"{error}, so the mixed field {field.label!r} of {field.topic} keeps only its most common kind of "
+                "values here; to choose the kind, declare the field with `zbroker schema set`"
+            )
+            return
+        has_fractions = functools.partial(self._has_fractions, group)
+        for wanted in wanted_for(uses or (), usual, functools.partial(self._census, field), has_fractions):
+            choice = self.choice | self._types_for(wanted, group)
+            if self._binds(choice):
+                self.choice = choice
+                return
+
+    def _with_partners(self, field: Field) -> tuple[list[Field], Counter[Use] | None]:
+        """Returns a field and the columns that it is joined or united with, and the uses of them all.
+
+        A variant equals no number of another type, so such columns need one type. Two columns meet if fewer casts
+        are needed once both have the marked type.
+        """
+        group = [field]
+        uses = self._uses(group)
+        others = [one for one in self._plain_fields() if one != field] if self._reads_several_tables else []
+        while uses and uses["converts"] and not (uses["calculates"] or uses["picks"]):
+            for other in others:
+                alone, together = self._uses([other]), self._uses([*group, other])
+                if alone and together is not None and together["converts"] < uses["converts"] + alone["converts"]:
+                    others.remove(other)
+                    group.append(other)
+                    uses = together
+                    break
+            else:
+                break
+        return group, uses
+
+    @property
+    def _reads_several_tables(self) -> bool:
+        return sum(node.get("type") == "BASE_TABLE" for node in self._nodes) > 1
+
+    def _plain_fields(self) -> list[Field]:
+        """Returns the named fields of numbers, and the named mixed fields, at any depth."""
+        inside = [one.field for one in self._nested(self.choice) if one.field.path and self._is_named(one.field)]
+        fields = [*self._named.fields, *inside]
+        mixed = list(self._mixed_fields())
+        return [one for one in fields if one in mixed or self._kind(one) in _NUMBERS or "variant" in self._kind(one)]
+
+    def _types_for(self, wanted: Wanted, group: list[Field]) -> Choice:
+        field = group[0]
+        if wanted == "variant" and any(self._kind(one) == "text" for one in group[1:]):
+            wanted = "text"
+        match wanted:
+            case "variant":
+                return dict.fromkeys(group, "double variant" if self._has_fractions(group) else "integer variant")
+            case "text":
+                return dict.fromkeys(group, "text")
+            case "numbers":
+                return {field: self._numbers(field)}
+            case "json":
+                return {field: "stored"}
+        return {field: wanted}
+
+    def _uses(self, marked: list[Field]) -> Counter[Use] | None:
+        """Returns what the query does with some fields. None if it is invalid for numbers, or needs integers."""
+        if self._try_bind(self._stand_ins(self.choice | dict.fromkeys(marked, "marked"))) is not None:
+            return None
+        return self._find_uses()
+
+    # What is known of a field ---
+
+    def _is_declared(self, field: Field) -> bool:
+        """Returns whether the schema fixes a field's type. `json` also stands for several types."""
+        return self._named.inputs[field.topic].table.declared.get(field.column.field, "json") != "json"
+
+    def _is_named(self, field: Field) -> bool:
+        return self._named.may_be_inside(field.topic, field.name)
+
+    def _kind(self, field: Field) -> str:
+        """Returns the name of a field's present type."""
+        if field.path:
+            return next((one.type for one in self._nested(self.choice) if one.field == field), None) or "json"
+        chosen = self.choice.get(field, "stored")
+        return field.column.type if chosen == "stored" else chosen
+
+    def _numbers(self, field: Field) -> FieldType:
+        """Returns the type for a field's numbers. The later rules turn an outermost field's doubles into integers."""
+        if field.path:
+            return "double" if self._census(field).has_fractions else "integer"
+        if field.column.type == "unsigned":
+            return "stored"
+        return "integer" if field.column.type == "integer" else "double"  # a double would round such integers
+
+    def _usual_type(self, field: Field, shape: Shape) -> FieldType:
+        """Returns the type of a mixed field inside JSON, unless the query asks for another type."""
+        kind = shape.usual_kind
+        if kind == "number" or (
+            shape.kinds.keys() & {"number", "unknown"} and self._census(field).is_mostly_json_numbers
+        ):
+            return self._numbers(field)
+        return "text" if kind == "unknown" else kind
+
+    def _has_fractions(self, fields: list[Field]) -> bool:
+        return any(self._census(field).has_fractions for field in fields)
+
+    def _census(self, field: Field) -> Census:
+        return self._named.surveys[field.topic].census(field)
+
+    def _shape(self, field: Field) -> Shape:
+        if field.path:
+            return next(one.shape for one in self._nested(self.choice) if one.field == field)
+        return self._named.surveys[field.topic].shape(field)
+
+    def _outermost(self, choice: Choice) -> Iterator[tuple[Field, FieldType | NestedType]]:
+        def chosen_for(field: Field, shape: Shape) -> FieldType | None:
+            if field in choice:
+                return choice[field]
+            return self._usual_type(field, shape) if shape.is_mixed and self._is_named(field) else None
+
+        for field, chosen in choice.items():
+            if not field.path and chosen != "stored":
+                yield field, NestedType(field, self._shape(field), chosen_for) if chosen in CONTAINERS else chosen
+
+    def _nested(self, choice: Choice) -> Iterator[NestedType]:
+        for _, chosen in self._outermost(choice):
+            if isinstance(chosen, NestedType):
+                yield from chosen.walk()
+
+    def _mixed_inside(self, choice: Choice) -> list[Field]:
+        inside = (one for one in self._nested(choice) if one.field.path)
+        return [one.field for one in inside if one.shape.is_mixed and self._is_named(one.field)]
+
+    # Trials ---
+
+    def _binds(self, choice: Choice) -> bool:
+        return self._error(choice) is None
+
+    def _error(self, choice: Choice) -> str | None:
+        key = frozenset((field, chosen) for field, chosen in choice.items() if chosen != "stored")
+        if key not in self._errors:
+            self._errors[key] = self._try_bind(self._stand_ins(choice))
+        return self._errors[key]
+
+    def _stand_ins(self, choice: Choice) -> dict[str, Input]:
+        inputs = dict(self._empty_inputs)
+        for field, chosen in self._outermost(choice):
+            inputs[field.topic] = typed_rows.with_stand_in(inputs[field.topic], field.column, chosen)
+        return inputs
+
+    @functools.cached_property
+    def _empty_inputs(self) -> dict[str, Input]:
+        empty = {}
+        for topic, source in self._named.inputs.items():
+            table = f"temp.main.{identifier(f'no rows of {topic}')}"  # no topic's name has a space
+            self._connection.execute(f"create or replace temp table {table} as from ({source.rows}) limit 0")
+            empty[topic] = source._replace(rows=f"from {table}")
+        return empty
+
+
+def _plain(chosen: FieldType) -> PlainType:
+    return cast("PlainType", chosen)

@@ -1,0 +1,67 @@
+"""The values that a query's types cannot hold, such as "n/a" in a mean."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import duckdb
+
+from zbroker.base.text import format_count
+from zbroker.data.archive.columns import Column
+from zbroker.data.queries.column_types.corrections import misfit_of
+from zbroker.data.queries.column_types.fields import CONTAINERS, RECORD_COLUMNS, Field, FieldType, json_as
+from zbroker.data.queries.scope import Scope
+
+_HOLDS: dict[FieldType, str] = {
+    "integer": "numbers",
+    "double": "numbers",
+    "boolean": "booleans",
+    "strings": "strings",
+    "list": "lists",
+    "object": "objects",
+}
+
+
+class LeftOut(NamedTuple):
+    """The values that one field leaves out.
+
+    Attributes:
+        rows: the query for a row with `RECORD_COLUMNS` for each such value.
+        holds: the values that a nested field keeps; empty if the others are in `_misfits`.
+    """
+
+    topic: str
+    label: str
+    rows: str
+    holds: str = ""
+
+    def note(self, connection: duckdb.DuckDBPyConnection, scope: Scope) -> str | None:
+        """Returns a note that counts a nested field's values, if the query's scope has any."""
+        rows = scope.narrowed(self.rows)
+        [(count,)] = connection.execute(f"select count(*) from ({rows.sql})", rows.parameters).fetchall()
+        if not count:
+            return None
+        values = format_count(count, "value")
+        return f"the field {self.label!r} of {self.topic} has its {self.holds} here, and is null in place of {values}"
+
+
+def in_misfits(topic: str, column: Column, typed_rows: str) -> LeftOut:
+    """Returns what a column leaves out, given the rows as the query sees them."""
+    rows = f"select {RECORD_COLUMNS} from ({typed_rows}) where try({misfit_of(column)}) is not null"
+    return LeftOut(topic, column.name, rows)
+
+
+def in_json(field: Field, chosen: FieldType, stored_rows: str) -> LeftOut | None:
+    """Returns what a mixed field inside JSON leaves out, or None if its type holds every value."""
+    if chosen not in _HOLDS:
+        return None
+    value = "try_cast(value as json)"
+    if chosen in CONTAINERS:
+        others = ["ARRAY"] if chosen == "object" else ["OBJECT"]
+        if field.path:  # an outermost field's plain values are in `_misfits`
+            others += ["VARCHAR", "UBIGINT", "BIGINT", "DOUBLE", "BOOLEAN"]
+        condition = f"json_type({value}) in {others}"
+    else:
+        condition = f"{json_as(chosen, value)} is null"  # type: ignore[arg-type]
+    rows = f"select {RECORD_COLUMNS} from ({field.values(stored_rows)}) where {condition}"
+    return LeftOut(field.topic, field.label, rows, _HOLDS[chosen])

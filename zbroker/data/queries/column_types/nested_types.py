@@ -1,0 +1,266 @@
+"""The STRUCT, LIST or MAP for a column's JSON: which shape its values have, and the SQL that parses them. Pure."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterator
+from typing import Literal
+
+from zbroker.data.queries.column_types.fields import CONTAINERS, SQL_TYPES, Field, FieldType, Member, Step, json_as
+from zbroker.data.queries.statement import identifier, literal
+
+KEYS_MAX = 200
+"""An object with more keys is a MAP, since such keys are data rather than names."""
+DEPTH_MAX = 32
+"""Deeper values stay JSON, so that one record cannot exhaust Python's stack."""
+
+Kind = Literal["number", "text", "boolean", "list", "object", "unknown"]
+"""`unknown` is an empty object, or the items of a list that has several kinds."""
+
+_KINDS: dict[str, Kind] = {
+    "UBIGINT": "number",
+    "BIGINT": "number",
+    "HUGEINT": "number",
+    "DOUBLE": "number",
+    "VARCHAR": "text",
+    "BOOLEAN": "boolean",
+}
+_ITEM = identifier("\x01item")
+"""A lambda's parameter. No column has a control character in its name."""
+
+
+class Shape:
+    """What the values at one path are like.
+
+    Attributes:
+        kinds: how many values have each kind.
+    """
+
+    def __init__(self) -> None:
+        self.kinds: Counter[Kind] = Counter()
+        self._has_fractions = False
+        self._has_long_numbers = False
+        self._inner: dict[Literal["items", "values"], Shape] = {}
+        self._fields: dict[str, Shape] = {}
+        self._side_by_side: set[str] = set()
+        """The keys, in lower case, of which one object has had two spellings."""
+
+    @property
+    def usual_kind(self) -> Kind:
+        """The most common kind. A tie goes to numbers."""
+        known = [kind for kind in self.kinds if kind != "unknown"]
+        return max(known, key=lambda kind: (self.kinds[kind], kind == "number", kind), default="unknown")
+
+    @property
+    def is_mixed(self) -> bool:
+        """Whether the values may have several kinds."""
+        if self.kinds.keys() == {"object", "unknown"}:  # some objects are empty
+            return False
+        return len(self.kinds) > 1 or "unknown" in self.kinds
+
+    @property
+    def only_type(self) -> FieldType | None:
+        """The type that holds all values unchanged. None if they are mixed, and `null` if there are none."""
+        if self.is_mixed:
+            return None
+        kind = self.usual_kind
+        if kind == "number":
+            return "double" if self._has_fractions else "integer"
+        return "null" if kind == "unknown" else kind
+
+    @property
+    def summary(self) -> object:
+        """Changes whenever a query might get other types."""
+        inner = {step: shape.summary for step, shape in (*self._inner.items(), *self._fields.items())}
+        flags = (self._has_fractions, self._has_long_numbers, len(self._side_by_side))
+        return set(self.kinds), self.usual_kind, flags, inner
+
+    def add(self, structure: object, count: int, *, has_long_numbers: bool, depth: int = 0) -> None:
+        """Adds values, given their `json_structure`."""
+        if isinstance(structure, str) or depth == DEPTH_MAX:
+            if structure != "NULL":
+                self.kinds[_KINDS.get(str(structure), "unknown")] += count
+            self._has_fractions |= structure == "DOUBLE"
+            self._has_long_numbers |= has_long_numbers and structure == "UBIGINT"
+        elif isinstance(structure, list):
+            self.kinds["list"] += count
+            items = self._inner.setdefault("items", Shape())
+            items.add(structure[0], count, has_long_numbers=has_long_numbers, depth=depth + 1)
+        elif isinstance(structure, dict):
+            self.kinds["object"] += count
+            for key, value in structure.items():
+                self._shape_of(key).add(value, count, has_long_numbers=has_long_numbers, depth=depth + 1)
+            if len(set(map(str.casefold, structure))) < len(structure) and "values" not in self._inner:
+                self._side_by_side |= {key for key, times in Counter(map(str.casefold, structure)).items() if times > 1}
+
+    def inside(self, container: FieldType | None) -> Iterator[tuple[Step, Shape]]:
+        """Yields the steps into the lists or into the objects, each with the shape behind it."""
+        if container == "list":
+            yield "items", self._inner.get("items", Shape())
+        elif container == "object" and "values" in self._inner:
+            yield "values", self._inner["values"]
+        elif container == "object":
+            yield from self._members()
+
+    def sql_type(self, plain: FieldType) -> str:
+        """Returns the SQL for a plain type of these values."""
+        return "hugeint" if plain == "integer" and self._has_long_numbers and not self.is_mixed else SQL_TYPES[plain]
+
+    def _members(self) -> Iterator[tuple[Member, Shape]]:
+        """Yields a STRUCT's fields. Their names ignore letter case, and cannot be empty."""
+        spellings = defaultdict(list)
+        for key in filter(None, self._fields):
+            spellings[key.casefold()].append(key)
+        for folded, found in spellings.items():
+            first, *others = sorted(found)
+            if folded not in self._side_by_side:
+                yield Member(first, (first, *others)), self._merged(first, *others)
+                continue
+            yield Member(first, (first,)), self._fields[first]
+            numbered = (f"_{number}" for number in range(2, KEYS_MAX + 2) if f"{folded}_{number}" not in spellings)
+            for key, suffix in zip(others, numbered, strict=False):
+                yield Member(key + suffix, (key,)), self._fields[key]
+
+    def _merged(self, first: str, *others: str) -> Shape:
+        if not others:
+            return self._fields[first]
+        merged = Shape()
+        for key in (first, *others):
+            merged._merge(self._fields[key])
+        return merged
+
+    def _shape_of(self, key: str) -> Shape:
+        if key not in self._fields and len(self._fields) == KEYS_MAX:
+            self._become_map()
+        return self._inner.get("values") or self._fields.setdefault(key, Shape())
+
+    def _become_map(self) -> None:
+        values = self._inner.setdefault("values", Shape())
+        while self._fields:
+            values._merge(self._fields.popitem()[1])
+
+    def _merge(self, other: Shape) -> None:
+        self.kinds += other.kinds
+        self._has_fractions |= other._has_fractions
+        self._has_long_numbers |= other._has_long_numbers
+        self._side_by_side |= other._side_by_side
+        if "values" in other._inner:
+            self._become_map()
+        for step, shape in other._inner.items():
+            self._inner.setdefault(step, Shape())._merge(shape)
+        for key, shape in other._fields.items():
+            self._shape_of(key)._merge(shape)
+
+
+class NestedType:
+    """The type of one field and of all that is inside it.
+
+    Args:
+        chosen: returns the type that was chosen for a field, or None. Without a choice, mixed values stay JSON.
+    """
+
+    def __init__(self, field: Field, shape: Shape, chosen: Callable[[Field, Shape], FieldType | None]) -> None:
+        self.field = field
+        self.shape = shape
+        self._choice = chosen(field, shape)
+        self.type = self._choice or shape.only_type
+        self._inside = [NestedType(field.child(step), inner, chosen) for step, inner in shape.inside(self.type)]
+        self._steps = [inner.field.path[-1] for inner in self._inside]
+        if self.type == "object" and not self._inside:  # a STRUCT needs a field
+            self.type = "null"
+
+    def walk(self) -> Iterator[NestedType]:
+        """Yields this field, and then all that is inside it."""
+        yield self
+        for inner in self._inside:
+            yield from inner.walk()
+
+    @property
+    def sql(self) -> str:
+        """The type in SQL."""
+        return self._composed([inner.sql for inner in self._inside])
+
+    def parse(self, text: str) -> str:
+        """Returns an expression for the values, given an expression for their JSON as text."""
+        if self._respelled:
+            text = self._with_one_spelling(f"try_cast({text} as json)")
+        parsed_as = self._composed([inner._parsed_as for inner in self._inside])
+        return self._finish_inside(f"try(from_json({text}, {literal(json.dumps(parsed_as))}))")
+
+    @property
+    def _is_converted(self) -> bool:
+        """Whether the values are parsed as JSON first, since `from_json` would round them or miss a spelling."""
+        return bool(self._respelled) or (self._choice is not None and self._choice not in CONTAINERS)
+
+    @property
+    def _parsed_as(self) -> str:
+        return "json" if self._is_converted else self._composed([inner._parsed_as for inner in self._inside])
+
+    @property
+    def _respelled(self) -> list[Member]:
+        return [step for step in self._steps if isinstance(step, Member) and step.keys != (step.name,)]
+
+    def _composed(self, inner: list[str]) -> str:
+        if self.type is None:
+            return "json"
+        if not inner:
+            return self.shape.sql_type(self.type)
+        if self._steps == ["items"]:
+            return f"{inner[0]}[]"
+        if self._steps == ["values"]:
+            return f"map(varchar, {inner[0]})"
+        fields = (f"{identifier(one.field.name)} {kind}" for one, kind in zip(self._inside, inner, strict=True))
+        return f"struct({', '.join(fields)})"
+
+    def _with_one_spelling(self, value: str) -> str:
+        pairs = ", ".join(f"{literal(member.name)}, {member.value_in(_ITEM)}" for member in self._respelled)
+        return _for_value(value, f"json_merge_patch({_ITEM}, json_object({pairs}))")
+
+    def _finish(self, value: str) -> str:
+        """Returns an expression for the values, given an expression of the type `_parsed_as`."""
+        if self._respelled:
+            return self.parse(value)
+        if self._is_converted:
+            return json_as(self._choice, value)  # type: ignore[arg-type]
+        return self._finish_inside(value)
+
+    def _finish_inside(self, value: str) -> str:
+        changed = [inner for inner in self._inside if any(one._is_converted for one in inner.walk())]
+        if not changed:
+            return value
+        if self._steps == ["items"]:
+            return f"list_transform({value}, lambda {_ITEM}: {changed[0]._finish(_ITEM)})"
+        if self._steps == ["values"]:
+            entry = f"{{key: {_ITEM}.key, value: {changed[0]._finish(f'({_ITEM}.value)')}}}"
+            return f"map_from_entries(list_transform(map_entries({value}), lambda {_ITEM}: {entry}))"
+        names = {inner.field.name: inner for inner in changed}
+        updates = (f"{identifier(name)} := {one._finish(f'{_ITEM}[{literal(name)}]')}" for name, one in names.items())
+        return _for_value(value, f"struct_update({_ITEM}, {', '.join(updates)})")
+
+
+def paths_in(field: Field, shape: Shape) -> Iterator[str]:
+    """Yields an expression for each innermost field of a column's objects and lists, such as `items[1].qty`."""
+
+    def usual_container(_field: Field, inner: Shape) -> FieldType | None:
+        kind = inner.usual_kind
+        return kind if kind in CONTAINERS else None
+
+    for nested in NestedType(field, shape, usual_container).walk():
+        if nested.field.path and nested.type not in CONTAINERS:
+            yield _written(field.column.name) + "".join(map(_written_step, nested.field.path))
+
+
+def _written_step(step: Step) -> str:
+    if isinstance(step, Member):
+        return f".{_written(step.name)}"
+    return "[1]" if step == "items" else "['KEY']"
+
+
+def _written(name: str) -> str:
+    return name if name.isidentifier() else identifier(name)
+
+
+def _for_value(value: str, expression: str) -> str:
+    """Returns an expression in which `_ITEM` stands for a value, so that it is computed once. A null stays null."""
+    return f"list_transform([{value}], lambda {_ITEM}: if({_ITEM} is null, null, {expression}))[1]"
