@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 import duckdb
 
+from zbroker.data.queries import pasted
 from zbroker.data.queries.catalog import Catalog
 from zbroker.data.queries.expressions import Expressions
 from zbroker.data.queries.sql_errors import TypeMismatch, first_line, message_of, quoting_hints
@@ -20,11 +21,14 @@ NAMES_SHOWN = 50
 
 
 def check_syntax(connection: duckdb.DuckDBPyConnection, sql: str) -> None:
-    """Raises `InvalidRequest` if DuckDB cannot parse a query."""
+    """Raises `InvalidRequest` if DuckDB cannot parse a query, or would misread what was pasted."""
+    pasted.check_not_create_view(sql)
     try:
         connection.extract_statements(sql)
     except duckdb.ParserException as error:
-        raise InvalidRequest(message_of(error, quoting_hints(connection, sql))) from None
+        hints = pasted.syntax_hints(sql, first_line(error)) or quoting_hints(connection, sql)
+        raise InvalidRequest(message_of(error, hints)) from None
+    pasted.check_quotes(connection, sql)
 
 
 def topics_by_path(connection: duckdb.DuckDBPyConnection, sql: str, topics: list[str]) -> dict[TablePath, str | None]:
