@@ -1,6 +1,7 @@
 """Tells all nodes of the bridge's cluster what the bridge has dropped, for the finding `bridge_dropping`.
 
-It also reports the failed bridges of its file, for `bridge_failing`, since those may lack a topic or a right.
+It also reports the failed bridges of its file, for `bridge_failing`, since those may lack a topic or a right,
+and the rows of a view that its table lacks.
 A bridge with nothing to report opens no connection for it.
 """
 
@@ -90,11 +91,33 @@ class FailureReports:
         return [BridgeFailure(name[:NAME_MAX], reportable(causes.get(name, ""))) for name in names]
 
 
+class LeftOutReports:
+    """Decides when to report the rows that a table lacks. Times are monotonic seconds.
+
+    A bridge that ends does not take its report back, so the finding outlasts a restart.
+    """
+
+    def __init__(self, job: BridgeRun) -> None:
+        self._job = job
+        self._reported: str | None = None
+        self._reported_at = -inf
+
+    def due(self, now: float) -> list[BridgeFailure]:
+        """Returns the report that is due. It has no cause once the table has all rows."""
+        cause = self._job.left_out
+        if cause is None or (cause == self._reported and (not cause or now < self._reported_at + IDLE_INTERVAL_S)):
+            return []
+        self._reported = cause
+        self._reported_at = now
+        return [BridgeFailure(reported_name(self._job), reportable(cause), is_warning=True)]
+
+
 @contextlib.contextmanager
 def reporting_drops(job: BridgeRun) -> Iterator[None]:
     """Reports from a thread, so that a node that does not answer holds no message up."""
     reports = DropReports(job)
     failure_reports = FailureReports()
+    left_out_reports = LeftOutReports(job)
     ended = threading.Event()
 
     def report() -> None:
@@ -108,6 +131,7 @@ def reporting_drops(job: BridgeRun) -> Iterator[None]:
                 is_last = ended.wait(INTERVAL_S)
                 drops = reports.due(monotonic())
                 failures = failure_reports.due({} if is_last else job.failed_bridges.copy(), monotonic())
+                failures = [*left_out_reports.due(monotonic()), *failures][:OUTCOME_PARTS_MAX]
                 if drops is not None or failures:
                     _send(job, client, drops, failures)
 

@@ -72,6 +72,7 @@ class BridgeRun:
         last_drop: the monotonic time and the cause of the last drop or overrun.
         set_aside: how many have gone to `--errors-to`. `last_error` says why the last one has.
         last_key: the key of the last record that did not fit a table, as text.
+        left_out: says which rows of a view the table lacks; empty once it has them all. None if it has lacked none.
         tally: the keys of the messages that have reached a table or a topic, and of those that did not fit it.
         unfinished: what was still on its way when the bridge ended; empty if nothing was.
         diverged_at: by source partition, the offset from which its leader epochs say that it was rewritten. It is kept
@@ -97,6 +98,7 @@ class BridgeRun:
         self.set_aside = 0
         self.last_error = ""
         self.last_key = ""
+        self.left_out: str | None = None
         self.tally = KeyTally()
         self.unfinished = ""
         self.diverged_at: dict[tuple[str, int], int] = {}

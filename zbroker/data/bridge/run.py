@@ -62,6 +62,8 @@ def run_bridge(job: BridgeRun) -> None:
                 _run_out_of_topics(job, admin)
         else:
             _run_into_topic(job, admin)
+    if settings.has_end and job.left_out and not job.unfinished:
+        job.unfinished = job.left_out
 
 
 def retry_bridge(job: BridgeRun) -> None:

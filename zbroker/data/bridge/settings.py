@@ -112,6 +112,11 @@ class BridgeSettings:
         return self.group is None and self.speed is None and self.until is None and not self.until_end
 
     @property
+    def has_end(self) -> bool:
+        """Whether the bridge ends by itself, so that its caller is there to see the outcome."""
+        return self.until_end or self.until is not None
+
+    @property
     def is_replay(self) -> bool:
         """Whether each run sends the same stored records."""
         return self.group is None and self.start not in (None, "latest")

@@ -30,7 +30,7 @@ def use_own_topic(job: BridgeRun, admin: BatchClient, misfit: str) -> None:
     settings = job.settings
     name = own_topic(settings)
     problem = f"{misfit}; set such records aside with --errors-to TOPIC"
-    if name is None or settings.until_end or settings.until is not None or matches([settings.source.address], name):
+    if name is None or settings.has_end or matches([settings.source.address], name):
         raise BridgeError(problem)
     try:
         _provide(admin, name)

@@ -205,6 +205,14 @@ class Positions:
             place = {"table_name": self._stored_name, "topic_id": topic_id, "partition_number": partition}
             connection.execute(POSITIONS.delete().filter_by(**place))
 
+    def hold(self, connection: sa.Connection, records: Sequence[Record]) -> None:
+        """Takes the place of `move` for records that are written again. Raises `PositionsMoved` as that does."""
+        self._moved = {}
+        self._overtaken = []
+        for tp in sorted({TopicPartition(record.topic, record.partition) for record in records}):
+            position = furthest(self._stored[tp], self._lineages[tp])
+            self._write(connection, tp, position, position)
+
     def _later_positions(self) -> Iterator[tuple[str, int, str]]:
         """Yields the positions in later topics than those just moved, which only `--on-diverged` leaves behind.
 

@@ -3,11 +3,13 @@
 Not every table has a column for a row's id. So a list next to it has the last record of each id that can be removed,
 and is written in the same transaction as the rows. The latest removed ids stay there, since a retry or another
 partition may yet bring an older version.
+
+For a row that is `left_out`, `is_present` is null. Its entry is never trimmed, and older bridges take it as removed.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 import sqlalchemy as sa
@@ -16,6 +18,7 @@ from sqlalchemy import exc
 from zbroker.client.records import Record
 from zbroker.data.bridge.endpoint import BridgeRun
 from zbroker.data.bridge.sql.database import create_if_missing, lacks_right
+from zbroker.data.bridge.sql.errors import TopicPartitionOffset
 from zbroker.data.bridge.sql.rows import Columns, Row, key_text
 from zbroker.data.bridge.sql.table import KEYS_AT_ONCE, VERSIONS_NAME, Table
 from zbroker.formats.row_versions import IMPLIED, is_newer, is_removable, kind_in, replaced_in, row_in
@@ -45,7 +48,7 @@ class Version(NamedTuple):
     arrival: int | None
     timestamp: int
     key: str | None
-    is_present: bool
+    is_present: bool | None
 
     def record(self, topic: str) -> Record:
         """Returns the record, as far as a table's own columns show it."""
@@ -78,7 +81,7 @@ class Plan(NamedTuple):
     def earlier_updates(self, columns: Columns) -> list[Row]:
         """Returns the values that find the replaced rows whose ids are implied, and so may be in no column."""
         removed = {row_id: stored for row_id, stored in self.removed.items() if row_id[1].startswith(IMPLIED)}
-        updated = [earlier for row, earlier in self.updated if _id_of(row.record)[1].startswith(IMPLIED)]
+        updated = [earlier for row, earlier in self.updated if id_of(row.record)[1].startswith(IMPLIED)]
         return [*self._replace(removed=removed).removed_by_place(columns), *map(columns.place, updated)]
 
     def removed_by_place(self, columns: Columns) -> list[Row]:
@@ -101,7 +104,8 @@ def plan(rows: Sequence[Row], changes: Sequence[Changes], stored: Mapping[RowId,
             if known is not None and _is_older(record, known, is_retry=is_retry):
                 continue
             place = record.partition, record.offset, record.arrival
-            found.versions[row_id] = Version(*place, record.timestamp, key_text(record.key), is_present)
+            presence = None if row.misfit and row_id == id_of(record) else is_present
+            found.versions[row_id] = Version(*place, record.timestamp, key_text(record.key), presence)
             writers[row_id] = index if is_present else None
             if not is_present:
                 found.removed[row_id] = stored.get(row_id)
@@ -114,7 +118,8 @@ def plan(rows: Sequence[Row], changes: Sequence[Changes], stored: Mapping[RowId,
     return found
 
 
-def _id_of(record: Record) -> RowId:
+def id_of(record: Record) -> RowId:
+    """Returns the id of a record's row, as the list has it."""
     return record.topic, str(key_text(row_in(record.headers)))
 
 
@@ -179,7 +184,7 @@ class Removals:
         stored = self._take(connection, sorted(set().union(*changes)))
         found = plan(rows, changes, stored, is_retry=self._is_retry)
         self._insert(connection, stored | found.versions)
-        self._untrimmed += sum(earlier is None or earlier.is_present for earlier in found.removed.values())
+        self._untrimmed += sum(earlier is None or earlier.is_present is not False for earlier in found.removed.values())
         if self._untrimmed > REMOVED_MAX // 10:
             self._trim(connection)
         return found
@@ -195,16 +200,27 @@ class Removals:
 
     def listed(self, connection: sa.Connection, row_ids: Sequence[RowId]) -> set[RowId]:
         """Returns those of some ids that the list has. It needs no `prepare`, and creates no list."""
+        return set(self._find(connection, self._conditions(row_ids)))
+
+    def left_out(self, connection: sa.Connection) -> dict[TopicPartitionOffset, RowId]:
+        """Returns the rows that did not fit, by their records. It needs no `prepare`, and creates no list."""
+        condition = sa.and_(VERSIONS.c.table_name == self._table.full_name, VERSIONS.c.is_present.is_(None))
+        return {place: row_id for row_id, place in self._find(connection, [condition]).items()}
+
+    def _find(
+        self, connection: sa.Connection, conditions: Iterable[sa.ColumnElement[bool]]
+    ) -> dict[RowId, TopicPartitionOffset]:
+        """Returns the records of the entries that meet a condition; none if the bridge cannot read the list."""
         if not (self.is_stored or sa.inspect(connection).has_table(VERSIONS_NAME)):
-            return set()
+            return {}
         try:
             with connection.begin_nested():
-                queries = (VERSIONS.select().where(condition) for condition in self._conditions(row_ids))
-                return {(entry.topic, entry.row_id) for query in queries for entry in connection.execute(query)}
+                entries = [one for where in conditions for one in connection.execute(VERSIONS.select().where(where))]
         except exc.DBAPIError as error:
             if not lacks_right(error):
                 raise
-            return set()
+            return {}
+        return {(topic, row): (topic, partition, offset) for _, topic, row, partition, offset, *_ in entries}
 
     def _insert(self, connection: sa.Connection, versions: Mapping[RowId, Version]) -> None:
         names = VERSIONS.c.keys()

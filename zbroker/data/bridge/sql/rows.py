@@ -109,12 +109,16 @@ class Rules:
 
 
 class Row(NamedTuple):
-    """A record's values by column, the columns that the table lacks for it, and for `--upsert` those of its nulls."""
+    """A record's values by column, the columns that the table lacks for it, and for `--upsert` those of its nulls.
+
+    With a `misfit`, it is the withdrawal that stands in for a view's row, which does not fit for that reason.
+    """
 
     record: Record
     values: dict[str, Any]
     new_columns: dict[str, Column]
     null_columns: Sequence[str] = ()
+    misfit: str = ""
 
 
 def fold(name: str) -> str:

@@ -6,6 +6,8 @@ that is refused alone does not fit. That costs a few attempts, however long the 
 
 A record that needs a new column has a transaction to itself. So the table is locked only briefly, and a record that is
 refused leaves no columns behind. `zbroker.data.bridge.sql.shares` limits what one key adds.
+
+A view's row that does not fit stays in its own topic instead; see `zbroker.data.bridge.sql.left_out`.
 """
 
 from __future__ import annotations
@@ -13,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import cache, lru_cache
+from functools import cache, lru_cache, partial
 from math import inf
 from time import monotonic
 from typing import Literal
@@ -34,6 +36,7 @@ from zbroker.data.bridge.sql.earlier_updates import EarlierUpdates
 from zbroker.data.bridge.sql.errors import SqlMisfits, TopicPartitionOffset, describe, place_of
 from zbroker.data.bridge.sql.filled import FilledColumns
 from zbroker.data.bridge.sql.layout import rules_of
+from zbroker.data.bridge.sql.left_out import LeftOutRows, withdrawal_of
 from zbroker.data.bridge.sql.positions import POSITIONS, Positions
 from zbroker.data.bridge.sql.removals import Removals
 from zbroker.data.bridge.sql.restored_views import RestoredViews
@@ -51,9 +54,9 @@ from zbroker.data.bridge.sql.shares import Shares
 from zbroker.data.bridge.sql.stale_rows import StaleRows
 from zbroker.data.bridge.sql.table import Table
 from zbroker.data.bridge.sql.writer import RowWriter
-from zbroker.errors import UnknownTopic
+from zbroker.errors import UnknownTopic, ZBrokerError
 from zbroker.formats.message_parts import USE_ARCHIVE, OmittedParts
-from zbroker.formats.row_versions import has_rows, is_removable
+from zbroker.formats.row_versions import has_rows, is_removable, row_in
 from zbroker.formats.values import are_json, escaped_text
 from zbroker.protocol.messages import TopicSchema
 from zbroker.shared.schemas.fields import ColumnType, column_types, protobuf_types, schema_fields
@@ -83,11 +86,23 @@ class Batch:
     Attributes:
         misfits: the records that make no row, and why.
         added: the columns that the table needs first. If there are any, the batch has one record.
+        is_repeated: whether the table's positions are past the records already.
     """
 
     rows: list[Row] = field(default_factory=list)
     misfits: list[tuple[Record, str]] = field(default_factory=list)
     added: dict[str, Column] = field(default_factory=dict)
+    is_repeated: bool = False
+
+    @property
+    def has_left_out(self) -> bool:
+        """Whether a row stands in for a view's row that does not fit."""
+        return any(row.misfit for row in self.rows)
+
+    @property
+    def has_misfits(self) -> bool:
+        """Whether any record does not fit."""
+        return bool(self.misfits) or self.has_left_out
 
 
 class ErrorTopicIsSlow(Exception):
@@ -118,6 +133,7 @@ class SqlSink(Sink):
         self._versions = RowVersions(job, self._table)
         self._removals = Removals(job, self._table, is_retry=self._is_retry)
         self._earlier = EarlierUpdates(job, admin, self._database, self._table, self._positions, self._removals)
+        self._left_out = LeftOutRows(job, admin, self._database, self._positions, self._removals)
         self._writer = RowWriter(
             job, self._table, self._versions, self._removals, self._filled, is_retry=self._is_retry
         )
@@ -181,13 +197,19 @@ class SqlSink(Sink):
         starts = self._positions.starts(partitions)
         if self._key and not self._is_retry:
             self._stale_rows.check_starts(partitions)
+        if not self._is_retry:
+            self._left_out.follow(partitions)
+            self._retry_left_out()
         return starts
 
     def on_source_rewritten(self) -> None:
         self._table.ages.forget_tombstones()
 
     def idle(self) -> None:
-        """Notices a restored database, as a write would. A quiet topic's table would otherwise stay behind."""
+        """Does what a write would do for a quiet topic: tries the left-out rows, and notices a restored database."""
+        if self._left_out.is_due:
+            with suppress(Away, ZBrokerError):  # a write reports an outage
+                self._retry_left_out()
         if monotonic() < self._compare_at:
             return
         self._compare_at = monotonic() + COLUMNS_KEPT_S
@@ -196,10 +218,22 @@ class SqlSink(Sink):
                 raise PositionsMoved
 
     def write(self, records: Sequence[Record]) -> int:
-        if self._errors is not None and not self._errors.wait(TICK_S):
-            return 0
+        if self._left_out.is_due:
+            self._retry_left_out()
         if self._key and not self._is_retry:
             self._stale_rows.check_progress(records)
+        return self._write(records, is_repeated=False)
+
+    def _retry_left_out(self) -> None:
+        try:
+            self._left_out.retry(partial(self._write, is_repeated=True))
+        except PositionsMoved:
+            self._left_out.forget()  # `starts` is asked again for the partitions that this bridge still has
+            raise
+
+    def _write(self, records: Sequence[Record], *, is_repeated: bool) -> int:
+        if self._errors is not None and not self._errors.wait(TICK_S):
+            return 0
         self._earlier.learn(records)
         if not (self._key or self._versions.is_needed) and (self._earlier.has_tables or has_rows(records)):
             self._versions.is_needed = True
@@ -210,7 +244,7 @@ class SqlSink(Sink):
             self._schema_of.cache_clear()
         columns = self._columns or self._read_columns()
         batch = self._convert(records, columns)
-        if self._begins_to_use_primary_key(batch, columns) or (batch.misfits and self._columns_are_old()):
+        if self._begins_to_use_primary_key(batch, columns) or (batch.has_misfits and self._columns_are_old()):
             columns = self._read_columns()
             batch = self._convert(records, columns)
         if batch.misfits and self._errors is None:
@@ -220,6 +254,9 @@ class SqlSink(Sink):
             self._open_error_topic()
         self._versions.advise(batch.rows, columns)
         self._prepare_removals(batch.rows, columns)
+        if not self._removals.is_stored and batch.has_left_out:
+            return 0  # nothing would remember the row, so it needs a topic for errors after all
+        batch.is_repeated = is_repeated
         done = records[: len(batch.rows) + len(batch.misfits)]
         if not self._try_to_commit(batch, done, columns):
             return 0
@@ -331,13 +368,9 @@ class SqlSink(Sink):
         """Returns the first records, as many as go into one transaction. Without `--errors-to`, a misfit is alone."""
         batch = Batch()
         has_tables = self._earlier.has_tables
-        for record in records:
+        for record in map(self._left_out.identified, records) if self._left_out else records:
             try:
-                if self._refused and (reason := self._refused.get(place_of(record))):
-                    raise Misfit(reason)
-                row = columns.row(self._earlier.identified(record) if has_tables else record)
-                if row.new_columns:
-                    self._check_share(row, columns)
+                row = self._row(self._earlier.identified(record) if has_tables else record, columns)
             except Misfit as misfit:
                 reason = self._refused.get(place_of(record)) or self._explain(misfit, record)
                 if self._errors is None:
@@ -354,6 +387,21 @@ class SqlSink(Sink):
             if len(batch.rows) == self._limit:
                 break
         return batch
+
+    def _row(self, record: Record, columns: Columns) -> Row:
+        """Returns a record's row, or the withdrawal of a view's row that does not fit. Raises `Misfit`."""
+        try:
+            if self._refused and (reason := self._refused.get(place_of(record))):
+                raise Misfit(reason)
+            row = columns.row(record)
+            if row.new_columns:
+                self._check_share(row, columns)
+        except Misfit as misfit:
+            if not self._left_out.takes(record):
+                raise
+            withdrawal = withdrawal_of(record, row_in(record.headers) or b"")
+            return columns.row(withdrawal)._replace(misfit=str(misfit))
+        return row
 
     def _check_share(self, row: Row, columns: Columns) -> None:
         """Raises `Misfit` if a row's key may not add the columns that the row needs."""
@@ -434,11 +482,12 @@ class SqlSink(Sink):
             # Positions come first if a row can collide with that of another bridge, or would be blamed for it. Else
             # they come last, and a bridge that freezes while it sends rows has locked nothing.
             positions_first = bool(self._key) or self._versions.is_needed or self._is_on_trial(batch)
+            move = self._positions.hold if batch.is_repeated else self._positions.move
             if positions_first:
-                self._positions.move(connection, records)
+                move(connection, records)
             self._writer.write(connection, batch.rows, columns)
             if not positions_first:
-                self._positions.move(connection, records)
+                move(connection, records)
             if self._errors is not None and not self._errors.store(batch.misfits, ERROR_TOPIC_WAIT_S):
                 raise ErrorTopicIsSlow
 
@@ -467,13 +516,19 @@ class SqlSink(Sink):
     def _narrow(self, batch: Batch, reason: str) -> None:
         if self._is_on_trial(batch):
             self._refused[place_of(batch.rows[0].record)] = reason
+            if batch.has_left_out:
+                self._left_out.note_undeletable(batch.rows[0].record)
         self._limit = 1 if self._limit is None else (len(batch.rows) + 1) // 2
 
     def _note_commit(self, batch: Batch) -> None:
         job = self._job
         self._positions.committed()
-        job.messages += len(batch.rows)
-        job.tally.on_processed(row.record.key for row in batch.rows)
+        self._left_out.committed(batch.rows)
+        written = [row for row in batch.rows if not row.misfit]
+        job.messages += len(written)
+        job.tally.on_processed(row.record.key for row in written)
+        for row in batch.rows if self._refused else ():
+            self._refused.pop(place_of(row.record), None)  # the database judges a left-out row again next time
         if not batch.misfits or self._errors is None:
             return
         places = [place_of(record) for record, _ in batch.misfits]
