@@ -157,14 +157,17 @@ def test_an_idle_bridge_adds_the_row_unless_another_bridge_has_gone_on(later, se
 def test_the_finding_names_the_row_and_outlasts_a_restart(admin, topic, show, sqlite_url, bridge):
     def findings():
         found = admin.cluster().findings
-        return [one.sentence for one in found if one.code == "bridge_failing" and topic in one.sentence]
+        return [one for one in found if one.code == "bridge_failing" and topic in one.sentence]
 
     command = f"topic:{topic}", f"sql:{sqlite_url}", "--table", topic, "--group", topic
     show((1001, 5), ("A-17", 2))
     first = bridge(*command)
     wait_for(findings, PATIENCE)
     assert first.stop() == 0
-    assert "The row 'A-17' does not fit" in findings()[0]
+    (finding,) = findings()
+    assert finding.sentence.startswith(f"the bridge {topic} goes on, but table '{topic}' lacks 1 row")
+    assert "The row 'A-17' does not fit" in finding.sentence
+    assert not finding.unhealthy
     bridge(*command).wait_to_say("The row 'A-17' does not fit")
     show(("A-17", None))
     wait_for(lambda: not findings(), PATIENCE)

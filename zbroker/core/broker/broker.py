@@ -543,6 +543,7 @@ class Broker:
             self.health.facts.failing_parts = self.health.failing_parts.failing(now)
             self.health.facts.dropping_bridges = self.health.dropping_bridges.dropping(now)
             self.health.facts.failed_bridges = self.health.failed_bridges.causes(now)
+            self.health.facts.bridge_warnings = self.health.failed_bridges.warnings()
             self.health.facts.failed_views = self.health.failed_bridges.views()
             self.peers.late_drops = self.groups.late_drops.ages(now)
             if self.state == "serving":

@@ -15,6 +15,7 @@ from zbroker.data.queries.column_types import corrections
 from zbroker.data.queries.column_types.corrections import NUMBER, QueryType, has_column
 from zbroker.data.queries.column_types.pitfalls import Pitfalls
 from zbroker.data.queries.expressions import Expressions, column_of
+from zbroker.data.queries.pasted import quote_notes, without_semicolon
 from zbroker.data.queries.scope import Rows, Scope
 from zbroker.data.queries.sql_errors import first_line
 from zbroker.data.queries.statement import Node, TablePath, identifier, may_use, nodes_in, rename_table, syntax_nodes
@@ -101,6 +102,7 @@ class Catalog:
         expressions = Expressions(self.connection, parameters)
         nodes = syntax_nodes(self.connection, sql)
         pitfalls = Pitfalls(nodes, expressions, layouts)
+        yield from quote_notes(sql)
         yield from pitfalls.notes()
         for table, layout in layouts.items():
             # A sum or a mean shows its NaN, and is spared the scan.
@@ -154,7 +156,7 @@ class Catalog:
             yield f"{column} rounds {format_count(rounded, 'large integer')}; {VALUE} has their digits"
 
     def _bind(self, sql: str, parameters: Any) -> duckdb.DuckDBPyRelation:
-        result = self.connection.sql(sql, params=parameters)
+        result = self.connection.sql(without_semicolon(sql), params=parameters)
         _ = result.columns  # has DuckDB check all names now
         return result
 

@@ -28,6 +28,7 @@ from zbroker.data.queries.column_types.typed_rows import Input
 from zbroker.data.queries.expressions import CLOCK_NAMES, Expressions
 from zbroker.data.queries.joins import join_notes, names_of_others
 from zbroker.data.queries.names import check_syntax, explaining_columns, explaining_topics, listed, topics_by_path
+from zbroker.data.queries.pasted import without_semicolon
 from zbroker.data.queries.replaced_rows import has_repeated_updates, newest_files_have
 from zbroker.data.queries.scope import Rows, Scope
 from zbroker.data.queries.sql_errors import first_line, message_of
@@ -124,7 +125,7 @@ class QuerySession:
         live = self._live_topics(client)
         archived = [] if self._store is None else archived_topics(self._store)
         topics = sorted({*(live or ()), *archived})
-        if _SHOW_TABLES.fullmatch(sql):
+        if _SHOW_TABLES.fullmatch(without_semicolon(sql)):
             return self.connection.sql("select unnest(?::varchar[]) as name", params=[topics])
         with explaining_errors():
             paths = topics_by_path(self.connection, sql, topics)

@@ -30,7 +30,14 @@ class FailedBridges:
     def causes(self, now: int) -> dict[str, str]:
         """Returns the bridges' causes by name, and forgets old reports. Call it regularly."""
         self._latest = {key: (at, failure) for key, (at, failure) in self._latest.items() if now < at + UNHEARD_MS}
-        return {failure.name: failure.cause for failure in self._failures() if not failure.is_view}
+        return {failure.name: failure.cause for failure in self._bridges() if not failure.is_warning}
+
+    def warnings(self) -> dict[str, str]:
+        """Returns by name what the bridges that still work have left out, as of the last call of `causes`."""
+        return {failure.name: failure.cause for failure in self._bridges() if failure.is_warning}
+
+    def _bridges(self) -> list[BridgeFailure]:
+        return [failure for failure in self._failures() if not failure.is_view]
 
     def views(self) -> list[BridgeFailure]:
         """Returns one failure for each view, as of the last call of `causes`."""

@@ -55,7 +55,7 @@ def _rejected_key(part: FailingPart) -> Problem:
 
 
 def bridge_failing(facts: NodeFacts) -> Iterator[Problem]:
-    """Yields the bridges that have failed beside others, or that set aside most records, or any in their own topic."""
+    """Yields the bridges that have failed beside others, that set records aside, or that leave a view's rows out."""
     failed = facts.failed_bridges
     for name, cause in islice(failed.items(), NAMED_MAX):
         yield Problem(name, f"the bridge {name} has failed, while others of its file go on. The cause: {cause}")
@@ -73,6 +73,8 @@ def bridge_failing(facts: NodeFacts) -> Iterator[Problem]:
             "command once with --retry, which delivers those records",
             is_warning=bool(part.key),
         )
+    for name, cause in islice(facts.bridge_warnings.items(), NAMED_MAX):
+        yield Problem(name, f"the bridge {name} goes on, but {cause}", is_warning=True)
 
 
 def bridge_dropping(facts: NodeFacts) -> Iterator[Problem]:

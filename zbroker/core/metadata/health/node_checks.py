@@ -164,6 +164,7 @@ class NodeFacts(msgspec.Struct, kw_only=True):
         late_causes: for such apps, a dropped record and why it was late.
         apps_without_workers: the apps that were started by hand and have ended, while their input waits.
         failing_parts: the pipelines and bridges that do not do their job, sorted.
+        bridge_warnings: which rows of views the bridges have left out of their tables, by name.
         failed_bridges: why bridges have failed while others of their files go on, by name.
         failed_views: the views that do not follow their input, or may have wrong rows.
         dropping_bridges: the bridges that have dropped messages in the last hour, the most recent drop first.
@@ -210,6 +211,7 @@ class NodeFacts(msgspec.Struct, kw_only=True):
     apps_without_workers: list[str] = []
     failing_parts: list[FailingPart] = []
     dropping_bridges: list[DroppingBridge] = []
+    bridge_warnings: dict[str, str] = {}
     failed_bridges: dict[str, str] = {}
     failed_views: Sequence[BridgeFailure] = ()
     is_deployed: bool = False
