@@ -85,9 +85,9 @@ def starts(periods):
 
 
 @pytest.mark.parametrize(
-    ("time", "due"), [(15, [10]), (11, [0, 10]), (12, [10]), (17, [10]), (18, [10, 20]), (29, [20])]
+    ("time", "due"), [(15, [10]), (11, [0, 10]), (12, [10]), (17, [10]), (18, [10, 20]), (29, [20, 30]), (41, [30, 40])]
 )
-def test_a_record_touches_its_period_and_those_with_records_whose_margin_has_it(time, due):
+def test_a_record_touches_its_period_and_those_whose_margin_has_it(time, due):
     schedule = tens(2, 5, 15, 25)
     schedule.due.clear()
     schedule.touch(time, time)

@@ -10,7 +10,7 @@ from support.views import TODAY
 from zbroker import InvalidRequest
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.periods import Period
-from zbroker.data.views import feed, view
+from zbroker.data.views import feed, periods, runs, split_check, view
 from zbroker.formats.times import now_ms
 from zbroker.shared.topics import DAY, HOUR
 
@@ -37,10 +37,10 @@ def committed(site):
 @pytest.fixture
 def computed(monkeypatch):
     """The periods that views have run their SQL for."""
-    periods = []
-    compute = view.View._compute
-    monkeypatch.setattr(view.View, "_compute", lambda self, rows, one: (periods.append(one), compute(self, rows, one)))
-    return periods
+    found = []
+    compute = runs.Runs.compute
+    monkeypatch.setattr(runs.Runs, "compute", lambda self, rows, one: (found.append(one), compute(self, rows, one)))
+    return found
 
 
 def test_a_late_record_costs_one_run_and_no_record_costs_nothing(site, computed):
@@ -184,7 +184,7 @@ def test_sql_that_looks_beyond_its_period_is_refused(site, sql):
 
 
 def test_a_margin_that_turns_out_too_short_is_a_warning_until_the_gap_is_filled(site, monkeypatch):
-    monkeypatch.setattr(view, "RECHECK_S", 0)
+    monkeypatch.setattr(split_check, "RECHECK_S", 0)
     site.create()
     send_days(site, -4, -3)
     site.refresh(STEPS, each="day", margin=13 * HOUR)
@@ -306,7 +306,7 @@ def test_a_view_recovers_when_its_machines_clock_is_corrected(site, monkeypatch)
     running = site.start(DAILY, each="day", start="-3d")
     running.settle()
     with monkeypatch.context() as patch:
-        patch.setattr(view, "now_ms", lambda: now_ms() + 99 * DAY)
+        patch.setattr(periods, "now_ms", lambda: now_ms() + 99 * DAY)
         running.settle()
     send_days(site, -1)
     running.settle()

@@ -282,8 +282,7 @@ def test_a_typo_has_the_querys_message_and_leaves_no_topic(site, sql):
 @pytest.mark.parametrize(
     ("sql", "options", "message"),
     [
-        ("select n from T", {}, "several rows.*--key-field"),
-        ("select _key, n from T", {"key_fields": ("_key",)}, "two rows have the same _key"),
+        ("select _key, n from T", {"key_fields": ("_key",)}, "two rows have the same _key.*--key-field"),
         ("select n from T", {"key_fields": ("m",)}, "the result has the columns n"),
         ("select range from T, range(99)", {"key_fields": ("range",)}, "more than 50 rows"),
         ("select sum(hash(range)) from T, range(1000000000000)", {}, "stopped after"),

@@ -16,7 +16,8 @@ from zbroker.data.archive.coverage import Gap, Log, cover, may_have_holes
 from zbroker.data.archive.files import DataFile
 from zbroker.data.archive.folders import TopicFiles
 from zbroker.data.archive.gaps import NEIGHBOURS, FileGaps
-from zbroker.data.archive.log_reader import LogReader
+from zbroker.data.archive.log_reader import LogReader, append_time_at
+from zbroker.formats.times import now_ms
 
 
 class LivePartition(FileGaps):
@@ -96,7 +97,18 @@ class LivePartition(FileGaps):
     def complete_from(self) -> int:
         """Returns the time from which neither the files nor the log have lost a record."""
         lost = [gap for gap in self.gaps if gap.reason in ("expired", "no_file", "not_archived")]
-        return max((min(self._newest_in(gap), LATEST - 1) + 1 for gap in lost), default=EARLIEST)
+        if not lost:
+            return EARLIEST
+        newest = max(map(self._newest_in, lost))
+        return (self._after_all_gaps() if newest == LATEST else newest) + 1
+
+    def _after_all_gaps(self) -> int:
+        """Returns a time by which all missing records had arrived, as the last records of a deleted topic."""
+        history = self.history
+        if history.lineage.is_restored:  # its records keep their arrivals, which may be older than the gap
+            return now_ms()
+        behind_files, _ = self._in_log[-1]
+        return append_time_at(self._client, history.topic, history.partition, behind_files.start) or now_ms()
 
     def _find_log(self) -> Log:
         history = self.history

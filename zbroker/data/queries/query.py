@@ -57,7 +57,8 @@ def query(
             archive.
         start: include only records at or after this time: a `datetime` (local time if naive), a `timedelta` (that long
             ago), or a string in the format of the `--from` flag, such as `"-1h"` or `"2026-03-03"`. A string is
-            interpreted in `time_zone`.
+            interpreted in `time_zone`. After a duration, records more than a year ahead are left out with a warning,
+            unless you pass `until`.
         until: include only records before this time, given in the same way.
         all_versions: include replaced records. By default, a query sees the newest record of each key of a compacted
             topic, and the newest version of each window's result.
@@ -93,9 +94,11 @@ def query(
         limit = None if memory is None else parse_size(memory)
     except ValueError as problem:
         raise InvalidRequest(str(problem)) from None
+    since = _timestamp("start", start, time_zone)
+    is_recent = isinstance(start, timedelta) or (isinstance(start, str) and start.startswith("-"))
     session = QuerySession(
         location or None,
-        Selection(_timestamp("start", start, time_zone), _timestamp("until", until, time_zone), all_versions, verify),
+        Selection(since, _timestamp("until", until, time_zone), all_versions, verify, is_recent),
         time_zone=time_zone,
         memory=limit,
         note=lambda note: logging.getLogger("zbroker").warning("%s", note),

@@ -28,6 +28,7 @@ from zbroker.data.queries.checked_files import CheckedFiles
 from zbroker.data.queries.corrections import has_column, may_add_misfits
 from zbroker.data.queries.expressions import CLOCK_NAMES, Expressions
 from zbroker.data.queries.joins import join_notes, names_of_others
+from zbroker.data.queries.left_out import AHEAD_MAX_MS, describe_far_ahead
 from zbroker.data.queries.names import check_syntax, explaining_columns, explaining_topics, listed, topics_by_path
 from zbroker.data.queries.replaced_rows import has_repeated_updates, newest_files_have
 from zbroker.data.queries.scope import Rows, Scope
@@ -47,11 +48,12 @@ from zbroker.data.queries.topic_table import (
     describe_outage,
     load_tables,
 )
-from zbroker.data.queries.views import needed_files, select_records, with_arrival_if_named
+from zbroker.data.queries.views import needed_files, of_period, select_records, with_arrival_if_named
 from zbroker.data.queries.zone_names import set_named_zone
 from zbroker.errors import InvalidRequest, ZBrokerError
 from zbroker.formats.record_json import VALUE
 from zbroker.formats.row_versions import UPDATE_HEADER
+from zbroker.formats.times import now_ms
 from zbroker.shared.schemas.foreign_values import ADVICE
 
 MEMORY_BYTES = 512 << 20
@@ -195,6 +197,8 @@ class QuerySession:
         files = self._files_of(topic)
         table = self._tables[topic]
         rows = select_records(self.connection, self._checked_files, table, files, self._selection, period)
+        if self._selection.is_recent and self._selection.until is None:
+            rows = self._without_far_ahead(topic, rows)
         rows = with_arrival_if_named(rows, table.layout, sql)
         if not (may_use(sql, parts_column.column_name(table.layout)) or uses_positions(self._nodes)):
             return rows  # which spares a look into each file
@@ -208,6 +212,12 @@ class QuerySession:
         if found or parts_column.is_named(sql, table.layout):
             return parts_column.with_parts(rows, table.layout)
         return rows
+
+    def _without_far_ahead(self, topic: str, rows: str) -> str:
+        until = now_ms() + AHEAD_MAX_MS
+        if note := describe_far_ahead(self.connection, topic, self._scopes[topic].narrowed(rows), until):
+            self._note(note)
+        return of_period(rows, Period(until=until))
 
     def _queried_rows(self, topic: str) -> Rows:
         return self._scopes[topic].narrowed(self._views[topic].rows)

@@ -63,12 +63,14 @@ class Selection:
         since, until: timestamps in ms; `until` is not included.
         all_versions: whether a query also sees replaced records: a compacted key's, and a row's.
         verify: whether all of the archive's files are checked first, and not only the parts that the query reads.
+        is_recent: whether `since` was given as a duration. Without `until`, the query then ends a year ahead.
     """
 
     since: int | None = None
     until: int | None = None
     all_versions: bool = False
     verify: bool = False
+    is_recent: bool = False
 
     @property
     def period(self) -> Period:

@@ -7,8 +7,10 @@
 | `cache`, `topic_copy`, `archived` | the disposable database, a topic's table in it, and an archive's records |
 | `feed`, `feeds` | keeps one copy up to date; all copies of a process, and the wait for new records |
 | `live_query`, `calendar` | a query over the copies; its hours, days, weeks and months |
-| `result`, `split_check` | a run's rows with their keys; the check that periods equal the plain query |
-| `output`, `progress` | the view's topic; its group's offsets and its note |
+| `periods`, `late_records` | what a view sees, and which periods are due or final; the records that it never counts |
+| `runs`, `result` | runs the SQL for a period; a run's rows with their keys |
+| `split_check`, `running_totals` | the check that periods equal the plain query; its stand-in for a single period |
+| `writer`, `output`, `progress` | who writes the view; its topic; its group's offsets and its note |
 | `final_rows` | which rows stay after a restore of the input; pure |
 | `view`, `worker`, `findings` | one view's steps; the loop over all views; what the nodes are told |
 | `follow` | `zbroker query --follow` |

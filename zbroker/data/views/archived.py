@@ -52,6 +52,7 @@ def copy_archived(
     *,
     raw: bool,
     note: Callable[[str], None],
+    on_progress: Callable[[], None],
 ) -> Archived:
     """Returns a copy with a topic's records from a time on. The cache reads no files, so another database does."""
     files = TopicArchive(open_archive(location), topic.name)
@@ -63,7 +64,7 @@ def copy_archived(
         explaining_errors(),
     ):
         scope = Scope([], topic.name, Expressions(connection), is_fetched_now=True)
-        loader = TableLoader(topic.name, client, files, selection, scope, Path(folder), lambda *_progress: None)
+        loader = TableLoader(topic.name, client, files, selection, scope, Path(folder), lambda *_: on_progress())
         [table] = load_tables(client, [loader])
         if not table.is_live:  # a part of a period must not replace its rows
             raise NotReady(f"the cluster does not answer for all partitions of {topic.name}")
@@ -79,6 +80,7 @@ def copy_archived(
             for batch in connection.sql(rows).to_arrow_reader(ROWS_AT_ONCE):
                 part = pa.Table.from_batches([batch])
                 copy.add_table(part.cast(table.layout.schema(raw=True)))
+                on_progress()
         except BaseException:
             copy.drop()
             raise

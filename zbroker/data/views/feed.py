@@ -41,11 +41,13 @@ class Need(NamedTuple):
         since: its oldest timestamp.
         urgent: the timestamps that should not wait for a backlog.
         raw: whether it may use the records' exact bytes.
+        kept: the timestamps whose records it goes on seeing after the topic has deleted them.
     """
 
     since: int = EARLIEST
     urgent: Period | None = None
     raw: bool = False
+    kept: Period | None = None
 
 
 @dataclass
@@ -55,11 +57,13 @@ class Reader:
     Attributes:
         spans: by quarter of an hour, the times of the rows that have changed since the query has taken them.
         is_reset: whether the copy was begun again meanwhile.
+        on_progress: is called after each piece of a long read.
     """
 
     need: Need = field(default_factory=Need)
     spans: dict[int, Span] = field(default_factory=dict)
     is_reset: bool = False
+    on_progress: Callable[[], None] = field(default=lambda: None)
 
     def add(self, spans: list[Span]) -> None:
         """Notes changed rows."""
@@ -72,9 +76,11 @@ class Reader:
 class _Partition:
     """
     Attributes:
-        start: the copy has no earlier record from the log.
+        start: the copy has no earlier record from the log, apart from those of `Need.kept`.
         end: where the committed records ended at the last look.
         ahead: the copy has the urgent period's records up to this offset.
+        missing_end: the offset behind the last record that the copy has removed or has never had.
+        pruned_for: the start and the kept period for which deleted records were last removed.
     """
 
     log: LogReader
@@ -82,6 +88,8 @@ class _Partition:
     end: int
     generation: int = 1
     ahead: int = 0
+    missing_end: int = 0
+    pruned_for: tuple[int, Period] | None = None
 
 
 class _CopyIsWrong(Exception):
@@ -99,6 +107,7 @@ class Feed:
         copy: None before the first `read`.
         complete: the timestamps of which the copy has every record that existed at the last `read`.
         floor: the time from which the topic has lost no record.
+        copy_floor: the time from which the copy has every record, since it keeps some that the topic has lost.
     """
 
     def __init__(
@@ -108,7 +117,7 @@ class Feed:
         self.archive = archive
         self.copy: TopicCopy | None = None
         self.complete = NEVER
-        self.floor = EARLIEST
+        self.floor = self.copy_floor = EARLIEST
         self._cache = cache
         self._client = client
         self._note = note
@@ -131,6 +140,11 @@ class Feed:
     def starts(self) -> dict[int, int]:
         """By partition, the first offset that was still there to be copied."""
         return {number: partition.start for number, partition in self._partitions.items()}
+
+    @property
+    def missing_ends(self) -> dict[int, int]:
+        """By partition, the offset behind the last record that the copy has removed or has never had."""
+        return {number: partition.missing_end for number, partition in self._partitions.items()}
 
     def add_reader(self) -> Reader:
         """Returns a new reader, for which all records count as changed."""
@@ -180,11 +194,15 @@ class Feed:
     def _need(self) -> Need:
         needs = [reader.need for reader in self._readers]
         raw = any(need.raw for need in needs)
+        kept = _spanning([need.kept for need in needs if need.kept])
         if self._has_removable_rows or self.topic.settings["cleanup"] != "delete":
-            return Need(raw=raw)  # a record of any time may replace a row
-        periods = [need.urgent for need in needs if need.urgent]
-        urgent = Period(min(one.since for one in periods), max(one.until for one in periods)) if periods else None
-        return Need(min(need.since for need in needs), urgent, raw)
+            return Need(raw=raw, kept=kept)  # a record of any time may replace a row
+        urgent = _spanning([need.urgent for need in needs if need.urgent])
+        return Need(min(need.since for need in needs), urgent, raw, kept)
+
+    def _report_progress(self) -> None:
+        for reader in self._readers:
+            reader.on_progress()
 
     def _read(self) -> None:
         need = self._need()
@@ -205,7 +223,8 @@ class Feed:
         for (_, number), ends in list_ends(self._client, [topic]).items():
             if isinstance(ends, ZBrokerError):
                 raise ends
-            self._follow_ends(copy, number, ends)
+            self._follow_ends(number, ends)
+            self._remove_deleted(copy, number, need.kept)
         is_complete = self._copy_slice(copy)
         was_first_load = self._is_first_load
         if is_complete and was_first_load:
@@ -227,8 +246,16 @@ class Feed:
             self.copy = TopicCopy(self._cache, self.topic, raw=need.raw)
             return self.copy
         self.copy, ends, self.floor = copy_archived(
-            self._cache, self._client, self.topic, self.archive, need.since, raw=need.raw, note=self._note
+            self._cache,
+            self._client,
+            self.topic,
+            self.archive,
+            need.since,
+            raw=need.raw,
+            note=self._note,
+            on_progress=self._report_progress,
         )
+        self.copy_floor = self.floor
         for number, (end, generation) in ends.items():
             self._partitions[number] = _Partition(self._open_log(number, end), 0, end, generation)
         return self.copy
@@ -236,7 +263,7 @@ class Feed:
     def _discard(self) -> None:
         copy = self.copy
         self.copy = None
-        self.floor = EARLIEST
+        self.floor = self.copy_floor = EARLIEST
         self._partitions = {}
         self._is_first_load = True
         for reader in self._readers:
@@ -252,34 +279,49 @@ class Feed:
 
         return LogReader(self._client, self.topic, number, offset, note_damage, period=period)
 
-    def _follow_ends(self, copy: TopicCopy, number: int, ends: messages.ListOffsetsReply) -> None:
+    def _follow_ends(self, number: int, ends: messages.ListOffsetsReply) -> None:
         """Takes note of where a partition's log starts and ends now."""
         start = ends.log_start_offset
         if number not in self._partitions:
             since = self._copied.since
             first = PartitionHistory(self._client, self.topic, number).first_newer(since - 1) if since > 0 else 0
             first = min(max(first, start), ends.high_watermark)
-            self._raise_floor(number, ends)
-            self._partitions[number] = _Partition(self._open_log(number, first), first, first)
+            self._raise_floor(number, ends, is_copied=False)
+            self._partitions[number] = _Partition(self._open_log(number, first), first, first, missing_end=first)
         partition = self._partitions[number]
         if ends.offset < partition.log.offset or (self.archive and start > partition.log.offset):
             raise _CopyIsWrong
         partition.end = ends.high_watermark
         if start > partition.start and not self.archive:
-            self._raise_floor(number, ends)
-            copy.remove_offsets(number, partition.generation, range(start))
+            is_copied = start <= partition.log.offset
+            self._raise_floor(number, ends, is_copied=is_copied)
             partition.start = start
-            if start > partition.log.offset:
+            if not is_copied:
                 partition.log = self._open_log(number, start)
+                partition.missing_end = start
 
-    def _raise_floor(self, number: int, ends: messages.ListOffsetsReply) -> None:
+    def _remove_deleted(self, copy: TopicCopy, number: int, kept: Period | None) -> None:
+        """Removes the records that the topic has deleted, unless a query keeps them."""
+        partition = self._partitions[number]
+        wanted = (partition.start, kept or NEVER)
+        if not partition.start or partition.pruned_for == wanted:
+            return
+        removed_end = copy.remove_deleted(number, partition.generation, *wanted)
+        partition.missing_end = max(partition.missing_end, removed_end)
+        partition.pruned_for = wanted
+        self.copy_floor = max(self.copy_floor, min(self.floor, kept.since if kept else LATEST))
+
+    def _raise_floor(self, number: int, ends: messages.ListOffsetsReply, *, is_copied: bool) -> None:
         if not ends.log_start_offset:
             return
         newest = ends.removed_until
         if newest is None:
             find = partial(find_newest_before, self.topic, number, ends.log_start_offset)
             newest = run_operation(self._client, find)
-        self.floor = max(self.floor, now_ms() if newest == LATEST else newest + 1)
+        floor = now_ms() if newest == LATEST else newest + 1
+        self.floor = max(self.floor, floor)
+        if not is_copied:
+            self.copy_floor = max(self.copy_floor, floor)
 
     def _copy_slice(self, copy: TopicCopy) -> bool:
         """Copies records for a short while, and returns whether that has reached all ends."""
@@ -309,6 +351,7 @@ class Feed:
             copy.remove_offsets(number, partition.generation, range(first, log.offset))
         for records in pieces:
             copy.add(records, partition.generation)
+        self._report_progress()
 
     def _fetch_ahead(self, copy: TopicCopy, urgent: Period) -> None:
         if urgent != self._copied.urgent:
@@ -320,6 +363,7 @@ class Feed:
                 partition.ahead = records[-1].offset + 1
                 if selected := urgent.select(records):
                     copy.add(selected, partition.generation)
+                self._report_progress()
             partition.ahead = log.offset
             if log.offset < partition.end:
                 raise NotReady(f"{self.topic.name}/{number} cannot be read from offset {log.offset} yet")
@@ -349,3 +393,7 @@ class Feed:
                 self._misfits_max[column] = max(2 * count, values)
                 is_wrong |= count >= values
         return is_wrong
+
+
+def _spanning(periods: list[Period]) -> Period | None:
+    return Period(min(one.since for one in periods), max(one.until for one in periods)) if periods else None

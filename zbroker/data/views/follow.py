@@ -9,13 +9,13 @@ from collections.abc import Callable, Iterator
 import duckdb
 
 from zbroker.client.cluster_wait import is_cluster_away
-from zbroker.client.periods import ALWAYS, EARLIEST, LATEST, Period
+from zbroker.client.periods import ALWAYS
 from zbroker.data.queries.expressions import may_read_clock
 from zbroker.data.queries.session import explaining_errors
 from zbroker.data.queries.statement import identifier
 from zbroker.data.views.definition import Definition
 from zbroker.data.views.feeds import LOOK_S, Feeds
-from zbroker.data.views.live_query import InputIsEmpty, LiveQuery
+from zbroker.data.views.live_query import InputIsEmpty, LiveQuery, visible_at
 from zbroker.data.views.schedule import CLOCK_S, rest_after, retry_pause
 from zbroker.errors import ZBrokerError
 from zbroker.formats.times import now_ms
@@ -76,9 +76,9 @@ class Follower:
     def _run_if_due(self) -> tuple[duckdb.DuckDBPyRelation, object] | None:
         """Returns the result and its fingerprint, or None if the result cannot have changed."""
         query = self._query
-        since = self._definition.since(now_ms())
+        visible = visible_at(self._definition, now_ms())
         for name in query.inputs:
-            query.ask(name, since)
+            query.ask(name, visible.since)
         for feed in query.feeds:
             self._feeds.read(feed)
         readers = [reader for _, reader in query.inputs.values()]
@@ -89,7 +89,7 @@ class Follower:
             reader.spans.clear()
             reader.is_reset = False
         self._ran_at = time.monotonic()
-        result = query.bind(list(query.inputs) if since > EARLIEST else [], Period(since, LATEST), afresh=True)
+        result = query.bind(list(query.inputs) if visible != ALWAYS else [], visible, afresh=True)
         self._waits_for = ""
         return self._stored(result)
 

@@ -1,44 +1,122 @@
-"""Sums up the records that have arrived for final periods, for the log and for the finding `view_failing`. Pure."""
+"""Finds the records that a view with `--each` will never count, for the log and for the finding `view_failing`."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import NamedTuple
+import time
+from collections.abc import Iterable
 
-from zbroker.base.text import format_count
+from zbroker.base.log_limits import LogLimiter
+from zbroker.client.periods import EARLIEST
+from zbroker.data.queries.left_out import LeftOut
+from zbroker.data.views.calendar import Calendar
+from zbroker.data.views.definition import Definition
+from zbroker.data.views.feed import Feed
+from zbroker.data.views.periods import Periods
+from zbroker.data.views.progress import Offsets, Progress, offsets_of
 
-KEYS_SHOWN = 5
-KEY_LENGTH_SHOWN = 40
+LATE_LOG_S = 60.0
+"""How often late records are logged."""
+LOSS_SHOWN_S = 86_400.0
 
 
-class LateRecords(NamedTuple):
-    """Some ignored records of one topic.
+class Losses:
+    """The late and the lost records of one view."""
 
-    Attributes:
-        oldest, newest: their timestamps.
-        keys: the first of their keys in alphabetical order, one more than are shown.
-    """
+    def __init__(self, definition: Definition, periods: Periods, progress: Progress) -> None:
+        self._definition = definition
+        self._periods = periods
+        self._progress = progress
+        self._counted: Offsets = {}
+        """The records below these offsets are in the rows, or have been counted as late."""
+        self._may_have_late_records = False
+        self._has_unreported_records = False
+        self._late: dict[str, LeftOut] = {}
+        """By topic, since the last day without a late record."""
+        self._late_log = LogLimiter(LATE_LOG_S)
+        self._reported_floors: dict[str, int] = {}
+        self._found: dict[str, tuple[float, str]] = {}
+        """For each kind of loss: when the view last found it, and its sentence."""
 
-    number: int
-    oldest: int
-    newest: int
-    keys: list[str]
+    @property
+    def is_counting(self) -> bool:
+        """Whether `resume` has been called."""
+        return bool(self._counted)
 
-    def plus(self, other: LateRecords) -> LateRecords:
-        """Returns the records of both."""
-        return LateRecords(
-            self.number + other.number,
-            min(self.oldest, other.oldest),
-            max(self.newest, other.newest),
-            sorted({*self.keys, *other.keys})[: KEYS_SHOWN + 1],
-        )
+    def describe(self) -> str:
+        """Returns the losses of the last day; empty without any."""
+        return "; ".join(self._recent().values())
 
-    def describe(self, topic: str, describe_time: Callable[[int], str]) -> str:
-        """Returns the records' number, times and keys.
+    def resume(self, inputs: Iterable[Feed], restored: Iterable[Feed]) -> None:
+        """Takes over how far the last worker has counted."""
+        # The offsets in a restored topic are those of the backup, and the view may have counted later records.
+        self._counted = offsets_of(inputs) | self._progress.committed | offsets_of(restored)
 
-        >>> LateRecords(2, 5, 7, ["m08"]).describe("meters", str)
-        '2 late records of meters (5 to 7; m08)'
-        """
-        times = " to ".join(dict.fromkeys(map(describe_time, (self.oldest, self.newest))))
-        keys = ", ".join(self.keys[:KEYS_SHOWN]) + (" and other keys" if len(self.keys) > KEYS_SHOWN else "")
-        return f"{format_count(self.number, 'late record')} of {topic} ({'; '.join(filter(None, (times, keys)))})"
+    def expect_late_records(self) -> None:
+        """Has the next `find` search the new records."""
+        self._may_have_late_records = True
+
+    def note_done(self, inputs: Iterable[Feed]) -> None:
+        """Notes the records that are in the rows, so that they are not late when their period becomes final."""
+        done = self._progress.done
+        ends = offsets_of(inputs)
+        self._counted = {place: max(self._counted.get(place, end), done[place]) for place, end in ends.items()}
+
+    def find(self) -> None:
+        """Looks for new losses. The copies must be complete."""
+        calendar = self._periods.calendar
+        open_from = self._periods.schedule.open_from()
+        if calendar is None or open_from == EARLIEST:
+            return
+        for feed in self._periods.split_feeds:
+            self._find_expired(feed, calendar, open_from)
+            self._find_incomplete_period(feed, calendar, open_from)
+            if self._may_have_late_records:
+                self._count_late(feed, open_from)
+        self._may_have_late_records = False
+        if self._has_unreported_records and self._late_log.admits(now=time.monotonic()):
+            self._has_unreported_records = False
+            ignored = [late.describe("late record", name, calendar.describe) for name, late in self._late.items()]
+            reason = f"the rows before {calendar.describe(open_from)} are final"
+            self._note("late", f"ignored {' and '.join(ignored)}, because {reason}")
+
+    def _find_expired(self, feed: Feed, calendar: Calendar, open_from: int) -> None:
+        progress = self._progress
+        ends = {place: feed.missing_ends[place[2]] for place in offsets_of([feed])}
+        if lost := {place: end for place, end in ends.items() if progress.done.get(place, end) < end}:
+            progress.done |= lost
+            first = calendar.describe(progress.refreshed_at) if progress.refreshed_at else "its start"
+            self._note(
+                "expired",
+                f"records of {feed.topic.name} expired or passed --from before the view had counted them, so rows "
+                f"before {calendar.describe(open_from)} may be incomplete; the view was last up to date at {first}",
+            )
+
+    def _find_incomplete_period(self, feed: Feed, calendar: Calendar, open_from: int) -> None:
+        """Notes that the present period, which is never final, is computed without some of its records."""
+        name = feed.topic.name
+        if feed.copy_floor > open_from - self._definition.margin and feed.copy_floor != self._reported_floors.get(name):
+            self._reported_floors[name] = feed.copy_floor
+            self._note(
+                "incomplete",
+                f"{name} has lost records from up to {calendar.describe(feed.copy_floor - 1)}, so the rows of the "
+                f"{self._definition.each} from {calendar.describe(open_from)} count only the kept records",
+            )
+
+    def _count_late(self, feed: Feed, open_from: int) -> None:
+        assert feed.copy is not None
+        ends = offsets_of([feed])
+        starts = {place[2]: self._counted.get(place, end) for place, end in ends.items()}
+        self._counted |= ends
+        if (late := feed.copy.find_older(open_from, starts)) is None:
+            return
+        if "late" not in self._recent() and not self._has_unreported_records:
+            self._late.clear()
+        earlier = self._late.get(feed.topic.name)
+        self._late[feed.topic.name] = late if earlier is None else earlier.plus(late)
+        self._has_unreported_records = True
+
+    def _note(self, kind: str, sentence: str) -> None:
+        self._found[kind] = (time.monotonic(), sentence)
+
+    def _recent(self) -> dict[str, str]:
+        return {kind: text for kind, (at, text) in self._found.items() if time.monotonic() < at + LOSS_SHOWN_S}

@@ -8,20 +8,30 @@ from collections.abc import Callable, Collection
 import duckdb
 
 from zbroker.base.log_limits import LogLimiter
-from zbroker.client.periods import ALWAYS, Period
+from zbroker.client.periods import ALWAYS, LATEST, Period
 from zbroker.data.archive.columns import RAW_COLUMNS
 from zbroker.data.archive.conversion import NO_COLUMN, describe_misfits
 from zbroker.data.queries import parts_column
 from zbroker.data.queries.binding import Binder, Input
 from zbroker.data.queries.catalog import Catalog
 from zbroker.data.queries.expressions import Expressions
+from zbroker.data.queries.left_out import AHEAD_MAX_MS, describe_far_ahead
 from zbroker.data.queries.names import check_syntax, explaining_columns, topics_by_path, unknown_topic
-from zbroker.data.queries.scope import Scope
+from zbroker.data.queries.scope import Rows, Scope
 from zbroker.data.queries.session import explaining_errors
 from zbroker.data.queries.sql_errors import may_lack_column
-from zbroker.data.queries.statement import TablePath, identifier, may_use, syntax_nodes, uses_positions
+from zbroker.data.queries.statement import (
+    Node,
+    TablePath,
+    identifier,
+    may_use,
+    syntax_nodes,
+    syntax_tree,
+    uses_positions,
+)
 from zbroker.data.queries.views import time_literal, with_arrival_if_named
 from zbroker.data.queries.zone_names import set_named_zone
+from zbroker.data.views.definition import Definition
 from zbroker.data.views.feed import NEVER, Feed, Need, Reader
 from zbroker.data.views.feeds import Feeds
 from zbroker.data.views.topic_copy import TopicCopy
@@ -34,6 +44,11 @@ _TIME_MAX = 10**15
 
 class InputIsEmpty(Exception):
     """The SQL needs columns, and a topic has no record yet from which it could have any."""
+
+
+def visible_at(definition: Definition, now: int) -> Period:
+    """Returns the timestamps that `--from` leaves at some time."""
+    return Period(definition.since(now), now + AHEAD_MAX_MS if definition.has_moving_start else LATEST)
 
 
 class LiveQuery:
@@ -69,6 +84,10 @@ class LiveQuery:
         """The feeds of the query's topics."""
         return [feed for feed, _ in self.inputs.values()]
 
+    def outermost_node(self) -> Node | None:
+        """Returns the root of the query's syntax tree; None if DuckDB shows no tree."""
+        return syntax_tree(self.connection, self._sql)["statements"][0]["node"] if self.nodes else None
+
     def topics_among(self, names: list[str]) -> dict[TablePath, str | None]:
         """Returns the topic for each table that the SQL reads, as far as it has one of these names."""
         with explaining_errors():
@@ -102,9 +121,11 @@ class LiveQuery:
         while self.inputs:
             self._feeds.close(*self.inputs.popitem()[1])
 
-    def ask(self, name: str, since: int = ALWAYS.since, urgent: Period | None = None) -> None:
+    def ask(
+        self, name: str, since: int = ALWAYS.since, urgent: Period | None = None, kept: Period | None = None
+    ) -> None:
         """Says which records of a topic the next runs need."""
-        self.inputs[name][1].need = Need(since, urgent, self._uses_raw)
+        self.inputs[name][1].need = Need(since, urgent, self._uses_raw, kept)
 
     def complete(self) -> Period:
         """Returns the timestamps of which all copies have all records."""
@@ -127,7 +148,7 @@ class LiveQuery:
 
         Args:
             limited: the topics to which `limit` applies.
-            period: the timestamps whose values decide the types.
+            period: the timestamps whose values decide the types. Later records get a note.
             afresh: choose the types again, even if no record has brought a new kind of value.
 
         Raises:
@@ -147,6 +168,8 @@ class LiveQuery:
                     raise InputIsEmpty(f"waiting for the first records of {', '.join(empty)}") from error
                 raise
             self._shape = shape
+        for name in limited:
+            self._note_far_ahead(name, copies[name], period.until)
         return self._result
 
     def _bind(
@@ -154,7 +177,9 @@ class LiveQuery:
     ) -> duckdb.DuckDBPyRelation:
         expressions = Expressions(self.connection)
         tables = {name: copy.table for name, copy in copies.items()}
-        inputs = {name: Input(copy.table, self._rows(copy, name in limited), ALWAYS) for name, copy in copies.items()}
+        inputs = {
+            name: Input(copy.table, self._rows(name, copy, name in limited), ALWAYS) for name, copy in copies.items()
+        }
         binder = Binder(self._catalog, expressions, self._paths, inputs)
         with explaining_errors():
             if not self.nodes:
@@ -169,9 +194,10 @@ class LiveQuery:
                     self._note_misfits(copy)
         return result
 
-    def _rows(self, copy: TopicCopy, is_limited: bool) -> str:
+    def _rows(self, name: str, copy: TopicCopy, is_limited: bool) -> str:
         layout = copy.table.layout
-        rows = f"select * from ({copy.rows()}) where {_LIMITS}" if is_limited else copy.rows()
+        rows = copy.rows(with_deleted=self.inputs[name][1].need.kept is not None)
+        rows = f"select * from ({rows}) where {_LIMITS}" if is_limited else rows
         rows = with_arrival_if_named(rows, layout, self._sql)
         if copy.has_parts or parts_column.is_named(self._sql, layout):
             return parts_column.with_parts(rows, layout)
@@ -182,6 +208,10 @@ class LiveQuery:
         sql = "select type_name from duckdb_types() where starts_with(type_name, '__pivot_enum')"
         for (name,) in self.connection.execute(sql).fetchall():
             self.connection.execute(f"drop type if exists {identifier(name)}")
+
+    def _note_far_ahead(self, name: str, copy: TopicCopy, until: int) -> None:
+        if copy.newest >= until and (note := describe_far_ahead(self.connection, name, Rows(copy.rows(), {}), until)):
+            self._note(note)
 
     def _note_misfits(self, copy: TopicCopy) -> None:
         for column, count in sorted(copy.misfits.items()):

@@ -6,6 +6,7 @@ The worker knows a hash of each row that is not final, and writes only what diff
 from __future__ import annotations
 
 import contextlib
+import re
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
@@ -20,10 +21,11 @@ from zbroker.client.producer.producer import Producer
 from zbroker.client.records import Headers, Record
 from zbroker.data.archive.log_reader import LogReader
 from zbroker.data.queries.json_rows import with_quoted_nan
-from zbroker.data.queries.statement import literal
+from zbroker.data.queries.statement import identifier, literal
 from zbroker.data.views.cache import Cache
-from zbroker.data.views.result import within
+from zbroker.data.views.result import FRESH, NUMBERED, Rows, with_hashes, within
 from zbroker.errors import InvalidRequest, NotReady, TopicExists, ZBrokerError
+from zbroker.formats.decimals import headers_for_fields
 from zbroker.formats.row_versions import (
     KEYS,
     NO_PERIODS,
@@ -40,6 +42,11 @@ TRANSACTION_MAX_S = 120.0
 ROWS_AT_ONCE = 10_000
 SETTLE_POLL_S = 0.02
 
+NewProducer = Callable[[], Producer]
+
+_CHANGES = identifier("zbroker changes")
+_RECORDS = "zbroker loaded records"
+_ROW_TIME = re.compile(r"-?[0-9]{1,18}")
 _TIMESTAMPS = range(LIKELY_SECONDS.stop, TIMESTAMP_MAX + 1)
 """Producers refuse some earlier timestamps, which a device whose clock was never set may cause."""
 _LOADED = {
@@ -77,12 +84,14 @@ class Output:
         client: BatchClient,
         topic: messages.Topic,
         layout: str,
+        on_progress: Callable[[], None],
     ) -> None:
         self.topic = topic
         self.layout = layout
         self.written = 0
         self._connection = connection
         self._client = client
+        self._on_progress = on_progress
         self._producer: Producer | None = None
         self._shown = cache.new_table_name()
         self._loaded = cache.new_table_name()
@@ -92,7 +101,7 @@ class Output:
         connection.execute(f"create table {self._shown} ({columns})")
         connection.execute(f"create table {self._loaded} ({columns}, layout varchar, part int, arrival int8)")
 
-    def take_over(self, new_producer: Callable[[], Producer], since: int, open_from: int) -> None:
+    def take_over(self, new_producer: NewProducer, since: int, open_from: int) -> None:
         """Fences the earlier worker, and reads the rows from a time on. Earlier rows are read when they are needed.
 
         Args:
@@ -119,24 +128,31 @@ class Output:
         with contextlib.suppress(duckdb.Error):
             self._connection.execute(f"drop table {self._shown}; drop table {self._loaded}")
 
-    def write(self, table: str, period: Period, open_from: int, headers: Headers) -> None:
-        """Makes a period's rows equal those in a temporary table, in one transaction. New rows also get `headers`."""
+    def write(self, rows: Rows, period: Period, open_from: int, kept_below: int) -> None:
+        """Makes a period's rows equal those in `FRESH` in one transaction, and drops that table.
+
+        Args:
+            kept_below: no row is deleted that an earlier turn wrote below this offset.
+        """
         if period.since < self._known_from:
             self._read_back_to(min(open_from, period.since), open_from)
         connection = self._connection
+        shown = f"from {self._shown} where {within(period)}"
         connection.execute(f"""
-            create or replace temp table changes as
+            create or replace temp table {_CHANGES} as
             select key, coalesce(new.time, old.time) as time, new.value, new.hash
-            from (select *, md5_number(value) as hash from {table} where {within(period)}) new
-            full join (from {self._shown} where {within(period)}) old using (key)
-            where new.hash is distinct from old.hash
+            from ({with_hashes(connection, rows, period, shown)}) new full join ({shown}) old using (key)
+            where new.hash is distinct from old.hash and (new.hash is null and old.place < {kept_below}) is not true;
+            drop table {FRESH};
+            drop table if exists {NUMBERED}
         """)
-        if self._send(f"select key, time, value, {literal(self.layout)} from changes order by time, key", headers):
+        changes = f"select key, time, value, {literal(self.layout)} from {_CHANGES} order by time, key"
+        if self._send(changes, headers_for_fields(rows.decimals)):
             connection.execute(f"""
-                delete from {self._shown} where {within(period)} and key in (select key from changes);
-                insert into {self._shown} select key, time, hash, null from changes where value is not null
+                delete from {self._shown} where {within(period)} and key in (select key from {_CHANGES});
+                insert into {self._shown} select key, time, hash, null from {_CHANGES} where value is not null
             """)
-        connection.execute("drop table changes")
+        connection.execute(f"drop table {_CHANGES}")
 
     def delete_outside(self, periods: Sequence[Period], first_offset: int, open_from: int) -> None:
         """Deletes the rows outside some periods that are not final, and that earlier turns wrote from an offset on."""
@@ -144,16 +160,16 @@ class Output:
             self._read_back_to(open_from, open_from)
         self._connection.execute(
             f"""
-            create or replace temp table changes as
+            create or replace temp table {_CHANGES} as
             select key, time from {self._shown}
             anti join (select unnest(?::int8[]) as since, unnest(?::int8[]) as until) on time >= since and time < until
             where place >= {first_offset}
             """,
             [[period.since for period in periods], [period.until for period in periods]],
         )
-        self._send(f"select key, time, null, {literal(self.layout)} from changes order by time, key")
-        self._connection.execute(f"delete from {self._shown} where key in (select key from changes)")
-        self._connection.execute("drop table changes")
+        self._send(f"select key, time, null, {literal(self.layout)} from {_CHANGES} order by time, key")
+        self._connection.execute(f"delete from {self._shown} where key in (select key from {_CHANGES})")
+        self._connection.execute(f"drop table {_CHANGES}")
 
     def end_offsets(self) -> list[int]:
         """Returns where each partition of the topic ends."""
@@ -200,6 +216,7 @@ class Output:
             reader = LogReader(self._client, self.topic, number, start, lambda _damaged: None, period=stamps)
             for records in reader.pieces(end.high_watermark):
                 self._load(records, period)
+                self._on_progress()
             if reader.offset < end.high_watermark:
                 raise NotReady(f"{self.topic.name}/{number} cannot be read from offset {reader.offset} yet")
             positions[number] = reader.offset
@@ -207,14 +224,15 @@ class Output:
 
     def _load(self, records: Sequence[Record], period: Period) -> None:
         columns = zip(*map(_loaded_row, records), strict=True)
-        self._connection.register("part", pa.table(list(map(list, columns)), schema=pa.schema(_LOADED)))
+        self._connection.register(_RECORDS, pa.table(list(map(list, columns)), schema=pa.schema(_LOADED)))
         try:
             self._connection.execute(f"""
                 insert into {self._loaded}
-                select key, time, md5_number(value), place, layout, part, arrival from part where {within(period)}
+                select key, time, md5_number(value), place, layout, part, arrival
+                from {identifier(_RECORDS)} where {within(period)}
             """)
         finally:
-            self._connection.unregister("part")
+            self._connection.unregister(_RECORDS)
 
     @property
     def _present_rows(self) -> str:
@@ -279,6 +297,7 @@ class Output:
                     headers=(*headers, (VIEW_HEADER, mark.encode()), *(further if value else ())),
                 )
                 count += 1
+                self._on_progress()
         self.written += count
         return count
 
@@ -300,7 +319,7 @@ def _stamp(row_time: int, layout: str) -> tuple[int | None, str]:
 def _loaded_row(record: Record) -> tuple[object, ...]:
     layout, _, row_time = (dict(record.headers).get(VIEW_HEADER) or b"").decode(errors="replace").partition(" ")
     timestamp = 0 if layout == NO_PERIODS else record.timestamp
-    if row_time.removeprefix("-").isdecimal():
+    if _ROW_TIME.fullmatch(row_time):
         timestamp = int(row_time)
     key = (record.key or b"").decode(errors="replace")
     value = None if record.value is None else record.value.decode(errors="replace")

@@ -8,14 +8,17 @@ import duckdb
 
 from zbroker.client.periods import Period
 from zbroker.data.queries.json_rows import distinct_names, json_cells, json_row
-from zbroker.data.queries.statement import literal
+from zbroker.data.queries.statement import identifier, literal
 from zbroker.data.views.definition import Definition, digest_of
 from zbroker.errors import InvalidRequest
 from zbroker.formats.row_versions import NO_PERIODS, NULL_KEY
 
 ROWS_MAX = 1_000_000
 ONLY_KEY = "all"
-"""The key of a view with one row."""
+"""The key of the first row of a view without key columns."""
+FRESH = identifier("zbroker fresh rows")
+"""The temporary table with the last run's rows. It would hide a topic with its name, and no topic has a space."""
+NUMBERED = identifier("zbroker numbered keys")
 _HOUR = "time_bucket(interval 1 hour, _timestamp, timestamptz '2026-01-01')"
 """`date_trunc` would merge the hour that is repeated in autumn."""
 
@@ -25,14 +28,16 @@ class Rows(NamedTuple):
 
     Attributes:
         key_fields: the columns that identify a row.
-        time_field: the column that assigns a row to its period.
+        is_numbered: whether neither `--key-field` nor GROUP BY names a column. Rows may then share a `key`.
+        times: with `--each`, the columns with a date or a time. The first assigns a row to its period.
         layout: is equal for two definitions if they give the same thing the same key and period.
         decimals: the columns of the type DECIMAL.
     """
 
     relation: duckdb.DuckDBPyRelation
     key_fields: list[str]
-    time_field: str
+    is_numbered: bool
+    times: list[str]
     layout: str
     decimals: list[str]
 
@@ -41,13 +46,14 @@ def rows_of(result: duckdb.DuckDBPyRelation, definition: Definition, grouped: li
     """Returns a result's rows. `grouped` are the columns of its GROUP BY."""
     names = distinct_names(result.columns)
     keys = [_column(field, names) for field in definition.key_fields] or grouped
+    is_numbered = not keys
     time = "0::bigint"
-    time_field = ""
+    times = []
     layout = NO_PERIODS
     if definition.each:
-        time_field = _time_field(names, list(map(str, result.types)), definition)
-        time = f"epoch_ms(try_cast(#{names.index(time_field) + 1} as timestamptz))"
-        keys = [*keys, time_field]
+        times = _time_fields(names, list(map(str, result.types)), definition)
+        time = f"epoch_ms(try_cast(#{names.index(times[0]) + 1} as timestamptz))"
+        keys = [*keys, times[0]]
         layout = digest_of([list(dict.fromkeys(keys)), definition.each, definition.time_zone.casefold()])
     keys = list(dict.fromkeys(keys))
     cells = dict(zip(names, json_cells(result, drops_zero_fractions=True), strict=True))
@@ -58,7 +64,8 @@ def rows_of(result: duckdb.DuckDBPyRelation, definition: Definition, grouped: li
         key = f"json_array({', '.join(cells[name] for name in keys)})::varchar"
     value = json_row(result, drops_zero_fractions=True)
     decimals = [name for name, kind in zip(names, result.types, strict=True) if kind.id == "decimal"]
-    return Rows(result.project(f"{key} as key, {time} as time, {value} as value"), keys, time_field, layout, decimals)
+    relation = result.project(f"{key} as key, {time} as time, {value} as value")
+    return Rows(relation, keys, is_numbered, times, layout, decimals)
 
 
 def _column(field: str, names: list[str]) -> str:
@@ -68,10 +75,10 @@ def _column(field: str, names: list[str]) -> str:
     return found[0]
 
 
-def _time_field(names: list[str], types: list[str], definition: Definition) -> str:
-    for name, kind in zip(names, types, strict=True):
-        if kind.startswith(("DATE", "TIMESTAMP")) and not kind.endswith("]"):
-            return name
+def _time_fields(names: list[str], types: list[str], definition: Definition) -> list[str]:
+    columns = zip(names, types, strict=True)
+    if times := [name for name, kind in columns if kind.startswith(("DATE", "TIMESTAMP")) and not kind.endswith("]")]:
+        return times
     truncated = f"date_trunc('{definition.each}', _timestamp)"
     raise InvalidRequest(
         f"with --each, the result needs a column with a date or a time, which assigns a row to its {definition.each}; "
@@ -97,14 +104,58 @@ def within(period: Period) -> str:
 
 
 def check_keys(connection: duckdb.DuckDBPyConnection, rows: Rows, table: str, period: Period) -> None:
-    """Raises `InvalidRequest` if two of a period's rows have the same key."""
+    """Raises `InvalidRequest` if two of a period's rows have the same values in their key columns."""
+    if rows.is_numbered:
+        return
     sql = f"select min(value), max(value) from {table} where {within(period)} group by key having count(*) > 1 limit 1"
     if found := connection.execute(sql).fetchall():
-        what = (
-            f"two rows have the same {' and '.join(rows.key_fields)}" if rows.key_fields else "there are several rows"
-        )
+        what = f"two rows have the same {' and '.join(rows.key_fields)}"
         one, other = map(shortened, found[0])
         raise InvalidRequest(f"{what}; name all columns that identify a row with --key-field: {one} and {other}")
+
+
+def with_hashes(connection: duckdb.DuckDBPyConnection, rows: Rows, period: Period, shown: str) -> str:
+    """Returns the query for a period's rows in `FRESH`, each with a key of its own and with its value's hash.
+
+    Args:
+        shown: the query for the keys and hashes that the view's topic has for the period.
+    """
+    fresh = f"select rowid as id, *, md5_number(value) as hash from {FRESH} where {within(period)}"
+    shared = f"select 1 from {FRESH} where {within(period)} group by key having count(*) > 1 limit 1"
+    if not rows.is_numbered or not connection.execute(shared).fetchall():
+        return fresh
+    connection.execute(f"create or replace temp table {NUMBERED} as {_numbered_keys(fresh, shown)}")
+    return f"select numbered.key, time, value, hash from ({fresh}) join {NUMBERED} numbered using (id)"
+
+
+def _numbered_keys(fresh: str, shown: str) -> str:
+    """Returns the query that gives the n rows with the key K the keys K, K#2 and so on up to K#n.
+
+    A row keeps its key as long as the row and the key exist. The other rows get the free keys. `twin` tells equal rows
+    apart.
+    """
+    return f"""
+        with new as materialized (
+            select id, key as base, hash,
+                row_number() over (partition by key order by id) as number,
+                row_number() over (partition by hash order by id) as twin
+            from ({fresh})
+        ), slots as not materialized (
+            select base, number, base || if(number = 1, '', '#' || number) as key from new
+        ), held as (
+            select key, hash, row_number() over (partition by hash order by number) as twin
+            from slots join ({shown}) using (key)
+        ), kept as materialized (
+            select id, key from new join held using (hash, twin)
+        ), free as (
+            select base, key, row_number() over (partition by base order by number) as rank
+            from slots anti join kept using (key)
+        ), others as (
+            select base, id, row_number() over (partition by base order by id) as rank
+            from new anti join kept using (id)
+        )
+        from kept union all select id, key from others join free using (base, rank)
+    """
 
 
 def find_stray(connection: duckdb.DuckDBPyConnection, table: str, allowed: Period) -> str | None:

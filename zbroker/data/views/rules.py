@@ -47,6 +47,12 @@ def is_whole(definition: Definition, source: Source) -> bool:
     return source.is_compacted or source.name in definition.whole
 
 
+def lifetimes(definition: Definition, sources: Sequence[Source]) -> list[int]:
+    """Returns the ages at which records of some topics expire or pass `--from`."""
+    retentions = [source.retention for source in sources if source.retention is not None]
+    return [*retentions, _reach(definition)] if definition.has_moving_start else retentions
+
+
 def check_options(definition: Definition) -> None:
     """Raises `InvalidRequest` if a view's options do not fit together."""
     if definition.each is None:
@@ -91,9 +97,10 @@ def _check_expiry(definition: Definition, source: Source) -> None:
     if is_whole(definition, source):
         raise InvalidRequest(f"the view reads all of {topic}, whose records expire, so totals would shrink; {keep}")
     if not definition.each and not definition.has_moving_start:
+        start = "a --from such as -1h" if source.retention is None else f"--from -{format_duration(source.retention)}"
         raise InvalidRequest(
-            f"the records of {topic} expire, so totals would shrink; add --each to keep each period's rows, or a "
-            f"--from such as -1h for the recent records only, or {keep}. If each record replaces its key's earlier "
+            f"the records of {topic} expire, so totals would shrink; add --each to keep each period's rows, or "
+            f"{start} for the recent records only, or {keep}. If each record replaces its key's earlier "
             "record, as a database's rows do, set cleanup=compact instead"
         )
     if source.retention is None:

@@ -6,7 +6,7 @@ A view without `--each` has the one period `ALWAYS`. Timestamps are in ms, and o
 from __future__ import annotations
 
 import bisect
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
 from zbroker.client.periods import ALWAYS, EARLIEST, Period
@@ -15,6 +15,8 @@ CPU_SHARE = 0.2
 """Of one core, for one view that is up to date."""
 CLOCK_S = 1.0
 """How often a query that depends on the clock is run."""
+ENDING_MS = 60_000
+"""For so long after a period and its margin have ended, its last records may be on their way."""
 RETRY_MIN_S = 1.0
 RETRY_MAX_S = 15.0
 RETRY_FACTOR = 10
@@ -48,7 +50,7 @@ class _Failure(NamedTuple):
 
 
 class Schedule:
-    """The periods that have records and are not final.
+    """The periods that see records, if only through a margin, and are not final.
 
     Args:
         period_at: returns the period of a timestamp.
@@ -64,6 +66,7 @@ class Schedule:
         self._period_at = period_at
         self._margin = margin
         self._periods: list[Period] = []
+        self._with_records: set[Period] = set()
         self._failures: dict[Period, _Failure] = {}
 
     @property
@@ -85,6 +88,27 @@ class Schedule:
         """Returns whether any of a period's input is gone, so that its rows stay as they are."""
         return widened(period, self._margin).since < self.floor
 
+    def has_records(self, period: Period) -> bool:
+        """Returns whether a period has had records of its own, apart from those in its margins."""
+        return period in self._with_records
+
+    def present(self, now: int) -> Period:
+        """Returns the timestamps that the present period sees, with the periods whose last records may still come."""
+        first = self._period_at(max(0, now - self._margin - ENDING_MS))
+        return widened(Period(first.since, self._period_at(now).until), self._margin)
+
+    def deadline(self, now: int, lifetimes: Iterable[int]) -> int:
+        """Returns the next timestamp that is shortly before a period may become final.
+
+        That may happen as soon as the period is no longer present, and does happen when its oldest record expires.
+
+        Args:
+            lifetimes: for how long the retentions and `--from` keep a record.
+        """
+        lead = ENDING_MS // 2
+        delays = [self._margin + ENDING_MS - lead, *(lifetime - self._margin - lead for lifetime in lifetimes)]
+        return min(self._period_at(max(0, now - delay)).until + delay for delay in delays)
+
     def open_from(self) -> int:
         """Returns where the first period begins that is not final."""
         if self.floor == EARLIEST:
@@ -93,14 +117,20 @@ class Schedule:
         return period.until if self.is_final(period) else period.since
 
     def touch(self, oldest: int, newest: int) -> None:
-        """Notes a change of records whose timestamps lie in one period."""
+        """Notes a change of records whose timestamps lie in one period. Each period that sees them becomes due."""
         if newest < self.floor:
             return
-        at = bisect.bisect_right(self._periods, oldest, key=_since)
-        if not at or oldest not in self._periods[at - 1]:
-            period = self._period_at(oldest)
+        timestamp = oldest - self._margin
+        while timestamp <= newest + self._margin:
+            period = self._find_or_add(timestamp)
             if not self.is_final(period):
-                self._periods.insert(at, period)
+                self.due[period] = None
+                if oldest in period:
+                    self._with_records.add(period)
+            timestamp = period.until
+
+    def touch_known(self, oldest: int, newest: int) -> None:
+        """Notes that any records between two timestamps have changed. It adds no period."""
         first = bisect.bisect_right(self._periods, oldest - self._margin, key=lambda period: period.until)
         last = bisect.bisect_right(self._periods, newest + self._margin, key=_since)
         self.due |= dict.fromkeys(self._periods[first:last])
@@ -113,7 +143,9 @@ class Schedule:
         """Forgets the periods that have become final."""
         self.floor = max(self.floor, floor)
         while self._periods and self.is_final(self._periods[0]):
-            self.finish(self._periods.pop(0))
+            period = self._periods.pop(0)
+            self._with_records.discard(period)
+            self.finish(period)
 
     def ready(self, present: int, complete: Period, now: float) -> list[Period]:
         """Returns the due periods that can be computed, with the present period first.
@@ -141,9 +173,24 @@ class Schedule:
         self._failures[period] = _Failure(error, pause, now + pause)
 
     def latest(self, count: int, present: int) -> list[Period]:
-        """Returns the last periods up to the present, in their order. Later periods only fill up the count."""
-        end = max(count, bisect.bisect_right(self._periods, present, key=_since))
-        return self._periods[end - count : end]
+        """Returns the last periods with records up to the present, and the periods between them, in their order.
+
+        Later periods only fill up the count.
+        """
+        own = sorted(self._with_records, key=_since)
+        end = max(count, bisect.bisect_right(own, present, key=_since))
+        chosen = own[end - count : end]
+        return [period for period in self._periods if chosen and chosen[0].since <= period.since <= chosen[-1].since]
+
+    def _find_or_add(self, timestamp: int) -> Period:
+        """Returns the period with a timestamp, and adds it unless it is known or final."""
+        at = bisect.bisect_right(self._periods, timestamp, key=_since)
+        if at and timestamp in self._periods[at - 1]:
+            return self._periods[at - 1]
+        period = self._period_at(timestamp)
+        if not self.is_final(period):
+            self._periods.insert(at, period)
+        return period
 
 
 def _since(period: Period) -> int:

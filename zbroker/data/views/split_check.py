@@ -4,37 +4,106 @@ from __future__ import annotations
 
 import json
 import math
+import time
 from collections.abc import Sequence
 
 from zbroker.client.periods import Period
+from zbroker.data.queries.statement import identifier
+from zbroker.data.views.cache import limiting_time
+from zbroker.data.views.definition import Definition
 from zbroker.data.views.live_query import LiveQuery
+from zbroker.data.views.periods import Periods
 from zbroker.data.views.result import Rows, shortened, store, within
+from zbroker.data.views.running_totals import find_running_total
 from zbroker.data.views.schedule import widened
+from zbroker.errors import InvalidRequest
+from zbroker.formats.times import now_ms
 
 PERIODS = 3
+RECHECK_S = 60.0
+"""How often a view whose periods differ from the plain query is checked again."""
 TOLERANCE = 1e-9
 """Sums of floats depend on the order of their addition."""
+
+_PLAIN = identifier("zbroker plain rows")
+_PART = identifier("zbroker rows of a period")
+_SPLIT = identifier("zbroker rows of all periods")
+
+
+class SplitCheck:
+    """The checks of one view.
+
+    Attributes:
+        difference: what the last check has found.
+        has_news: whether a period has been computed since then.
+    """
+
+    def __init__(self, query: LiveQuery, definition: Definition, periods: Periods) -> None:
+        self.difference: str | None = None
+        self.has_news = True
+        self._query = query
+        self._margin = definition.margin
+        self._periods = periods
+        self._checked_at = -math.inf
+        self._checked_in: Period | None = None
+
+    def is_due(self) -> bool:
+        """Returns whether rows have been computed, and a new period has begun or a difference may have ended."""
+        calendar = self._periods.calendar
+        if calendar is None or not self.has_news:
+            return False
+        is_repeated = self.difference is not None and time.monotonic() >= self._checked_at + RECHECK_S
+        return is_repeated or self._checked_in != calendar.period_at(now_ms())
+
+    def run(self, rows: Rows, *, is_proven: bool) -> None:
+        """Compares the last periods with the plain query. A difference refuses a view that is not proven."""
+        if (calendar := self._periods.calendar) is None:
+            return
+        try:
+            with limiting_time(self._query.connection):
+                difference = self._compare(rows, is_proven=is_proven)
+        except InvalidRequest as error:
+            if not is_proven:
+                raise
+            is_reported = self._periods.schedule.error is not None
+            difference = None if is_reported else f"the periods could not be compared with the plain query: {error}"
+        if difference and not is_proven:
+            raise InvalidRequest(difference)
+        self.difference = difference
+        self.has_news = False
+        self._checked_at = time.monotonic()
+        self._checked_in = calendar.period_at(now_ms())
+
+    def _compare(self, rows: Rows, *, is_proven: bool) -> str | None:
+        periods = self._periods.latest(PERIODS)
+        if len(periods) > 1:
+            return find_difference(self._query, rows, periods, self._margin)
+        if is_proven or (select := self._query.outermost_node()) is None:
+            return None
+        return find_running_total(select, rows.times, has_margin=self._margin > 0)
 
 
 def find_difference(query: LiveQuery, rows: Rows, periods: Sequence[Period], margin: int) -> str | None:
     """Returns a sentence about a row that splitting changes, or None if there is no such row."""
-    if len(periods) < 2:
-        return None
     connection = query.connection
     span = Period(periods[0].since, periods[-1].until)
     connection.begin()  # `now()` stays the same
     try:
         query.limit(widened(span, margin))
-        store(connection, rows, "plain", len(periods))
-        connection.execute("create temp table split as from plain limit 0")
+        store(connection, rows, _PLAIN, len(periods))
+        connection.execute(f"create temp table {_SPLIT} as from {_PLAIN} limit 0")
         for period in periods:
             query.limit(widened(period, margin))
-            store(connection, rows, "part")
-            connection.execute(f"insert into split from part where {within(period)}")
+            store(connection, rows, _PART)
+            connection.execute(f"insert into {_SPLIT} from {_PART} where {within(period)}")
+        # Rows without key columns share a key, and are paired in the order of their values.
+        numbered = "select *, row_number() over (partition by key order by value) as number"
         connection.execute(f"""
-            with wanted as (select key, value from plain where {within(span)}), found as (select key, value from split)
+            with wanted as (select key, value from {_PLAIN} where {within(span)}),
+                found as (select key, value from {_SPLIT})
             select one.value, other.value
-            from (from wanted except all from found) one full join (from found except all from wanted) other using (key)
+            from ({numbered} from (from wanted except all from found)) one
+            full join ({numbered} from (from found except all from wanted)) other using (key, number)
         """)
         while pairs := connection.fetchmany(1000):
             for plain, split in pairs:

@@ -11,11 +11,13 @@ from collections.abc import Iterable, Mapping, Sequence
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from zbroker.client.periods import ALWAYS, Period
+from zbroker.client.periods import ALWAYS, EARLIEST, Period
 from zbroker.client.records import Record
 from zbroker.data.archive.columns import Layout, declared_types
 from zbroker.data.archive.conversion import Converter
+from zbroker.data.queries.left_out import LeftOut, sum_up
 from zbroker.data.queries.replaced_rows import find_replaced
+from zbroker.data.queries.scope import Rows
 from zbroker.data.queries.statement import identifier
 from zbroker.data.queries.topic_table import LIVE_ARRIVAL, TopicTable
 from zbroker.data.queries.views import (
@@ -28,7 +30,6 @@ from zbroker.data.queries.views import (
 )
 from zbroker.data.views.cache import Cache
 from zbroker.data.views.calendar import STEP_MS
-from zbroker.data.views.late_records import KEY_LENGTH_SHOWN, KEYS_SHOWN, LateRecords
 from zbroker.formats.record_table import EXACT_IN_FLOAT
 from zbroker.protocol import messages
 
@@ -37,6 +38,12 @@ Span = tuple[int, int]
 
 _IS_SHOWN = identifier("\x01is shown")
 """Null for a new row. No field's column has a control character in its name."""
+_IS_DELETED = identifier("\x01is deleted")
+"""True for a record that the topic has deleted, and null for the others."""
+_NEW_ROWS = "zbroker new rows"
+_TOUCHED = identifier("zbroker rows of touched keys")
+_PLACE = ("_partition", "_generation", "_offset")
+"""Identifies a row. A field may hide DuckDB's `rowid`."""
 
 
 class TopicCopy:
@@ -49,6 +56,7 @@ class TopicCopy:
     Attributes:
         table: the columns and their types, as a query's binder takes them.
         misfits: by column, how many values have had another type.
+        newest: no record has a later timestamp, as of the last `settle`.
     """
 
     def __init__(self, cache: Cache, topic: messages.Topic, *, raw: bool, table: TopicTable | None = None) -> None:
@@ -60,6 +68,7 @@ class TopicCopy:
             self.table.layout, self.table.add_columns, self.table.declared, raw=raw, schema=topic.schema
         )
         self.misfits: Counter[str] = self.converter.misfits
+        self.newest = EARLIEST
         self._connection = cache.connection
         self._name = cache.new_table_name()
         self._raw = raw
@@ -67,7 +76,7 @@ class TopicCopy:
         self._inexact: set[str] = set()
         """The numeric columns with a value that no signed integer can hold."""
         self._spans: list[Span] = []
-        self._connection.execute(f"create table {self._name} ({_IS_SHOWN} boolean)")
+        self._connection.execute(f"create table {self._name} ({_IS_SHOWN} boolean, {_IS_DELETED} boolean)")
         self._add_columns()
 
     @property
@@ -86,14 +95,11 @@ class TopicCopy:
     def _has_versions(self) -> bool:
         return self.table.is_newest_only or self.table.has_rows
 
-    def rows(self, *, with_replaced: bool = False) -> str:
-        """Returns the query for the rows that a query of the topic sees."""
-        columns = ", ".join(map(identifier, self.table.layout.schema(raw=True).names))
-        rows = f"select {columns} from {self._name}"
-        if with_replaced:
-            return rows
-        if self._has_versions:
-            rows += f" where {_IS_SHOWN}"
+    def rows(self, *, with_deleted: bool = False) -> str:
+        """Returns the query for the rows that a query of the topic sees, and perhaps the kept deleted records."""
+        is_shown = _IS_SHOWN if self._has_versions else "true"
+        exists = "true" if with_deleted else f"{_IS_DELETED} is null"
+        rows = f"{self._all_rows()} where {is_shown} and {exists}"
         return with_null_keys(rows) if self.table.is_table else rows
 
     def add(self, records: Sequence[Record], generation: int) -> None:
@@ -106,21 +112,30 @@ class TopicCopy:
         if not self._raw and "_raw" in part.column_names:
             part = part.drop_columns(["_raw"])
         self._add_columns()
-        self._connection.register("part", part)
+        self._connection.register(_NEW_ROWS, part)
         try:
-            self._connection.execute(f"insert into {self._name} by name from part")
+            self._connection.execute(f"insert into {self._name} by name from {identifier(_NEW_ROWS)}")
         finally:
-            self._connection.unregister("part")
+            self._connection.unregister(_NEW_ROWS)
         self._note_inexact(part)
         self._spans += _spans_of(part["_timestamp"].cast(pa.int64()))
 
     def remove_offsets(self, partition: int, generation: int, offsets: range) -> None:
         """Removes some of a partition's records."""
-        place = f"_partition = {partition} and _generation = {generation}"
-        where = f"{place} and _offset >= {offsets.start} and _offset < {offsets.stop}"
-        if spans := self._select_spans(f"from {self._name} where {where}"):
-            self._spans += spans
-            self._connection.execute(f"delete from {self._name} where {where}")
+        self._change(f"delete from {self._name}", _of_offsets(partition, generation, offsets))
+
+    def remove_deleted(self, partition: int, generation: int, start: int, kept: Period) -> int:
+        """Removes the records below a partition's start, but only marks those of a period.
+
+        Returns:
+            The offset behind the last removed record, or 0.
+        """
+        deleted = _of_offsets(partition, generation, range(start))
+        removed = f"{deleted} and not ({_in_period(kept)})"
+        [(last,)] = self._connection.execute(f"select max(_offset) from {self._name} where {removed}").fetchall()
+        self._change(f"delete from {self._name}", removed)
+        self._change(f"update {self._name} set {_IS_DELETED} = true", f"{deleted} and {_IS_DELETED} is null")
+        return 0 if last is None else int(last) + 1
 
     def remove_older(self, timestamp: int) -> None:
         """Removes the records that no query sees any more."""
@@ -140,6 +155,7 @@ class TopicCopy:
         self._add_columns()
         spans = self._spans
         self._spans = []
+        self.newest = max([self.newest, *(newest for _, newest in spans)])
         if spans and table.is_newest_only:
             self._mark_newest_of_keys()
         elif table.has_rows and (spans or not had_versions):
@@ -157,20 +173,26 @@ class TopicCopy:
         """Returns how many records have a value in a column."""
         return int(self._connection.execute(f"select count({identifier(column)}) from {self._name}").fetchall()[0][0])
 
-    def find_older(self, timestamp: int, starts: Mapping[int, int]) -> LateRecords | None:
+    def find_older(self, timestamp: int, starts: Mapping[int, int]) -> LeftOut | None:
         """Returns the records, from an offset of each partition on, that are older than a time; None without any."""
         new = " or ".join(f"(_partition = {number} and _offset >= {offset})" for number, offset in starts.items())
-        [(number, oldest, newest, keys)] = self._connection.execute(f"""
-            select count(*), epoch_ms(min(_timestamp)), epoch_ms(max(_timestamp)),
-                min(distinct left(_key, {KEY_LENGTH_SHOWN}), {KEYS_SHOWN + 1})
-            from {self._name}
-            where _timestamp < {time_literal(timestamp)} and _offset >= {min(starts.values())} and ({new})
-        """).fetchall()
-        return LateRecords(number, oldest, newest, keys or []) if number else None
+        is_new = f"_offset >= {min(starts.values())} and ({new})"
+        older = f"from {self._name} where _timestamp < {time_literal(timestamp)} and {is_new}"
+        return sum_up(self._connection, Rows(older, {}))
 
     def drop(self) -> None:
         """Frees the table."""
         self._connection.execute(f"drop table {self._name}")
+
+    def _all_rows(self) -> str:
+        columns = ", ".join(map(identifier, self.table.layout.schema(raw=True).names))
+        return f"select {columns} from {self._name}"
+
+    def _change(self, statement: str, condition: str) -> None:
+        """Deletes or updates the rows that meet a condition, and notes their times."""
+        if spans := self._select_spans(f"from {self._name} where {condition}"):
+            self._spans += spans
+            self._connection.execute(f"{statement} where {condition}")
 
     def _add_columns(self) -> None:
         for column in self.table.layout.schema(raw=True):
@@ -198,28 +220,31 @@ class TopicCopy:
         name = self._name
         own = f"_key, _raw_key, _timestamp, _partition, _generation, _offset, _tombstone, {self._arrival}"
         self._connection.execute(f"""
-            create or replace temp table touched as
-            from (select rowid as id, {own} from {name}) one
+            create or replace temp table {_TOUCHED} as
+            from (select {own} from {name}) one
             semi join (select _key from {name} where {_IS_SHOWN} is null) new on one._key is not distinct from new._key
         """)
-        newest = newest_of_each_key(self._connection, "from touched", self.table)
+        touched = f"from {_TOUCHED}"
+        newest = newest_of_each_key(self._connection, touched, self.table)
+        place = ", ".join(_PLACE)
+        is_same = " and ".join(f"{name}.{column} = found.{column}" for column in _PLACE)
         self._connection.execute(f"""
-            delete from {name} where rowid in (
-                select id from touched except select id from ({last_in_partitions("from touched")})
-            );
-            update {name} set {_IS_SHOWN} = marks.is_shown
-            from (select id, id in (select id from ({newest})) as is_shown from touched) marks
-            where {name}.rowid = marks.id;
-            drop table touched
+            delete from {name}
+            using (select {place} {touched} except select {place} from ({last_in_partitions(touched)})) found
+            where {is_same};
+            update {name} set {_IS_SHOWN} = found.is_shown is not null
+            from ({touched} left join (select {place}, true as is_shown from ({newest})) using ({place})) found
+            where {is_same};
+            drop table {_TOUCHED}
         """)
 
     def _mark_newest_versions(self, period: Period) -> list[Span]:
         """Marks the versions of rows in a period, and returns the times of those whose mark has changed."""
-        candidates = of_period(self.rows(with_replaced=True), period)
+        candidates = of_period(self._all_rows(), period)
         is_kept = find_replaced(self._connection, candidates, self.table.layout) or "true"
         changed = f"{_IS_SHOWN} is distinct from ({is_kept})"
         if period != ALWAYS:
-            changed += f" and _timestamp >= {time_literal(period.since)} and _timestamp < {time_literal(period.until)}"
+            changed += f" and {_in_period(period)}"
         spans = self._select_spans(f"from {self._name} where {changed}")
         self._connection.execute(f"update {self._name} set {_IS_SHOWN} = ({is_kept}) where {changed}")
         return spans
@@ -232,6 +257,15 @@ class TopicCopy:
         times = f"select epoch_ms(_timestamp) as time {rows}"
         sql = f"select min(time), max(time) from ({times}) group by time // {STEP_MS}"
         return self._connection.execute(sql).fetchall()
+
+
+def _of_offsets(partition: int, generation: int, offsets: range) -> str:
+    place = f"_partition = {partition} and _generation = {generation}"
+    return f"{place} and _offset >= {offsets.start} and _offset < {offsets.stop}"
+
+
+def _in_period(period: Period) -> str:
+    return f"_timestamp >= {time_literal(period.since)} and _timestamp < {time_literal(period.until)}"
 
 
 def _spans_of(times: pa.ChunkedArray) -> Iterable[Span]:

@@ -1,0 +1,48 @@
+"""Finds a running total in the SQL of a view with `--each`, while one period has no rows that could show it. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from zbroker.data.queries.expressions import column_of, function_of
+from zbroker.data.queries.statement import Node, nodes_in
+
+
+def find_running_total(select: Node, times: Collection[str], *, has_margin: bool) -> str | None:
+    """Returns a sentence about a column that aggregates along the result's time, or None if there is no such column.
+
+    Args:
+        select: the outermost node of the query.
+        times: the result's columns with a date or a time.
+    """
+    names = {"_timestamp", *(name.casefold() for name in times)}
+    derived = _derived_names(select, names)
+    for window in filter(_is_unbounded, nodes_in(select.get("select_list", []))):
+        may_end_in_margin = has_margin and window["partitions"]  # as the total of a batch may
+        if _reads(window["orders"], names) and not _reads(window["partitions"], derived) and not may_end_in_margin:
+            return (
+                f"{function_of(window).removesuffix('_star')}(…) over (order by …) would begin again in each period; "
+                "compute it in a second view over this view's rows, or if that is meant, add the period to its "
+                "`partition by`"
+            )
+    return None
+
+
+def _is_unbounded(node: Node) -> bool:
+    """Returns whether a node is an aggregate over all earlier or all later rows."""
+    if node.get("type") != "WINDOW_AGGREGATE":
+        return False
+    return bool(node["start"] == "UNBOUNDED_PRECEDING" or node["end"] == "UNBOUNDED_FOLLOWING")
+
+
+def _derived_names(select: Node, times: set[str]) -> set[str]:
+    """Returns some names, with the aliases of all expressions that are computed from them, such as a day as text."""
+    names = set(times)
+    aliased = [(node["alias"].casefold(), node) for node in nodes_in(select) if node.get("class") and node.get("alias")]
+    while found := {alias for alias, node in aliased if alias not in names and _reads(node, names)}:
+        names |= found
+    return names
+
+
+def _reads(tree: object, names: set[str]) -> bool:
+    return not names.isdisjoint(map(column_of, nodes_in(tree)))

@@ -1,0 +1,77 @@
+"""Runs a view's SQL for one period at a time."""
+
+from __future__ import annotations
+
+import duckdb
+
+from zbroker.client.periods import Period
+from zbroker.data.queries.json_rows import distinct_names
+from zbroker.data.views import result
+from zbroker.data.views.cache import Cache, limiting_time
+from zbroker.data.views.default_key import grouped_columns
+from zbroker.data.views.definition import Definition
+from zbroker.data.views.live_query import LiveQuery
+from zbroker.data.views.periods import Periods
+from zbroker.data.views.result import FRESH, Rows
+from zbroker.data.views.schedule import widened
+
+
+class Runs:
+    """The runs of one view.
+
+    Attributes:
+        strays: by period, a sentence about a row that its last run has left out.
+    """
+
+    def __init__(self, cache: Cache, query: LiveQuery, definition: Definition, periods: Periods) -> None:
+        self.strays: dict[Period, str] = {}
+        self._cache = cache
+        self._query = query
+        self._definition = definition
+        self._periods = periods
+        self._bound: tuple[duckdb.DuckDBPyRelation, Rows] | None = None
+
+    def bind(self) -> Rows:
+        """Returns the SQL's rows, with the copies' present columns. Raises what `LiveQuery.bind` does."""
+        periods = self._periods
+        with limiting_time(self._query.connection):
+            bound = self._query.bind(periods.limited, periods.visible)
+            if self._bound is None or self._bound[0] is not bound:
+                if self._bound is not None and self._bound[0].columns != bound.columns:
+                    periods.schedule.touch_all()  # as after a new field with `select *`
+                self._bound = (bound, result.rows_of(bound, self._definition, self._grouped_columns(bound)))
+        return self._bound[1]
+
+    def compute(self, rows: Rows, period: Period) -> None:
+        """Fills the table `FRESH` with a period's rows."""
+        connection = self._query.connection
+        periods = self._periods
+        seen = widened(period, self._definition.margin)
+        with limiting_time(connection):
+            self._query.limit(seen & periods.visible)
+            result.store(connection, rows, FRESH)
+            result.check_keys(connection, rows, FRESH, period)
+            self.strays.pop(period, None)
+            if periods.schedule.has_records(period) and period.since < periods.visible.until:
+                self._find_stray(rows, period, seen)
+
+    def forget_final_periods(self) -> None:
+        """Forgets what the runs of final periods have left out."""
+        is_final = self._periods.schedule.is_final
+        self.strays = {period: text for period, text in self.strays.items() if not is_final(period)}
+
+    def _grouped_columns(self, bound: duckdb.DuckDBPyRelation) -> list[str]:
+        if self._definition.key_fields or (select := self._query.outermost_node()) is None:
+            return []
+        return grouped_columns(select, distinct_names(bound.columns), self._cache.aggregates)
+
+    def _find_stray(self, rows: Rows, period: Period, seen: Period) -> None:
+        if (calendar := self._periods.calendar) is None:
+            return
+        # The margins give rows of the neighbouring periods, which those periods' own runs write.
+        allowed = Period(calendar.period_at(seen.since).since, seen.until)
+        if stray := result.find_stray(self._query.connection, FRESH, allowed):
+            self.strays[period] = (
+                f"a row is left out, because its {rows.times[0]} is not in the {self._definition.each} of its "
+                f"records; let the result's first date or time follow _timestamp: {stray}"
+            )

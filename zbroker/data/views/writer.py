@@ -1,0 +1,229 @@
+"""Decides whether this worker writes a view's topic: it takes the topic over, stores its progress, and gives way."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import time
+from collections.abc import Callable, Iterator
+
+from zbroker.client.admin.partition_history import find_topic
+from zbroker.client.periods import EARLIEST, Period
+from zbroker.data.queries.session import explaining_errors
+from zbroker.data.views import rules
+from zbroker.data.views.definition import Definition
+from zbroker.data.views.feeds import Feeds
+from zbroker.data.views.late_records import Losses
+from zbroker.data.views.live_query import LiveQuery
+from zbroker.data.views.output import NewProducer, Output, create_topic
+from zbroker.data.views.periods import Periods
+from zbroker.data.views.progress import Offsets, Progress, Topics, offsets_of
+from zbroker.data.views.result import Rows
+from zbroker.errors import MessageTooLarge, TopicChanged, UnknownTopic
+from zbroker.formats.times import now_ms
+from zbroker.protocol import messages
+
+
+class Replaced(Exception):
+    """A newer worker writes the view."""
+
+
+class Writer:
+    """This worker's turns at writing one view.
+
+    Attributes:
+        output: the present turn, if there is one.
+        has_taken_over: whether there has ever been a turn.
+        looked_at: when `look` last succeeded.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        definition: Definition,
+        feeds: Feeds,
+        query: LiveQuery,
+        periods: Periods,
+        *,
+        new_producer: NewProducer,
+        warn: Callable[[str], None],
+        on_progress: Callable[[], None],
+    ) -> None:
+        self.progress = Progress(feeds.client, name, definition)
+        self.losses = Losses(definition, periods, self.progress)
+        self.output: Output | None = None
+        self.has_taken_over = False
+        self.looked_at = -math.inf
+        self._name = name
+        self._definition = definition
+        self._feeds = feeds
+        self._query = query
+        self._periods = periods
+        self._new_producer = new_producer
+        self._warn = warn
+        self._on_progress = on_progress
+        self._may_have_lost_periods = False
+        """Whether the topic may have rows of periods whose records are all newer than a restored backup."""
+        self._awaited: tuple[Offsets, set[Period]] | None = None
+        """Offsets that are done once some periods are."""
+        self._unread_while_replaced: Offsets = {}
+        self._written_before = 0
+
+    def look(self) -> None:
+        """Notices a newer worker, and a topic that was deleted or restored."""
+        progress = self.progress
+        progress.look()
+        if progress.is_taken:
+            self.close()
+            # Beside other views the process goes on, and this view returns if the newer worker does not follow.
+            unread = self._unread_while_replaced
+            self._unread_while_replaced = offsets_of(self._query.feeds)
+            if not any(progress.committed.get(place, end) < end for place, end in unread.items()):
+                raise Replaced(f"a newer worker has taken over the view {self._name}; run each view only once")
+            progress.turn = None
+            progress.done = {}
+        self._unread_while_replaced = {}
+        if self.output is not None:
+            try:
+                topic = find_topic(self._feeds.client, self._name)
+                if topic.topic_id != self.output.topic.topic_id:
+                    raise TopicChanged(self._name)
+                rules.check_output(topic, self._definition)
+            except (UnknownTopic, TopicChanged):
+                self.close()
+        self.looked_at = time.monotonic()
+
+    def find_or_create_topic(self) -> messages.Topic:
+        """Returns the view's topic. Raises `UnknownTopic` or `TopicChanged` if the topic is gone with an input."""
+        client = self._feeds.client
+        with contextlib.suppress(UnknownTopic):
+            return find_topic(client, self._name)
+        # The copies outlive a lost cluster, and a topic in the new cluster would block its restore.
+        for feed in self._query.feeds:
+            if find_topic(client, feed.topic.name).topic_id != feed.topic.topic_id:
+                raise TopicChanged(f"topic {feed.topic.name!r} was replaced")
+        return create_topic(client, self._name)
+
+    def take_over(self, rows: Rows, since: int) -> Output:
+        """Returns the output, after fencing the earlier worker if that has not been done yet."""
+        if self.output is not None and self.output.layout == rows.layout:
+            return self.output
+        self.close()
+        self.look()
+        client = self._feeds.client
+        topic = self.find_or_create_topic()
+        rules.check_output(topic, self._definition)
+        client.check_write_right(self._name)
+        output = Output(self._feeds.cache, self._query.connection, client, topic, rows.layout, self._on_progress)
+        read_from = since if self.progress.is_stored else EARLIEST
+        try:
+            output.take_over(self._new_producer, read_from, self._periods.final_before())
+            if not self.losses.is_counting:
+                self._resume(output)
+            self.progress.take_turn(self._topics(output))
+        except BaseException:
+            output.close()
+            raise
+        self.output = output
+        self.has_taken_over = True
+        self._may_have_lost_periods = any(feed.topic.restored_from for feed in self._periods.split_feeds)
+        return output
+
+    def await_due_periods(self) -> None:
+        """Notes that the copies' records are done once the periods that are due now have been written."""
+        if self._awaited is None:
+            self._awaited = (offsets_of(self._query.feeds), set(self._periods.schedule.due))
+
+    def write(self, rows: Rows, period: Period) -> None:
+        """Makes a period's rows equal those of its last run."""
+        with explaining_errors():
+            output = self.take_over(rows, period.since)
+        # Without records of its own, a period's old rows may be all that is left of a deleted topic.
+        kept_below = 0 if self._periods.schedule.has_records(period) else self.progress.final_rows.first_offset
+        with self._writing():
+            output.write(rows, period, self._periods.final_before(), kept_below)
+        if self._awaited is not None:
+            self._awaited[1].discard(period)
+
+    def delete_lost_periods(self) -> None:
+        """Deletes the rows of the periods that a restore has left without records. The copies must be complete."""
+        if self.output is None or not self._may_have_lost_periods:
+            return
+        periods = self._periods
+        first_offset = self.progress.final_rows.first_offset
+        with self._writing():
+            self.output.delete_outside(periods.schedule.periods, first_offset, periods.final_before())
+        self._may_have_lost_periods = False
+
+    def store_progress(self) -> None:
+        """Commits the offsets whose rows are written, even if newer records keep some period due."""
+        if (output := self.output) is None:
+            return
+        progress = self.progress
+        self.losses.find()
+        self._advance(output)
+        self.losses.note_done(self._query.feeds)
+        if time.monotonic() >= progress.commit_at() or progress.final_rows.is_behind(self._periods.split_feeds):
+            self.look()  # a commit would overwrite a newer worker's note
+            if output is self.output:
+                progress.commit(self._topics(output))
+
+    def finish(self) -> None:
+        """Stores the progress, and waits until readers see all rows."""
+        if self.output is not None:
+            self.progress.look()
+            if not self.progress.is_taken:
+                self.progress.commit(self._topics(self.output))
+                self.output.wait_for_readers()
+
+    def close(self) -> None:
+        """Ends the present turn. The next turn compares all rows again."""
+        if self.output is not None:
+            self.output.close()
+            self.output = None
+            self._periods.schedule.touch_all()
+
+    def start_over(self) -> None:
+        """Ends the present turn, and forgets the periods that it waits for."""
+        self.close()
+        self._awaited = None
+
+    @contextlib.contextmanager
+    def _writing(self) -> Iterator[None]:
+        with explaining_errors():
+            try:
+                yield
+            except MessageTooLarge:
+                raise  # the transaction was aborted
+            except BaseException:
+                self.close()  # it is not known which rows the topic has now
+                raise
+
+    def _resume(self, output: Output) -> None:
+        """Goes on from the last worker's offsets, and logs the restores that it has not seen."""
+        restored = self.progress.newly_restored(self._query.feeds)
+        if restored and any(output.end_offsets()):
+            for feed in restored:
+                self._warn(feed.describe_replacement())
+        self.losses.resume(self._query.feeds, restored)
+
+    def _advance(self, output: Output) -> None:
+        """Brings `Progress.done` and the time of the last refresh up to date."""
+        progress = self.progress
+        feeds = self._query.feeds
+        due = self._periods.schedule.due
+        done = progress.done
+        if self._awaited is None or self._awaited[1].isdisjoint(due):
+            if not due:
+                done = offsets_of(feeds)
+            elif self._awaited is not None:
+                done = self._awaited[0]
+            self._awaited = None
+            if done != progress.done or output.written != self._written_before or not progress.refreshed_at:
+                progress.refreshed_at = now_ms()
+            self._written_before = output.written
+        starts = offsets_of(feeds, at_start=True)  # a topic may have been replaced meanwhile
+        progress.done = {place: done.get(place, start) for place, start in starts.items()}
+
+    def _topics(self, output: Output) -> Topics:
+        return Topics(self._query.feeds, self._periods.split_feeds, output.topic.topic_id, output.end_offsets)
