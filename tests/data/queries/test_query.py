@@ -9,7 +9,7 @@ import signal
 import subprocess
 import sys
 import tempfile
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 
 import psutil
 import pyarrow.parquet as pq
@@ -48,6 +48,27 @@ def test_files_and_log_are_one_table(archive, topic, admin, caplog):
     assert "the column 'n'" in caplog.text
     assert archive.query("select count(*) from T", archive="") == [(4,)]
     assert archive.query("pivot (select late from T where n = 5) on late") == [(1,)]
+
+
+def test_only_a_duration_as_start_ends_a_year_ahead(archive, topic, caplog):
+    ahead = datetime.now(UTC) + timedelta(days=3650)
+    archive.send({"n": 1})
+    with zbroker.Producer(archive.servers) as producer:
+        producer.send(topic, '{"n": 2}', "logger", timestamp=ahead).result(PATIENCE)
+    archive.catch_up()
+    for options in ({}, {"start": "2020-01-01"}, {"start": "-1h", "until": ahead + timedelta(days=1)}):
+        assert archive.numbers(**options) == [1, 2]
+    assert archive.query("select n from T where _key is distinct from 'logger'", start="-1h") == [(1,)]
+    assert caplog.text == ""
+    assert archive.numbers(start="-1h") == archive.numbers(start=timedelta(hours=1)) == [1]
+    assert caplog.text.count(f"left out 1 record of {topic} (logger) with a time more than a year ahead") == 2
+
+
+def test_the_command_ends_a_duration_as_from_a_year_ahead(servers, topic, command):
+    with zbroker.Producer(servers) as producer:
+        producer.send(topic, '{"n": 2}', "logger", timestamp=datetime.now(UTC) + timedelta(days=3650)).result(PATIENCE)
+    status, out, err = command(f'select count(*) as n from "{topic}"', "--from", "-15m", "--csv")
+    assert (status, out.split(), "left out 1 record" in err) == (0, ["n", "0"], True)
 
 
 @pytest.mark.parametrize("deleted", [0, 7])

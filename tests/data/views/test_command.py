@@ -168,6 +168,16 @@ def test_follow_prints_each_new_result_into_a_pipe(site, start):
     assert results == ['{"top":null,"names":0}', "", '{"top":1,"names":0}', "", '{"top":1.5,"names":0}']
 
 
+def test_follow_leaves_out_a_record_from_ten_years_ahead_and_says_so(site, start):
+    site.create()
+    site.send({"n": 99}, key="logger", at=TODAY + 3650 * DAY)
+    site.send({"n": 1})
+    _, said = start("query", site.named("select max(n) as top from T"), "--from", "-1h", "--follow", "--json")
+    wait_until(lambda: "top" in said())
+    note, result = said().splitlines()
+    assert (f"left out 1 record of {site.t} (logger)" in note, result) == (True, '{"top":1}')
+
+
 def test_follow_redraws_a_terminal(site):
     pty = pytest.importorskip("pty")
     site.create()

@@ -23,7 +23,8 @@ from zbroker.data.views.calendar import Calendar
 from zbroker.data.views.default_key import grouped_columns
 from zbroker.data.views.definition import NOTE_MAX, Definition, encode_note, find_note
 from zbroker.data.views.rules import Source
-from zbroker.data.views.schedule import Schedule, rest_after, retry_pause
+from zbroker.data.views.running_totals import find_running_total
+from zbroker.data.views.schedule import ENDING_MS, Schedule, rest_after, retry_pause
 from zbroker.data.views.split_check import is_close
 from zbroker.protocol.messages import BridgeFailure, GroupOffset
 from zbroker.shared.topics import DAY, HOUR
@@ -35,12 +36,13 @@ TABLE = Source("u", is_compacted=True, retention=None, expires=False)
 
 RULES = {
     "a log that stays": ({}, [FOREVER, TABLE], None),
-    "a log that expires": ({}, [WEEK], "add --each.*--from.*retention=forever"),
-    "a log with a size limit": ({}, [BY_SIZE], "totals would shrink"),
+    "a log that expires": ({}, [WEEK], "add --each.*--from -7d .*retention=forever"),
+    "a log with a size limit": ({}, [BY_SIZE], "totals would shrink.*a --from such as -1h"),
     "by day": ({"each": "day"}, [WEEK, TABLE], None),
     "by day, with a size limit": ({"each": "day"}, [BY_SIZE], None),
     "a period as long as the retention": ({"each": "week"}, [WEEK], "does not cover a whole week"),
     "a long margin": ({"each": "day", "margin": 3 * DAY}, [WEEK], "two margins of 3d"),
+    "an endless margin": ({"each": "hour", "margin": 3650 * DAY}, [FOREVER], "more than 10,000 hours"),
     "recent records": ({"start": "-7d"}, [WEEK], None),
     "more than is kept": ({"start": "-8d"}, [WEEK], "does not cover --from -8d"),
     "a fixed start, which will expire": ({"start": "2026-03-03"}, [WEEK], "totals would shrink"),
@@ -136,6 +138,29 @@ def test_the_check_takes_the_last_periods_before_those_of_a_wrong_clock():
     assert starts(tens(0, 35, 995).latest(3, 36)) == [30, 990]
 
 
+def test_the_check_takes_periods_without_records_only_between_others():
+    assert starts(tens(2, 11, 38).latest(3, 99)) == [10, 30]
+    assert starts(tens(2, 11, 31).latest(3, 99)) == [10, 20, 30]
+    assert starts(tens(2, 11).latest(3, 99)) == [10]
+
+
+def days(margin):
+    return Schedule(lambda time: Period(time // DAY * DAY, time // DAY * DAY + DAY), margin)
+
+
+def test_a_period_is_present_until_a_minute_after_its_margin():
+    end = 9 * DAY + HOUR + ENDING_MS
+    assert days(HOUR).present(end - 1) == Period(8 * DAY - HOUR, 10 * DAY + HOUR)
+    assert days(HOUR).present(end) == Period(9 * DAY - HOUR, 10 * DAY + HOUR)
+
+
+def test_the_deadlines_come_before_a_period_ends_and_before_its_first_record_expires():
+    deadlines = [9 * DAY]
+    for _ in range(3):
+        deadlines.append(days(HOUR).deadline(deadlines[-1], [2 * DAY]))
+    assert deadlines[1:] == [9 * DAY + HOUR + 30_000, 10 * DAY - HOUR - 30_000, 10 * DAY + HOUR + 30_000]
+
+
 def test_the_pace():
     assert rest_after(0.1) == pytest.approx(0.4)
     assert [retry_pause(last, 0) for last in (0, 1, 8, 600)] == [1, 2, 15, 15]
@@ -211,6 +236,28 @@ KEYS = {
 def test_the_default_key(cache, sql):
     select = syntax_tree(cache.connection, sql)["statements"][0]["node"]
     assert grouped_columns(select, cache.connection.sql(sql).columns, cache.aggregates) == KEYS[sql]
+
+
+@pytest.mark.parametrize(
+    ("column", "has_margin", "is_refused"),
+    [
+        ("sum(a) over (order by Day)", True, True),
+        ("1 + count(*) over by_time", False, True),
+        ("max(a) over (partition by b order by _timestamp)", False, True),
+        ("sum(a) over (order by day rows between current row and unbounded following)", False, True),
+        ("sum(a) over (partition by batch order by _timestamp)", True, False),
+        ("sum(a) over (partition by day order by _timestamp)", False, False),
+        ("sum(a) over (partition by label order by _timestamp)", False, False),
+        ("avg(a) over (order by _timestamp rows 3 preceding)", False, False),
+        ("lag(a) over by_time", False, False),
+        ("sum(a) over (order by b)", False, False),
+    ],
+)
+def test_what_is_a_running_total(cache, column, has_margin, is_refused):
+    rows = "select *, strftime(_timestamp, '%Y-%m-%d') as label from t"
+    sql = f"select _timestamp::date as day, {column} from ({rows}) window by_time as (order by _timestamp)"
+    select = syntax_tree(cache.connection, sql)["statements"][0]["node"]
+    assert bool(find_running_total(select, ["day"], has_margin=has_margin)) == is_refused
 
 
 @pytest.mark.parametrize(

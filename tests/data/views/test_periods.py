@@ -15,6 +15,7 @@ from zbroker.formats.times import now_ms
 from zbroker.shared.topics import DAY, HOUR
 
 DAILY = "select _key as k, _timestamp::date as day, sum(n) as n from T group by all"
+SHIFTED = "select (_timestamp - interval 6 hour)::date as day, sum(n) as n from T group by all"
 STEPS = """select _timestamp::date as day, sum(step) as used
     from (select *, n - lag(n) over (order by _timestamp) as step from T) group by all"""
 
@@ -181,6 +182,48 @@ def test_sql_that_looks_beyond_its_period_is_refused(site, sql):
     with pytest.raises(InvalidRequest, match=r"--margin.*--whole.*second view.*The plain query gives"):
         site.refresh(sql, each="day")
     assert site.v not in [topic.name for topic in site.admin.topics()]
+
+
+def test_a_running_total_is_refused_on_its_first_day(site):
+    site.create()
+    send_days(site, -1)
+    sql = "select _timestamp::date as day, sum(sum(n)) over (order by day) as total from T group by day"
+    for margin in (0, DAY):
+        with pytest.raises(InvalidRequest, match=r"sum\(…\) over \(order by …\) would begin again.*second view"):
+            site.refresh(sql, each="day", margin=margin)
+    assert site.v not in [topic.name for topic in site.admin.topics()]
+
+
+@pytest.mark.parametrize("later_days", [(), (-3, -2, -1)])
+def test_a_period_without_records_gets_the_row_of_its_margin(site, later_days):
+    site.create()
+    send_days(site, -6, *later_days)
+    site.send({"n": 10}, at=TODAY - 4 * DAY + HOUR)
+    running = site.start(SHIFTED, each="day", margin=6 * HOUR)
+    running.settle()
+    assert (site.rows(), running.worker.troubles) == (site.query(SHIFTED), {})
+    site.refresh(SHIFTED.replace("from T", "from T where n < 10"), each="day", margin=6 * HOUR)
+    assert totals(site) == [1] * (1 + len(later_days))
+
+
+def test_a_record_in_a_margin_deletes_no_row_of_a_topic_that_was_created_again(site):
+    site.create()
+    send_days(site, -2)
+    running = site.start(DAILY, each="day", margin=HOUR)
+    running.settle()
+    site.admin.delete_topic(site.t)
+    site.create()
+    with site.afresh() as other:
+        other.send({"n": 5}, at=TODAY - DAY)
+    running.settle()
+    assert totals(site) == [1, 5]
+
+
+def test_a_value_that_python_cannot_read_is_a_difference(site):
+    site.create()
+    send_days(site, -2, -1)
+    with pytest.raises(InvalidRequest, match="a row depends on records outside"):
+        site.refresh("select _timestamp, (repeat('9', 5000) || count(*) over ())::bignum from T", each="day")
 
 
 def test_a_margin_that_turns_out_too_short_is_a_warning_until_the_gap_is_filled(site, monkeypatch):

@@ -6,12 +6,13 @@ The devices' clock passes both changes of summer time. The test decides by itsel
 from __future__ import annotations
 
 import random
-from datetime import datetime
+from datetime import UTC, datetime
 from zoneinfo import ZoneInfo
 
 import pytest
-from support.view_checks import AUTUMN, DAY, HOUR, MINUTE, SPRING, ZONE, Sent, ViewProcess, computed, create_table
+from support.view_checks import AUTUMN, DAY, HOUR, MINUTE, SPRING, ZONE, Sent, ViewProcess, computed, create_table, now
 
+from zbroker import Consumer
 from zbroker.testing.nodes import running_node
 
 pytestmark = pytest.mark.timeout(900)
@@ -39,6 +40,15 @@ VIEWS = {
         "each": "day",
         "margin": f"{MARGIN_HOURS}h",
     },
+    "shifts": {
+        "sql": f"""select (_timestamp - interval {MARGIN_HOURS} hour)::date as start, count(*) as n
+            from readings group by all""",
+        "each": "day",
+        "margin": f"{MARGIN_HOURS}h",
+    },
+    "spikes": {"sql": "select _timestamp::date as start, _key as device from readings where x >= 8", "each": "day"},
+    "members": {"sql": "select hall from halls"},
+    "recent": {"sql": "select _key as device, count(*) as n from journal group by all", "from": "-36500d"},
     "fields": {
         "sql": """select date_trunc('week', _timestamp)::date as start, sum(columns('^(x|new)'))
             from readings group by all""",
@@ -48,6 +58,13 @@ VIEWS = {
     "shares": {"sql": "select hall, count(*) / sum(count(*)) over () as part from halls group by hall"},
     "places": {"sql": "select _key as device, columns('^(hall|new)') from halls", "key_field": "device"},
     "kept": {"sql": "select _key as device, count(*) as n, sum(x) as x from journal group by all"},
+}
+NOON_ZONE = f"Etc/GMT{datetime.now(UTC).hour - 12:+d}"
+"""Its day lasts for the whole test."""
+BY_DAY = "select _timestamp::date as day, count(*) as n from live group by all"
+PRESENT_VIEWS = {
+    "today": {"sql": BY_DAY, "each": "day", "time_zone": NOON_ZONE},
+    "last_day": {"sql": BY_DAY, "from": "-1d", "time_zone": NOON_ZONE},
 }
 EDITS = {
     "hourly": HOURLY.format("max(x) as high", "where _key <> 'd1'"),
@@ -74,6 +91,7 @@ class History:
     Attributes:
         floor: all records from this time on are still there.
         shown: by view, the rows that it had after the last turn.
+        live_counted, live_kept: how many records of the present day the worker has seen, and the topic still has.
     """
 
     def __init__(self, seed, sent, worker):
@@ -84,6 +102,7 @@ class History:
         self.floor = 0
         self.shown = dict.fromkeys(VIEWS, ())
         self.final_rows = 0
+        self.live_counted = self.live_kept = 0
         self._turn = 0
         self._ends = []
 
@@ -106,7 +125,7 @@ class History:
             for view in self.dice.sample(sorted(EDITS), 2):
                 is_edited = self.worker.views[view]["sql"] == EDITS[view]
                 self.worker.views[view] = VIEWS[view] if is_edited else {**VIEWS[view], "sql": EDITS[view]}
-            self.worker.start()
+            self.start_worker()
         self.send_readings(change)
         self.change_halls()
         if event == "kill":
@@ -115,11 +134,15 @@ class History:
             self.worker.rows(self.dice.choice(["hourly", "by_hall", "steps"]), timeout=5.0)
             self.worker.kill()
             self.send_odd_records()
-            self.worker.start()
+            self.start_worker()
         self.send_odd_records()
         self.check()
         self._ends.append({topic: self.sent.admin.offsets(topic) for topic in ("readings", "journal")})
         self._turn += 1
+
+    def start_worker(self):
+        self.live_counted = self.live_kept
+        self.worker.start()
 
     def send_reading(self, at):
         dice = self.dice
@@ -141,8 +164,12 @@ class History:
             self.clock = min(following, change - 2 * HOUR) if self.clock < change - 2 * HOUR else following
 
     def send_odd_records(self):
-        """Sends late readings, some of them at the edge of an hour, and records without a number."""
+        """Sends records that are late, at the edge of an hour, from today, from years ahead, or without a number."""
         dice = self.dice
+        self.sent.send("live", "d0", {"x": 1})
+        self.live_counted += 1
+        self.live_kept += 1
+        self.sent.send("journal", dice.choice(DEVICES), {"x": 1}, now() + dice.choice([300, 400, 3650]) * DAY)
         for _ in range(4):
             late = self.clock - dice.randrange(3 * DAY)
             self.send_reading(dice.choice([late, late - late % HOUR, late - late % HOUR - 1]))
@@ -168,6 +195,9 @@ class History:
         """Deletes each partition's records up to the end of one of the last turns."""
         for view in (view for view, options in VIEWS.items() if "each" in options):
             self.worker.wait_for_no_lag(view, "readings")
+        self.worker.wait_for_no_lag("today", "live")
+        self.live_kept = self.dice.randrange(self.live_kept)
+        self.sent.expire("live", {0: self.sent.admin.offsets("live")[0] - self.live_kept})
         for topic in ("journal", "readings"):
             turns = self._ends[-3:]
             ends = {number: self.dice.choice(turns)[topic][number] for number in turns[0][topic]}
@@ -181,14 +211,26 @@ class History:
 
     def check(self):
         with self.sent.database() as database:
-            for view, options in self.worker.views.items():
+            for view in VIEWS:
+                sql = self.worker.views[view]["sql"]
+                if view == "recent":
+                    sql = sql.replace("journal", "journal where _timestamp < now() + interval 1 year")
                 final = [row for row in self.shown[view] if self.is_final(view, row)]
-                rows = final + [row for row in computed(database, options["sql"]) if not self.is_final(view, row)]
+                rows = final + [row for row in computed(database, sql) if not self.is_final(view, row)]
                 self.worker.expect(view, rows)
                 self.shown[view] = rows
                 self.final_rows += len(final)
                 if view == "by_hall":
                     create_table(database, view, rows)
+        day = datetime.now(ZoneInfo(NOON_ZONE)).date().isoformat()
+        for view, count in (("today", self.live_counted), ("last_day", self.live_kept)):
+            self.worker.expect(view, [{"day": day, "n": count}] if count else [])
+
+
+def keys_of(servers, view):
+    with Consumer(servers, view, start="earliest", until_end=True) as consumer:
+        newest = {record.key.decode(): record.value for record in consumer}
+    return {key for key, value in newest.items() if value is not None}
 
 
 @pytest.mark.parametrize("seed", range(10))
@@ -197,10 +239,14 @@ def test_views_equal_duckdb_over_what_was_sent(seed, tmp_path):
         sent.create("readings", 3, retention="30d")
         sent.create("journal", 2, retention="forever")
         sent.create("halls", 2, cleanup="compact")
-        with ViewProcess(tmp_path, node.servers, VIEWS) as worker:
+        sent.create("live", 1)
+        with ViewProcess(tmp_path, node.servers, VIEWS | PRESENT_VIEWS) as worker:
             history = History(seed, sent, worker)
             history.pass_change_of_clocks(SPRING)
             history.pass_change_of_clocks(AUTUMN)
             assert history.final_rows
+            numbers = range(2, len(history.shown["members"]) + 1)
+            assert keys_of(node.servers, "members") == {"all", *(f"all#{number}" for number in numbers)}
+            assert "late record of live" not in worker.said
             assert "depends on records outside" not in worker.said
             assert "may be incomplete" not in worker.said

@@ -286,6 +286,7 @@ def test_a_typo_has_the_querys_message_and_leaves_no_topic(site, sql):
         ("select n from T", {"key_fields": ("m",)}, "the result has the columns n"),
         ("select range from T, range(99)", {"key_fields": ("range",)}, "more than 50 rows"),
         ("select sum(hash(range)) from T, range(1000000000000)", {}, "stopped after"),
+        pytest.param(f"select {'n + ' * 900}1 from T", {}, "nested too deeply", id="a long sum"),
         ("select count(*) from T, read_text('own.txt')", {}, "disabled"),
         ("select count(*) from T, 'own.csv'", {}, "disabled|no topic"),
     ],
@@ -394,7 +395,7 @@ def test_what_belongs_to_others_is_refused(site):
     with pytest.raises(InvalidRequest, match="needs cleanup=compact"):
         site.refresh(COUNTS)
     site.admin.alter_topic(site.v, cleanup="compact")
-    site.send({"own": 1}, to="V", key="mine")
+    site.send({"own": 1}, to="V", key="mine", headers={"zbroker.view": b" " + b"9" * 30})
     with pytest.raises(InvalidRequest, match=r"another writer.*'mine'"):
         site.refresh(COUNTS)
     site.send(None, to="V", key="mine")

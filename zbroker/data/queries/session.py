@@ -348,6 +348,8 @@ def explaining_errors() -> Iterator[None]:
         raise KeyboardInterrupt from None
     except duckdb.OutOfMemoryException as error:
         raise InvalidRequest(f"{first_line(error)}; give the query more with --memory") from None
+    except RecursionError:
+        raise InvalidRequest("the SQL is nested too deeply; compute a part of its longest expression first") from None
     except duckdb.Error as error:
         if found := _ARCHIVE_ERROR.search(str(error)):
             raise ArchiveError(found[1]) from None

@@ -76,7 +76,8 @@ class LiveQuery:
         self._shape: object = None
         self._result: duckdb.DuckDBPyRelation | None = None
         set_named_zone(self.connection, time_zone or "local", self._note)
-        self.nodes = syntax_nodes(self.connection, sql)
+        with explaining_errors():
+            self.nodes = syntax_nodes(self.connection, sql)
         self._uses_raw = uses_positions(self.nodes) or any(may_use(sql, name) for name in RAW_COLUMNS)
 
     @property

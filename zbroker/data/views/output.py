@@ -24,7 +24,7 @@ from zbroker.data.queries.json_rows import with_quoted_nan
 from zbroker.data.queries.statement import identifier, literal
 from zbroker.data.views.cache import Cache
 from zbroker.data.views.result import FRESH, NUMBERED, Rows, with_hashes, within
-from zbroker.errors import InvalidRequest, NotReady, TopicExists, ZBrokerError
+from zbroker.errors import InvalidRequest, NotReady, TopicExists, TransactionAborted, ZBrokerError
 from zbroker.formats.decimals import headers_for_fields
 from zbroker.formats.row_versions import (
     KEYS,
@@ -38,11 +38,14 @@ from zbroker.formats.row_versions import (
 from zbroker.protocol import messages
 from zbroker.protocol.timestamps import LIKELY_SECONDS, TIMESTAMP_MAX
 
-TRANSACTION_MAX_S = 120.0
+TRANSACTION_MAX_S = 900.0
+"""Enough for the largest result on a slow machine. A killed worker's transaction holds a backup up for so long."""
+COMMIT_WAIT_S = 120.0
 ROWS_AT_ONCE = 10_000
 SETTLE_POLL_S = 0.02
 
-NewProducer = Callable[[], Producer]
+NewProducer = Callable[[float], Producer]
+"""Gets the timeout of the producer's transactions."""
 
 _CHANGES = identifier("zbroker changes")
 _RECORDS = "zbroker loaded records"
@@ -113,18 +116,19 @@ class Output:
         period = Period(since, LATEST)
         positions = self._read(period, {}, is_fenced=False)
         self._check_others(open_from)
-        self._producer = new_producer()
-        with self._producer.transaction(timeout=self._client.timeout):
-            pass
+        try:
+            self._fence(new_producer(TRANSACTION_MAX_S))
+        except InvalidRequest as error:
+            if (longest_ms := error.details.get("limit")) is None:
+                raise
+            self._fence(new_producer(longest_ms / 1000))  # the cluster's `max_transaction_timeout` is shorter
         self._read(period, positions)
         self._adopt(open_from)
         self._known_from = since
 
     def close(self) -> None:
         """Ends the turn."""
-        if self._producer is not None:
-            with contextlib.suppress(ZBrokerError):
-                self._producer.close(0)
+        self._close_producer()
         with contextlib.suppress(duckdb.Error):
             self._connection.execute(f"drop table {self._shown}; drop table {self._loaded}")
 
@@ -189,6 +193,17 @@ class Output:
             if time.monotonic() > deadline:
                 raise NotReady(f"an open transaction holds back the rows of {self.topic.name}")
             time.sleep(SETTLE_POLL_S)
+
+    def _fence(self, producer: Producer) -> None:
+        self._close_producer()
+        self._producer = producer
+        with producer.transaction(timeout=self._client.timeout):
+            pass
+
+    def _close_producer(self) -> None:
+        if self._producer is not None:
+            with contextlib.suppress(ZBrokerError):
+                self._producer.close(0)
 
     def _ends(self) -> list[messages.ListOffsetsReply]:
         ends = []
@@ -284,7 +299,7 @@ class Output:
         if not first:
             return 0
         count = 0
-        with self._producer.transaction(timeout=TRANSACTION_MAX_S) as transaction:
+        with _explaining_timeout(), self._producer.transaction(timeout=COMMIT_WAIT_S) as transaction:
             for key, row_time, value, layout in self._all_of(first):
                 row = key_row(key.encode())
                 timestamp, mark = _stamp(row_time, layout)
@@ -305,6 +320,21 @@ class Output:
         while changes:
             yield from changes
             changes = self._connection.fetchmany(ROWS_AT_ONCE)
+
+
+@contextlib.contextmanager
+def _explaining_timeout() -> Iterator[None]:
+    """Replaces the advice to raise `transaction_timeout`, which a view does not have."""
+    try:
+        yield
+    except TransactionAborted as error:
+        if error.details.get("reason") != "timeout":
+            raise
+        raise TransactionAborted(
+            "the rows could not be written within the time that the cluster gives one transaction; split the result "
+            f"with --each, or raise the cluster's max_transaction_timeout if it is below {TRANSACTION_MAX_S / 60:g}m",
+            reason="timeout",
+        ) from None
 
 
 def _stamp(row_time: int, layout: str) -> tuple[int | None, str]:

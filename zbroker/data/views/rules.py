@@ -15,6 +15,8 @@ from zbroker.shared.topics import DAY, HOUR
 
 LONGEST_MS: dict[Each, int] = {"hour": HOUR, "day": DAY + HOUR, "week": 7 * DAY + HOUR, "month": 31 * DAY + HOUR}
 """A period's length, with the hour that the end of summer time adds."""
+MARGIN_PERIODS_MAX = 10_000
+"""Each record costs a run for each period within its margins, so a view with more would never be up to date."""
 
 
 class Source(NamedTuple):
@@ -68,6 +70,11 @@ def check_options(definition: Definition) -> None:
             "--each splits the records by _timestamp, which the SQL does not read; group by _timestamp, or drop "
             "--each. To make a field the timestamp, load files with `zbroker produce --time-field`, or copy the topic "
             "with a stream app: app.stream(TOPIC, time=FIELD).to(NEW_TOPIC)"
+        )
+    if definition.margin > MARGIN_PERIODS_MAX * LONGEST_MS[definition.each]:
+        raise InvalidRequest(
+            f"--margin covers more than {MARGIN_PERIODS_MAX:,} {definition.each}s, and each record would have them all "
+            "computed; for rows that depend on all records, drop --each, or compute them in a second view"
         )
     if definition.has_moving_start and _reach(definition) <= _needed(definition):
         raise InvalidRequest(f"--from {definition.start} does not cover {_describe_need(definition)}; reach further")

@@ -107,11 +107,18 @@ def find_difference(query: LiveQuery, rows: Rows, periods: Sequence[Period], mar
         """)
         while pairs := connection.fetchmany(1000):
             for plain, split in pairs:
-                if plain is None or split is None or not is_close(json.loads(plain), json.loads(split)):
+                if plain is None or split is None or not _is_same_row(plain, split):
                     return _describe(plain, split)
     finally:
         connection.rollback()
     return None
+
+
+def _is_same_row(one: str, other: str) -> bool:
+    try:
+        return is_close(json.loads(one), json.loads(other))
+    except (ValueError, RecursionError):  # Python limits the digits of a number, and the depth of a value
+        return False
 
 
 def is_close(one: object, other: object) -> bool:

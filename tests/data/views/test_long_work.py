@@ -1,0 +1,103 @@
+"""Long copies and writes: their signs of life, their transaction's time, and what else may end a statement."""
+
+from __future__ import annotations
+
+import duckdb
+import pytest
+from support.patience import PATIENCE
+from support.views import TODAY, Site
+
+from zbroker import Admin, InvalidRequest
+from zbroker.data.archive import log_reader
+from zbroker.data.views import archived, calendar, view, worker
+from zbroker.errors import TransactionAborted
+from zbroker.testing.nodes import running_node, wait_for
+
+RECORDS = 30
+
+
+@pytest.fixture
+def on_progress(monkeypatch):
+    """The functions that all views call for a sign of life."""
+    functions = []
+
+    def new_view(name, definition, feeds, new_producer, messages, *_args, **_options):
+        return view.View(name, definition, feeds, new_producer, messages, lambda: [one() for one in functions])
+
+    monkeypatch.setattr(worker, "View", new_view)
+    return functions
+
+
+@pytest.mark.parametrize("work", ["archive", "fetch ahead", "write", "take-over"])
+def test_each_piece_of_long_work_is_a_sign_of_life(site, archive, on_progress, monkeypatch, work):
+    site.create()
+    site.send(*({"n": n} for n in range(RECORDS)))
+    sql = f"select _timestamp::date as day, {'n' if work in ('write', 'take-over') else 'sum(n)'} from T group by all"
+    options = {"each": "day"}
+    if work == "archive":
+        archive.catch_up()
+        options["archive"] = str(archive.root)
+    if work != "write":
+        site.refresh(sql, **options)
+    pieces = log_reader.LogReader.pieces
+    if work in ("fetch ahead", "take-over"):
+        is_cut = {site.t: work == "fetch ahead", site.v: work == "take-over"}
+
+        def single_records(self, *limits):
+            for piece in pieces(self, *limits):
+                yield from ([record] for record in piece) if is_cut[self._topic.name] else [piece]
+
+        monkeypatch.setattr(log_reader.LogReader, "pieces", single_records)
+    if work == "fetch ahead":
+        monkeypatch.setattr("zbroker.data.views.feed.SLICE_S", -1)
+    monkeypatch.setattr(archived, "ROWS_AT_ONCE", 1)
+    signs = []
+    on_progress.append(lambda: signs.append(None))
+    site.start(sql, **options).worker.step()
+    assert len(signs) > RECORDS
+
+
+def test_a_write_may_take_a_quarter_of_an_hour(site):
+    site.create(retention="forever")
+    site.send({"n": 1})
+    site.refresh("select n from T")
+    assert site.admin.describe_transaction(site.v).timeout == 900
+
+
+def test_a_view_takes_a_clusters_shorter_limit_and_names_it_if_a_write_needs_longer(tmp_path, on_progress):
+    with (
+        running_node(tmp_path / "node", cluster={"name": "plant", "max_transaction_timeout": "1s"}) as node,
+        Admin(node.servers, PATIENCE) as admin,
+        Site(node.servers, admin, "t") as site,
+    ):
+        site.create(retention="forever")
+        site.send({"n": 1})
+        running = site.start("select n from T")
+        running.settle()
+        producer = running.worker._jobs[site.v].view._writer.output._producer
+
+        def outlast_the_transaction():
+            if producer._transactions.callers:
+                wait_for(lambda: "timeout of 1s" in node.said(), PATIENCE, "the timeout")
+
+        on_progress.append(outlast_the_transaction)
+        site.send({"n": 2})
+        error = running.until(lambda: running.worker.errors.get(site.v))
+        assert isinstance(error, TransactionAborted)
+        assert "raise the cluster's max_transaction_timeout" in str(error)
+
+
+@pytest.mark.parametrize(
+    ("stop", "explained"),
+    [(duckdb.InterruptException, KeyboardInterrupt), (duckdb.OutOfMemoryException, InvalidRequest)],
+)
+def test_ctrl_c_and_a_lack_of_memory_may_end_the_workers_own_statements(site, monkeypatch, stop, explained):
+    def period_at(_calendar, _timestamp):
+        raise stop("stopped")
+
+    site.create()
+    site.send({}, at=TODAY)
+    monkeypatch.setattr(calendar.Calendar, "period_at", period_at)
+    running = site.start("select _timestamp from T", each="day")
+    with pytest.raises(explained):
+        running.worker._jobs[site.v].view.plan()
