@@ -11,7 +11,7 @@ from zbroker import Admin, InvalidRequest
 from zbroker.data.archive import log_reader
 from zbroker.data.views import archived, calendar, view, worker
 from zbroker.errors import TransactionAborted
-from zbroker.testing.nodes import running_node, wait_for
+from zbroker.testing.nodes import PORTS_A_NODE, free_ports, running_node, wait_for
 
 RECORDS = 30
 
@@ -65,8 +65,10 @@ def test_a_write_may_take_a_quarter_of_an_hour(site):
 
 
 def test_a_view_takes_a_clusters_shorter_limit_and_names_it_if_a_write_needs_longer(tmp_path, on_progress):
+    port = free_ports(PORTS_A_NODE)
+    cluster = {"name": "plant", "nodes": {"node1": {"address": f"127.0.0.1:{port}"}}, "max_transaction_timeout": "1s"}
     with (
-        running_node(tmp_path / "node", cluster={"name": "plant", "max_transaction_timeout": "1s"}) as node,
+        running_node(tmp_path / "node", port=port, cluster=cluster) as node,
         Admin(node.servers, PATIENCE) as admin,
         Site(node.servers, admin, "t") as site,
     ):
@@ -78,7 +80,7 @@ def test_a_view_takes_a_clusters_shorter_limit_and_names_it_if_a_write_needs_lon
 
         def outlast_the_transaction():
             if producer._transactions.callers:
-                wait_for(lambda: "timeout of 1s" in node.said(), PATIENCE, "the timeout")
+                wait_for(lambda: admin.describe_transaction(site.v).last_outcome == "aborted", PATIENCE, "the timeout")
 
         on_progress.append(outlast_the_transaction)
         site.send({"n": 2})
@@ -101,3 +103,8 @@ def test_ctrl_c_and_a_lack_of_memory_may_end_the_workers_own_statements(site, mo
     running = site.start("select _timestamp from T", each="day")
     with pytest.raises(explained):
         running.worker._jobs[site.v].view.plan()
+
+
+def test_too_little_memory_for_the_start_is_explained(site):
+    with pytest.raises(InvalidRequest, match="more with --memory"):
+        site.start_all({site.v: site.definition("from T")}, memory=192)

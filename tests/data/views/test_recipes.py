@@ -260,6 +260,7 @@ def test_joins_shares_rankings_and_idle_customers_follow_changing_tables(sent, w
         worker.expect("pending", by_duckdb(sent, "pending"))
         worker.expect("growth", by_duckdb(sent, "growth"))
         worker.expect("recent", lambda: by_duckdb(sent, "recent"))
+        worker.expect("overdue", lambda: by_duckdb(sent, "overdue"))
         worker.expect("best", best_products(sent))
         worker.expect("idle", lambda: idle_customers(sent))
         assert idle_customers(sent)

@@ -75,8 +75,8 @@ class LiveQuery:
         self._limits: dict[str, int] = {}
         self._shape: object = None
         self._result: duckdb.DuckDBPyRelation | None = None
-        set_named_zone(self.connection, time_zone or "local", self._note)
         with explaining_errors():
+            set_named_zone(self.connection, time_zone or "local", self._note)
             self.nodes = syntax_nodes(self.connection, sql)
         self._uses_raw = uses_positions(self.nodes) or any(may_use(sql, name) for name in RAW_COLUMNS)
 
