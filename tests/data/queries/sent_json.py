@@ -63,7 +63,7 @@ class Topics:
         binder = Binder(catalog, expressions, {(name,): name for name in inputs}, inputs)
         result = binder.bind(sql, nodes, parameters)
         scopes = {name: Scope(nodes, name, expressions, is_fetched_now=True) for name in inputs}
-        notes = [*binder.notes, *catalog.notes(sql, parameters, scopes), *binder.notes_on_left_out(scopes)]
+        notes = [*binder.notes, *catalog.notes(sql, parameters, scopes), *binder.notes_on_other_values(scopes)]
         self.notes = "\n".join(notes)
         return result if keeps_variants else binder.without_variants(result)
 

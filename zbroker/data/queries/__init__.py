@@ -7,11 +7,11 @@
 | `topic_table`, `live_files` | a topic's files and live records as one table |
 | `outdated_files` | archived records, decoded again with the topic's present schema |
 | `views`, `checked_files` | how DuckDB reads those files |
-| `catalog`, `corrections`, `zone_names` | the names of the views, their corrected types, `_number`, and the time zone |
-| `binding`, `exact_types`, `column_uses` | which columns get exact types, and which keep their former types |
+| `catalog`, `zone_names` | the names of the views, `_number`, and the time zone |
+| `column_types` | the type that each column has in a query, and notes about misleading SQL |
 | `replaced_rows`, `parts_column` | the newest version of each row, and the column `_frames` |
-| `basis`, `pitfalls` | what an answer rests on, and notes about misleading SQL |
-| `names`, `sql_errors` | the topics that a query names; DuckDB's errors, with the column and a hint |
+| `basis` | what an answer rests on |
+| `names`, `pasted`, `sql_errors` | the topics that a query names; SQL from elsewhere; DuckDB's errors, with the column and a hint |
 | `json_rows` | a result's rows as JSON |
 | `frames` | a consumer's records as a DataFrame, without SQL |
 """

@@ -8,27 +8,36 @@ from collections.abc import Callable, Collection
 import duckdb
 
 from zbroker.base.log_limits import LogLimiter
-from zbroker.client.periods import ALWAYS, Period
+from zbroker.client.periods import ALWAYS, LATEST, Period
 from zbroker.data.archive.columns import RAW_COLUMNS
 from zbroker.data.queries import parts_column
 from zbroker.data.queries.catalog import Catalog
 from zbroker.data.queries.column_types.binding import Binder
 from zbroker.data.queries.column_types.field_types import Choice
-from zbroker.data.queries.column_types.left_out import LeftOut
+from zbroker.data.queries.column_types.other_values import OtherValues
 from zbroker.data.queries.column_types.pitfalls import WrongResult
 from zbroker.data.queries.column_types.typed_rows import Input
 from zbroker.data.queries.expressions import Expressions
+from zbroker.data.queries.left_out import AHEAD_MAX_MS, describe_far_ahead
 from zbroker.data.queries.names import check_syntax, explaining_columns, topics_by_path, unknown_topic
-from zbroker.data.queries.scope import Scope
+from zbroker.data.queries.scope import Rows, Scope
 from zbroker.data.queries.session import explaining_errors
 from zbroker.data.queries.sql_errors import may_lack_column
-from zbroker.data.queries.statement import TablePath, identifier, may_use, syntax_nodes, uses_positions
+from zbroker.data.queries.statement import (
+    Node,
+    TablePath,
+    identifier,
+    may_use,
+    syntax_nodes,
+    syntax_tree,
+    uses_positions,
+)
 from zbroker.data.queries.views import time_literal, with_arrival_if_named
 from zbroker.data.queries.zone_names import set_named_zone
+from zbroker.data.views.definition import Definition
 from zbroker.data.views.feed import NEVER, Feed, Need, Reader
 from zbroker.data.views.feeds import Feeds
-from zbroker.data.views.late_records import KEY_LENGTH_SHOWN
-from zbroker.data.views.left_out_keys import KEYS_MAX, LeftOutKeys
+from zbroker.data.views.other_values import OtherValueSenders
 from zbroker.data.views.topic_copy import TopicCopy
 from zbroker.errors import InvalidRequest
 from zbroker.formats.times import now_ms
@@ -40,6 +49,11 @@ _TIME_MAX = 10**15
 
 class InputIsEmpty(Exception):
     """The SQL needs columns, and a topic has no record yet from which it could have any."""
+
+
+def visible_at(definition: Definition, now: int) -> Period:
+    """Returns the timestamps that `--from` leaves at some time."""
+    return Period(definition.since(now), now + AHEAD_MAX_MS if definition.has_moving_start else LATEST)
 
 
 class LiveQuery:
@@ -60,10 +74,8 @@ class LiveQuery:
         self.inputs: dict[str, tuple[Feed, Reader]] = {}
         self.choice: Choice = {}
         self.mistake = ""
-        self._left_out: list[tuple[LeftOut, Scope]] = []
-        self._left_out_keys = LeftOutKeys()
-        self._searched: dict[str, tuple[TopicCopy | None, dict[int, int]]] = {}
-        """By topic, the copy and the offsets up to which it was searched for values that are left out."""
+        self._other_values: list[tuple[OtherValues, Scope]] = []
+        self._senders = OtherValueSenders(self.connection)
         self._feeds = feeds
         self._sql = sql
         self._archive = archive
@@ -74,8 +86,9 @@ class LiveQuery:
         self._limits: dict[str, int] = {}
         self._shape: object = None
         self._result: duckdb.DuckDBPyRelation | None = None
-        set_named_zone(self.connection, time_zone or "local", self._note)
-        self.nodes = syntax_nodes(self.connection, sql)
+        with explaining_errors():
+            set_named_zone(self.connection, time_zone or "local", self._note)
+            self.nodes = syntax_nodes(self.connection, sql)
         self._uses_raw = uses_positions(self.nodes) or any(may_use(sql, name) for name in RAW_COLUMNS)
 
     @property
@@ -86,7 +99,11 @@ class LiveQuery:
     @property
     def doubt(self) -> str:
         """Why the result may be wrong; empty if there is no such reason."""
-        return self.mistake or self._left_out_keys.describe(now_ms())
+        return self.mistake or self._senders.describe(now_ms())
+
+    def outermost_node(self) -> Node | None:
+        """Returns the root of the query's syntax tree; None if DuckDB shows no tree."""
+        return syntax_tree(self.connection, self._sql)["statements"][0]["node"] if self.nodes else None
 
     def topics_among(self, names: list[str]) -> dict[TablePath, str | None]:
         """Returns the topic for each table that the SQL reads, as far as it has one of these names."""
@@ -121,9 +138,11 @@ class LiveQuery:
         while self.inputs:
             self._feeds.close(*self.inputs.popitem()[1])
 
-    def ask(self, name: str, since: int = ALWAYS.since, urgent: Period | None = None) -> None:
+    def ask(
+        self, name: str, since: int = ALWAYS.since, urgent: Period | None = None, kept: Period | None = None
+    ) -> None:
         """Says which records of a topic the next runs need."""
-        self.inputs[name][1].need = Need(since, urgent, self._uses_raw)
+        self.inputs[name][1].need = Need(since, urgent, self._uses_raw, kept)
 
     def complete(self) -> Period:
         """Returns the timestamps of which all copies have all records."""
@@ -146,7 +165,7 @@ class LiveQuery:
 
         Args:
             limited: the topics to which `limit` applies.
-            period: the timestamps whose values decide the types.
+            period: the timestamps whose values decide the types. Later records get a note.
             afresh: choose the types again, even if no record has brought a new kind of value.
 
         Raises:
@@ -166,26 +185,15 @@ class LiveQuery:
                     raise InputIsEmpty(f"waiting for the first records of {', '.join(empty)}") from error
                 raise
             self._shape = shape
+        for name in limited:
+            self._note_far_ahead(name, copies[name], period.until)
         return self._result
 
-    def find_left_out(self, period: Period) -> None:
-        """Notes the keys of new records whose values the bound query leaves out. The copies must be complete."""
-        now = now_ms()
-        # After a restart, the records' own times keep old values from raising the warning again.
-        began = str(now) if self._searched else "epoch_ms(min(_timestamp))"
-        for (topic, field, rows, _), scope in self._left_out:
+    def find_other_values(self, period: Period) -> None:
+        """Looks for new values that the bound query leaves out, for `doubt`. The copies must be complete."""
+        if self._other_values:
             self.limit(period)
-            sql, parameters = scope.narrowed(f"from ({rows}) where {self._is_unsearched(topic)}")
-            keys = f"select left(_key, {KEY_LENGTH_SHOWN}), {began} from ({sql}) group by 1 order by 1 limit {KEYS_MAX}"
-            self._left_out_keys.add(topic, field, self.connection.execute(keys, parameters).fetchall(), now)
-        self._searched = {name: (feed.copy, feed.positions) for name, (feed, _) in self.inputs.items()}
-
-    def _is_unsearched(self, topic: str) -> str:
-        """Returns the condition that `find_left_out` has not seen a record."""
-        copy, offsets = self._searched.get(topic, (None, {}))
-        if copy is not self.inputs[topic][0].copy or not offsets:
-            return "true"
-        return " and ".join(f"(_partition <> {number} or _offset >= {offset})" for number, offset in offsets.items())
+        self._senders.search(self._other_values, {name: feed for name, (feed, _) in self.inputs.items()}, now_ms())
 
     def _bind(
         self, copies: dict[str, TopicCopy], limited: Collection[str], *, has_notes: bool
@@ -193,7 +201,7 @@ class LiveQuery:
         expressions = Expressions(self.connection)
         tables = {name: copy.table for name, copy in copies.items()}
         inputs = {
-            name: Input(copy.table, self._rows(copy, name in limited), ALWAYS, copy.survey)
+            name: Input(copy.table, self._rows(name, copy, name in limited), ALWAYS, copy.survey)
             for name, copy in copies.items()
         }
         binder = Binder(self._catalog, expressions, self._paths, inputs)
@@ -205,16 +213,17 @@ class LiveQuery:
             self.choice = binder.choice
             if has_notes:
                 scopes = {name: Scope(self.nodes, name, expressions, is_fetched_now=True) for name in copies}
-                self._left_out = [(one, scopes[one.topic]) for one in binder.left_out]
+                self._other_values = [(one, scopes[one.topic]) for one in binder.other_values]
                 notes = [*binder.notes, *self._catalog.notes(self._sql, None, scopes)]
                 self.mistake = next((note for note in notes if isinstance(note, WrongResult)), "")
-                for note in (*notes, *binder.notes_on_left_out(scopes)):
+                for note in (*notes, *binder.notes_on_other_values(scopes)):
                     self._note(note)
         return result
 
-    def _rows(self, copy: TopicCopy, is_limited: bool) -> str:
+    def _rows(self, name: str, copy: TopicCopy, is_limited: bool) -> str:
         layout = copy.table.layout
-        rows = f"select * from ({copy.rows()}) where {_LIMITS}" if is_limited else copy.rows()
+        rows = copy.rows(with_deleted=self.inputs[name][1].need.kept is not None)
+        rows = f"select * from ({rows}) where {_LIMITS}" if is_limited else rows
         rows = with_arrival_if_named(rows, layout, self._sql)
         if copy.has_parts or parts_column.is_named(self._sql, layout):
             return parts_column.with_parts(rows, layout)
@@ -225,6 +234,10 @@ class LiveQuery:
         sql = "select type_name from duckdb_types() where starts_with(type_name, '__pivot_enum')"
         for (name,) in self.connection.execute(sql).fetchall():
             self.connection.execute(f"drop type if exists {identifier(name)}")
+
+    def _note_far_ahead(self, name: str, copy: TopicCopy, until: int) -> None:
+        if copy.newest >= until and (note := describe_far_ahead(self.connection, name, Rows(copy.rows(), {}), until)):
+            self._note(note)
 
     def _note(self, note: str) -> None:
         if self._told.admits(re.sub(r"[\d,]+ (\w+?)s?\b", r"\1", note)):  # a count may have grown

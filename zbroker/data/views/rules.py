@@ -15,6 +15,8 @@ from zbroker.shared.topics import DAY, HOUR
 
 LONGEST_MS: dict[Each, int] = {"hour": HOUR, "day": DAY + HOUR, "week": 7 * DAY + HOUR, "month": 31 * DAY + HOUR}
 """A period's length, with the hour that the end of summer time adds."""
+MARGIN_PERIODS_MAX = 10_000
+"""Each record costs a run for each period within its margins, so a view with more would never be up to date."""
 
 
 class Source(NamedTuple):
@@ -47,6 +49,12 @@ def is_whole(definition: Definition, source: Source) -> bool:
     return source.is_compacted or source.name in definition.whole
 
 
+def lifetimes(definition: Definition, sources: Sequence[Source]) -> list[int]:
+    """Returns the ages at which records of some topics expire or pass `--from`."""
+    retentions = [source.retention for source in sources if source.retention is not None]
+    return [*retentions, _reach(definition)] if definition.has_moving_start else retentions
+
+
 def check_options(definition: Definition) -> None:
     """Raises `InvalidRequest` if a view's options do not fit together."""
     if definition.each is None:
@@ -62,6 +70,11 @@ def check_options(definition: Definition) -> None:
             "--each splits the records by _timestamp, which the SQL does not read; group by _timestamp, or drop "
             "--each. To make a field the timestamp, load files with `zbroker produce --time-field`, or copy the topic "
             "with a stream app: app.stream(TOPIC, time=FIELD).to(NEW_TOPIC)"
+        )
+    if definition.margin > MARGIN_PERIODS_MAX * LONGEST_MS[definition.each]:
+        raise InvalidRequest(
+            f"--margin covers more than {MARGIN_PERIODS_MAX:,} {definition.each}s, and each record would have them all "
+            "computed; for rows that depend on all records, drop --each, or compute them in a second view"
         )
     if definition.has_moving_start and _reach(definition) <= _needed(definition):
         raise InvalidRequest(f"--from {definition.start} does not cover {_describe_need(definition)}; reach further")
@@ -91,9 +104,10 @@ def _check_expiry(definition: Definition, source: Source) -> None:
     if is_whole(definition, source):
         raise InvalidRequest(f"the view reads all of {topic}, whose records expire, so totals would shrink; {keep}")
     if not definition.each and not definition.has_moving_start:
+        start = "a --from such as -1h" if source.retention is None else f"--from -{format_duration(source.retention)}"
         raise InvalidRequest(
-            f"the records of {topic} expire, so totals would shrink; add --each to keep each period's rows, or a "
-            f"--from such as -1h for the recent records only, or {keep}. If each record replaces its key's earlier "
+            f"the records of {topic} expire, so totals would shrink; add --each to keep each period's rows, or "
+            f"{start} for the recent records only, or {keep}. If each record replaces its key's earlier "
             "record, as a database's rows do, set cleanup=compact instead"
         )
     if source.retention is None:

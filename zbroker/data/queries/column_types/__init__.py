@@ -17,6 +17,6 @@ These rules decide how, in this order:
 |---|---|
 | `fields` | a field at any depth, and the SQL that converts its JSON |
 | `survey` | what a topic's values are like, as far as a query has asked |
-| `left_out` | the values that the chosen types cannot hold |
+| `other_values` | the values that the chosen types cannot hold |
 | `pitfalls` | notes about SQL that is valid with these types, but probably not what its author meant |
 """

@@ -14,7 +14,7 @@ from zbroker.data.archive.columns import ColumnType
 from zbroker.data.archive.conversion import NO_COLUMN, describe_misfits
 from zbroker.data.queries.basis import count_misfits
 from zbroker.data.queries.catalog import Catalog, View, corrected_view
-from zbroker.data.queries.column_types import field_types, left_out, plan_uses
+from zbroker.data.queries.column_types import field_types, other_values, plan_uses
 from zbroker.data.queries.column_types.corrections import may_add_misfits
 from zbroker.data.queries.column_types.exact_types import Choice, ExactTypes, Source
 from zbroker.data.queries.column_types.mixed_types import Use
@@ -53,7 +53,7 @@ class Binder:
         views: by topic, with the chosen types.
         notes: what the user has to know about the chosen types.
         choice: the nested and mixed fields that do not keep their stored types.
-        left_out: the values that the named fields do not hold, unless the query looks after `_misfits` itself.
+        other_values: the values that the named fields do not hold, unless the query looks after `_misfits` itself.
     """
 
     def __init__(
@@ -66,7 +66,7 @@ class Binder:
         self.views: dict[str, View] = {}
         self.notes: list[str] = []
         self.choice: field_types.Choice = {}
-        self.left_out: list[left_out.LeftOut] = []
+        self.other_values: list[other_values.OtherValues] = []
         self._catalog = catalog
         self._expressions = expressions
         self._paths = paths
@@ -98,8 +98,10 @@ class Binder:
         self.choice = types.choice
         self._may_use = named.may_use
         mixed = [field for field in named.mixed if not named.is_named(field.topic, "_misfits")]
-        self.left_out = [left_out.in_misfits(one.topic, one.column, self.views[one.topic].rows) for one in mixed]
-        self.left_out += types.left_out_of_json(self._inputs)
+        self.other_values = [
+            other_values.in_misfits(one.topic, one.column, self.views[one.topic].rows) for one in mixed
+        ]
+        self.other_values += types.other_values_in_json(self._inputs)
         return result
 
     def count_misfits(self, topic: str, scope: Scope) -> Counter[str]:
@@ -112,13 +114,13 @@ class Binder:
             return Counter()
         return count_misfits(self._catalog.connection, scope.narrowed(view.rows), table.layout)
 
-    def notes_on_left_out(self, scopes: Mapping[str, Scope]) -> Iterator[str]:
+    def notes_on_other_values(self, scopes: Mapping[str, Scope]) -> Iterator[str]:
         """Yields a note that counts the values for each field that the query uses, and that leaves values out."""
         for topic, scope in scopes.items():
             for name, count in sorted(self.count_misfits(topic, scope).items()):
                 if name == NO_COLUMN or self._may_use(topic, name):
                     yield describe_misfits(self.views[topic].layout, name, count)
-        notes = (one.note(self._catalog.connection, scopes[one.topic]) for one in self.left_out if one.holds)
+        notes = (one.note(self._catalog.connection, scopes[one.topic]) for one in self.other_values if one.holds)
         yield from filter(None, notes)
 
     def without_variants(self, result: duckdb.DuckDBPyRelation) -> duckdb.DuckDBPyRelation:

@@ -14,7 +14,7 @@ from typing import cast
 
 import duckdb
 
-from zbroker.data.queries.column_types import left_out, typed_rows
+from zbroker.data.queries.column_types import other_values, typed_rows
 from zbroker.data.queries.column_types.fields import CONTAINERS, Field, FieldType, Member, PlainType
 from zbroker.data.queries.column_types.mixed_types import Census, Use, Wanted, wanted_for
 from zbroker.data.queries.column_types.named_fields import NamedFields
@@ -83,11 +83,13 @@ class FieldTypes:
                 inputs[field.topic] = typed_rows.with_plain_type(inputs[field.topic], field.column, _plain(chosen))
         return inputs
 
-    def left_out_of_json(self, stored: Mapping[str, Input]) -> Iterator[left_out.LeftOut]:
+    def other_values_in_json(self, stored: Mapping[str, Input]) -> Iterator[other_values.OtherValues]:
         """Yields what the mixed fields inside objects and lists leave out."""
         for nested in self._nested(self.choice):
             if nested.shape.is_mixed and nested.type is not None:
-                yield from filter(None, [left_out.in_json(nested.field, nested.type, stored[nested.field.topic].rows)])
+                yield from filter(
+                    None, [other_values.in_json(nested.field, nested.type, stored[nested.field.topic].rows)]
+                )
 
     def _renamed_members(self) -> Iterator[str]:
         for field in (nested.field for nested in self._nested(self.choice)):

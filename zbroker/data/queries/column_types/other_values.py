@@ -22,7 +22,7 @@ _HOLDS: dict[FieldType, str] = {
 }
 
 
-class LeftOut(NamedTuple):
+class OtherValues(NamedTuple):
     """The values that one field leaves out.
 
     Attributes:
@@ -45,13 +45,13 @@ class LeftOut(NamedTuple):
         return f"the field {self.label!r} of {self.topic} has its {self.holds} here, and is null in place of {values}"
 
 
-def in_misfits(topic: str, column: Column, typed_rows: str) -> LeftOut:
+def in_misfits(topic: str, column: Column, typed_rows: str) -> OtherValues:
     """Returns what a column leaves out, given the rows as the query sees them."""
     rows = f"select {RECORD_COLUMNS} from ({typed_rows}) where try({misfit_of(column)}) is not null"
-    return LeftOut(topic, column.name, rows)
+    return OtherValues(topic, column.name, rows)
 
 
-def in_json(field: Field, chosen: FieldType, stored_rows: str) -> LeftOut | None:
+def in_json(field: Field, chosen: FieldType, stored_rows: str) -> OtherValues | None:
     """Returns what a mixed field inside JSON leaves out, or None if its type holds every value."""
     if chosen not in _HOLDS:
         return None
@@ -64,4 +64,4 @@ def in_json(field: Field, chosen: FieldType, stored_rows: str) -> LeftOut | None
     else:
         condition = f"{json_as(chosen, value)} is null"  # type: ignore[arg-type]
     rows = f"select {RECORD_COLUMNS} from ({field.values(stored_rows)}) where {condition}"
-    return LeftOut(field.topic, field.label, rows, _HOLDS[chosen])
+    return OtherValues(field.topic, field.label, rows, _HOLDS[chosen])
