@@ -11,6 +11,8 @@ from released.releases import HERE, TWELFTH
 from zbroker.testing.nodes import running_node
 
 ANSWERS = json.loads((HERE / f"data/answers-{TWELFTH}.txt").read_text())
+CORRECTED = {"select count(*) from t where len(tags) > 2": [["0"]]}
+"""The rows of the statements whose released answer was wrong. `len` counted the letters of the list's JSON."""
 
 
 @pytest.fixture(scope="module")
@@ -21,4 +23,5 @@ def servers(tmp_path_factory):
 
 
 def test_each_statement_has_its_released_answer(servers):
-    assert {sql: list_answers.answer(servers, sql) for sql in ANSWERS} == ANSWERS
+    expected = ANSWERS | {sql: ANSWERS[sql] | {"rows": rows} for sql, rows in CORRECTED.items()}
+    assert {sql: list_answers.answer(servers, sql) for sql in ANSWERS} == expected

@@ -173,6 +173,16 @@ def test_s3_has_each_record_once(seaweed, tmp_path):
     run_faults(seaweed, tmp_path, 1_000_000)
 
 
+def test_s3_has_nested_and_mixed_fields(seaweed, archive, topic, admin):
+    archive.root = seaweed.location
+    archive.send({"id": 17, "air": {"c": 9}, "tags": ["a", "b"]}, {"id": "A-17", "air": {"c": "n/a"}, "tags": []})
+    archive.catch_up()
+    admin.delete_records(topic, 0, 2)
+    archive.send({"id": 17, "air": {"c": 100.5}, "tags": ["c"]})
+    rows = archive.query("select id, max(air.c), sum(len(tags)) from T group by id order by id")
+    assert rows == [("17", 100.5, 3), ("A-17", None, 0)]
+
+
 def test_s3_replays_and_refusals(seaweed, archive, topic, admin, run, servers, monkeypatch):
     archive.root = seaweed.location
     archive.record(0, 3)

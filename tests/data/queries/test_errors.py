@@ -20,7 +20,7 @@ ROWS = [
         "day": "1.3.2026",
         "v": 1,
         "mixed": "1",
-        "ENERGY": {"Power": 40, "Phase 1": {"Volt": 230}},
+        "ENERGY": {"Power": 40, "Total": "1.5", "Phase 1": {"Volt": 230}},
         "note": "\x1b[2J\nzbroker",
     },
     {"takings": "0.125", "time": "2026-03-01 11:00", "day": "2.3.2026", "v": 2, "mixed": "1e3"},
@@ -51,16 +51,17 @@ def test_with_a_schema_decimals_from_files_and_from_programs_are_summed_together
 @pytest.mark.parametrize(
     ("sql", "wrong", "advice"),
     [
-        ("select sum(v), sum({}) from hours", "takings", "takings::decimal(18, 3)"),
-        ("select sum({}) over () from hours h", "h.takings", "h.takings::decimal(18, 3)"),
+        ("select sum(v), sum({}) from hours", "takings", "try_cast(takings as double)"),
+        ("select sum({}) over () from hours h", "h.takings", "try_cast(h.takings as double)"),
         ("select {} * 2 * v from hours", "mixed", "try_cast(mixed as double)"),
-        ("from hours where note = 'a' and {} > 2", "takings", "takings::decimal(18, 3)"),
-        ("with x as (from hours) select avg({}) from x", "takings", "takings::decimal(18, 3)"),
+        ("from hours where note = 'a' and {} > 2", "takings", "try_cast(takings as double)"),
+        ("with x as (from hours) select avg({}) from x", "takings", "try_cast(takings as double)"),
         ("select date_trunc('day', {})::varchar from hours", "time", "_timestamp"),
         ("select strftime({}, '%Y') from hours", "day", "_timestamp"),
         ("select v from hours where {} between now() and now()", "time", '"time"::timestamptz'),
-        ("select avg({}) from hours", "ENERGY.Power", "(ENERGY->>'Power')::double"),
-        ("select avg({}) from hours h", 'h.ENERGY."Phase 1".Volt', "(h.ENERGY->'Phase 1'->>'Volt')::double"),
+        ("select avg({}) from hours", "(ENERGY ->> 'Power')", "ENERGY.Power"),
+        ("select avg({}) from hours h", "((h.ENERGY -> 'Phase 1') ->> 'Volt')", 'h.ENERGY."Phase 1".Volt'),
+        ("select avg({}) from hours h", "h.ENERGY.Total", "try_cast(h.ENERGY.Total as double)"),
         ("select v, 1-2 from {} where v-1 > 0", "rooms-daily", '"rooms-daily"'),
         ("select count(*) from hours join {} using (v)", "rooms-daily", '"rooms-daily"'),
     ],
@@ -79,7 +80,7 @@ def test_a_cast_is_advised_inside_a_function_that_picks_a_value(sql, ask):
     with pytest.raises(InvalidRequest) as error:
         ask(f"{sql.format('takings')} from hours")
     hints = [line for line in str(error.value).splitlines() if "write " in line]
-    assert hints == ["takings is text; write takings::decimal(18, 3) for its exact numbers"]
+    assert hints == ["takings is text; write try_cast(takings as double) for its numbers"]
 
 
 def test_decimals_are_summed_exactly(ask):

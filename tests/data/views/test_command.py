@@ -151,6 +151,16 @@ def test_the_output_is_an_ordinary_table(own_site, tmp_path):
     assert [value for value in values if value] == rows[::-1]
 
 
+def test_follow_sees_nested_and_mixed_fields(site, start):
+    site.create()
+    site.send({"id": 17, "air": {"c": 9}})
+    sql = site.named("select id, max(air.c) as top from T group by id order by id")
+    _, said = start("query", sql, "--follow", "--json")
+    wait_until(lambda: '{"id":17,"top":9}' in said())
+    site.send({"id": 17, "air": {"c": 100.5}}, {"id": "A-17", "air": {"c": "n/a"}})
+    wait_until(lambda: '{"id":17,"top":100.5}\n{"id":"A-17","top":null}' in said())
+
+
 def test_follow_prints_each_new_result_into_a_pipe(site, start):
     site.create()
     site.create("U", cleanup="compact")

@@ -47,7 +47,8 @@ class OtherValueSenders:
         began = str(now) if self._searched else f"least(epoch_ms(min(_timestamp)), {now})"
         for field, scope in fields:
             rows, parameters = scope.narrowed(f"from ({field.rows}) where {self._is_new(feeds[field.topic])}")
-            sql = f"select left(_key, {KEY_LENGTH_SHOWN}), {began} from ({rows}) group by 1 order by 1 limit {SENDERS_MAX}"
+            keys = f"select left(_key, {KEY_LENGTH_SHOWN}), {began} from ({rows}) group by 1"
+            sql = f"{keys} order by 1 limit {SENDERS_MAX}"
             for key, time in self._connection.execute(sql, parameters).fetchall():
                 self._add(_Sender(field.topic, field.label, key), time)
         for oldest in list(islice(self._began, max(0, len(self._began) - SENDERS_MAX))):

@@ -8,6 +8,7 @@ show what it does with a field, through any alias or subquery.
 from __future__ import annotations
 
 import functools
+import itertools
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import cast
@@ -24,6 +25,8 @@ from zbroker.data.queries.column_types.typed_rows import Input
 from zbroker.data.queries.statement import Node, identifier
 
 Choice = dict[Field, FieldType]
+
+GUESSES_MAX = 10
 
 _NUMBERS = ("integer", "double", "unsigned")
 _WANTED: dict[str, Wanted] = {
@@ -127,6 +130,10 @@ class FieldTypes:
         yield dict.fromkeys([*self._json, *self._mixed], "null")
         for field in self._json:
             yield self._typed | {field: "stored"}
+        without_values = [field for field in self._json if not self._shape(field).kinds]
+        for count in range(1, len(without_values) + 1):  # a list in a period without records looks like an object
+            for lists in itertools.islice(itertools.combinations(without_values, count), GUESSES_MAX):
+                yield self._typed | dict.fromkeys(lists, "list")
 
     def _choice_for_error(self) -> Choice:
         """Returns the types with which DuckDB's error names the query's own mistake."""
@@ -151,7 +158,8 @@ class FieldTypes:
         for wanted in (usual, self._numbers(field), "text", "boolean"):
             yield from self._with_container(field, wanted) if wanted in CONTAINERS else [self.choice | {field: wanted}]
         for container in CONTAINERS:
-            if self._shape(field).kinds.keys() & {container, "unknown"}:
+            kinds = self._shape(field).kinds
+            if not kinds or container in kinds or "unknown" in kinds:
                 yield from self._with_container(field, container)
 
     def _with_container(self, field: Field, container: FieldType) -> Iterator[Choice]:

@@ -1,0 +1,118 @@
+"""What a running view shows, and what it reports, when a field gets new kinds of values."""
+
+from __future__ import annotations
+
+import pytest
+from support.views import TODAY
+
+from zbroker import InvalidRequest
+from zbroker.data.views import live_query
+from zbroker.data.views.other_values import SHOWN_MS
+from zbroker.formats.times import now_ms
+from zbroker.shared.topics import DAY
+
+
+@pytest.fixture(autouse=True)
+def topic(site):
+    site.create(retention="forever")
+
+
+def both_depths(*values):
+    return [{"c": value, "air": {"c": value}} for value in values]
+
+
+def reach(site, running, rows):
+    running.until(lambda: site.rows() == rows, f"the rows {rows}")
+    running.settle()
+
+
+@pytest.mark.parametrize("path", ["c", "air.c"])
+def test_a_flood_of_garbage_changes_no_maximum(site, path):
+    site.send(*both_depths(9, 10))
+    running = site.start(f"select max({path}) as top from T")
+    running.settle()
+    site.send(*both_depths(*["n/a"] * 20))
+    site.send(*both_depths(0.5, 100))
+    reach(site, running, [{"top": 100}])
+    assert [record.value for record in site.records()] == [{"top": 10}, {"top": 100}]
+
+
+def test_a_new_kind_of_id_adds_a_row_and_changes_no_other(site):
+    site.send({"id": 17}, {"id": 18})
+    running = site.start("select _key as till, id, count(*) as n from T group by all")
+    running.settle()
+    site.send({"id": "A-17"})
+    running.until(lambda: len(site.records()) > 2)
+    running.settle()
+    assert sorted(record.key for record in site.records()) == [b'["a","A-17"]', b'["a",17]', b'["a",18]']
+    assert running.worker.troubles == {}
+    site.send({"id": 2.5})
+    running.until(lambda: len(site.records()) > 3)
+    assert [record.key for record in site.records()][3:] == [b'["a",2.5]']
+
+
+def test_a_list_gets_a_fraction_and_an_object_gets_a_field(site):
+    site.send({"l": [1], "o": {"a": 1}})
+    running = site.start("select sum(list_sum(l)) as l, sum(o.a) as a from T")
+    running.settle()
+    site.send({"l": [0.5], "o": {"b": "x", "A": 2.5}})
+    reach(site, running, [{"l": 1.5, "a": 3.5}])
+
+
+def test_a_second_view_reads_what_the_first_wrote(site):
+    site.send({"id": 17, "n": 1}, {"id": "A-17", "n": 2}, {"id": "A-17", "n": 3})
+    first = "select id, list(n order by n) as ns, {'top': max(n)} as s from T group by id"
+    second = "select id, len(ns) + s.top as n from U group by all"
+    site.start_all({site.u: site.definition(first), site.v: site.definition(second)}).settle()
+    assert site.rows() == [{"id": "A-17", "n": 5}, {"id": 17, "n": 2}]
+
+
+def test_nested_numbers_that_are_compared_as_text_refuse_a_new_view_and_warn_of_a_running_one(site):
+    sql = "select max(air->>'c') as top from T"
+    site.send(*both_depths("high"))
+    running = site.start(sql)
+    running.settle()
+    site.send(*both_depths(9, 100))
+    trouble = running.trouble(site.v)
+    assert (trouble.is_warning, trouble.cause.endswith("write air.c instead")) == (True, True)
+    with pytest.raises(InvalidRequest, match=r"write air\.c instead"):
+        site.refresh(sql.replace("top", "highest"))
+
+
+@pytest.mark.parametrize("path", ["c", "air.c"])
+def test_the_first_value_that_a_key_loses_is_a_warning_for_an_hour(site, path, monkeypatch):
+    site.send(*both_depths(9), key="oven-1")
+    running = site.start(f"select sum({path}) as total from T where _key like 'oven%'")
+    running.settle()
+    site.send(*both_depths("ON"), key="lamp")
+    site.send(*both_depths("n/a", "1"), key="oven-2", at=TODAY - DAY)
+    trouble = running.trouble(site.v)
+    assert trouble.is_warning
+    assert trouble.cause.endswith(f"the field {path!r} of {site.t}, sent with the key oven-2")
+
+    monkeypatch.setattr(live_query, "now_ms", lambda: now_ms() + SHOWN_MS)
+    site.send(*both_depths("n/a", 2), key="oven-2")
+    reach(site, running, [{"total": 12}])
+    assert running.worker.troubles == {}
+    site.send(*both_depths("n/a"), key="oven-3")
+    assert running.trouble(site.v).cause.endswith("with the key oven-3")
+
+
+def test_a_topic_that_has_long_been_mixed_raises_no_alarm(site):
+    site.send({"state": "ON"}, key="lamp", at=TODAY - DAY)
+    site.send({"state": 20}, {"state": 22}, key="thermometer")
+    running = site.start("select avg(state) as mean from T")
+    running.settle()
+    site.send({"state": "OFF"}, key="lamp")
+    site.send({"state": 24}, key="thermometer")
+    reach(site, running, [{"mean": 22}])
+    assert running.worker.troubles == {}
+    assert "in place of 1 value" in running.said
+
+
+def test_a_view_with_an_archive_groups_by_the_archives_misfits(site, archive):
+    site.send({"id": 17}, {"id": 17}, {"id": "A-17"})
+    archive.catch_up()
+    site.admin.delete_records(site.t, 0, 3)
+    site.refresh("select id, count(*) as n from T group by id", archive=str(archive.root))
+    assert site.rows() == [{"id": "A-17", "n": 1}, {"id": 17, "n": 2}]
