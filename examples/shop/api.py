@@ -14,8 +14,8 @@ import zbroker
 # The record key is the order's id. Of an order that was posted twice, only the last record counts.
 REVENUE_BY_DAY = """
     with latest as (select * from orders qualify row_number() over (partition by _key order by _offset desc) = 1),
-    lines as (select _key, _timestamp::date as day, unnest(items::json[]) as item from latest)
-    select day, count(distinct _key), sum((item ->> 'quantity')::integer * (item ->> 'price')::decimal(18, 2))
+    lines as (select _key, _timestamp::date as day, unnest(items) as item from latest)
+    select day, count(distinct _key), sum(item.quantity * item.price::decimal(18, 2))
     from lines group by day order by day
 """
 

@@ -275,10 +275,11 @@ class FieldTypes:
         chosen = self.choice.get(field, "stored")
         return field.column.type if chosen == "stored" else chosen
 
-    def _numbers(self, field: Field) -> FieldType:
+    def _numbers(self, field: Field, shape: Shape | None = None) -> FieldType:
         """Returns the type for a field's numbers. The later rules turn an outermost field's doubles into integers."""
         if field.path:
-            return "double" if self._census(field).has_fractions else "integer"
+            has_fractions = (shape or self._shape(field)).has_fractions or self._census(field).has_fractions
+            return "double" if has_fractions else "integer"
         if field.column.type == "unsigned":
             return "stored"
         return "integer" if field.column.type == "integer" else "double"  # a double would round such integers
@@ -289,7 +290,7 @@ class FieldTypes:
         if kind == "number" or (
             shape.kinds.keys() & {"number", "unknown"} and self._census(field).is_mostly_json_numbers
         ):
-            return self._numbers(field)
+            return self._numbers(field, shape)
         return "text" if kind == "unknown" else kind
 
     def _has_fractions(self, fields: list[Field]) -> bool:

@@ -100,11 +100,11 @@ class Field(NamedTuple):
         return rows
 
     def values(self, rows: str) -> str:
-        """Returns a row for each of the field's values, with `RECORD_COLUMNS` and with its JSON as `value`."""
+        """Returns a row for each of the field's values, also for nulls, with `RECORD_COLUMNS` and the JSON as `value`."""
         values = f"select {RECORD_COLUMNS}, {json_of(self.column)} as value from ({self.with_spellings(rows)})"
         for step in self.path:
             values = f"select * replace ({_step_into('value', step)} as value) from ({values})"
-        return f"select * from ({values}) where value::varchar <> 'null'"
+        return values
 
 
 def json_of(column: Column) -> str:
@@ -145,6 +145,21 @@ def column_as(wanted: PlainType, column: Column) -> str:
 
 def json_as(wanted: PlainType, value: str) -> str:
     """Returns an expression for a JSON value as a type; null if the type cannot hold the value."""
+    raw = f"{value}::varchar"
+    converted = _by_parsing(wanted, value)
+    # Most values are short numbers, which a cast reads several times faster.
+    if wanted in ("integer", "integer variant"):
+        number = f"try_cast({raw} as bigint)"
+        is_plain = f"{number}::varchar = {raw}"
+    elif wanted in ("double", "double variant"):
+        number = f"try_cast({raw} as double)"
+        is_plain = f"{number} is not null and (strlen({raw}) < 16 or contains({raw}, '.'))"
+    else:
+        return converted
+    return f"if({is_plain}, {number}::{SQL_TYPES[wanted]}, {converted})"
+
+
+def _by_parsing(wanted: PlainType, value: str) -> str:
     text = f"({value} ->> '$')"
     match wanted:
         case "double":

@@ -35,11 +35,12 @@ class Shape:
 
     Attributes:
         kinds: how many values have each kind.
+        has_fractions: whether a number without quotes has a decimal point or an exponent.
     """
 
     def __init__(self) -> None:
         self.kinds: Counter[Kind] = Counter()
-        self._has_fractions = False
+        self.has_fractions = False
         self._has_long_numbers = False
         self._inner: dict[Literal["items", "values"], Shape] = {}
         self._fields: dict[str, Shape] = {}
@@ -66,14 +67,14 @@ class Shape:
             return None
         kind = self.usual_kind
         if kind == "number":
-            return "double" if self._has_fractions else "integer"
+            return "double" if self.has_fractions else "integer"
         return "null" if kind == "unknown" else kind
 
     @property
     def summary(self) -> object:
         """Changes whenever a query might get other types."""
         inner = {step: shape.summary for step, shape in (*self._inner.items(), *self._fields.items())}
-        flags = (self._has_fractions, self._has_long_numbers, len(self._side_by_side))
+        flags = (self.has_fractions, self._has_long_numbers, len(self._side_by_side))
         return set(self.kinds), self.usual_kind, flags, inner
 
     def add(self, structure: object, count: int, *, has_long_numbers: bool, depth: int = 0) -> None:
@@ -81,7 +82,7 @@ class Shape:
         if isinstance(structure, str) or depth == DEPTH_MAX:
             if structure != "NULL":
                 self.kinds[_KINDS.get(str(structure), "unknown")] += count
-            self._has_fractions |= structure == "DOUBLE"
+            self.has_fractions |= structure == "DOUBLE"
             self._has_long_numbers |= has_long_numbers and structure == "UBIGINT"
         elif isinstance(structure, list):
             self.kinds["list"] += count
@@ -142,7 +143,7 @@ class Shape:
 
     def _merge(self, other: Shape) -> None:
         self.kinds += other.kinds
-        self._has_fractions |= other._has_fractions
+        self.has_fractions |= other.has_fractions
         self._has_long_numbers |= other._has_long_numbers
         self._side_by_side |= other._side_by_side
         if "values" in other._inner:

@@ -55,13 +55,14 @@ def in_json(field: Field, chosen: FieldType, stored_rows: str) -> OtherValues | 
     """Returns what a mixed field inside JSON leaves out, or None if its type holds every value."""
     if chosen not in _HOLDS:
         return None
-    value = "try_cast(value as json)"
     if chosen in CONTAINERS:
         others = ["ARRAY"] if chosen == "object" else ["OBJECT"]
         if field.path:  # an outermost field's plain values are in `_misfits`
             others += ["VARCHAR", "UBIGINT", "BIGINT", "DOUBLE", "BOOLEAN"]
-        condition = f"json_type({value}) in {others}"
+        condition = f"try(json_type(value)) in {others}"
     else:
-        condition = f"{json_as(chosen, value)} is null"  # type: ignore[arg-type]
-    rows = f"select {RECORD_COLUMNS} from ({field.values(stored_rows)}) where {condition}"
+        condition = f"{json_as(chosen, 'value')} is null and value::varchar <> 'null'"  # type: ignore[arg-type]
+    # As a filter, the condition would parse the JSON again for each use of the value.
+    marked = f"select {RECORD_COLUMNS}, unnest(if({condition}, [true], [])) from ({field.values(stored_rows)})"
+    rows = f"select {RECORD_COLUMNS} from ({marked})"
     return OtherValues(field.topic, field.label, rows, _HOLDS[chosen])

@@ -96,7 +96,7 @@ class _ShapeQuestion:
         while page := found.fetchmany(_PAGE_ROWS):
             for structure, has_long_numbers, count in page:
                 with contextlib.suppress(RecursionError):  # such a value has no fields
-                    self.shape.add(json.loads(structure or '"NULL"'), count, has_long_numbers=has_long_numbers)
+                    self.shape.add(json.loads(structure or '"NULL"'), count, has_long_numbers=bool(has_long_numbers))
 
 
 class _CensusQuestion:
