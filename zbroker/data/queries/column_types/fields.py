@@ -100,7 +100,7 @@ class Field(NamedTuple):
         return rows
 
     def values(self, rows: str) -> str:
-        """Returns a row for each of the field's values, also for nulls, with `RECORD_COLUMNS` and the JSON as `value`."""
+        """Returns a row for each value or null of the field, with `RECORD_COLUMNS` and the JSON as `value`."""
         values = f"select {RECORD_COLUMNS}, {json_of(self.column)} as value from ({self.with_spellings(rows)})"
         for step in self.path:
             values = f"select * replace ({_step_into('value', step)} as value) from ({values})"
