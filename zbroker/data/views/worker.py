@@ -193,14 +193,14 @@ class Worker:
         """Closes the connections, and removes the local copies of the input topics."""
         self._stack.close()
 
-    def _new_producer(self, name: str) -> Producer:
+    def _new_producer(self, name: str, transaction_timeout: float = TRANSACTION_MAX_S) -> Producer:
         settings = self._settings
         return Producer(
             settings.servers,
             key=settings.key,
             client_id=VIEW_PREFIX + name,
             transactional_id=name,
-            transaction_timeout=TRANSACTION_MAX_S,
+            transaction_timeout=transaction_timeout,
             request_timeout=settings.timeout,
             delivery_timeout=max(settings.timeout, OUTAGE_GRACE_S),
         )
