@@ -4,7 +4,8 @@
                          [--sync-every N]
 
 Each load runs on a new ext4 file system in a loop device, all at the same time. The figures are the device's, so they
-include the file system's journal. Records have 100 bytes. The status is 1 if zbroker misses a goal. It needs root.
+include the file system's journal. Records have 100 bytes, except for those of the views, whose copies are on the device
+too. The status is 1 if zbroker misses a goal. It needs root.
 """
 
 from __future__ import annotations
@@ -36,11 +37,11 @@ def main(argv: Sequence[str]) -> int:
     systems = ["zbroker", *_installed(args.peers)]
     status = 0
     print(f"the kernel writes its cache back after {device.writeback_seconds()} s")
-    print(f"{'GB a day':48}{'goal':>8}" + "".join(f"{system:>10}" for system in systems), flush=True)
+    print(f"{'GB a day':52}{'goal':>8}" + "".join(f"{system:>10}" for system in systems), flush=True)
     with ThreadPoolExecutor(len(chosen) * len(systems)) as pool:
         rows = {load: [pool.submit(_measure, system, load, args) for system in systems] for load in chosen}
         for load, row in rows.items():
-            line = f"{load.name:48}{load.goal_gb:8.2f}" + "".join(map(_cell, row))
+            line = f"{load.name:52}{load.goal_gb:8.2f}" + "".join(map(_cell, row))
             if errors := [repr(future.exception()) for future in row if future.exception() is not None]:
                 line += f"  {'; '.join(errors)}"
                 status = 1
@@ -91,7 +92,7 @@ def _arguments(argv: Sequence[str]) -> argparse.Namespace:
 
 def _measure(system: str, load: Load, args: argparse.Namespace) -> float | None:
     """Returns the GB a day that a system writes to its device under a load; None if it cannot do that work."""
-    if system != "zbroker" and load.reader == "app":
+    if system != "zbroker" and load.reader in ("app", "views"):
         return None
     running = loads.zbroker if system == "zbroker" else partial(peers.running, system)
     with device.mounted(args.mount) as disk, running(disk.folder, load) as send:

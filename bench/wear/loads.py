@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Literal, NamedTuple
 
 from bench.harness.worker import BenchError
+from bench.wear import views
 from zbroker import Admin, Consumer, Producer, QueueWorker
 from zbroker.streams import App, count, tumbling
 from zbroker.testing.nodes import NodeProcess
@@ -24,15 +26,21 @@ Send = Callable[[str], None]
 class Load(NamedTuple):
     """A row of the table. `rate` is in records a second over all topics, and `goal_gb` in GB a day.
 
-    Without `fsync_interval`, each record is flushed.
+    Without `fsync_interval`, each record is flushed. `every` is that of the views.
     """
 
     name: str
     topics: int
     rate: int
     goal_gb: float
-    reader: Literal["group", "app", "queue"] | None = None
+    reader: Literal["group", "app", "queue", "views"] | None = None
     fsync_interval: Literal["1s", "1m"] | None = None
+    every: str = "0s"
+
+    @property
+    def settings(self) -> dict[str, str]:
+        """The settings of its topics."""
+        return {} if self.fsync_interval is None else {"fsync": "interval", "fsync_interval": self.fsync_interval}
 
     @property
     def topic_names(self) -> list[str]:
@@ -50,6 +58,11 @@ LOADS = [
     Load("10 records/s over 50 topics", 50, 10, 6),
     Load("10 records/s over 50 topics, fsync each minute", 50, 10, 1.5, fsync_interval="1m"),
     Load("50 records/s over 200 topics, fsync each second", 200, 50, 15, fsync_interval="1s"),
+    Load("10 readings/s, one topic", 1, 10, 5),
+    Load("10 readings/s, 3 views", 1, 10, 11, "views"),
+    Load("10 readings/s, 3 views each 10 s", 1, 10, 6, "views", every="10s"),
+    Load("10 readings/s, one topic, fsync each minute", 1, 10, 0.6, fsync_interval="1m"),
+    Load("10 readings/s, 3 views each 10 s, fsync each minute", 1, 10, 2.2, "views", "1m", "10s"),
 ]
 
 
@@ -61,17 +74,21 @@ def zbroker(folder: Path, load: Load) -> Iterator[Send]:
         stack.callback(node.kill)
         node.start(2 * PATIENCE_S)
         with Admin(node.servers, timeout=2 * PATIENCE_S, key="") as admin:
-            if load.fsync_interval is not None:
-                admin.create_topics(load.topic_names, fsync="interval", fsync_interval=load.fsync_interval)
-            else:
-                admin.create_topics(load.topic_names)
+            admin.create_topics(load.topic_names, **load.settings)
             if load.reader == "app":
                 admin.create_topic("counts")
         producer = stack.enter_context(Producer(node.servers, key=""))
-        read = _start_reader(stack, node.servers, load)
+        if load.reader == "views":
+            topic = load.topic_names[0]
+            views.send_history(producer, topic)
+            read = stack.enter_context(views.running(folder, node.servers, topic, load.every, load.settings))
+            records = views.readings()
+        else:
+            read = _start_reader(stack, node.servers, load)
+            records = itertools.repeat((VALUE, None))
 
         def send(topic: str) -> None:
-            producer.send(topic, VALUE).result(PATIENCE_S)
+            producer.send(topic, *next(records)).result(PATIENCE_S)
             read()
 
         yield send

@@ -91,7 +91,7 @@ groups:
       - record: zbroker:group_lag:records
         expr: max by (job, group, topic, partition) (zbroker_group_lag)
       # Deleted records count too, or a short retention would hide a group that has stopped.
-      # The records that a running archive keeps for its next file do not count.
+      # The records that wait for a running archive's next file, or for a view's `--every`, do not count.
       - record: zbroker:group_uncommitted:records
         expr: |
           max by (job, group, topic, partition) (

@@ -28,6 +28,7 @@ NOT_STORED_AND_SAFE_TO_IGNORE = {
     "Handshake.frame_max",
     "Handshake.mqtt",
     "Handshake.lacking_bytes",
+    "Handshake.unserved_views",
     "AlterTopic.disk_usage",
     "ReassignPartitions.disk_usage",
     "DiskUsage",

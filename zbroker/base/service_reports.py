@@ -1,4 +1,4 @@
-"""How a process tells its node that a bridge moves messages or waits, or that a certificate ends: by marked lines."""
+"""The marked lines by which a process tells its node of its bridges, of its certificate, and that it is alive."""
 
 from __future__ import annotations
 
@@ -17,6 +17,10 @@ REPORTS_VARIABLE = "ZBROKER_SERVICE_REPORTS"
 """Is set if the node reads the process's standard output, and wants reports."""
 MARK = b"\x1ezbroker-bridge "
 CERTIFICATE_MARK = b"\x1ezbroker-certificate "
+SIGN_OF_LIFE = b"\x1ezbroker-alive"
+"""A process that has written this line has to repeat it."""
+HUNG_S = 60.0
+"""After so long without its next sign of life, a process is restarted."""
 CAUSE_MAX = 400
 """Characters of a wait's cause."""
 

@@ -1678,7 +1678,8 @@ class BridgeFailure(msgspec.Struct, omit_defaults=True, frozen=True):
 class ReportOutcomes(Message, tag_field="op", tag="report_outcomes"):
     """Tells a node how pipelines, a bridge or an outbox fare, for its findings.
 
-    Pipelines and bridges tell each node, at least every 10 seconds. An outbox tells only of a wrong clock.
+    Pipelines and bridges tell each node, at least every 10 seconds. An outbox tells only of a wrong clock. A view's
+    worker sends a failure as often, without a cause if all is well, and in the view's topic's name as a sign of life.
     """
 
     topic: Annotated[

@@ -145,6 +145,7 @@ class Handshake(PeerMessage, tag="handshake"):
         speeds: the sender's measurements, from which the controller finds slow nodes.
         mqtt: the hosts and ports that the sender's MQTT server listens on. Older versions ignore it.
         lacking_bytes: by topic id, the room that the sender lacks to unpack the topic. Older versions ignore it.
+        unserved_views: the views without a worker whose groups the sender coordinates. Older versions ignore it.
     """
 
     disk_id: str
@@ -169,6 +170,7 @@ class Handshake(PeerMessage, tag="handshake"):
     speeds: Speeds | None = None
     mqtt: tuple[tuple[str, int], ...] = ()
     lacking_bytes: dict[str, int] = {}
+    unserved_views: list[str] = []
 
 
 class LinkProbe(PeerMessage, tag="link_probe"):

@@ -1,9 +1,41 @@
 """How a coordinator knows a view's group: the metadata of its offsets have the view's definition, as JSON."""
 
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable
+from typing import Literal
+
+import msgspec
+
+WorkerState = Literal["", "running", "stopped"]
+"""What a view's last worker has said of itself. It is empty with `--until-end`, and up to version 0.22.0."""
+
 NOTE_TAG = "view"
 _NOTE_START = f'{{"kind":"{NOTE_TAG}"'
 FINAL_ROWS_TAG = "final_rows"
 _FINAL_ROWS_START = f'{{"kind":"{FINAL_ROWS_TAG}"'
+
+
+class _Pace(msgspec.Struct, frozen=True):
+    every: int = 0
+
+
+class NoteSummary(msgspec.Struct, frozen=True):
+    """The fields of a view's note that nodes and consoles act on. `Note` in the views' package describes them."""
+
+    definition: _Pace = _Pace()
+    turn: int = 0
+    worker: str = ""
+
+
+def summarize_notes(metadata: Iterable[str]) -> NoteSummary:
+    """Returns the newest worker's note among the metadata of some offsets, or an empty summary."""
+    notes = []
+    for text in filter(is_view_note, metadata):
+        with contextlib.suppress(msgspec.DecodeError, RecursionError):
+            notes.append(msgspec.json.decode(text, type=NoteSummary))
+    return max(notes, key=lambda note: note.turn, default=NoteSummary())
 
 
 def is_view_note(metadata: str) -> bool:

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Mapping
-from concurrent.futures import wait
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -17,7 +15,6 @@ from zbroker.base.working_folder import working_folder
 from zbroker.cli.errors import CommandGroup, advising_to_wait, error_sentence
 from zbroker.cli.help import epilog
 from zbroker.cli.parsing import ParsedText, TopicName, client_options, wait_for_cluster_option
-from zbroker.cli.query_results.interruption import start_thread
 from zbroker.cli.terminal import log_to_stderr, print_error, print_info
 from zbroker.data.archive.locations import check_location
 from zbroker.errors import InvalidRequest
@@ -29,9 +26,6 @@ if TYPE_CHECKING:
     from zbroker.data.views.view import Messages
     from zbroker.data.views.worker import Settings, Worker
 
-TICK_S = 1.0
-STOP_S = 5.0
-"""For how long a stopped worker may finish its transaction and commit its offsets."""
 
 _DAILY = "select _key as oven, _timestamp::date as day, avg(celsius) from ovens group by all"
 _EXAMPLES = (
@@ -114,6 +108,12 @@ def _read_zone(text: str) -> str:
     help="Also read the files that a bridge to parquet: has written to this folder or S3 URL.",
 )
 @click.option(
+    "--every",
+    metavar="TIME",
+    type=ParsedText(parse_duration),
+    help="Refresh at most this often, such as 10s, and so write less. A change after a quiet time is written at once.",
+)
+@click.option(
     "--memory",
     metavar="SIZE",
     type=ParsedText(parse_size),
@@ -130,7 +130,7 @@ def run(ctx: click.Context, /, **options: Any) -> None:
     and gets one JSON record for each row that changes. The view's lag is that of the group TOPIC.
 
     A view of records that expire needs --each or --from. A view that has worked before keeps its rows if it fails,
-    raises the finding view_failing, and keeps trying.
+    raises the finding view_failing, and keeps trying. A worker that dies or hangs raises that finding too.
     """
     from zbroker.cli.commands.query import read_sql
     from zbroker.data.queries.query import check_extra
@@ -143,12 +143,13 @@ def run(ctx: click.Context, /, **options: Any) -> None:
         ctx.with_resource(working_folder(options["config"].absolute().parent))
     log_to_stderr()
 
+    from zbroker.cli.view_process import run_worker
     from zbroker.data.views.worker import Worker
 
     is_named = options["config"] is not None
     worker = Worker(definitions, settings, partial(_messages, is_named=is_named), error_sentence)
     try:
-        _work(worker)
+        run_worker(worker)
     except KeyboardInterrupt:
         if settings.until_end:  # the rows are not up to date
             raise
@@ -187,28 +188,6 @@ def _messages(name: str, *, is_named: bool) -> Messages:
     prefix = f"{name}: " if name else ""
     warn_prefix = prefix if is_named else ""
     return Messages(lambda text: print_info(prefix + text), lambda text: print_error(warn_prefix + text, "warning"))
-
-
-def _work(worker: Worker) -> None:
-    """Runs a worker in a thread, because DuckDB lets no signal through, and reports its troubles meanwhile."""
-    from zbroker.data.views.findings import Reporter
-
-    outcome = start_thread(worker.run)
-    reporter = Reporter(worker.client)
-    try:
-        while not wait([outcome], TICK_S).done:  # on Windows, Ctrl-C does not end a wait
-            reporter.report(worker.troubles, time.monotonic())
-    except KeyboardInterrupt:
-        worker.stop()
-        deadline = time.monotonic() + STOP_S
-        while not wait([outcome], TICK_S).done and time.monotonic() < deadline:
-            worker.interrupt()
-        raise
-    finally:
-        wait([start_thread(partial(reporter.report, {}, time.monotonic()))], TICK_S)
-        if outcome.done():
-            worker.close()  # otherwise the next worker removes the copies
-    outcome.result()
 
 
 def _report_errors(worker: Worker, *, is_named: bool) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -19,8 +20,12 @@ if TYPE_CHECKING:
 
 OF_WORKER = ("servers", "key", "timeout", "memory", "until_end", "wait_for_cluster")
 """The options that hold for all views, since the views share their copies of topics."""
-DEFAULTS = ("time_zone", "archive")
+DEFAULTS = ("time_zone", "archive", "every")
 """The options that may stand both at the top and in a view."""
+
+_QUOTED_OR_COMMENT = re.compile(
+    r"""(\b[eE]'(?:\\.|[^'\\])*'|'[^']*'|"[^"]*"|(\$\w*\$).*?\2|/\*.*?\*/)|--[^\n]*""", re.DOTALL
+)
 
 
 def read_views(file: Path, ctx: click.Context, given: Mapping[str, Any]) -> tuple[dict[str, Definition], Settings]:
@@ -44,9 +49,26 @@ def read_views(file: Path, ctx: click.Context, given: Mapping[str, Any]) -> tupl
             definitions[name] = definition_of(shared | read_options(fields, params, ctx))
         except InvalidRequest as problem:
             key.fail(str(problem))
+        _check_comments(fields["sql"])
     if not definitions:
         listed.fail("found no view, expected one such as totals: {sql: 'select count(*) as n from orders'}")
     return definitions, settings_of(shared)
+
+
+def _check_comments(sql: yaml.YamlValue) -> None:
+    """Raises `ConfigError` if YAML has joined some SQL to a line that ends in a comment."""
+    joined = sql.text("a query")
+    if "--" in joined and _without_comments(joined) != _without_comments(sql.unfolded_text()):
+        sql.fail(
+            "YAML joins these lines, so a `--` comment would hide the SQL after it; write `sql: |`, which keeps the "
+            "lines apart"
+        )
+
+
+def _without_comments(sql: str) -> str:
+    """Returns SQL without its `--` comments and its spaces."""
+    code = _QUOTED_OR_COMMENT.sub(lambda found: found[1] or "", sql)
+    return "".join(code.split())
 
 
 def definition_of(options: Mapping[str, Any]) -> Definition:

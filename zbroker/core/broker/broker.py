@@ -544,6 +544,7 @@ class Broker:
             self.health.facts.dropping_bridges = self.health.dropping_bridges.dropping(now)
             self.health.facts.failed_bridges = self.health.failed_bridges.causes(now)
             self.health.facts.failed_views = self.health.failed_bridges.views()
+            self.health.watch_views(self.groups.noted_views(), is_serving=self.state == "serving")
             self.peers.late_drops = self.groups.late_drops.ages(now)
             if self.state == "serving":
                 self.report_saver.on_second(now, wall)

@@ -18,15 +18,44 @@ import duckdb
 from zbroker.base.local_state import local_state_folder
 from zbroker.base.system.locks import lock_file
 from zbroker.data.queries.session import explaining_errors, prepare_connection
+from zbroker.data.queries.sql_errors import first_line
 from zbroker.data.queries.statement import literal
 from zbroker.errors import InvalidRequest
 
 MEMORY_BYTES = 192 << 20
 SPILL_MAX = "2GiB"
 RUN_MAX_S = 60.0
+CHECKPOINT_BYTES = 16 << 20
+"""So much new data is collected in memory, because a checkpoint writes each table's last rows again."""
 _PREFIX = "view-cache-"
 _REWRITTEN = range(1000, 500_000)
 """Sizes of tables, with their deleted rows. DuckDB frees such rows only by merging groups of 122,880 rows."""
+_REFUSED_FUNCTIONS = ("enable_logging", "enable_profiling")
+"""They change the database of all views. DuckDB aborts the process if it may not open their file."""
+
+
+class CacheFailed(OSError):
+    """The database cannot be written, as on a full disk. It has to be closed, and a new one has to be filled.
+
+    Attributes:
+        needed: the free bytes without which a new database would fail too.
+    """
+
+    def __init__(self, folder: Path, cause: Exception, needed: int = 0) -> None:
+        reason = first_line(cause).rpartition(": ")[2]
+        super().__init__(
+            f"the copies of the topics cannot be written to {folder} ({reason}); free space there, or name another "
+            "folder in ZBROKER_STATE_DIR"
+        )
+        self.needed = needed
+        self._folder = folder
+
+    def has_room(self) -> bool:
+        """Returns whether the disk has room for a new database."""
+        try:
+            return shutil.disk_usage(self._folder).free >= self.needed
+        except OSError:
+            return True  # the next attempt creates the folder, or says why it cannot
 
 
 class Cache:
@@ -38,6 +67,9 @@ class Cache:
 
     Attributes:
         connection: for the copies.
+
+    Raises:
+        CacheFailed: see there.
     """
 
     def __init__(self, memory: int | None, *, reads_files: bool = False) -> None:
@@ -58,7 +90,12 @@ class Cache:
         self._connections = [self.connection]
         prepare_connection(self.connection)
         file = literal(str(self.folder / "cache.db"))
-        self.connection.execute(f"attach {file} as \"zbroker cache\" (recovery_mode 'no_wal_writes')")
+        try:
+            self.connection.execute(f"attach {file} as \"zbroker cache\" (recovery_mode 'no_wal_writes')")
+        except duckdb.IOException as error:
+            self.close()
+            raise CacheFailed(self.folder.parent, error) from None
+        self._size_after_checkpoint = 0
         if not reads_files:
             self.connection.execute("set enable_external_access = false")
 
@@ -68,6 +105,9 @@ class Cache:
         prepare_connection(connection)
         name = f'"zbroker names {next(self._numbers)}"'
         connection.execute(f"attach ':memory:' as {name}; use {name}")
+        for function in _REFUSED_FUNCTIONS:
+            refusal = literal(f"{function}() changes DuckDB's settings; remove it from the SQL")
+            connection.execute(f"create temp macro {function}(kind := null) as table select error({refusal})")
         self._connections.append(connection)
         return connection
 
@@ -87,7 +127,32 @@ class Cache:
         return frozenset(names)
 
     def checkpoint(self) -> None:
-        """Moves new rows from memory to the file, and frees the room of deleted rows."""
+        """Frees the room of deleted rows, and moves new rows from memory to the file once there are many."""
+        self._rewrite_sparse_tables()
+        size = self._size()
+        if size >= self._size_after_checkpoint + CHECKPOINT_BYTES:
+            self.connection.execute('checkpoint "zbroker cache"')
+            self._size_after_checkpoint = self._size()
+        else:
+            self._size_after_checkpoint = min(self._size_after_checkpoint, size)
+
+    def failure(self, error: duckdb.Error) -> CacheFailed:
+        """Returns what an error in the database's upkeep means. Call it before `close`."""
+        return CacheFailed(self.folder.parent, error, self._file_size() + CHECKPOINT_BYTES)
+
+    def _size(self) -> int:
+        """Returns the bytes of the file, and of the rows that are not in the file."""
+        sql = "select sum(memory_usage_bytes + temporary_storage_bytes) from duckdb_memory() where tag != 'BASE_TABLE'"
+        [(unwritten,)] = self.connection.execute(sql).fetchall()
+        return self._file_size() + int(unwritten)
+
+    def _file_size(self) -> int:
+        try:
+            return (self.folder / "cache.db").stat().st_size
+        except OSError:
+            return 0  # somebody has emptied the folder, which does not harm the open file
+
+    def _rewrite_sparse_tables(self) -> None:
         tables = "select table_name, estimated_size from duckdb_tables() where database_name = 'zbroker cache'"
         for name, size in self.connection.execute(tables).fetchall():
             table = f'"zbroker cache".main.{name}'
@@ -96,7 +161,6 @@ class Cache:
                 and 2 * self.connection.execute(f"select count(*) from {table}").fetchall()[0][0] < size
             ):
                 self.connection.execute(f"create or replace table {table} as from {table}")
-        self.connection.execute('checkpoint "zbroker cache"')
 
     def interrupt(self) -> None:
         """Ends the statements that run. Any thread may call it."""
@@ -131,12 +195,14 @@ def limiting_time(connection: duckdb.DuckDBPyConnection) -> Iterator[None]:
     except KeyboardInterrupt:
         if not is_over.is_set():
             raise
-        raise InvalidRequest(
-            f"the SQL was stopped after {RUN_MAX_S:g} s; check its joins, or let it see fewer records with --each or "
-            "--from"
-        ) from None
+    else:
+        return
     finally:
         timer.cancel()
+    # Outside the handler, because a command takes any error with an interrupt as its context for Ctrl-C.
+    raise InvalidRequest(
+        f"the SQL was stopped after {RUN_MAX_S:g} s; check its joins, or let it see fewer records with --each or --from"
+    ) from None
 
 
 @contextlib.contextmanager

@@ -17,7 +17,7 @@ from zbroker.client.periods import EARLIEST
 from zbroker.formats.times import parse_time
 from zbroker.formats.zones import parse_zone
 from zbroker.protocol.messages import GroupOffset
-from zbroker.protocol.view_notes import NOTE_TAG, is_view_note
+from zbroker.protocol.view_notes import NOTE_TAG, WorkerState, is_view_note
 
 Each = Literal["hour", "day", "week", "month"]
 
@@ -26,12 +26,13 @@ NOTE_MAX = 4096
 
 
 class Definition(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A view's SQL, and the options on which its rows depend.
+    """A view's SQL and its options.
 
     Attributes:
         margin: in ms.
         start: the text of `--from`, such as `-3d`.
         archive: a folder or an S3 URL.
+        every: the pause after a refresh, in ms.
     """
 
     sql: str
@@ -42,11 +43,12 @@ class Definition(msgspec.Struct, frozen=True, omit_defaults=True):
     start: str = ""
     time_zone: str = ""
     archive: str = ""
+    every: int = 0
 
     @property
     def digest(self) -> str:
-        """Changes with each edit. The archive does not count, since its path may differ between machines."""
-        return digest_of(replace(self, archive=""))
+        """Changes with each edit. `every` changes no row, and the archive's path may differ between machines."""
+        return digest_of(replace(self, archive="", every=0))
 
     @property
     def has_moving_start(self) -> bool:
@@ -67,6 +69,7 @@ class Note(msgspec.Struct, frozen=True, omit_defaults=True, tag_field="kind", ta
         turn: grows with each worker that takes the view over.
         refreshed_at: when the rows were last brought up to date, in ms; 0 before the first time.
         restores: digests of the restored inputs' ids, so that each restore is logged only once.
+        worker: whether the nodes should expect reports. A newer version may have further states.
     """
 
     definition: Definition
@@ -75,6 +78,7 @@ class Note(msgspec.Struct, frozen=True, omit_defaults=True, tag_field="kind", ta
     refreshed_at: int = 0
     is_cut: bool = False
     restores: tuple[str, ...] = ()
+    worker: str = ""
 
 
 def digest_of(value: object) -> str:
@@ -82,9 +86,11 @@ def digest_of(value: object) -> str:
     return blake2b(msgspec.json.encode(value), digest_size=6).hexdigest()
 
 
-def encode_note(definition: Definition, turn: int, refreshed_at: int, restores: tuple[str, ...] = ()) -> str:
+def encode_note(
+    definition: Definition, turn: int, refreshed_at: int, restores: tuple[str, ...] = (), worker: WorkerState = ""
+) -> str:
     """Returns a note as an offset's metadata."""
-    note = Note(replace(definition, archive=""), definition.digest, turn, refreshed_at, restores=restores)
+    note = Note(replace(definition, archive=""), definition.digest, turn, refreshed_at, restores=restores, worker=worker)
     text = msgspec.json.encode(note).decode()
     while len(text) > NOTE_MAX:
         sql = note.definition.sql

@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Iterable
 from functools import partial
 
+import duckdb
 import msgspec
 
 from zbroker.client.admin import operations
@@ -27,6 +28,7 @@ from zbroker.protocol import messages
 LOOK_S = 5.0
 """How often the topics' settings and the starts of their logs are looked up while no record arrives."""
 CHECKPOINT_S = 60.0
+"""How often old records are removed, and the cache decides whether to write its file."""
 LOADING_CHECKPOINT_S = 5.0
 """While a backlog is copied, new rows would otherwise fill the memory."""
 
@@ -104,15 +106,20 @@ class Feeds:
             self._read_at.pop(feed, None)
 
     def tidy(self) -> None:
-        """Keeps the cache's size in step with the records that are needed."""
+        """Keeps the cache's size in step with the records that are needed. Raises `CacheFailed`."""
         is_loading = any(feed.complete != ALWAYS for feed in self._feeds.values())
         pause = LOADING_CHECKPOINT_S if is_loading else CHECKPOINT_S
         if time.monotonic() < self._checkpoint_at + pause:
             return
-        if self._has_changed:
-            for feed in self._feeds.values():
-                feed.trim()
-        self.cache.checkpoint()
+        try:
+            if self._has_changed:
+                for feed in self._feeds.values():
+                    feed.trim()
+            self.cache.checkpoint()
+        except duckdb.InterruptException:
+            raise KeyboardInterrupt from None
+        except duckdb.Error as error:
+            raise self.cache.failure(error) from None
         self._has_changed = False
         self._checkpoint_at = time.monotonic()
 

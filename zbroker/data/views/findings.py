@@ -1,10 +1,10 @@
-"""Tells all nodes which views fail, for the finding `view_failing`. A worker without trouble sends nothing."""
+"""Tells all nodes which views fail and which have a worker, for the finding `view_failing`."""
 
 from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 from zbroker.client.admin.batch_client import BatchClient
@@ -36,14 +36,20 @@ class Reporter:
         self._topics: dict[str, str] = {}
         """By view, the topic in whose name it was reported."""
 
-    def report(self, troubles: Mapping[str, Trouble], now: float) -> None:
-        """Sends the reports that are due, also for the troubles that have ended."""
-        if troubles == self._reported and (not troubles or now < self._reported_at + IDLE_INTERVAL_S):
+    def report(self, troubles: Mapping[str, Trouble], now: float, served: Collection[str] = ()) -> None:
+        """Sends the reports that are due. A report without a cause ends a trouble.
+
+        Args:
+            served: the views for which the nodes get a sign of life.
+        """
+        is_repeat_due = bool(troubles or served) and now >= self._reported_at + IDLE_INTERVAL_S
+        if troubles == self._reported and not is_repeat_due:
             return
         with contextlib.suppress(ZBrokerError):  # the views themselves tell of an outage
             topics = self._choose_topics(troubles)
             ended = [(topic, name) for name, topic in self._topics.items() if topics.get(name) != topic]
-            failures = [(topic, BridgeFailure(name, is_view=True)) for topic, name in ended]
+            alive = [(name, name) for name in served if topics.get(name) != name]
+            failures = [(topic, BridgeFailure(name, is_view=True)) for topic, name in dict.fromkeys(ended + alive)]
             for name, topic in topics.items():
                 cause, _, is_warning = troubles[name]
                 failures.append((topic, BridgeFailure(name, reportable(cause), is_view=True, is_warning=is_warning)))

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from zbroker.base.text import command_line
 from zbroker.client.admin.batch_client import BatchClient
@@ -17,8 +18,10 @@ from zbroker.data.views.feed import Feed
 from zbroker.data.views.final_rows import FinalRows, find_final_rows
 from zbroker.errors import InvalidRequest
 from zbroker.protocol.messages import GroupOffset
+from zbroker.protocol.view_notes import WorkerState, is_view_note
 
-COMMIT_S = 5.0
+COMMIT_S = 20.0
+"""Each commit is flushed. The console takes a group for behind after 30 s."""
 RENEWAL_S = 86_400.0
 """Nodes before 0.18.0 let the group of an idle view expire without a commit."""
 
@@ -55,6 +58,7 @@ class Progress:
         done: the offsets whose rows are written.
         turn: that of this worker; None before it has taken the view over.
         refreshed_at: see `Note`.
+        worker: see `Note`.
     """
 
     def __init__(self, client: BatchClient, name: str, definition: Definition) -> None:
@@ -64,6 +68,7 @@ class Progress:
         self.done: Offsets = {}
         self.turn: int | None = None
         self.refreshed_at = 0
+        self.worker: WorkerState = ""
         self._client = client
         self._name = name
         self._definition = definition
@@ -110,6 +115,18 @@ class Progress:
         self.done = {place: self.done.get(place, self.committed.get(place, start)) for place, start in starts.items()}
         # The topics that an edited view no longer reads would show a growing lag.
         self.commit(topics, dict.fromkeys(self.committed.keys() - starts.keys(), -1) if before else {})
+        self._committed_at = -math.inf  # the first refresh may cover a backlog, which would look as if it were stuck
+
+    def retire(self) -> None:
+        """Stores that the view was stopped on purpose, unless another worker has it. Any thread may call it."""
+        if self.turn is None:
+            return
+        offsets = [one for one in self._client.committed(self._name) if is_view_note(one.metadata)]
+        note = find_note(offsets)
+        if note is not None and (note.turn, note.worker) == (self.turn, "running"):
+            text = msgspec.json.encode(replace(note, worker="stopped")).decode()
+            for part in split_list([replace(one, metadata=text) for one in offsets]):
+                self._client.commit(self._name, part)
 
     def commit_at(self) -> float:
         """Returns when the next commit is due."""
@@ -119,13 +136,17 @@ class Progress:
             and (note.turn, note.refreshed_at) == (self.turn, self.refreshed_at)
             and self.done.items() <= self.committed.items()
         )
-        return self._committed_at + (RENEWAL_S if is_current else COMMIT_S)
+        if is_current:
+            return self._committed_at + RENEWAL_S
+        # A view commits nothing during its pause, so a refresh before a long pause commits at once.
+        return self._committed_at + (0 if self._definition.every >= 1000 * COMMIT_S else COMMIT_S)
 
     def commit(self, topics: Topics, others: Mapping[ProgressKey, int] | None = None) -> None:
         """Commits `done`, with the note. With `--each`, an offset in the view's topic carries `FinalRows`."""
         assert self.turn is not None
         self._committed_at = time.monotonic()
-        note = encode_note(self._definition, self.turn, self.refreshed_at, tuple(_restored(topics.inputs)))
+        restores = tuple(_restored(topics.inputs))
+        note = encode_note(self._definition, self.turn, self.refreshed_at, restores, self.worker)
         metadata = {feed.topic.name: note for feed in topics.inputs}
         places = {**(others or {}), **self.done}
         if topics.split:

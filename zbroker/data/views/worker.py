@@ -21,14 +21,17 @@ from zbroker.client.periods import ALWAYS
 from zbroker.client.producer.producer import Producer
 from zbroker.data.queries.session import explaining_errors
 from zbroker.data.views import rules
-from zbroker.data.views.cache import Cache
+from zbroker.data.views.cache import Cache, CacheFailed
 from zbroker.data.views.definition import Definition
 from zbroker.data.views.feed import Feed
-from zbroker.data.views.feeds import Feeds
+from zbroker.data.views.feeds import LOOK_S, Feeds
 from zbroker.data.views.findings import Trouble
 from zbroker.data.views.output import TRANSACTION_MAX_S
+from zbroker.data.views.pause import Pause
+from zbroker.data.views.progress import offsets_of
 from zbroker.data.views.schedule import rest_after, retry_pause
 from zbroker.data.views.view import Messages, Replaced, View
+from zbroker.data.views.watchdog import Watchdog
 from zbroker.errors import (
     InvalidRequest,
     ProducerFenced,
@@ -68,6 +71,7 @@ class _Job:
 
     Attributes:
         upstream: the names of this worker's views whose rows this view reads.
+        turn_at: when the view's last turn ended.
         error: the error of the view's last turn, if that turn failed.
         has_caught_up: whether the view has ever been up to date, or has waited for its first record.
         logged: the problem that was logged last.
@@ -77,6 +81,8 @@ class _Job:
     view: View
     messages: Messages
     upstream: list[str]
+    every: Pause
+    turn_at: float = -math.inf
     rests_until: float = -math.inf
     error: Exception | None = None
     failing_since: float = math.inf
@@ -88,7 +94,7 @@ class _Job:
 
 
 class Worker:
-    """Runs a set of views. Only `stop` and `troubles` may be used from another thread.
+    """Runs a set of views. Another thread may use `stop`, `interrupt`, `retire`, `served` and the attributes.
 
     Args:
         messages: returns the log callbacks for a view's name. The empty name stands for the messages about the local
@@ -97,6 +103,7 @@ class Worker:
 
     Attributes:
         troubles: the problems that the nodes should report, by view name.
+        watchdog: learns of all progress. Another thread has to count its seconds.
     """
 
     def __init__(
@@ -107,24 +114,29 @@ class Worker:
         explain: Callable[[Exception], str] = str,
     ) -> None:
         self.troubles: dict[str, Trouble] = {}
+        self.watchdog = Watchdog()
+        self._definitions = definitions
         self._settings = settings
+        self._messages = messages
         self._explain = explain
         self._is_stopping = False
         self._has_reached_cluster = False
         self._cluster_wait = ClusterWait("the worker")
         self._heap = HeapKeeper()
+        self._jobs: dict[str, _Job] = {}
+        self._cache_failure: CacheFailed | None = None
+        self._copies = contextlib.ExitStack()
+        """Closes the views and their cache."""
         with contextlib.ExitStack() as stack:
             self.client = stack.enter_context(StreamsClient(settings.servers, settings.timeout, key=settings.key))
-            self._cache = stack.enter_context(contextlib.closing(Cache(settings.memory)))
-            self._feeds = Feeds(self._cache, self.client, messages("").warn)
-            jobs = {}
-            for name, definition in definitions.items():
-                view = View(name, definition, self._feeds, partial(self._new_producer, name), messages(name))
-                stack.callback(view.close)
-                jobs[name] = _Job(view, messages(name), _views_read_by(view, sorted(definitions)))
-            order = rules.in_order({name: job.upstream for name, job in jobs.items()})
-            self._jobs = {name: jobs[name] for name in order}
+            stack.enter_context(self._copies)
+            self._open_views()
             self._stack = stack.pop_all()
+
+    @property
+    def served(self) -> list[str]:
+        """The views whose worker this is, whether they work or fail."""
+        return [name for name, job in self._jobs.items() if not isinstance(job.error, Replaced)]
 
     @property
     def errors(self) -> dict[str, Exception]:
@@ -159,6 +171,21 @@ class Worker:
 
     def step(self) -> None:
         """Gives one turn to each view that has work to do."""
+        self.watchdog.on_progress()
+        try:
+            if self._cache_failure is None:
+                self._give_turns()
+                self._feeds.tidy()
+            elif self._cache_failure.has_room():
+                self._open_views()
+        except CacheFailed as failure:
+            self._on_cache_failure(failure)
+        for job in self._jobs.values():
+            self._log_state(job)
+        self.troubles = {name: found for name, job in self._jobs.items() if (found := self._trouble_of(job))}
+        self._heap.on_tick()
+
+    def _give_turns(self) -> None:
         planned: dict[str, list[Feed]] = {}
         # All views plan before any of them reads, so that one copy of a topic meets the needs of all views.
         for name, job in self._jobs.items():
@@ -172,18 +199,27 @@ class Worker:
                 with self._turn(job):
                     for feed in feeds:
                         self._read_once(feed, read)
-                    job.view.refresh()
-                    self._on_success(job)
-        for job in self._jobs.values():
-            self._log_state(job)
-        self.troubles = {name: found for name, job in self._jobs.items() if (found := self._trouble_of(job))}
-        self._feeds.tidy()
-        self._heap.on_tick()
+                    if time.monotonic() >= job.every.until:
+                        job.view.refresh()
+                        self._on_success(job)
+                    job.every.end_by(job.view.latest_refresh_at())
 
-    def stop(self) -> None:
-        """Makes `run` return soon."""
+    def stop(self, *, is_wanted: bool = True) -> None:
+        """Makes `run` return soon.
+
+        Args:
+            is_wanted: whether somebody wants the views to stop. If not, the nodes will miss their worker.
+        """
+        if is_wanted and not self._settings.until_end:
+            for job in self._jobs.values():
+                job.view.progress.worker = "stopped"
         self._is_stopping = True
         self._feeds.bell.set()
+
+    def retire(self) -> None:
+        """Stores the stop of the views that `run` could not finish, because they fail or are still busy."""
+        for job in self._jobs.values():
+            job.view.progress.retire()
 
     def interrupt(self) -> None:
         """Interrupts the running SQL statement. Call `stop` first."""
@@ -192,6 +228,42 @@ class Worker:
     def close(self) -> None:
         """Closes the connections, and removes the local copies of the input topics."""
         self._stack.close()
+
+    def _open_views(self) -> None:
+        """Creates the cache, and the views on it."""
+        with contextlib.ExitStack() as stack:
+            self._cache = stack.enter_context(contextlib.closing(Cache(self._settings.memory)))
+            self._feeds = Feeds(self._cache, self.client, self._messages("").warn)
+            jobs = {}
+            for name in self._definitions:
+                jobs[name] = self._new_job(name)
+                stack.callback(jobs[name].view.close)
+            order = rules.in_order({name: job.upstream for name, job in jobs.items()})
+            self._jobs = {name: jobs[name] for name in order}
+            self._copies.push(stack.pop_all())
+        self._cache_failure = None
+
+    def _new_job(self, name: str) -> _Job:
+        definition = self._definitions[name]
+        messages = self._messages(name)
+        new_producer = partial(self._new_producer, name)
+        view = View(name, definition, self._feeds, new_producer, messages, on_progress=self.watchdog.on_progress)
+        if name in self._jobs:  # a worker that has taken the view over meanwhile stays the newer worker
+            view.progress.turn = self._jobs[name].view.progress.turn
+        every_s = 0.0
+        if not self._settings.until_end:
+            view.progress.worker = "running"
+            every_s = definition.every / 1000
+        return _Job(view, messages, _views_read_by(view, sorted(self._definitions)), Pause(every_s))
+
+    def _on_cache_failure(self, failure: CacheFailed) -> None:
+        """Gives up the cache, and has all views wait for a new cache."""
+        self._cache_failure = failure
+        self._copies.close()
+        for job in self._jobs.values():
+            if not (job.is_over or isinstance(job.error, Replaced)):
+                job.error = failure
+                job.is_over = self._settings.until_end
 
     def _new_producer(self, name: str, transaction_timeout: float = TRANSACTION_MAX_S) -> Producer:
         settings = self._settings
@@ -206,7 +278,7 @@ class Worker:
         )
 
     def _due_at(self, job: _Job) -> float:
-        if job.is_over and self._settings.until_end:
+        if self._cache_failure is not None or (job.is_over and self._settings.until_end):
             return math.inf
         for other in map(self._jobs.__getitem__, job.upstream):
             has_failed = other.error is not None and not self._settings.until_end
@@ -214,6 +286,9 @@ class Worker:
                 return math.inf  # the upstream view's topic may not exist yet
             if other is not job and self._settings.until_end and not other.is_over:
                 return math.inf
+        if time.monotonic() < job.every.until and job.view.query.complete() == ALWAYS:
+            # The copies follow during a pause, so that the next refresh has no backlog and is a single transaction.
+            return max(job.rests_until, min(job.every.until, job.turn_at + LOOK_S))
         return max(job.rests_until, job.view.due_at())
 
     def _read_once(self, feed: Feed, read: dict[Feed, Exception | None]) -> None:
@@ -231,16 +306,18 @@ class Worker:
     @contextlib.contextmanager
     def _turn(self, job: _Job) -> Iterator[None]:
         """Wraps a view's work, and delays its next turn afterwards. The delay is longer if the work fails."""
+        self.watchdog.on_progress()
         cpu_before = time.thread_time()
         try:
             yield
-        except duckdb.FatalException:
-            raise  # the cache is unusable for all views
+        except duckdb.FatalException as error:
+            raise self._cache.failure(error) from None
         except Exception as error:
             self._on_failure(job, error, time.thread_time() - cpu_before)
         else:
             self._has_reached_cluster = True
             self._cluster_wait.end()
+            job.turn_at = time.monotonic()
             if job.has_caught_up and job.view.query.complete() == ALWAYS:  # a backlog is copied at full speed
                 job.rests_until = time.monotonic() + rest_after(time.thread_time() - cpu_before)
 
@@ -253,6 +330,8 @@ class Worker:
         job.failing_since = math.inf
         job.pause = 0.0
         job.is_over = self._settings.until_end and view.is_current
+        if view.is_current and not view.is_waiting:
+            job.every.on_refreshed((offsets_of(view.query.feeds), view.written), time.monotonic())
         if view.is_current and not job.has_caught_up:
             job.has_caught_up = True
             job.logged = ""
@@ -263,6 +342,7 @@ class Worker:
         settings = self._settings
         now = time.monotonic()
         job.error = error
+        job.every.end_by(now)  # only a refresh ends a failure
         job.failing_since = min(job.failing_since, now)
         job.pause = retry_pause(job.pause, duration)
         if isinstance(error, Replaced):

@@ -118,6 +118,13 @@ class YamlValue:
             self.fail(f'found {self._quote(text)} in typographic quotes, expected straight ones (") or none')
         return text
 
+    def unfolded_text(self) -> str:
+        """Returns a scalar with a line break wherever the file has one, also where YAML joins the lines."""
+        written = self._source[self._node.start_mark.index : self._node.end_mark.index]
+        spaced = re.sub(r"\r\n?|\n", "\n\n", written)  # YAML keeps the break of an empty line
+        node = Loader(spaced).get_single_node()
+        return "" if node is None else str(node.value)
+
     def _quoting_advice(self) -> str:
         """Returns advice for what may be meant as text, such as `{topic}`, `#` or `null`."""
         if isinstance(self._node, yaml.CollectionNode):

@@ -137,7 +137,7 @@ LABELLED_METRICS: dict[str, tuple[str, tuple[str, ...], Callable[[NodeMetrics], 
         lambda node: ((lag.group, lag.topic, lag.partition, lag.deleted) for lag in node.lags if lag.deleted),
     ),
     "group_waiting_records": (
-        "the part of the lag that a running archive keeps for its next file; absent if there is none",
+        "the part of the lag that waits for a running archive's next file or a view's next refresh; absent if none",
         ("group", "topic", "partition"),
         lambda node: ((lag.group, lag.topic, lag.partition, lag.waiting) for lag in node.lags if lag.waiting),
     ),

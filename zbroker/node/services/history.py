@@ -13,7 +13,7 @@ class Exit(NamedTuple):
 
     Attributes:
         status: negative for a signal; None if the process could not be started, or if its end is unknown.
-        problem: a clause that says why a scheduled run has failed, whatever its status.
+        problem: a clause that says why the run has failed, whatever its status.
     """
 
     status: int | None

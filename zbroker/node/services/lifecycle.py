@@ -43,7 +43,7 @@ OVERDUE_S = 3600.0
 """A scheduled run that has held up the next run for this long is a failure. If it hangs, no run would ever follow."""
 
 State = Literal["idle", "pending", "starting", "running", "stopping", "closed"]
-StopReason = Literal["unwanted", "stopped", "changed", "restart", "timeout"]
+StopReason = Literal["unwanted", "stopped", "changed", "restart", "timeout", "hung"]
 
 
 class Orders(NamedTuple):
@@ -183,6 +183,13 @@ class Lifecycle:
         if self.schedule is not None and self.state == "running":
             self._has_run_ended = True
 
+    def on_hung(self, now: float) -> None:
+        """Has a process ended that no longer gives signs of life."""
+        if self.state == "running":
+            self._stop_reason = "hung"
+            self._stopped_at = now
+            self.state = "stopping"
+
     def on_ended(self, status: int | None, orders: Orders, now: float, wall: float) -> Exit | None:
         """Notes the end of all processes, or of a start without a process. Returns the exit if it is a fault."""
         reason = self._stop_reason
@@ -203,6 +210,8 @@ class Lifecycle:
             return self._on_exit(Exit(status, now), ran_s, wall)
         if reason == "timeout":
             return self._on_exit(Exit(status, now, self._timeout_clause()), ran_s, wall)
+        if reason == "hung":
+            return self._on_exit(Exit(status, now, "hung, and was ended"), ran_s, wall)
         self._report("service_stopped", service=self._name)
         self._end_pause()
         if self.schedule is not None and (reason == "stopped" or orders.is_stopped):

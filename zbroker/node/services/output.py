@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import deque
 from typing import NamedTuple
 
-from zbroker.base.service_reports import Wait, decode_certificate_report, decode_report
+from zbroker.base.service_reports import HUNG_S, SIGN_OF_LIFE, Wait, decode_certificate_report, decode_report
 from zbroker.base.text import escape_text
 from zbroker.core.broker.interfaces import ReportEvent
 
@@ -22,6 +22,8 @@ DROPPED_REPORT_S = 10.0
 BRIDGES_MAX = 200
 WAITING_SHOWN_S = 30
 """A shorter wait of a bridge, as for a new leader, does not change its service's state."""
+TICK_MAX_S = 1.0
+"""Only so much of the time between two ticks counts as silence, since the whole machine may have stood still."""
 
 
 class _Crash(NamedTuple):
@@ -61,6 +63,14 @@ class Output:
         self._allowance_at = 0.0
         self._dropped = 0
         self._dropped_since = 0.0
+        self._silence_s: float | None = None
+        """Since the running process's last sign of life; None if it has given none."""
+        self._ticked_at = 0.0
+
+    @property
+    def is_hung(self) -> bool:
+        """Whether the running process has stopped giving signs of life."""
+        return self._silence_s is not None and self._silence_s >= HUNG_S
 
     def last_lines(self) -> list[str]:
         """Returns the last lines, escaped, after those of the last crash if they are older. For any thread."""
@@ -104,7 +114,10 @@ class Output:
         self._report("service_output", service=self._service, line=line)
 
     def on_tick(self, now: float) -> None:
-        """Says from time to time how many lines the log lacks."""
+        """Counts the silence, and says from time to time how many lines the log lacks."""
+        if self._silence_s is not None:
+            self._silence_s += min(now - self._ticked_at, TICK_MAX_S)
+        self._ticked_at = now
         if now >= self._dropped_since + DROPPED_REPORT_S:
             self._report_dropped()
 
@@ -113,6 +126,7 @@ class Output:
         if self._unfinished:
             self.feed(b"\n", now)
         self._waits.clear()
+        self._silence_s = None
         self.certificate_problem = ""
         self._report_dropped()
         self._lines_of_process = self._count - self._count_at_end
@@ -141,6 +155,9 @@ class Output:
         self._report("service_output", service=self._service, line=_decode(line))
 
     def _take_report(self, line: bytes, now: float) -> bool:
+        if line.rstrip() == SIGN_OF_LIFE:
+            self._silence_s = 0.0
+            return True
         if (problem := decode_certificate_report(line)) is not None:
             self.certificate_problem = escape_text(problem)
             return True

@@ -261,6 +261,8 @@ class Service:
         while (status := process.wait(self._output, POLL_S)) is None:
             if process.child.has_left_processes:
                 self._lifecycle.on_program_exited()
+            if self._output.is_hung:
+                self._lifecycle.on_hung(time.monotonic())
             if self._tick() == "stopping" and not is_signalled:
                 is_signalled = True
                 process.child.send_signal(signal.SIGTERM)

@@ -28,7 +28,7 @@ from zbroker.client.records import Finding, GroupDescription, GroupOffset, Queue
 from zbroker.operations.console.forms import visible
 from zbroker.operations.console.progress import BEHIND_S, Ends, Writer
 from zbroker.operations.console.views import is_bookkeeping
-from zbroker.protocol.view_notes import is_view_note
+from zbroker.protocol.view_notes import is_view_note, summarize_notes
 from zbroker.shared.security.rights import ADMIN, ANONYMOUS
 
 Kind = Literal["writer", "topic", "app", "view", "bridge", "group", "queue"]
@@ -220,8 +220,7 @@ class Flow:
 
     def _mark_if_behind(self, group: GroupDescription) -> None:
         part = self.parts.get(f"group:{group.name}")
-        # An archive commits only when it writes a file.
-        if part is None or any(member.client.startswith(ARCHIVE_PREFIX) for member in group.members):
+        if part is None or _waits_on_purpose(group):
             return
         inputs = self._inputs(group)
         # A group keeps its offsets in a topic that its members no longer read.
@@ -365,6 +364,12 @@ def _name_of(writer: Writer) -> str:
     if writer.name not in ("", "zbroker-producer"):
         return writer.name
     return writer.address if writer.user in (ANONYMOUS.name, ADMIN.name) else writer.user
+
+
+def _waits_on_purpose(group: GroupDescription) -> bool:
+    """Returns whether a group is an archive, which commits only when it writes a file, or a view with `--every`."""
+    is_archive = any(member.client.startswith(ARCHIVE_PREFIX) for member in group.members)
+    return is_archive or summarize_notes(one.note for one in group.offsets).definition.every > 0
 
 
 def _is_view(group: GroupDescription) -> bool:

@@ -123,6 +123,7 @@ class PeerConnections:
         late_drops: see `Handshake`.
         late_causes: see `Handshake`.
         lacking_bytes: see `Handshake`.
+        unserved_views: see `Handshake`.
         speeds: see `Handshake`.
         topic_count: how many the cluster has, -1 before that is known; for nodes of other clusters to know.
         identity_conflicts: nodes with a duplicate name, a wrong address or another cluster.
@@ -152,6 +153,7 @@ class PeerConnections:
         self.findings: list[Finding] = []
         self.late_drops: dict[str, list[int]] = {}
         self.late_causes: dict[str, str] = {}
+        self.unserved_views: list[str] = []
         self.lacking_bytes: dict[str, int] = {}
         self.speeds: Speeds | None = None
         self.topic_count = -1
@@ -216,7 +218,7 @@ class PeerConnections:
             software=settings.software, feature_level=settings.feature_level, findings=self.findings,
             late_drops=self.late_drops, late_causes=self.late_causes, frame_max=settings.frame_max,
             expected_node=node, topic_count=self.topic_count, wall_time=self._wall(self._now), speeds=self.speeds,
-            mqtt=settings.mqtt, lacking_bytes=self.lacking_bytes,
+            mqtt=settings.mqtt, lacking_bytes=self.lacking_bytes, unserved_views=self.unserved_views,
         )  # fmt: skip
         self._peer_transport.send(node, "control", [self._envelope(node, peer), peer_messages.encode(handshake)])
 

@@ -15,6 +15,7 @@ from zbroker.core.broker.coordinator.group_shard import GroupShard
 from zbroker.core.broker.coordinator.offset_audit import OffsetAudit
 from zbroker.core.broker.coordinator.service import CoordinatorService, Requester
 from zbroker.core.broker.health.late_drops import LateDrops
+from zbroker.core.broker.health.view_workers import NotedView
 from zbroker.core.broker.interfaces import BrokerSettings, Check, OnMarked, ReportEvent, RequestContext
 from zbroker.core.broker.partitions.partition import Partition
 from zbroker.core.broker.partitions.replica_manager import ReplicaManager
@@ -39,7 +40,7 @@ from zbroker.protocol.messages import (
 )
 from zbroker.protocol.peer_messages import Marker, Unfinished
 from zbroker.protocol.unreadable import VOID
-from zbroker.protocol.view_notes import is_final_rows_note
+from zbroker.protocol.view_notes import is_final_rows_note, summarize_notes
 from zbroker.shared.lag import WAIT_BELIEVED_MS, lag_and_deleted
 
 LAGS_MAX = 10_000
@@ -282,6 +283,17 @@ class GroupService(CoordinatorService[GroupShard]):
         groups = (state.groups[app] for app in self._catalog.apps for state in states if app in state.groups)
         return [group.name for group in groups if stopped_apps.is_missing(group, run_time) and self._is_behind(group)]
 
+    def noted_views(self) -> list[NotedView]:
+        """Returns the views whose topic exists, and whose note in this node's replicas tells of their worker."""
+        found = []
+        for shard in self.shards():
+            for name in sorted(shard.state.groups.keys() & self._catalog.by_name.keys()):
+                topics = shard.state.groups[name].offsets.values()
+                note = summarize_notes(positions[0].metadata for positions in topics if 0 in positions)
+                if note.worker:
+                    found.append(NotedView(name, note.worker, is_coordinated=shard.coordinator is not None))
+        return found
+
     def _is_behind(self, group: Group) -> bool:
         return any(one.lag or one.deleted for topic_id in group.offsets for one in self._lags_in(group, topic_id))
 
@@ -290,6 +302,8 @@ class GroupService(CoordinatorService[GroupShard]):
         if 0 in positions and is_final_rows_note(positions[0].metadata):
             return
         first_added = offsets.first_added(group, topic_id)
+        run_time = self._quorum.cluster_clock.run_time
+        is_pausing = 0 in positions and _is_pausing_view(positions[0], run_time)
         for number, partition in self._replica_manager.partitions.get(topic_id, {}).items():
             if not partition.serves or not (number in positions or 0 < first_added <= number):
                 continue
@@ -302,7 +316,7 @@ class GroupService(CoordinatorService[GroupShard]):
                 lag = deleted = 0  # a client that commits behind its last record stays before the transaction's marker
             elif deleted and not lag and _is_read(group, (topic_id, number)):
                 deleted = 0  # Kafka's clients go on behind deleted records, but commit only with their next record
-            waiting = _waiting(positions.get(number), self._quorum.cluster_clock.run_time)
+            waiting = lag if is_pausing else _waiting(positions.get(number), run_time)
             yield GroupLag(group.name, partition.topic, number, lag, deleted, 0 if deleted else min(lag, waiting))
 
 
@@ -310,6 +324,14 @@ def _waiting(position: OffsetValue | None, run_time: int) -> int:
     if position is None or run_time - position.run_time > WAIT_BELIEVED_MS:
         return 0
     return max(0, position.waits_until - position.offset)
+
+
+def _is_pausing_view(position: OffsetValue, run_time: int) -> bool:
+    """Returns whether a running view has committed an offset less than its `--every` ago."""
+    if not position.metadata:
+        return False
+    note = summarize_notes([position.metadata])
+    return note.worker == "running" and run_time < position.run_time + note.definition.every
 
 
 def _is_read(group: Group, partition: tuple[str, int]) -> bool:

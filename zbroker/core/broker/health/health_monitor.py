@@ -6,7 +6,7 @@ is wrong, `zbroker.core.metadata.health.checks` says.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -23,6 +23,7 @@ from zbroker.core.broker.health.outbox_clocks import OutboxClocks
 from zbroker.core.broker.health.peer_clocks import PeerClocks
 from zbroker.core.broker.health.readiness import Readiness
 from zbroker.core.broker.health.schema_violations import SchemaViolations
+from zbroker.core.broker.health.view_workers import NotedView, ViewWorkers
 from zbroker.core.broker.interfaces import BrokerSettings, PeerTransport, ReportEvent
 from zbroker.core.broker.partitions.replica_manager import ReplicaManager
 from zbroker.core.log.damage import merge_ranges, subtract_ranges
@@ -102,6 +103,7 @@ class HealthMonitor:
         self.failing_parts = FailingParts()
         self.dropping_bridges = DroppingBridges()
         self.failed_bridges = FailedBridges()
+        self.view_workers = ViewWorkers()
         self._settings = settings
         self._quorum = quorum
         self._peers = peers
@@ -140,10 +142,28 @@ class HealthMonitor:
         found = found + [each for handshake in handshakes.values() for each in handshake.findings]
         once: dict[tuple[str, str], Finding] = {}  # several nodes may say the same
         for each in found:
-            once.setdefault((each.code, each.subject), each)
+            known = once.setdefault((each.code, each.subject), each)
+            if each.code == "view_failing" and each.unhealthy and not known.unhealthy:
+                once[each.code, each.subject] = each  # a dead worker's last warning outlasts it
             if each.code == "other_disk":
                 once.setdefault(("waiting", each.subject), each)  # that is for what it waits
         return sorted(dict.fromkeys(once.values()), key=lambda finding: not finding.unhealthy)
+
+    def unserved_views(self) -> set[str]:
+        """Returns the views that have no worker, as their coordinators say."""
+        handshakes = (self._peers.by_name[name].handshake for name in self._peers.alive())
+        heard = (view for handshake in handshakes if handshake for view in handshake.unserved_views)
+        return {*self.view_workers.unserved, *heard}
+
+    def watch_views(self, views: Sequence[NotedView], *, is_serving: bool) -> None:
+        """Counts a second of the workers' silence, and tells the other nodes of a change at once."""
+        is_up = self._quorum.cluster_state.is_up(self._settings.node)
+        has_controller = self._readiness.live_controller() is not None
+        self.view_workers.on_second(views, is_reachable=is_serving and is_up and has_controller)
+        self.facts.missing_views = self.view_workers.missing
+        if self._peers.unserved_views != self.view_workers.unserved:
+            self._peers.unserved_views = self.view_workers.unserved
+            self._peers.handshake_all()
 
     def tolerance(self) -> FaultTolerance:
         """How many more machines can be lost now, as of the last `findings`."""

@@ -184,6 +184,7 @@ class AdminHandler:
         if request.topic in self._quorum.cluster_state.topic_ids:
             self._health.failing_parts.add(request, now)
             self._health.failed_bridges.add(request.topic, request.failures, now)
+            self._health.view_workers.on_report(request.topic, request.failures)
             if request.drops is not None:
                 self._health.dropping_bridges.add(request.topic, request.drops, now)
             if request.clock_lead is not None:
@@ -306,8 +307,10 @@ class AdminHandler:
             reply.settings = {f"topics.{name}": value for name, value in (state.topic_defaults or {}).items()}
         findings = self._health.findings() if request.include_findings else []
         reply.has_unhealthy_finding = any(finding.unhealthy for finding in findings)
-        failing = [finding.subject for finding in findings if finding.code == "view_failing" and finding.unhealthy]
-        reply.failing_views = [name for name in failing if may(user, "read", name)]
+        failing = {finding.subject for finding in findings if finding.code == "view_failing" and finding.unhealthy}
+        if request.include_findings:
+            failing |= self._health.unserved_views()
+        reply.failing_views = [name for name in sorted(failing) if may(user, "read", name)]
         if request.include_findings and user.admin:  # findings name topics
             reply.findings = findings
             reply.can_lose, reply.limited_by = self._health.tolerance()

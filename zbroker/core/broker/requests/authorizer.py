@@ -38,6 +38,7 @@ from zbroker.protocol import messages
 from zbroker.protocol.batch import producer_id_in
 from zbroker.protocol.frames import Frame
 from zbroker.protocol.messages import GroupOffset, TopicPartitions, User
+from zbroker.protocol.view_notes import is_view_note
 from zbroker.shared.security.rights import (
     ADMIN,
     ANONYMOUS,
@@ -184,8 +185,12 @@ class Authorizer:
         return screen
 
     def _reports_lag(self, request: Any) -> bool:
-        """Returns whether a request commits to the group of a stream app, as its workers do every second."""
-        return isinstance(request, messages.CommitOffsets) and app_registry(request.group) in self._metadata().topic_ids
+        """Returns whether a request commits to the group of a stream app or a view, as their workers keep doing."""
+        if not isinstance(request, messages.CommitOffsets):
+            return False
+        topics = self._metadata().topic_ids
+        is_of_view = request.group in topics and any(is_view_note(one.metadata) for one in request.offsets)
+        return is_of_view or app_registry(request.group) in topics
 
     def _check(self, user: User, request: Any, need: Need) -> None:
         if isinstance(request, messages.FindCoordinator) and request.queue and not may(user, "group", request.queue):

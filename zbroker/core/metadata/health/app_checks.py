@@ -100,7 +100,15 @@ def bridge_dropping(facts: NodeFacts) -> Iterator[Problem]:
 
 def view_failing(facts: NodeFacts) -> Iterator[Problem]:
     """Yields the views that do not follow their input, and as warnings the views that may have wrong rows."""
-    for view in sorted(facts.failed_views, key=lambda view: view.is_warning)[:NAMED_MAX]:
+    for name in facts.missing_views[:NAMED_MAX]:
+        yield Problem(
+            name,
+            f"the view {name} is not up to date: its worker hangs, cannot reach the cluster, or has ended without "
+            "Ctrl-C. Start it again. If the view is no longer needed, keep its rows and end this finding with "
+            f"`{command_line('group delete', name)}`",
+        )
+    failed = [view for view in facts.failed_views if view.name not in facts.missing_views]
+    for view in sorted(failed, key=lambda view: view.is_warning)[:NAMED_MAX]:
         what = "may have wrong rows" if view.is_warning else "is not up to date; it keeps its rows, and keeps trying"
         yield Problem(view.name, f"the view {view.name} {what}. The cause: {view.cause}", is_warning=view.is_warning)
 

@@ -191,7 +191,7 @@ NODE_CHECKS = (
     Check(
         "view_failing",
         True,
-        "a view does not follow its input; a warning if it follows, and some rows may be wrong",
+        "a view fails, or its worker is dead or hangs; a warning if it follows its input, and some rows may be wrong",
         view_failing,
         quotes_data=True,
     ),

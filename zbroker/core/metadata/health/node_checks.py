@@ -165,6 +165,7 @@ class NodeFacts(msgspec.Struct, kw_only=True):
         apps_without_workers: the apps that were started by hand and have ended, while their input waits.
         failing_parts: the pipelines and bridges that do not do their job, sorted.
         failed_bridges: why bridges have failed while others of their files go on, by name.
+        missing_views: the views whose worker has died or hangs, sorted.
         failed_views: the views that do not follow their input, or may have wrong rows.
         dropping_bridges: the bridges that have dropped messages in the last hour, the most recent drop first.
         gateway_certificates: by each gateway's title, a clause if its certificate ends soon; else an empty text.
@@ -211,6 +212,7 @@ class NodeFacts(msgspec.Struct, kw_only=True):
     failing_parts: list[FailingPart] = []
     dropping_bridges: list[DroppingBridge] = []
     failed_bridges: dict[str, str] = {}
+    missing_views: Sequence[str] = ()
     failed_views: Sequence[BridgeFailure] = ()
     is_deployed: bool = False
     apps_left_stopped: Sequence[str] = ()

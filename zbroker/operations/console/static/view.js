@@ -16,8 +16,8 @@ function presentRows(records) {
   return records.filter(isNewest).filter((row) => row.value).slice(0, ROWS_SHOWN);
 }
 
-function optionsOf({ key_fields: keys = [], each, margin, whole = [], start, time_zone: zone }) {
-  const options = { "--key-field": keys.join(", "), "--each": each, "--margin": margin && `${margin / 1000}s`, "--whole": whole.join(", "), "--from": start, "--time-zone": zone };
+function optionsOf({ key_fields: keys = [], each, margin, whole = [], start, time_zone: zone, every }) {
+  const options = { "--key-field": keys.join(", "), "--each": each, "--margin": margin && `${margin / 1000}s`, "--whole": whole.join(", "), "--from": start, "--time-zone": zone, "--every": every && `${every / 1000}s` };
   return Object.entries(options).filter(([, value]) => value);
 }
 

@@ -1,0 +1,26 @@
+"""Decides whether a worker hangs. Pure."""
+
+from __future__ import annotations
+
+STUCK_S = 150
+"""Longer than a run of the SQL, and than a wait for a transaction."""
+
+
+class Watchdog:
+    """Counts the seconds without progress in ticks, so that a process which was suspended does not blame itself."""
+
+    def __init__(self) -> None:
+        self._still_s = 0
+
+    @property
+    def is_stuck(self) -> bool:
+        """Whether the worker has made no progress for too long."""
+        return self._still_s > STUCK_S
+
+    def on_progress(self) -> None:
+        """Notes a step of the worker's thread, or a part of a long copy or write."""
+        self._still_s = 0
+
+    def on_second(self) -> None:
+        """Counts a second, in a thread other than the worker's."""
+        self._still_s += 1
