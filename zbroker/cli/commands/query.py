@@ -140,7 +140,7 @@ def query(
         show_progress = bar.enter_context(terminal.progress_bar())
         session = QuerySession(
             archive or None,
-            Selection(since, before, all_versions, verify),
+            Selection(since, before, all_versions, verify, is_recent=(start or "").startswith("-")),
             time_zone=time_zone,
             memory=memory,
             note=partial(terminal.print_error, kind="note"),
