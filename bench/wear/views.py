@@ -44,7 +44,9 @@ def send_history(producer: Producer, topic: str) -> None:
 
 
 @contextlib.contextmanager
-def running(folder: Path, servers: str, topic: str, every: str, settings: dict[str, str]) -> Iterator[Callable[[], None]]:
+def running(
+    folder: Path, servers: str, topic: str, every: str, settings: dict[str, str]
+) -> Iterator[Callable[[], None]]:
     """Runs the views, with their copies in a folder. Yields a function that raises `BenchError` after any trouble."""
     with Admin(servers, key="") as admin:
         admin.create_topics(list(VIEWS), cleanup="compact", **settings)

@@ -24,6 +24,7 @@ class Event(Enum):
     CLOCKS_AT_1970 = "1970"
     SLOW_LINK = "slow link"
     SLOW_MACHINE = "slow machine"
+    HUNG_WORKER = "hung worker"
     UPGRADE = "upgrade"
 
 
@@ -62,6 +63,7 @@ class Outcome:
         partly_lost: rounds of which each message is there once or not at all.
         repeated: rounds of which each message is there twice.
         says: a regular expression that the part's log matches.
+        finding: the code of the finding by which the nodes report the part during the event.
         may_say: a regular expression for true reports that only some runs have, and that so are no false alarms.
         is_warning: False if the line that `says` matches is only information.
         remedy: if the part stops, what the operator does with it before starting it again.
@@ -72,6 +74,7 @@ class Outcome:
     partly_lost: tuple[Round, ...] = ()
     repeated: tuple[Round, ...] = ()
     says: str = ""
+    finding: str = ""
     may_say: str = ""
     is_warning: bool = True
     remedy: Callable[..., None] | None = None

@@ -39,6 +39,7 @@ EVENTS = {
     Event.SLOW_LINK: "Each part has a 1 Mbit/s link, over which its backlog takes longer than its timeouts.",
     Event.SLOW_MACHINE: "Each flush of the nodes takes 1.2 s. Every few seconds, all nodes or all parts stand still "
     "for 1.2 s. Each part has to advance on every partition meanwhile.",
+    Event.HUNG_WORKER: "A view's worker stands still while its input continues to arrive, and later goes on.",
     Event.UPGRADE: "The nodes are [upgraded](../guides/upgrading.md) one by one from the last release, and then the "
     "parts. Then the upgrade is finished, and the nodes pack the topics.",
 }
@@ -47,7 +48,7 @@ EVENTS = {
 def verdict(outcome):
     if outcome.remedy is not None:
         return "stops"
-    if outcome.says:
+    if outcome.says or outcome.finding:
         return "warns" if outcome.is_warning else "continues"
     return "lacks"
 

@@ -13,6 +13,7 @@ import time
 import psutil
 import pytest
 from plant.outcomes import Event, Round
+from plant.view import View
 from released.releases import COMMITS, Release
 from support.patience import PATIENCE
 from support.segments import used_size_of_file
@@ -38,6 +39,7 @@ def assert_no_false_alarm(plant):
         "app_drops_late",
         "service_waiting",
         "mqtt_not_serving",
+        "view_failing",
     }
 
 
@@ -341,6 +343,22 @@ def test_every_part_advances_on_every_partition_of_slow_machines(plant):
         plant.run(Round.MEANWHILE)  # a time limit that has expired in the first round may only stop the second
     slow.unlink()
     plant.check(Event.SLOW_MACHINE)
+
+
+@pytest.mark.parametrize("kinds", [[View]], ids=["view"])
+@pytest.mark.long
+def test_a_views_worker_hangs(plant):
+    def is_reported():
+        finding = (View.outcome(Event.HUNG_WORKER).finding, View.table)
+        return finding in {(one.code, one.subject) for one in plant.admin.cluster().findings if one.unhealthy}
+
+    plant.open()
+    plant.signal_parts(signal.SIGSTOP)
+    plant.feed(Round.MEANWHILE)
+    wait_for(is_reported, PATIENCE, "the finding")
+    plant.signal_parts(signal.SIGCONT)
+    wait_for(lambda: not is_reported(), PATIENCE, "the end of the finding")
+    plant.check(Event.HUNG_WORKER)
 
 
 def feed_small_batches(plant, round_, parts):

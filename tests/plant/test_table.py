@@ -15,4 +15,4 @@ def test_the_guarantees_have_the_table_of_the_expected_outcomes():
 def test_every_outcome_but_going_on_has_a_note_and_a_part_that_stops_says_why():
     for outcome in {part.outcome(event) for part in PARTS for event in Event} - {GOES_ON}:
         assert outcome.note
-        assert outcome.says or (outcome.lost and outcome.remedy is None)
+        assert outcome.says or outcome.finding or (outcome.lost and outcome.remedy is None)

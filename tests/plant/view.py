@@ -24,7 +24,7 @@ class View(Reader):
     """Its table has a row for each message, which says how often the view has counted that message."""
 
     name = "view"
-    title = "view with `--each day`"
+    title = "view with `--each day` and `--every`"
     promise = Promise.EXACTLY_ONCE
     keeps_order = False
     group_expires = False
@@ -43,6 +43,11 @@ class View(Reader):
             lost=(Round.EARLY,),
             says="expired .* before the view had counted them",
         ),
+        Event.HUNG_WORKER: Outcome(
+            "The nodes raise `view_failing`, and pages are not current, until the worker goes on. The view then "
+            "counts the waiting records.",
+            finding="view_failing",
+        ),
     }
 
     def rights(self):
@@ -53,7 +58,11 @@ class View(Reader):
         self.variables["ZBROKER_STATE_DIR"] = str(self.folder / "state")
 
     def command(self):
-        return [*ZBROKER, "view", "run", self.table, SQL, "--each", "day", "--time-zone", "UTC", "--wait-for-cluster"]
+        options = ["--each", "day", "--time-zone", "UTC", "--wait-for-cluster"]
+        code = self.plant.code
+        if code is None or any(code.glob("zbroker/**/views/pause.py")):
+            options += ["--every", "1s"]
+        return [*ZBROKER, "view", "run", self.table, SQL, *options]
 
     def start(self):
         code = self.plant.code

@@ -6,8 +6,10 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from zbroker.base.service_reports import HUNG_S, SIGN_OF_LIFE
 from zbroker.node.config.services import ServiceConfig
 from zbroker.node.services.lifecycle import Lifecycle, Orders
+from zbroker.node.services.output import Output
 
 HOUR = 3600
 DAY = 24 * HOUR
@@ -176,3 +178,28 @@ def test_a_failing_service_warns_only_of_an_end_of_a_new_kind():
         machine.end(status)
         machine.tick(60 * number)
     assert [facts["is_expected"] for facts in machine.reports if "how" in facts] == [*3 * [False], True, True, False]
+
+
+def test_a_process_hangs_once_its_signs_of_life_end_but_not_because_its_machine_stood_still():
+    output = Output("views", None)
+
+    def is_hung_after(start, seconds):
+        for now in range(start, start + int(seconds)):
+            output.on_tick(now)
+        return output.is_hung
+
+    assert not is_hung_after(0, 2 * HUNG_S)  # most programs give no signs
+    output.feed(SIGN_OF_LIFE + b"\n", 2 * HUNG_S)
+    assert not is_hung_after(HOUR, HUNG_S - 1)
+    assert is_hung_after(2 * HOUR, 1)
+    output.finish(2 * HOUR)
+    assert (is_hung_after(3 * HOUR, 2 * HUNG_S), output.last_lines()) == (False, [])
+
+
+def test_a_hung_process_is_ended_and_started_again():
+    machine = Machine(schedule="")
+    machine.life.on_hung(100)
+    assert (machine.tick(100), machine.life.kill_at(machine.orders) < 200) == ("stopping", True)
+    machine.end(-9)
+    assert (machine.tick(101), machine.life.restarts) == ("running", 1)
+    assert str(machine.life.history.last_exit) == "hung, and was ended"

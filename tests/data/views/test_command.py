@@ -91,6 +91,27 @@ def test_a_wrong_file(tmp_path, text, message):
     assert message in CommandLine()("view run --config", str(tmp_path / "v.yaml"), status=1)
 
 
+@pytest.mark.parametrize(
+    ("sql", "is_refused"),
+    [
+        (">\n      from t -- paid\n      where paid", True),
+        ("from t -- paid\n      where paid", True),
+        ("'from t -- it''s paid\n      where paid'", True),
+        (">-\r\n      from t -- paid\r\n      where paid", True),
+        ("|\n      from t -- paid\n      where paid", False),
+        (">\n      from t\n      where paid -- only those\n      -- that are paid", False),
+        (">\n      from t -- paid\n\n      where paid", False),
+        (">\n      from t -- paid\n        where paid", False),
+        (">\n      from t where a = '--' /* -- */ and \"--\" = $$--$$\n      and paid", False),
+    ],
+)
+def test_a_comment_must_not_hide_the_lines_that_yaml_joins_to_it(tmp_path, sql, is_refused):
+    # The second view's mistake ends the command before it needs a cluster.
+    (tmp_path / "v.yaml").write_bytes(f"views:\n  v:\n    sql: {sql}\n  w: {{}}".encode())
+    said = CommandLine()("view run --config", str(tmp_path / "v.yaml"), status=1)
+    assert ("v.yaml:3:10" in said and "`sql: |`" in said, "'sql' is missing" in said) == (is_refused, not is_refused)
+
+
 @pytest.mark.processes
 def test_without_a_cluster_the_error_names_the_option_that_waits():
     line = f"view run v 'from t' --servers 127.0.0.1:{free_ports(1)} --timeout 0.2"

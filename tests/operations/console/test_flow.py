@@ -174,6 +174,7 @@ def test_a_reader_is_behind_only_if_it_has_not_finished_what_waited_a_while_ago(
             group("slow", "t", lag=12),
             group("busy", "t", lag=10),
             group("before a marker", "t", lag=11),
+            group("pausing view", "t", lag=90, note=encode_note(Definition("from t", every=60_000), 1, 0)),
             group("archive", "t", lag=90, clients=["zbroker-bridge to parquet:/mnt/nas"]),
         ],
         "queues": [queue("long", "t", waiting=11), queue("short", "t", waiting=10)],

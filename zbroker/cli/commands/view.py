@@ -66,7 +66,7 @@ def _read_zone(text: str) -> str:
     "key_fields",
     metavar="NAME",
     multiple=True,
-    help="A column that identifies a row. Can be repeated.  [default: the columns of the outermost GROUP BY]",
+    help="A column that identifies a row. Can be repeated.  [default: the outermost GROUP BY, or else a number]",
 )
 @click.option(
     "--each",

@@ -13,5 +13,6 @@
 | `writer`, `output`, `progress` | who writes the view; its topic; its group's offsets and its note |
 | `final_rows` | which rows stay after a restore of the input; pure |
 | `view`, `worker`, `findings` | one view's steps; the loop over all views; what the nodes are told |
+| `pause`, `watchdog` | when a view with `--every` may refresh; whether the worker hangs; both pure |
 | `follow` | `zbroker query --follow` |
 """

@@ -107,7 +107,7 @@ class Cache:
         connection.execute(f"attach ':memory:' as {name}; use {name}")
         for function in _REFUSED_FUNCTIONS:
             refusal = literal(f"{function}() changes DuckDB's settings; remove it from the SQL")
-            connection.execute(f"create temp macro {function}(kind := null) as table select error({refusal})")
+            connection.execute(f"create temp macro {function}() as table select 1 where error({refusal})")
         self._connections.append(connection)
         return connection
 

@@ -90,7 +90,9 @@ def encode_note(
     definition: Definition, turn: int, refreshed_at: int, restores: tuple[str, ...] = (), worker: WorkerState = ""
 ) -> str:
     """Returns a note as an offset's metadata."""
-    note = Note(replace(definition, archive=""), definition.digest, turn, refreshed_at, restores=restores, worker=worker)
+    note = Note(
+        replace(definition, archive=""), definition.digest, turn, refreshed_at, restores=restores, worker=worker
+    )
     text = msgspec.json.encode(note).decode()
     while len(text) > NOTE_MAX:
         sql = note.definition.sql

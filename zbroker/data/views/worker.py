@@ -218,8 +218,9 @@ class Worker:
 
     def retire(self) -> None:
         """Stores the stop of the views that `run` could not finish, because they fail or are still busy."""
-        for job in self._jobs.values():
-            job.view.progress.retire()
+        if not self._settings.until_end:
+            for job in self._jobs.values():
+                job.view.progress.retire()
 
     def interrupt(self) -> None:
         """Interrupts the running SQL statement. Call `stop` first."""
@@ -346,7 +347,8 @@ class Worker:
         job.failing_since = min(job.failing_since, now)
         job.pause = retry_pause(job.pause, duration)
         if isinstance(error, Replaced):
-            job.pause = REPLACED_PAUSE_S
+            note = job.view.progress.note  # the successor leaves records unread during its own pauses
+            job.pause = REPLACED_PAUSE_S + (note.definition.every / 1000 if note else 0)
         elif isinstance(error, ProducerFenced):
             job.pause = FENCED_PAUSE_S
         job.rests_until = now + job.pause

@@ -179,7 +179,7 @@ class HealthMonitor:
         """What this node finds wrong by itself; the others hear at once of what is new or over."""
         before, found = self._peers.findings, run_checks(NODE_CHECKS, self.facts)
         sent = self._peers.findings = for_other_nodes(found)
-        if [(each.code, each.subject) for each in sent] != [(each.code, each.subject) for each in before]:
+        if list(map(_outline, sent)) != list(map(_outline, before)):
             self._peers.handshake_all()
         return found
 
@@ -359,3 +359,8 @@ class HealthMonitor:
             event, code=finding.code, subject=finding.subject, sentence=finding.sentence,
             command=finding.command, remedy=remedy,
         )  # fmt: skip
+
+
+def _outline(finding: Finding) -> tuple[str, str, bool]:
+    """Returns a finding without its sentence, whose figures may change in every second."""
+    return finding.code, finding.subject, finding.unhealthy

@@ -1,0 +1,230 @@
+"""How a worker's process ends, hangs and survives, and what the nodes make of that."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from released.releases import TWELFTH, Release
+from services.plant_files import set_services
+from support.command_line import CommandLine
+from support.patience import PATIENCE
+from support.views import Site, rows_of
+
+from zbroker import Admin, InvalidRequest, Producer
+from zbroker.client.admin.operations import ask
+from zbroker.data.views import cache, feed, watchdog
+from zbroker.data.views.definition import newest_note
+from zbroker.protocol import messages
+from zbroker.shared.security.keys import cluster_key
+from zbroker.testing.nodes import NodeProcess, wait_for
+
+COUNT = "select count(*) as n from T"
+HANGS = """
+import os, threading
+from zbroker.data.views import view, watchdog
+watchdog.STUCK_S = 2
+refresh = view.View.refresh
+view.View.refresh = lambda self: threading.Event().wait() if os.path.exists("hang") else refresh(self)
+"""
+
+
+@pytest.fixture
+def site(servers, admin, name):
+    with Site(servers, admin, name) as found:
+        found.create(retention="forever")
+        found.send({"n": 1})
+        yield found
+
+
+@pytest.fixture
+def start(site, tmp_path):
+    """Starts a worker after some Python code, and returns it once it is up to date, with a reader of its output."""
+    started = []
+
+    def start_worker(name, *options, sql=COUNT, code="", before=(), **variables):
+        log = tmp_path / f"{len(started)}.log"
+        program = f"{code}\nfrom zbroker.cli import main\nmain()"
+        words = ["view", "run", name, site.named(sql), "--servers", site.servers, *options]
+        with log.open("wb") as out:
+            command = [*before, sys.executable, "-c", program, *words]
+            process = subprocess.Popen(command, cwd=tmp_path, env=os.environ | variables, stdout=out, stderr=out)
+        started.append(process)
+        wait_until(lambda: "up to date" in log.read_text() or process.poll() is not None)
+        return process, log.read_text
+
+    yield start_worker
+    for number, process in enumerate(started):
+        process.kill()
+        process.wait()
+        print((tmp_path / f"{number}.log").read_text())
+
+
+def wait_until(condition, what="the worker"):
+    return wait_for(condition, PATIENCE, what)
+
+
+def noted(site):
+    return newest_note(one.note for one in site.admin.describe_group(site.v).offsets).worker
+
+
+def findings(admin):
+    return {one.subject: one.sentence for one in admin.cluster().findings if one.code == "view_failing"}
+
+
+def not_current(admin):
+    return admin._run(ask(messages.Metadata(topics=[], include_findings=True), messages.MetadataReply)).failing_views
+
+
+@pytest.mark.parametrize(("number", "state"), [(signal.SIGINT, "stopped"), (signal.SIGHUP, "running")])
+def test_ctrl_c_is_a_wanted_stop_and_a_closed_terminal_is_not(site, start, number, state):
+    process, said = start(site.v)
+    assert noted(site) == "running"
+    process.send_signal(number)
+    assert (process.wait(PATIENCE), noted(site), "warning" in said()) == (0, state, False)
+
+
+def test_a_failing_view_can_be_stopped_and_pages_learn_of_it(site, start):
+    process, _ = start(site.v, sql="select max(if(n > 1, error('too high'), n)) as n from T")
+    site.send({"n": 2})
+    wait_until(lambda: site.v in findings(site.admin))
+    process.terminate()
+    assert (process.wait(PATIENCE), noted(site)) == (0, "stopped")
+    wait_until(lambda: site.v not in findings(site.admin) and site.v in not_current(site.admin))
+
+
+def test_a_hung_service_stops_its_signs_of_life_and_its_end_is_no_wanted_stop(site, start, tmp_path):
+    code = f"{HANGS}\nfrom zbroker.cli import view_process\nview_process.STOP_S = 0\nview_process.TICK_S = 0.3"
+    process, said = start(site.v, code=code.replace("STUCK_S = 2", "STUCK_S = 20"), ZBROKER_SERVICE_REPORTS="1")
+    wait_until(lambda: "zbroker-alive" in said())
+    (tmp_path / "hang").touch()
+    site.send({"n": 2})
+    wait_until(lambda: "the worker hangs" in said())
+    process.terminate()
+    process.wait(PATIENCE)
+    assert ("zbroker-alive" in said().rpartition("the worker hangs")[2], noted(site)) == (False, "running")
+
+
+def test_a_first_copy_may_outlast_the_limit(site, monkeypatch):
+    """Each piece of the copy takes a second of the watchdog's time, and all of them are read in one turn."""
+    monkeypatch.setattr(watchdog, "STUCK_S", 2)
+    monkeypatch.setattr(feed, "SLICE_S", PATIENCE)
+    for _ in range(8):
+        site.send({"text": os.urandom(300_000).hex()})
+    monkeypatch.setattr(feed, "FETCH_BYTES", 1)
+    running = site.start(COUNT)
+    stuck = []
+    copy_piece = feed.Feed._copy_piece
+
+    def copy_slowly(*arguments):
+        running.worker.watchdog.on_second()
+        stuck.append(running.worker.watchdog.is_stuck)
+        copy_piece(*arguments)
+
+    monkeypatch.setattr(feed.Feed, "_copy_piece", copy_slowly)
+    running.worker.step()
+    assert (len(stuck) > watchdog.STUCK_S, any(stuck), site.rows()) == (True, False, [{"n": 9}])
+
+
+def test_sql_that_is_stopped_for_its_time_is_an_error_and_no_ctrl_c(site, monkeypatch):
+    monkeypatch.setattr(cache, "RUN_MAX_S", 0.5)
+    sql = site.named("select sum(hash(range)) from T, range(1000000000000)")
+    assert "stopped after" in CommandLine()(f"view run {site.v} --servers {site.servers}", sql, status=1)
+
+
+@pytest.mark.parametrize(
+    "call", ["enable_logging()", "enable_logging(storage = 'file', storage_path = 'log')", "enable_profiling()"]
+)
+def test_sql_cannot_switch_on_duckdbs_log(site, call):
+    with pytest.raises(InvalidRequest, match="enable_"):
+        site.refresh(f"select count(*) as n from T, {call}")
+    site.refresh(COUNT)
+    assert site.rows() == [{"n": 1}]
+
+
+def test_the_views_go_on_when_a_full_disk_has_room_again(site, start, state_folder):
+    state_folder.mkdir()
+    mount = f'mount -t tmpfs -o size=64m none {state_folder} && exec "$@"'
+    own_disk = ["unshare", "--map-root-user", "--mount", "sh", "-c", mount, "sh"]
+    if sys.platform != "linux" or subprocess.run([*own_disk, "true"], capture_output=True).returncode:
+        pytest.skip("it mounts a small file system in a namespace of its own")
+    code = "from zbroker.data.views import feeds, worker\nfeeds.CHECKPOINT_S = worker.WAIT_MAX_S = 0.2"
+    process, said = start(site.v, code=code, before=own_disk)
+    filler = Path(f"/proc/{process.pid}/root{state_folder}/filler")
+    with contextlib.suppress(OSError):
+        filler.write_bytes(bytes(64 << 20))
+    count = 2 * cache.CHECKPOINT_BYTES // 3 // 1000
+    site.send(*({"text": os.urandom(1000).hex()} for _ in range(count)))
+    sentence = wait_until(lambda: findings(site.admin).get(site.v), "the finding")
+    assert f"cannot be written to {state_folder} (No space left on device)" in sentence
+    site.send({"n": 2})
+    filler.unlink()
+    wait_until(lambda: site.rows() == [{"n": count + 2}] and site.v not in findings(site.admin))
+    assert (process.poll(), said().count("No space left"), "should not happen" in said()) == (None, 1, False)
+
+
+def test_a_views_commits_are_not_logged_as_changes_but_a_reset_is(tmp_path):
+    cluster_key(tmp_path / "cluster.key").write()
+    node = NodeProcess(tmp_path, key=tmp_path / "cluster.key", topics={"fsync": "never"})
+    with contextlib.closing(node), Admin(node.servers, PATIENCE, key=node.key) as admin:
+        node.start(PATIENCE)
+        admin.create_topic("t", retention="forever")
+        CommandLine()(f"view run v 'select count(*) from t' --until-end --servers {node.servers} --key {node.key}")
+        admin.reset_group("v", "earliest", ["t"])
+        admin.delete_group("v")
+        wait_until(lambda: "delete_group" in node.said())
+        assert node.said().count("commit_offsets") == 1
+
+
+@pytest.mark.long
+@pytest.mark.timeout(300)
+def test_only_dead_and_hung_workers_are_missed(site, start, tmp_path, tmp_path_factory):
+    release = Release(TWELFTH, tmp_path_factory.mktemp("release"))
+
+    def run(name, *options, **more):
+        return start(f"{site.v}-{name}", *options, **more)[0]
+
+    run("idle")
+    run("pausing", "--every", "1h")
+    run("scheduled", "--until-end").wait(PATIENCE)
+    run("stopped").send_signal(signal.SIGINT)
+    replaced = run("older", "--every", "1s")
+    run("older", **release.variables)  # it has to understand the newer note
+    run("killed").kill()
+    run("hung", code=HANGS.replace("STUCK_S = 2", "STUCK_S = 8"))
+    (tmp_path / "hang").touch()
+    site.send({"n": 2})
+
+    def own(names):
+        return {name.removeprefix(f"{site.v}-") for name in names if name.startswith(site.v)}
+
+    wait_until(lambda: "hung" in own(findings(site.admin)), "the finding")
+    assert own(findings(site.admin)) == {"killed", "hung"}
+    assert own(not_current(site.admin)) == {"killed", "hung", "stopped"}
+    assert (replaced.poll(), site.rows(f"{site.v}-older")) == (1, [{"n": 2}])
+
+
+@pytest.mark.long
+@pytest.mark.timeout(300)
+def test_a_node_restarts_a_hung_worker(tmp_path):
+    node = NodeProcess(tmp_path, topics={"fsync": "never"})
+    with contextlib.closing(node), Admin(node.servers, PATIENCE) as admin, Producer(node.servers) as producer:
+        node.start(PATIENCE)
+        admin.create_topic("t", retention="forever")
+        admin.create_topic("v", cleanup="compact")
+        set_services(node, {"views": {"zbroker": "view run v 'select count(*) as n from t' --wait-for-cluster"}})
+        node.send_signal(signal.SIGHUP)
+        wait_until(lambda: rows_of(node.servers, "v"))
+        wait_until(lambda: admin.describe_service("views")[0].age > 8000, "a sign of life")
+        os.kill(admin.describe_service("views")[0].pid, signal.SIGSTOP)
+        producer.send("t", b"{}").result(PATIENCE)
+        assert "its worker hangs" in wait_until(lambda: findings(admin), "the finding")["v"]
+        wait_until(lambda: admin.describe_service("views")[0].restarts, "the restart")
+        wait_until(lambda: rows_of(node.servers, "v") == [{"n": 1}] and not not_current(admin))
+        assert admin.describe_service("views")[0].last_exit == "hung, and was ended"
+        assert "zbroker-alive" not in node.said()
