@@ -35,7 +35,7 @@ class Load(NamedTuple):
     goal_gb: float
     reader: Literal["group", "app", "queue", "views"] | None = None
     fsync_interval: Literal["1s", "1m"] | None = None
-    every: str = "0s"
+    every: str = ""
 
     @property
     def settings(self) -> dict[str, str]:

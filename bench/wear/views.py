@@ -52,7 +52,8 @@ def running(
         admin.create_topics(list(VIEWS), cleanup="compact", **settings)
     views = {name: view | {"sql": view["sql"].replace("TOPIC", f'"{topic}"')} for name, view in VIEWS.items()}
     file = folder / "views.yaml"
-    file.write_text(json.dumps({"time_zone": "UTC", "every": every, "views": views}), encoding="utf-8")
+    pace = {"every": every} if every else {}
+    file.write_text(json.dumps({"time_zone": "UTC", **pace, "views": views}), encoding="utf-8")
     log = folder / "views.log"
     variables = os.environ | {"ZBROKER_SERVERS": servers, "ZBROKER_KEY": "", "ZBROKER_STATE_DIR": str(folder / "state")}
     with log.open("wb") as errors:

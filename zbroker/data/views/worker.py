@@ -26,7 +26,6 @@ from zbroker.data.views.definition import Definition
 from zbroker.data.views.feed import Feed
 from zbroker.data.views.feeds import LOOK_S, Feeds
 from zbroker.data.views.findings import Trouble
-from zbroker.data.views.output import TRANSACTION_MAX_S
 from zbroker.data.views.pause import Pause
 from zbroker.data.views.progress import offsets_of
 from zbroker.data.views.schedule import rest_after, retry_pause
@@ -266,7 +265,7 @@ class Worker:
                 job.error = failure
                 job.is_over = self._settings.until_end
 
-    def _new_producer(self, name: str, transaction_timeout: float = TRANSACTION_MAX_S) -> Producer:
+    def _new_producer(self, name: str, transaction_timeout: float) -> Producer:
         settings = self._settings
         return Producer(
             settings.servers,
