@@ -220,7 +220,7 @@ def test_a_node_restarts_a_hung_worker(tmp_path):
         set_services(node, {"views": {"zbroker": "view run v 'select count(*) as n from t' --wait-for-cluster"}})
         node.send_signal(signal.SIGHUP)
         wait_until(lambda: rows_of(node.servers, "v"))
-        wait_until(lambda: admin.describe_service("views")[0].age > 8000, "a sign of life")
+        wait_until(lambda: admin.describe_service("views")[0].age > 8, "a sign of life")
         os.kill(admin.describe_service("views")[0].pid, signal.SIGSTOP)
         producer.send("t", b"{}").result(PATIENCE)
         assert "its worker hangs" in wait_until(lambda: findings(admin), "the finding")["v"]
