@@ -1670,9 +1670,7 @@ class BridgeFailure(msgspec.Struct, omit_defaults=True, frozen=True):
     name: Annotated[str, Meta(description="of the bridge or the view", max_length=255)] = ""
     cause: Annotated[str, Meta(description="empty if the failure has ended", max_length=OUTCOME_ERROR_MAX)] = ""
     is_view: Annotated[bool, Meta(description="an older node takes a view for a bridge")] = False
-    is_warning: Annotated[bool, Meta(description="the view still follows its input, and some rows may be wrong")] = (
-        False
-    )
+    is_warning: Annotated[bool, Meta(description="the view or the bridge goes on, and some rows may be wrong")] = False
 
 
 class ReportOutcomes(Message, tag_field="op", tag="report_outcomes"):

@@ -37,6 +37,11 @@ def identity(value):
     return json.dumps(int(value) if isinstance(value, float) and value.is_integer() else value, separators=(",", ":"))
 
 
+def key_of(value, offset):
+    """Returns a value's field `device`, or else a key that no other record has."""
+    return str(value.get("device", offset)).encode()
+
+
 class Topics:
     """Some topics, each given as its values. `notes` are those of the last query."""
 
@@ -48,7 +53,9 @@ class Topics:
     def _load(self, name, values):
         table = TopicTable(Layout(name, arrival=LIVE_ARRIVAL), declared=declared_types(None))
         converter = Converter(table.layout, table.add_columns, {}, raw=False)
-        records = [Record(name, 0, at, at, b"k%d" % at, json.dumps(one).encode(), ()) for at, one in enumerate(values)]
+        records = [
+            Record(name, 0, at, at, key_of(one, at), json.dumps(one).encode(), ()) for at, one in enumerate(values)
+        ]
         parts = list(converter.tables(records, 1))
         table.misfits, table.null_fields = converter.misfits, converter.null_fields
         rows = pa.concat_tables([table.layout.schema(raw=False).empty_table(), *parts], promote_options="default")

@@ -54,6 +54,57 @@ def test_names_with_a_stray_number_keep_their_order_as_text(ask):
     assert ask("select count(V), count(upper(V)) from t", ["b", 5, "a", "c"]) == ([(4, 4)], "")
 
 
+@pytest.mark.parametrize("path", ["c", "o.c"])
+def test_one_devices_ever_new_errors_change_no_maximum(path, topics):
+    sent = [("good", 9), ("good", 100), *(("bad", f"error {number}") for number in range(30))]
+    ask = topics(t=[{"device": device, "c": value, "o": {"c": value}} for device, value in sent])
+    assert ask(f"select max({path}) from t") == [(100,)]
+
+
+@pytest.mark.parametrize(
+    ("values", "first"),
+    [
+        (["10115", "01067", "80331", "20095", 50667], "01067"),
+        (["1.9", "1.10", "2.0.1", 2], "1.10"),
+        (["ON", "OFF", "ON", "OFF", 0, 1], "OFF"),
+    ],
+)
+def test_stray_numbers_take_no_text_field_over(values, first, ask):
+    assert ask("select V from t order by 1 limit 1", values)[0] == [(first,)]
+
+
+@pytest.mark.parametrize(
+    ("condition", "count"),
+    [
+        ("V = '20.0' or V = '20.50'", 2),
+        ("V = 20 or V = '9'", 2),
+        ("V = 20 and V::varchar like '2%'", 1),
+        ("V <> 'n/a'", 3),
+    ],
+)
+def test_garbage_changes_no_comparison(condition, count, ask):
+    assert ask(f"select count(*) from t where {condition}", [9, 20, 20.5, "n/a"])[0] == [(count,)]
+
+
+@pytest.mark.parametrize("others", [["n/a"] * 5, [150, 90, 75]], ids=str)
+def test_lists_stay_lists_among_many_other_values(others, ask):
+    rows, notes = ask(
+        "select max(len(V)), count(*) filter ('red' in V), min(V[1]) from t", [["dark-red"], ["x"], *others]
+    )
+    assert (rows, "has its lists here" in notes) == ([(1, 0, "dark-red")], True)
+
+
+def test_a_stray_list_turns_no_names_into_lists(ask):
+    assert ask("select sum(len(V)) from t where _offset < 2", ["Ada", "Bo", ["x"]])[0] == [(5,)]
+
+
+def test_two_fields_of_one_record_lose_no_value(topics):
+    ids = [(None, 1), (1, 1), (2, None), ("A", "A"), (None, "B")]
+    ask = topics(t=[{"before": {"id": before}, "after": {"id": after}} for before, after in ids])
+    sql = "select count(distinct coalesce(after.id, before.id)), count(*) filter (after.id = before.id) from t"
+    assert (ask(sql), ask.notes) == ([(4, 2)], "")
+
+
 def test_booleans_stay_booleans_beside_ones_and_zeros(ask):
     assert ask("select count(*) from t where V", [True, True, True, 0, 1])[0] == [(3,)]
 
@@ -66,6 +117,10 @@ def test_booleans_stay_booleans_beside_ones_and_zeros(ask):
             [(9, 1), (1001, 3), (1002, 1), ("007", 1), ("A-17", 1)],
         ),
         ("select count(distinct V) from t", [(5,)]),
+        ("select count(distinct (_partition, V)) from t", [(6,)]),
+        ("select count(*) from t where V = 1001 or V = 'A-17'", [(4,)]),
+        ("select V from t where V <> 'A-17' group by 1 order by 1", [(9,), (1001,), (1002,), ("007",)]),
+        ("select json_object('id', V) from t where _offset = 4 group by V", [('{"id":"A-17"}',)]),
         ("select count(*) from (select distinct V from t)", [(6,)]),
         (
             "with a as (select V as k from t) select max(n) from (select count(*) over (partition by k) n from a)",
@@ -152,7 +207,7 @@ def test_a_variant_reaches_arrow_as_text(topics):
 def test_this_duckdb_has_the_plans_that_are_relied_on(sql, uses):
     with duckdb.connect() as connection:
         connection.execute(f"create table t (v {SQL_TYPES['marked']}, n double)")
-        assert set(plan_uses.uses_in_plan(connection, sql)) == uses
+        assert set(plan_uses.read_trusted_plan(connection, sql).uses) == uses
 
 
 def test_a_plan_of_another_form_is_not_guessed_at(topics, monkeypatch, request):

@@ -34,6 +34,8 @@ def topics():
         ("select sum(i.q * i.price::decimal(18, 2)) from t, unnest(items) u(i)", [(Decimal("53.98"),)]),
         ("select sum(q) from (select unnest(items, recursive := true) from t)", [(6,)]),
         ("select list_sum([i.q for i in items]) from t", [(2,), (4,), (None,)]),
+        ("select len(tags), replace('\"', '\"', ''), list_sort(tags)[1] from t limit 1", [(2, "", "dark-red")]),
+        ("select air[lower('P')] from t limit 1", [(9,)]),
         ("select unit from (select air.* from t) where p = 100", [("hPa",)]),
         ("select tags, air.p from t limit 1", [('["dark-red", "sale"]', 9)]),
         ("select len(tags::varchar), air->>'p' from t limit 1", [(20, "9")]),
@@ -51,6 +53,16 @@ def test_a_list_that_the_query_takes_for_text_gets_a_note(topics):
     ask = topics(t=ORDERS)
     assert ask("select count(*), max(i.q) from t, unnest(items) u(i) where tags like '%red%'") == [(3, 3)]
     assert ask.notes == "the list 'tags' of t is JSON text here, as the SQL asks"
+
+
+@pytest.mark.parametrize(("condition", "count"), [("contains(items, 'price')", 2), ("len(tags) > 2 and tags <> ''", 2)])
+def test_a_query_that_searches_a_lists_json_keeps_its_answer(condition, count, topics):
+    ask = topics(t=ORDERS)
+    assert (ask(f"select count(*) from t where {condition}"), "is JSON text here" in ask.notes) == ([(count,)], True)
+
+
+def test_a_list_of_objects_is_searched_as_text(topics):
+    assert topics(t=ORDERS)("select count(*) from t where 'price' in items") == [(2,)]
 
 
 @pytest.mark.parametrize(
@@ -98,13 +110,27 @@ def test_an_object_with_ever_new_keys_is_a_map(topics):
     assert "the field 'o' of t has its numbers here, and is null in place of 1 value" in ask.notes
 
 
-def test_one_record_with_endless_depth_harms_no_other(topics):
-    deep = functools.reduce(lambda inner, _: {"x": inner}, range(3 * DEPTH_MAX), 1)
-    assert topics(t=[{"o": {"p": 1}}, {"o": deep}])("select sum(o.p) from t") == [(1,)]
+@pytest.mark.parametrize(
+    "junk",
+    [
+        functools.reduce(lambda inner, _: {"x": inner, "X": 1}, range(3 * DEPTH_MAX), 1),
+        {f"k{number}": "x" for number in range(2 * KEYS_MAX)},
+        {"x\0y": 1, "": 2},
+        {"POWER": 0, "Power": 0},
+    ],
+    ids=["deep", "wide", "odd keys", "two spellings"],
+)
+def test_one_odd_record_harms_no_other(junk, topics):
+    ask = topics(t=[{"o": {"Power": 9}}, {"o": {"Power": 100}}, {"o": junk}])
+    assert ask("select sum(o.power) from t") == [(109,)]
+
+
+def test_an_object_that_has_only_been_null_has_any_field(topics):
+    assert topics(t=[{"before": None, "after": {"id": 1}}])("select after.id, before.id from t") == [(1, None)]
 
 
 @pytest.mark.parametrize("path", ["{}", "o.{}", "l[1].{}"])
-def test_two_spellings_are_one_field_unless_a_record_has_both(path, topics):
+def test_two_spellings_are_one_field_unless_they_come_together(path, topics):
     def at_each_depth(*objects):
         return topics(t=[one | {"o": one, "l": [one]} for one in objects])
 
@@ -112,10 +138,12 @@ def test_two_spellings_are_one_field_unless_a_record_has_both(path, topics):
     ask = at_each_depth({"Temp": 20, "x": 1}, {"temp": 30}, {"temp": "40"}, {"temp": "n/a"})
     assert ask(f"select sum({name}) from t") == [(90,)]
     assert "in place of 1 value" in ask.notes
-    ask = at_each_depth({"Temp": 20, "temp": 1}, {"temp": 30})
-    assert ask(f"select sum({name}) from t") == [(20,)]
+    ask = at_each_depth({"Temp": 1}, {"Temp": 2}, {"temp": 4}, {"temp": 8}, {"Temp": 16, "temp": 16})
+    assert ask(f"with x as (select * from t) select sum({name}) from x") == [(31,)]
+    ask = at_each_depth({"Temp": 20, "temp": 1}, {"Temp": 30})
+    assert ask(f"select sum({name}) from t") == [(50,)]
     assert "temp_2'" in ask.notes
-    assert ask(f"select sum({name}_2) from t") == [(31,)]
+    assert ask(f"select sum({name}_2) from t") == [(1,)]
 
 
 @pytest.mark.parametrize("garbage", [1, 50])

@@ -4,7 +4,7 @@ Stored columns never change, and the user's SQL is never rewritten. A topic's vi
 These rules decide how, in this order:
 
 1. A field that the schema declares has that type (`corrections`).
-2. Two spellings of a field, such as `Temp` and `temp`, are one column unless a record has both (`field_types`).
+2. Two spellings of a field, such as `Temp` and `temp`, are one column unless they come together (`named_fields`).
 3. An object or a list is a STRUCT, a MAP or a LIST if the query looks inside it, and otherwise JSON text
    (`field_types`, `nested_types`).
 4. A *mixed* field, whose values have several kinds, gets the type that suits its uses: its numbers for a calculation,

@@ -14,12 +14,12 @@ from zbroker.data.archive.columns import ColumnType
 from zbroker.data.archive.conversion import NO_COLUMN, describe_misfits
 from zbroker.data.queries.basis import count_misfits
 from zbroker.data.queries.catalog import Catalog, View, corrected_view
-from zbroker.data.queries.column_types import field_types, other_values, plan_uses
+from zbroker.data.queries.column_types import field_types, other_values
 from zbroker.data.queries.column_types.corrections import may_add_misfits
 from zbroker.data.queries.column_types.exact_types import Choice, ExactTypes, Source
-from zbroker.data.queries.column_types.mixed_types import Use
 from zbroker.data.queries.column_types.named_fields import NamedFields
 from zbroker.data.queries.column_types.null_columns import find_null_columns, is_empty, with_null_columns
+from zbroker.data.queries.column_types.plan_uses import Plan, read_plan_of
 from zbroker.data.queries.column_types.typed_rows import Input
 from zbroker.data.queries.expressions import Expressions
 from zbroker.data.queries.scope import Scope
@@ -84,11 +84,11 @@ class Binder:
                 return first_line(error)
             return None
 
-        def find_uses() -> Counter[Use]:
-            return plan_uses.find_uses(connection, self._expressions.with_parameters(self._catalog.renamed(sql)))
+        def read_plan() -> Plan:
+            return read_plan_of(connection, self._expressions.with_parameters(self._catalog.renamed(sql)))
 
         named = NamedFields(connection, sql, nodes, self._inputs)
-        types = field_types.FieldTypes(connection, nodes, named, try_bind, find_uses)
+        types = field_types.FieldTypes(connection, nodes, named, try_bind, read_plan)
         binder = _ColumnBinder(self._catalog, self._expressions, self._paths, types.choose())
         result = binder.bind(sql, nodes, parameters)
         self.views = binder.views
@@ -99,7 +99,8 @@ class Binder:
         self._may_use = named.may_use
         mixed = [field for field in named.mixed if not named.is_named(field.topic, "_misfits")]
         self.other_values = [
-            other_values.in_misfits(one.topic, one.column, self.views[one.topic].rows) for one in mixed
+            other_values.in_misfits(field, self.choice.get(field, "stored"), self.views[field.topic].rows)
+            for field in mixed
         ]
         self.other_values += types.other_values_in_json(self._inputs)
         return result
@@ -116,9 +117,10 @@ class Binder:
 
     def notes_on_other_values(self, scopes: Mapping[str, Scope]) -> Iterator[str]:
         """Yields a note that counts the values for each field that the query uses, and that leaves values out."""
+        nested = {(one.topic, one.label) for one in self.other_values if one.holds}
         for topic, scope in scopes.items():
             for name, count in sorted(self.count_misfits(topic, scope).items()):
-                if name == NO_COLUMN or self._may_use(topic, name):
+                if name == NO_COLUMN or (self._may_use(topic, name) and (topic, name) not in nested):
                     yield describe_misfits(self.views[topic].layout, name, count)
         notes = (one.note(self._catalog.connection, scopes[one.topic]) for one in self.other_values if one.holds)
         yield from filter(None, notes)

@@ -20,9 +20,10 @@ from zbroker.data.queries.column_types.fields import CONTAINERS, Field, FieldTyp
 from zbroker.data.queries.column_types.mixed_types import Census, Use, Wanted, wanted_for
 from zbroker.data.queries.column_types.named_fields import NamedFields
 from zbroker.data.queries.column_types.nested_types import NestedType, Shape
-from zbroker.data.queries.column_types.plan_uses import UnreadablePlan
+from zbroker.data.queries.column_types.plan_uses import Plan, UnreadablePlan
 from zbroker.data.queries.column_types.typed_rows import Input
-from zbroker.data.queries.statement import Node, identifier
+from zbroker.data.queries.expressions import arguments_of, function_of
+from zbroker.data.queries.statement import Node, identifier, nodes_in
 
 Choice = dict[Field, FieldType]
 
@@ -44,7 +45,7 @@ class FieldTypes:
 
     Args:
         try_bind: binds the query to some inputs, and returns its error, or None.
-        find_uses: returns what the query that was bound last does with the marked type.
+        read_plan: returns what the plan shows for the inputs that were bound last.
 
     Attributes:
         choice: the fields that do not keep their stored types.
@@ -57,7 +58,7 @@ class FieldTypes:
         nodes: Sequence[Node],
         named: NamedFields,
         try_bind: Callable[[Mapping[str, Input]], str | None],
-        find_uses: Callable[[], Counter[Use]],
+        read_plan: Callable[[], Plan],
     ) -> None:
         self.choice: Choice = {}
         self.notes: list[str] = []
@@ -65,7 +66,7 @@ class FieldTypes:
         self._nodes = nodes
         self._named = named
         self._try_bind = try_bind
-        self._find_uses = find_uses
+        self._read_plan = read_plan
         self._errors: dict[frozenset[tuple[Field, FieldType]], str | None] = {}
         self._json = [field for field in named.fields if field.column.type == "json"]
         self._mixed = [field for field in named.mixed if field not in self._json and not self._is_declared(field)]
@@ -83,7 +84,9 @@ class FieldTypes:
             if isinstance(chosen, NestedType):
                 inputs[field.topic] = typed_rows.with_nested_type(inputs[field.topic], chosen)
             else:
-                inputs[field.topic] = typed_rows.with_plain_type(inputs[field.topic], field.column, _plain(chosen))
+                inputs[field.topic] = typed_rows.with_plain_type(
+                    inputs[field.topic], field.column, cast("PlainType", chosen)
+                )
         return inputs
 
     def other_values_in_json(self, stored: Mapping[str, Input]) -> Iterator[other_values.OtherValues]:
@@ -142,31 +145,59 @@ class FieldTypes:
 
     @functools.cached_property
     def _typed(self) -> Choice:
-        return {field: "list" if self._shape(field).usual_kind == "list" else "object" for field in self._json}
+        return {field: self._container(field, self._shape(field)) for field in self._json}
 
     def _open_fields(self) -> list[Field]:
         return [*self._json, *self._mixed, *self._mixed_inside(self.choice)]
 
     def _candidates(self, field: Field) -> Iterator[Choice]:
         """Yields the present choice with each type for a field, the preferred first."""
+        looks_inside = not self._binds(self.choice | {field: "opaque"})
+        if field in self._json and not looks_inside:
+            yield self.choice | {field: "stored"}
         if field in self._json:
-            if self._binds(self.choice | {field: "opaque"}):  # the query does not look inside
-                yield self.choice | {field: "stored"}
-            if not self._searches_json:
-                yield from self._with_container(field, self._typed[field])
+            yield from self._unless_text_is_meant(field, self._typed[field])
+        # Text has letters where a list has elements, so a valid query does not show which of the two it means.
+        needs_elements = looks_inside and not self._binds(self.choice | {field: "marked"})
+        if (
+            needs_elements
+            and (field not in self._json or self._shape(field).is_mixed)
+            and self._census(field).is_mostly("list")
+        ):
+            yield from self._unless_text_is_meant(field, "list")
         usual = self._usual_type(field, self._shape(field)) if field.path else "stored"
         for wanted in (usual, self._numbers(field), "text", "boolean"):
-            yield from self._with_container(field, wanted) if wanted in CONTAINERS else [self.choice | {field: wanted}]
-        for container in CONTAINERS:
-            kinds = self._shape(field).kinds
-            if not kinds or container in kinds or "unknown" in kinds:
-                yield from self._with_container(field, container)
+            yield from self._with_type(field, wanted)
+        shape = self._shape(field)
+        for container in ("list", "object"):
+            if not shape.kinds or shape.kinds.keys() & {container, "unknown"}:
+                yield from self._with_type(field, container)
+        if shape.is_wide:  # otherwise a mistyped key would be null instead of an error
+            yield from self._with_type(field, "map")
 
-    def _with_container(self, field: Field, container: FieldType) -> Iterator[Choice]:
-        """Yields a choice, and then the same with the mixed fields inside left open."""
-        choice = self.choice | {field: container}
+    def _unless_text_is_meant(self, field: Field, container: FieldType) -> Iterator[Choice]:
+        """Yields the choices with a container, unless the query searches the field's JSON as text."""
+        as_text = self.choice | {field: "text"}
+        for choice in filter(self._binds, self._with_type(field, container)):
+            if not self._binds(as_text) or (
+                not self._searches_json and self._converted_words(choice) <= self._converted_words(as_text)
+            ):
+                yield choice
+
+    def _converted_words(self, choice: Choice) -> int:
+        self._try_bind(self._stand_ins(choice))
+        try:
+            return self._read_plan().converted_words
+        except UnreadablePlan:
+            return 0
+
+    def _with_type(self, field: Field, wanted: FieldType) -> Iterator[Choice]:
+        """Yields the choice with a type, and then the same with the mixed fields inside left open."""
+        choice = self.choice | {field: wanted}
         yield choice
-        yield dict.fromkeys(self._mixed_inside(choice), "null") | choice
+        if wanted in CONTAINERS:
+            left_open: Choice = dict.fromkeys(self._mixed_inside(choice), "null")
+            yield left_open | choice
 
     def _lists_as_text(self) -> Iterator[str]:
         for field in self._json:
@@ -176,8 +207,9 @@ class FieldTypes:
 
     @property
     def _searches_json(self) -> bool:
-        """Whether a constant has JSON's quotes, as in `contains(tags, '"red"')`."""
-        return any('"' in node.get("literal", {}).get("text", "") for node in self._nodes)
+        """Whether the query looks for a constant with JSON's quotes, as `contains(tags, '"red"')` does."""
+        searches = [arguments_of(node) for node in self._nodes if function_of(node) == "contains"]
+        return any('"' in node.get("literal", {}).get("text", "") for node in nodes_in(searches))
 
     # Types that suit the uses of mixed fields ---
 
@@ -214,7 +246,7 @@ class FieldTypes:
         """
         group = [field]
         uses = self._uses(group)
-        others = [one for one in self._plain_fields() if one != field] if self._reads_several_tables else []
+        others = [one for one in self._plain_fields() if one != field]
         while uses and uses["converts"] and not (uses["calculates"] or uses["picks"]):
             for other in others:
                 alone, together = self._uses([other]), self._uses([*group, other])
@@ -226,10 +258,6 @@ class FieldTypes:
             else:
                 break
         return group, uses
-
-    @property
-    def _reads_several_tables(self) -> bool:
-        return sum(node.get("type") == "BASE_TABLE" for node in self._nodes) > 1
 
     def _plain_fields(self) -> list[Field]:
         """Returns the named fields of numbers, and the named mixed fields, at any depth."""
@@ -257,7 +285,7 @@ class FieldTypes:
         """Returns what the query does with some fields. None if it is invalid for numbers, or needs integers."""
         if self._try_bind(self._stand_ins(self.choice | dict.fromkeys(marked, "marked"))) is not None:
             return None
-        return self._find_uses()
+        return self._read_plan().uses
 
     # What is known of a field ---
 
@@ -267,6 +295,10 @@ class FieldTypes:
 
     def _is_named(self, field: Field) -> bool:
         return self._named.may_be_inside(field.topic, field.name)
+
+    def _is_open(self, field: Field, shape: Shape) -> bool:
+        """Returns whether the query decides the type of a field inside JSON."""
+        return (shape.is_mixed or shape.is_wide) and self._is_named(field)
 
     def _kind(self, field: Field) -> str:
         """Returns the name of a field's present type."""
@@ -287,11 +319,18 @@ class FieldTypes:
     def _usual_type(self, field: Field, shape: Shape) -> FieldType:
         """Returns the type of a mixed field inside JSON, unless the query asks for another type."""
         kind = shape.usual_kind
-        if kind == "number" or (
-            shape.kinds.keys() & {"number", "unknown"} and self._census(field).is_mostly_json_numbers
-        ):
+        if kind == "number" or (shape.kinds.keys() & {"number", "unknown"} and self._census(field).is_mostly("number")):
             return self._numbers(field, shape)
-        return "text" if kind == "unknown" else kind
+        if kind == "list" or kind == "object":
+            return self._container(field, shape)
+        return "boolean" if kind == "boolean" else "text"
+
+    def _container(self, field: Field, shape: Shape) -> FieldType:
+        """Returns the type for a field's usual lists or objects. Of ever new keys, a STRUCT has only the first."""
+        if shape.usual_kind == "list":
+            return "list"
+        has_named_key = any(self._named.may_be_inside(field.topic, key) for key in shape.keys)
+        return "map" if shape.is_wide and not has_named_key else "object"
 
     def _has_fractions(self, fields: list[Field]) -> bool:
         return any(self._census(field).has_fractions for field in fields)
@@ -308,7 +347,7 @@ class FieldTypes:
         def chosen_for(field: Field, shape: Shape) -> FieldType | None:
             if field in choice:
                 return choice[field]
-            return self._usual_type(field, shape) if shape.is_mixed and self._is_named(field) else None
+            return self._usual_type(field, shape) if self._is_open(field, shape) else None
 
         for field, chosen in choice.items():
             if not field.path and chosen != "stored":
@@ -321,7 +360,7 @@ class FieldTypes:
 
     def _mixed_inside(self, choice: Choice) -> list[Field]:
         inside = (one for one in self._nested(choice) if one.field.path)
-        return [one.field for one in inside if one.shape.is_mixed and self._is_named(one.field)]
+        return [one.field for one in inside if self._is_open(one.field, one.shape)]
 
     # Trials ---
 
@@ -348,7 +387,3 @@ class FieldTypes:
             self._connection.execute(f"create or replace temp table {table} as from ({source.rows}) limit 0")
             empty[topic] = source._replace(rows=f"from {table}")
         return empty
-
-
-def _plain(chosen: FieldType) -> PlainType:
-    return cast("PlainType", chosen)

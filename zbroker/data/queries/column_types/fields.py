@@ -19,9 +19,9 @@ DuckDB neither compares nor sorts an integer with a double inside a VARIANT, so 
 """
 StandIn = Literal["null", "opaque", "marked"]
 """Types that exist only to learn what a query does with a field."""
-FieldType = PlainType | StandIn | Literal["stored", "list", "object"]
+FieldType = PlainType | StandIn | Literal["stored", "list", "object", "map"]
 
-CONTAINERS: Final = ("list", "object")
+CONTAINERS: Final = ("list", "object", "map")
 MARKED_WIDTH = 37
 MARKED_SCALE = 11
 SQL_TYPES: dict[FieldType, str] = {
@@ -38,7 +38,7 @@ SQL_TYPES: dict[FieldType, str] = {
 }
 RECORD_COLUMNS = "_key, _timestamp, _partition, _offset"
 
-_PLAIN_NUMBER = r"-?(0|[1-9]\d{0,14})(\.\d+)?"
+PLAIN_NUMBER = r"-?(0|[1-9]\d{0,14})(\.\d+)?"
 """Text that counts as a number. "007" is a code, and "nan" would spoil a mean."""
 
 
@@ -179,7 +179,7 @@ def is_number(value: str) -> str:
     """Returns the condition that a JSON value is a number or plainly spells one, which a double does not round."""
     text = f"({value} ->> '$')"
     is_rounded = rf"regexp_full_match({text}, '-?\d{{16,}}') and abs(try_cast({text} as double)) >= {EXACT_IN_FLOAT}"
-    return f"if({is_json_number(value)}, not ({is_rounded}), regexp_full_match({text}, {literal(_PLAIN_NUMBER)}))"
+    return f"if({is_json_number(value)}, not ({is_rounded}), regexp_full_match({text}, {literal(PLAIN_NUMBER)}))"
 
 
 def is_json_number(value: str) -> str:

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Literal
 
 DISTINCT_MAX = 1000
-"""A census remembers so many different values of each kind."""
+"""A census remembers so many different values, and so many keys, for each kind."""
 
 Use = Literal[
     "calculates",
@@ -17,6 +18,7 @@ Use = Literal[
     "becomes text",
     "meets text",
     "meets word",
+    "meets digits",
     "meets integer",
 ]
 """What a query does with a field:
@@ -27,17 +29,22 @@ picks          compares it by size, as `max` and `>` do
 sorts          orders by it
 tells apart    groups by it, joins it with itself, or looks for its distinct values
 becomes text   casts it to text
-meets text     compares it or mixes it with text
-meets word     does so with constant text that is no number, such as 'n/a'
-meets integer  does so with a constant whole number
+meets text     compares it or mixes it with a column of text
+meets word     does so with a constant such as 'n/a'
+meets digits   does so with a constant that spells a number or a boolean, such as '17'
+meets integer  does so with a constant such as 17
 """
 
 Wanted = Literal["numbers", "boolean", "json", "text", "strings", "variant"]
 """The values that a field keeps. `text` and `variant` keep all values."""
 
+CountedKind = Literal["number", "list", "other"]
+
+_SWITCH_STATES = frozenset(("true", "false", "on", "off", "yes", "no"))
+
 
 class Census:
-    """The different values of a field. Records do not count, so one device's endless "n/a" is a single value.
+    """The different values of a field. Records do not count, so a flood of "n/a" is a single value.
 
     Attributes:
         has_fractions: whether some number is no 64-bit integer.
@@ -45,39 +52,33 @@ class Census:
 
     def __init__(self) -> None:
         self.has_fractions = False
-        self._numbers: set[str] = set()
-        self._spelled_numbers: set[str] = set()
-        self._others: set[str] = set()
-
-    @property
-    def is_numeric(self) -> bool:
-        """Whether the numbers, with those in quotes, are at least as many as the other values."""
-        return self._is_outnumbered(self._others, self._numbers | self._spelled_numbers)
-
-    @property
-    def is_mostly_json_numbers(self) -> bool:
-        """Whether the numbers without quotes are at least as many as the other values."""
-        return self._is_outnumbered(self._others | self._spelled_numbers, self._numbers)
+        self._values: defaultdict[CountedKind, set[str]] = defaultdict(set)
+        self._keys: defaultdict[CountedKind, set[str]] = defaultdict(set)
 
     @property
     def summary(self) -> object:
         """Changes whenever a query might get other types."""
-        return self.is_numeric, self.is_mostly_json_numbers, self.has_fractions
+        return self.is_mostly("number"), self.is_mostly("list"), self.has_fractions
 
-    def add(
-        self, numbers: Iterable[str], spelled: Iterable[str], others: Iterable[str], *, has_fractions: bool
-    ) -> None:
-        """Adds values as text: JSON's numbers, numbers in quotes, and all others."""
-        self.has_fractions |= has_fractions
-        for known, new in ((self._numbers, numbers), (self._spelled_numbers, spelled), (self._others, others)):
+    def add(self, kind: CountedKind, values: Iterable[str], keys: Iterable[str]) -> None:
+        """Adds values of one kind as text, and the keys that have sent them."""
+        for known, new in ((self._values[kind], values), (self._keys[kind], keys)):
             if len(known) < DISTINCT_MAX:
                 known.update(new)
 
-    @staticmethod
-    def _is_outnumbered(others: set[str], numbers: set[str]) -> bool:
-        if others <= {"true", "false"}:  # other firmware sends these as 1 and 0
-            numbers = numbers - {"0", "1"}
-        return 0 < len(numbers) >= len(others) < DISTINCT_MAX
+    def is_mostly(self, kind: Literal["number", "list"]) -> bool:
+        """Returns whether a kind has at least as many different values as there are other values.
+
+        If some key sends only that kind, each key with other values counts once, however its texts vary.
+        """
+        values = self._values[kind]
+        others = self._values["other"]
+        if set(map(str.casefold, others)) <= _SWITCH_STATES:  # other firmware sends these as 1 and 0
+            values = values - {"0", "1"}
+        against = len(others)
+        if not self._keys[kind] <= self._keys["other"]:
+            against = min(against, len(self._keys["other"]))
+        return 0 < len(values) >= against < DISTINCT_MAX
 
 
 def wanted_for(
@@ -95,22 +96,34 @@ def wanted_for(
     >>> list(wanted_for({"tells apart", "calculates"}, "numbers", Census, bool))
     ['numbers', 'numbers']
     """
-    needs_all = any(use in uses for use in ("tells apart", "becomes text", "meets text"))
-    calculates = "calculates" in uses or "converts" in uses
-    orders = "picks" in uses or ("sorts" in uses and not needs_all)
-    if calculates or orders or (usual == "text" and "meets integer" in uses and not needs_all):
-        if "meets word" in uses and (usual == "text" or "picks" not in uses):
-            yield "text"  # the query sorts the garbage out itself, and a number cannot be compared with it
-        if usual == "numbers" or ((usual != "json" or "calculates" not in uses) and census().is_numeric):
-            yield "numbers"
-        if usual == "text" and orders and not calculates:
-            yield "strings"  # a stray number would come before all names
-    elif "meets text" in uses or (needs_all and usual == "json"):
-        yield "text"
-    elif "becomes text" in uses and has_fractions():
-        yield "text"  # a variant would give "17.0"
-    elif needs_all and "meets integer" in uses and has_fractions():
-        yield "numbers"  # in a variant, 17.0 is not 17
-    elif needs_all and (usual != "text" or "meets integer" in uses or census().is_mostly_json_numbers):
-        yield "variant"
+    needs_all = any(use in uses for use in ("tells apart", "becomes text", "meets text", "meets word"))
+    if any(use in uses for use in ("calculates", "converts", "picks")):
+        yield from _for_calculation(uses, usual, census)
+    elif needs_all:
+        yield from _for_all_values(uses, usual, census, has_fractions)
+    elif "sorts" in uses or "meets integer" in uses:
+        yield from _for_calculation(uses, usual, census)
     yield usual
+
+
+def _for_calculation(uses: Collection[Use], usual: Wanted, census: Callable[[], Census]) -> Iterator[Wanted]:
+    if "meets word" in uses and (usual == "text" or "picks" not in uses):
+        yield "text"  # the query sorts the garbage out itself, and a number cannot be compared with it
+    may_read_json = usual == "json" and "calculates" in uses
+    if usual == "numbers" or (not may_read_json and census().is_mostly("number")):
+        yield "numbers"
+    if usual == "text" and "calculates" not in uses and "converts" not in uses:
+        yield "strings"  # a stray number would come before all names
+
+
+def _for_all_values(
+    uses: Collection[Use], usual: Wanted, census: Callable[[], Census], has_fractions: Callable[[], bool]
+) -> Iterator[Wanted]:
+    """In a variant, 17 equals neither '17' nor 17.0. Text cannot be compared with a number."""
+    needs_text = usual == "json" or "meets text" in uses or "meets digits" in uses
+    if "meets integer" in uses:
+        yield "numbers" if needs_text or has_fractions() else "variant"
+    elif needs_text or ("becomes text" in uses and has_fractions()):
+        yield "text"
+    elif usual != "text" or census().is_mostly("number"):
+        yield "variant"

@@ -96,14 +96,14 @@ class NamedFields:
                 self.notes.append(f"the field {column.field!r} of {topic} is in the column {column.name!r}")
 
     def _field(self, topic: str, column: Column) -> Field:
-        """Returns a column's field, with its other spellings unless the query or a record tells these apart."""
+        """Returns a column's field, with its other spellings unless the query or the records tell these apart."""
         table = self.inputs[topic].table
         twins = [
             one for one in table.layout.columns if one != column and one.field.casefold() == column.name.casefold()
         ]
         field = Field(topic, column, tuple(twins))
-        is_apart = any(self.may_use(topic, one.name) or one.field in table.declared for one in twins)
-        if twins and (is_apart or self.surveys[topic].has_two_spellings_in_a_record(field)):
+        is_apart = any(self.is_named(topic, one.name) or one.field in table.declared for one in twins)
+        if twins and (is_apart or self.surveys[topic].are_spellings_apart(field)):
             return Field(topic, column)
         return field
 

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import json
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Literal
 
 from zbroker.data.queries.column_types.fields import CONTAINERS, SQL_TYPES, Field, FieldType, Member, Step, json_as
 from zbroker.data.queries.statement import identifier, literal
 
 KEYS_MAX = 200
-"""An object with more keys is a MAP, since such keys are data rather than names."""
+"""A STRUCT has no more fields. Further keys are data rather than names, and only a MAP has them."""
 DEPTH_MAX = 32
 """Deeper values stay JSON, so that one record cannot exhaust Python's stack."""
+
+_RESPELLED_DEPTH_MAX = 4
+"""Each level with two spellings nests the SQL further, which DuckDB takes ever longer to bind."""
 
 Kind = Literal["number", "text", "boolean", "list", "object", "unknown"]
 """`unknown` is an empty object, or the items of a list that has several kinds."""
@@ -44,8 +47,8 @@ class Shape:
         self._has_long_numbers = False
         self._inner: dict[Literal["items", "values"], Shape] = {}
         self._fields: dict[str, Shape] = {}
-        self._side_by_side: set[str] = set()
-        """The keys, in lower case, of which one object has had two spellings."""
+        self._side_by_side: Counter[str] = Counter()
+        """By key in lower case, how many objects have had two spellings of it."""
 
     @property
     def usual_kind(self) -> Kind:
@@ -61,6 +64,16 @@ class Shape:
         return len(self.kinds) > 1 or "unknown" in self.kinds
 
     @property
+    def is_wide(self) -> bool:
+        """Whether the objects have more keys than a STRUCT."""
+        return "values" in self._inner
+
+    @property
+    def keys(self) -> Iterable[str]:
+        """The keys that a STRUCT has."""
+        return self._fields.keys()
+
+    @property
     def only_type(self) -> FieldType | None:
         """The type that holds all values unchanged. None if they are mixed, and `null` if there are none."""
         if self.is_mixed:
@@ -68,13 +81,15 @@ class Shape:
         kind = self.usual_kind
         if kind == "number":
             return "double" if self.has_fractions else "integer"
+        if kind == "object" and self.is_wide:
+            return "map"
         return "null" if kind == "unknown" else kind
 
     @property
     def summary(self) -> object:
         """Changes whenever a query might get other types."""
         inner = {step: shape.summary for step, shape in (*self._inner.items(), *self._fields.items())}
-        flags = (self.has_fractions, self._has_long_numbers, len(self._side_by_side))
+        flags = (self.has_fractions, self._has_long_numbers, [member for member, _ in self._members()])
         return set(self.kinds), self.usual_kind, flags, inner
 
     def add(self, structure: object, count: int, *, has_long_numbers: bool, depth: int = 0) -> None:
@@ -92,66 +107,75 @@ class Shape:
             self.kinds["object"] += count
             for key, value in structure.items():
                 self._shape_of(key).add(value, count, has_long_numbers=has_long_numbers, depth=depth + 1)
-            if len(set(map(str.casefold, structure))) < len(structure) and "values" not in self._inner:
-                self._side_by_side |= {key for key, times in Counter(map(str.casefold, structure)).items() if times > 1}
+            if len(set(map(str.casefold, structure))) < len(structure):
+                spellings = Counter(key.casefold() for key in structure if key in self._fields)
+                self._side_by_side.update({key: count for key, times in spellings.items() if times > 1})
 
     def inside(self, container: FieldType | None) -> Iterator[tuple[Step, Shape]]:
         """Yields the steps into the lists or into the objects, each with the shape behind it."""
         if container == "list":
             yield "items", self._inner.get("items", Shape())
-        elif container == "object" and "values" in self._inner:
-            yield "values", self._inner["values"]
+        elif container == "map":
+            yield "values", _merged([*self._fields.values(), self._inner.get("values", Shape())])
         elif container == "object":
-            yield from self._members()
+            for member, shapes in self._members():
+                yield member, _merged(shapes)
 
     def sql_type(self, plain: FieldType) -> str:
         """Returns the SQL for a plain type of these values."""
         return "hugeint" if plain == "integer" and self._has_long_numbers and not self.is_mixed else SQL_TYPES[plain]
 
-    def _members(self) -> Iterator[tuple[Member, Shape]]:
-        """Yields a STRUCT's fields. Their names ignore letter case, and cannot be empty."""
+    def _members(self) -> Iterator[tuple[Member, list[Shape]]]:
+        """Yields a STRUCT's fields. Their names ignore letter case, and can neither be empty nor have a NUL."""
         spellings = defaultdict(list)
-        for key in filter(None, self._fields):
-            spellings[key.casefold()].append(key)
+        for key in self._fields:
+            if key and "\0" not in key:
+                spellings[key.casefold()].append(key)
         for folded, found in spellings.items():
-            first, *others = sorted(found)
-            if folded not in self._side_by_side:
-                yield Member(first, (first, *others)), self._merged(first, *others)
+            counts = {key: self._fields[key].kinds.total() for key in sorted(found)}
+            if not are_apart(counts.values(), self._side_by_side[folded]):
+                yield Member(min(found), tuple(counts)), [self._fields[key] for key in counts]
                 continue
-            yield Member(first, (first,)), self._fields[first]
+            most_common, *others = sorted(counts, key=counts.__getitem__, reverse=True)
+            yield Member(most_common, (most_common,)), [self._fields[most_common]]
             numbered = (f"_{number}" for number in range(2, KEYS_MAX + 2) if f"{folded}_{number}" not in spellings)
             for key, suffix in zip(others, numbered, strict=False):
-                yield Member(key + suffix, (key,)), self._fields[key]
-
-    def _merged(self, first: str, *others: str) -> Shape:
-        if not others:
-            return self._fields[first]
-        merged = Shape()
-        for key in (first, *others):
-            merged._merge(self._fields[key])
-        return merged
+                yield Member(key + suffix, (key,)), [self._fields[key]]
 
     def _shape_of(self, key: str) -> Shape:
-        if key not in self._fields and len(self._fields) == KEYS_MAX:
-            self._become_map()
-        return self._inner.get("values") or self._fields.setdefault(key, Shape())
+        if key in self._fields or len(self._fields) < KEYS_MAX:
+            return self._fields.setdefault(key, Shape())
+        return self._inner.setdefault("values", Shape())
 
-    def _become_map(self) -> None:
-        values = self._inner.setdefault("values", Shape())
-        while self._fields:
-            values._merge(self._fields.popitem()[1])
-
-    def _merge(self, other: Shape) -> None:
+    def merge(self, other: Shape) -> None:
+        """Adds the values of another shape."""
         self.kinds += other.kinds
         self.has_fractions |= other.has_fractions
         self._has_long_numbers |= other._has_long_numbers
-        self._side_by_side |= other._side_by_side
-        if "values" in other._inner:
-            self._become_map()
+        self._side_by_side += other._side_by_side
         for step, shape in other._inner.items():
-            self._inner.setdefault(step, Shape())._merge(shape)
+            self._inner.setdefault(step, Shape()).merge(shape)
         for key, shape in other._fields.items():
-            self._shape_of(key)._merge(shape)
+            self._shape_of(key).merge(shape)
+
+
+def are_apart(counts: Collection[int], side_by_side: int) -> bool:
+    """Returns whether spellings are different fields, as `t` and `T` are if the rarer one mostly comes with the other.
+
+    Args:
+        counts: how many records have each spelling.
+        side_by_side: how many records have several spellings.
+    """
+    return 2 * side_by_side > sum(counts) - max(counts, default=0)
+
+
+def _merged(shapes: list[Shape]) -> Shape:
+    if len(shapes) == 1:
+        return shapes[0]
+    merged = Shape()
+    for shape in shapes:
+        merged.merge(shape)
+    return merged
 
 
 class NestedType:
@@ -200,6 +224,8 @@ class NestedType:
 
     @property
     def _respelled(self) -> list[Member]:
+        if len(self.field.path) > _RESPELLED_DEPTH_MAX:
+            return []
         return [step for step in self._steps if isinstance(step, Member) and step.keys != (step.name,)]
 
     def _composed(self, inner: list[str]) -> str:
@@ -245,7 +271,7 @@ def paths_in(field: Field, shape: Shape) -> Iterator[str]:
 
     def usual_container(_field: Field, inner: Shape) -> FieldType | None:
         kind = inner.usual_kind
-        return kind if kind in CONTAINERS else None
+        return kind if kind == "list" or kind == "object" else None
 
     for nested in NestedType(field, shape, usual_container).walk():
         if nested.field.path and nested.type not in CONTAINERS:

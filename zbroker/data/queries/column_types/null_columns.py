@@ -29,7 +29,8 @@ def find_null_columns(
 
     If all topics are empty, a name is as likely a typo, and the query has no such columns.
     """
-    named = {*map(column_of, nodes), *map(str.casefold, _shared_names(nodes))}
+    in_columns = (name for node in nodes for name in node.get("column_names", ()))  # as `before` in `before.id`
+    named = set(map(str.casefold, (*in_columns, *_shared_names(nodes))))
     found = {}
     for topic, table in tables.items():
         if not is_empty(table):

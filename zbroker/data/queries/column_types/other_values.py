@@ -7,7 +7,6 @@ from typing import NamedTuple
 import duckdb
 
 from zbroker.base.text import format_count
-from zbroker.data.archive.columns import Column
 from zbroker.data.queries.column_types.corrections import misfit_of
 from zbroker.data.queries.column_types.fields import CONTAINERS, RECORD_COLUMNS, Field, FieldType, json_as
 from zbroker.data.queries.scope import Scope
@@ -19,6 +18,7 @@ _HOLDS: dict[FieldType, str] = {
     "strings": "strings",
     "list": "lists",
     "object": "objects",
+    "map": "objects",
 }
 
 
@@ -27,7 +27,7 @@ class OtherValues(NamedTuple):
 
     Attributes:
         rows: the query for a row with `RECORD_COLUMNS` for each such value.
-        holds: the values that a nested field keeps; empty if the others are in `_misfits`.
+        holds: the values that the field keeps; empty for a column of plain values, whose note names `_misfits`.
     """
 
     topic: str
@@ -36,7 +36,7 @@ class OtherValues(NamedTuple):
     holds: str = ""
 
     def note(self, connection: duckdb.DuckDBPyConnection, scope: Scope) -> str | None:
-        """Returns a note that counts a nested field's values, if the query's scope has any."""
+        """Returns a note that counts the values, if the query's scope has any."""
         rows = scope.narrowed(self.rows)
         [(count,)] = connection.execute(f"select count(*) from ({rows.sql})", rows.parameters).fetchall()
         if not count:
@@ -45,10 +45,10 @@ class OtherValues(NamedTuple):
         return f"the field {self.label!r} of {self.topic} has its {self.holds} here, and is null in place of {values}"
 
 
-def in_misfits(topic: str, column: Column, typed_rows: str) -> OtherValues:
-    """Returns what a column leaves out, given the rows as the query sees them."""
-    rows = f"select {RECORD_COLUMNS} from ({typed_rows}) where try({misfit_of(column)}) is not null"
-    return OtherValues(topic, column.name, rows)
+def in_misfits(field: Field, chosen: FieldType, typed_rows: str) -> OtherValues:
+    """Returns what an outermost field leaves out, given the rows as the query sees them."""
+    rows = f"select {RECORD_COLUMNS} from ({typed_rows}) where try({misfit_of(field.column)}) is not null"
+    return OtherValues(field.topic, field.label, rows, _HOLDS[chosen] if chosen in CONTAINERS else "")
 
 
 def in_json(field: Field, chosen: FieldType, stored_rows: str) -> OtherValues | None:
@@ -56,7 +56,7 @@ def in_json(field: Field, chosen: FieldType, stored_rows: str) -> OtherValues | 
     if chosen not in _HOLDS:
         return None
     if chosen in CONTAINERS:
-        others = ["ARRAY"] if chosen == "object" else ["OBJECT"]
+        others = ["OBJECT"] if chosen == "list" else ["ARRAY"]
         if field.path:  # an outermost field's plain values are in `_misfits`
             others += ["VARCHAR", "UBIGINT", "BIGINT", "DOUBLE", "BOOLEAN"]
         condition = f"try(json_type(value)) in {others}"

@@ -89,7 +89,7 @@ class Pitfalls:
                 yield operand
 
     def _may_be_nan(self, part: Node, view: str, layout: Layout) -> bool:
-        if column_of(part) in _columns_of_type(layout, "double"):
+        if column_of(part) in _columns_of_type(layout, "double") and len(part["column_names"]) == 1:
             return True
         texts = {"_misfits", *_columns_of_type(layout, "text", "json")}
         is_cast_text = part.get("class") == "CAST" and not texts.isdisjoint(_columns_in(part))

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import contextlib
 import json
+from collections import Counter
 from typing import Protocol, TypeVar
 
 import duckdb
 
 from zbroker.data.queries.column_types.fields import Field, is_json_number, is_number, json_as, json_of
 from zbroker.data.queries.column_types.mixed_types import DISTINCT_MAX, Census
-from zbroker.data.queries.column_types.nested_types import Shape
+from zbroker.data.queries.column_types.nested_types import Shape, are_apart
 
 _PAGE_ROWS = 10_000
 _TEXT_LENGTH = 100
@@ -57,8 +58,8 @@ class Survey:
         """Returns which different values a field has."""
         return self._ask(_CensusQuestion, field).census
 
-    def has_two_spellings_in_a_record(self, field: Field) -> bool:
-        """Returns whether a record has values in two of a field's columns."""
+    def are_spellings_apart(self, field: Field) -> bool:
+        """Returns whether a field's spellings are different fields; see `are_apart`."""
         return self._ask(_SpellingsQuestion, field).summary
 
     def add(self, rows: str) -> None:
@@ -91,8 +92,10 @@ class _ShapeQuestion:
             select try(json_structure(value))::varchar as structure, regexp_matches(value, '{_MAY_EXCEED_BIGINT}')
             from ({field.values(rows)})
         """
-        # The fullest structure gives a STRUCT's fields their order.
-        found = connection.execute(f"select *, count(*) from ({structures}) group by 1, 2 order by -len(structure), 1")
+        # The most common structures give a STRUCT its fields, and their order.
+        found = connection.execute(
+            f"select *, count(*) from ({structures}) group by 1, 2 order by 3 desc, len(structure), 1"
+        )
         while page := found.fetchmany(_PAGE_ROWS):
             for structure, has_long_numbers, count in page:
                 with contextlib.suppress(RecursionError):  # such a value has no fields
@@ -108,28 +111,38 @@ class _CensusQuestion:
         return self.census.summary
 
     def learn(self, connection: duckdb.DuckDBPyConnection, field: Field, rows: str) -> None:
-        values = f"select try_cast(value as json) as value from (select distinct value from ({field.values(rows)}))"
-        described = f"""
-            select left({json_as("text", "value")}, {_TEXT_LENGTH}) as text,
-                {is_json_number("value")} as is_json_number,
-                {is_number("value")} as is_number,
-                {json_as("integer", "value")} is null as is_no_integer
-            from ({values})
+        sent = f"select distinct left(_key, {_TEXT_LENGTH}) as key, value from ({field.values(rows)})"
+        by_value = f"""
+            select try_cast(value as json) as value, min(coalesce(key, ''), {DISTINCT_MAX}) as keys
+            from ({sent}) group by value
         """
-        [(numbers, spelled, others, has_fractions)] = connection.execute(f"""
-            select min(distinct text, {DISTINCT_MAX}) filter (is_json_number),
-                min(distinct text, {DISTINCT_MAX}) filter (is_number and not is_json_number),
-                min(distinct text, {DISTINCT_MAX}) filter (not is_number and not is_json_number),
-                bool_or(is_number and is_no_integer)
-            from ({described})
-        """).fetchall()
-        self.census.add(numbers or (), spelled or (), others or (), has_fractions=bool(has_fractions))
+        kind = f"if({is_json_number('value')}, 'number', if(json_type(value) = 'ARRAY', 'list', 'other'))"
+        described = f"""
+            select {kind} as kind, left({json_as("text", "value")}, {_TEXT_LENGTH}) as text, keys,
+                {is_number("value")} and {json_as("integer", "value")} is null as is_fraction
+            from ({by_value})
+        """
+        found = connection.execute(f"""
+            select kind, min(distinct text, {DISTINCT_MAX}), min(distinct key, {DISTINCT_MAX}), bool_or(is_fraction)
+            from (select * exclude (keys), unnest(if(text is null, [], keys)) as key from ({described})) group by kind
+        """)
+        for counted, values, keys, has_fractions in found.fetchall():
+            self.census.add(counted, values, keys)
+            self.census.has_fractions |= bool(has_fractions)
 
 
 class _SpellingsQuestion:
     def __init__(self) -> None:
-        self.summary = False
+        self._each: Counter[int] = Counter()
+        self._several = 0
+
+    @property
+    def summary(self) -> bool:
+        return are_apart(self._each.values(), self._several)
 
     def learn(self, connection: duckdb.DuckDBPyConnection, field: Field, rows: str) -> None:
-        values = ", ".join(map(json_of, (field.column, *field.spellings)))
-        self.summary |= bool(connection.execute(f"from ({rows}) where list_count([{values}]) > 1 limit 1").fetchall())
+        values = list(map(json_of, (field.column, *field.spellings)))
+        counts = [f"count(*) filter (list_count([{', '.join(values)}]) > 1)", *(f"count({one})" for one in values)]
+        [(several, *each)] = connection.execute(f"select {', '.join(counts)} from ({rows})").fetchall()
+        self._several += several
+        self._each.update(dict(enumerate(each)))
