@@ -177,7 +177,7 @@ class FieldTypes:
 
     def _unless_text_is_meant(self, field: Field, container: FieldType) -> Iterator[Choice]:
         """Yields the choices with a container, unless the query searches the field's JSON as text."""
-        as_text = self.choice | {field: "text"}
+        as_text: Choice = self.choice | {field: "text"}
         for choice in filter(self._binds, self._with_type(field, container)):
             if not self._binds(as_text) or (
                 not self._searches_json and self._converted_words(choice) <= self._converted_words(as_text)
