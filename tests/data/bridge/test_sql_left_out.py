@@ -154,6 +154,21 @@ def test_an_idle_bridge_adds_the_row_unless_another_bridge_has_gone_on(later, se
             wait_for(lambda: sink.idle() or table(url, topic) == {str(key): qty for key, qty in rows}, PATIENCE)
 
 
+@pytest.mark.parametrize("reason", ["unreadable", "unwritten"])
+def test_a_row_that_cannot_be_read_for_a_while_is_tried_again(reason, servers, topic, show, sqlite_url, monkeypatch):
+    monkeypatch.setattr(left_out, "RETRY_PAUSE_S", 0)
+    monkeypatch.setattr(left_out, "PAUSE_PER_RETRY_S", 0)
+    show((1001, 5), ("A-17", 2))
+    with open_sink(servers, topic, sqlite_url) as sink:
+        write_all(sink, stored(servers, topic))
+        make_text(sqlite_url, topic)
+        with monkeypatch.context() as outage:
+            outage.setattr(left_out.PartitionHistory, "record_at", lambda *_: reason)
+            sink.idle()
+        assert table(sqlite_url, topic) == {"1001": 5}
+        wait_for(lambda: sink.idle() or table(sqlite_url, topic) == {"1001": 5, "A-17": 2}, PATIENCE)
+
+
 def test_the_finding_names_the_row_and_outlasts_a_restart(admin, topic, show, sqlite_url, bridge):
     def findings():
         found = admin.cluster().findings

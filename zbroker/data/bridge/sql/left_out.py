@@ -137,11 +137,10 @@ class LeftOutRows:
             listed = self._removals.left_out(connection)
         if not (listed or self._rows):
             return
-        records = self._read(listed)
         present: set[RowId] = set()
+        records = self._read(listed, present)
         while backlog := list(islice(records, RECORDS_AT_ONCE)):
             for row_id in map(id_of, backlog):
-                present.add(row_id)
                 self._rows.setdefault(row_id, "")
             while backlog:
                 if self._job.stopping.is_set():
@@ -152,8 +151,11 @@ class LeftOutRows:
         self._tell()
         self._retry_at = monotonic() + max(RETRY_PAUSE_S, PAUSE_PER_RETRY_S * (monotonic() - began_at))
 
-    def _read(self, listed: dict[TopicPartitionOffset, RowId]) -> Iterator[Record]:
-        """Yields the listed records, unless they are gone from their topic, or the bridge has yet to reach them."""
+    def _read(self, listed: dict[TopicPartitionOffset, RowId], present: set[RowId]) -> Iterator[Record]:
+        """Yields the listed records, unless they are gone from their topic, or the bridge has yet to reach them.
+
+        It adds their rows to `present`, and also those whose records cannot be read at the moment.
+        """
         for (topic, partition), places in groupby(sorted(listed), lambda place: place[:2]):
             tp = TopicPartition(topic, partition)
             if tp not in self._partitions:
@@ -165,7 +167,12 @@ class LeftOutRows:
                 if offset >= position and listed[place] in self._rows:
                     raise PositionsMoved  # another bridge has left out a later version
                 record = history.record_at(offset) if offset < position else None
-                if isinstance(record, Record) and row_in(record.headers) and id_of(record) == listed[place]:
+                if record in ("unreadable", "unwritten"):
+                    present.add(listed[place])
+                    if not self._rows.get(listed[place]):
+                        self._rows[listed[place]] = f"The row at offset {offset} of {topic}/{partition} cannot be read"
+                elif isinstance(record, Record) and row_in(record.headers) and id_of(record) == listed[place]:
+                    present.add(listed[place])
                     yield record
 
     def _tell(self) -> None:
