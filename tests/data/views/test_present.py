@@ -84,6 +84,18 @@ def test_after_a_restart_the_present_period_counts_the_kept_records_with_a_warni
     assert trouble.cause.endswith("00:00 count only the kept records")
 
 
+@pytest.mark.parametrize("margin", [0, HOUR])
+def test_after_a_restart_the_present_period_loses_its_rows_with_its_last_record(site, set_clock, margin):
+    counts = DAILY.replace("sum(n)", "count(*)")
+    site.create()
+    site.send({}, at=NOON - DAY)
+    site.send({}, {}, at=NOON)
+    site.refresh(counts, each="day", margin=margin)
+    site.admin.delete_records(site.t, 0, 3)
+    assert "count only the kept records" in site.refresh(counts, each="day", margin=margin)
+    assert totals(site) == [1]
+
+
 def test_a_view_that_shares_the_copy_follows_the_deletion(site, set_clock):
     site.create(retention="forever")
     site.send({"n": 1}, {"n": 2}, at=NOON)

@@ -166,9 +166,10 @@ class History:
     def send_odd_records(self):
         """Sends records that are late, at the edge of an hour, from today, from years ahead, or without a number."""
         dice = self.dice
-        self.sent.send("live", "d0", {"x": 1})
-        self.live_counted += 1
-        self.live_kept += 1
+        if self._turn == 0 or dice.random() < 0.5:  # a restart may find the present day without any record
+            self.sent.send("live", "d0", {"x": 1})
+            self.live_counted += 1
+            self.live_kept += 1
         self.sent.send("journal", dice.choice(DEVICES), {"x": 1}, now() + dice.choice([300, 400, 3650]) * DAY)
         for _ in range(4):
             late = self.clock - dice.randrange(3 * DAY)
@@ -196,7 +197,7 @@ class History:
         for view in (view for view, options in VIEWS.items() if "each" in options):
             self.worker.wait_for_no_lag(view, "readings")
         self.worker.wait_for_no_lag("today", "live")
-        self.live_kept = self.dice.randrange(self.live_kept)
+        self.live_kept = self.dice.choice([0, self.dice.randint(0, self.live_kept)])
         self.sent.expire("live", {0: self.sent.admin.offsets("live")[0] - self.live_kept})
         for topic in ("journal", "readings"):
             turns = self._ends[-3:]

@@ -38,6 +38,8 @@ class Periods:
         self._ticked_at = -math.inf
         self._present = ALWAYS
         self._restored_floor = EARLIEST
+        self._lacking: Period | None = None
+        """The part of the present period whose deleted records have made it due."""
         self._taken_until = LATEST
         """The end of `visible` when the changes were last taken."""
         self._planned_deadline = self._deadline = math.inf
@@ -101,6 +103,7 @@ class Periods:
     def start_over(self) -> None:
         """Forgets the periods, and has those computed again that have records in the copies."""
         self.schedule = self._new_schedule()
+        self._lacking = None
         for feed, reader in self._query.inputs.values():
             if feed.copy is not None:
                 reader.add(feed.copy.all_spans())
@@ -127,6 +130,7 @@ class Periods:
                 schedule.touch_all()
             reader.spans.clear()
             reader.is_reset = False
+        self._touch_lacking()
         if time.monotonic() >= self.tick_at():
             self._ticked_at = time.monotonic()
             schedule.touch_all()
@@ -135,6 +139,14 @@ class Periods:
         self._taken_until = self.visible.until
         self._deadline = self._planned_deadline
         return has_final_change
+
+    def _touch_lacking(self) -> None:
+        """Makes the present period due if the copies lack its deleted records, since it may have no other record."""
+        copy_floor = max((feed.copy_floor for feed in self.split_feeds), default=EARLIEST)
+        lacking = Period(self._present.since, min(self._present.until, copy_floor))
+        if lacking.since < lacking.until and lacking != self._lacking:
+            self._lacking = lacking
+            self.schedule.touch(lacking.since, lacking.until - 1, is_copied=False)
 
     def _floor(self, final_rows: FinalRows) -> int:
         if not (split := self.split_feeds):

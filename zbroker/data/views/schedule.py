@@ -116,8 +116,12 @@ class Schedule:
         period = self._period_at(self.floor + self._margin)
         return period.until if self.is_final(period) else period.since
 
-    def touch(self, oldest: int, newest: int) -> None:
-        """Notes a change of records whose timestamps lie in one period. Each period that sees them becomes due."""
+    def touch(self, oldest: int, newest: int, *, is_copied: bool = True) -> None:
+        """Notes a change of records between two timestamps. Each period that sees them becomes due.
+
+        Args:
+            is_copied: whether the copies have had these records. If so, they have to lie in one period.
+        """
         if newest < self.floor:
             return
         timestamp = oldest - self._margin
@@ -125,7 +129,7 @@ class Schedule:
             period = self._find_or_add(timestamp)
             if not self.is_final(period):
                 self.due[period] = None
-                if oldest in period:
+                if is_copied and oldest in period:
                     self._with_records.add(period)
             timestamp = period.until
 
