@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import signal
 import subprocess
 import sys
+import time
 from pathlib import Path
 
+import duckdb
 import pytest
 from released.releases import TWELFTH, Release
 from services.plant_files import set_services
@@ -18,7 +21,7 @@ from support.views import Site, rows_of
 
 from zbroker import Admin, InvalidRequest, Producer
 from zbroker.client.admin.operations import ask
-from zbroker.data.views import cache, feed, watchdog
+from zbroker.data.views import cache, feed, feeds, schedule, watchdog
 from zbroker.data.views.definition import newest_note
 from zbroker.protocol import messages
 from zbroker.shared.security.keys import cluster_key
@@ -166,6 +169,56 @@ def test_the_views_go_on_when_a_full_disk_has_room_again(site, start, state_fold
     filler.unlink()
     wait_until(lambda: site.rows() == [{"n": count + 2}] and site.v not in findings(site.admin))
     assert (process.poll(), said().count("No space left"), "should not happen" in said()) == (None, 1, False)
+
+
+@pytest.mark.parametrize(
+    ("error", "ending"),
+    [
+        (duckdb.OutOfMemoryException("Out of Memory Error: could not allocate block"), "more with --memory"),
+        (duckdb.FatalException("Failed to create checkpoint: failed to pin block"), "more with --memory"),
+        (duckdb.IOException("IO Error: Disk quota exceeded"), "another folder in ZBROKER_STATE_DIR"),
+        (duckdb.InternalException("INTERNAL Error: odd"), "in DuckDB: INTERNAL Error: odd"),
+    ],
+)
+def test_failing_upkeep_is_one_alarm_with_its_own_advice_and_growing_pauses(site, monkeypatch, error, ending):
+    monkeypatch.setattr(schedule, "RETRY_MIN_S", 0.1)
+    monkeypatch.setattr(schedule, "RETRY_FACTOR", 0)
+    running = site.start(COUNT)
+    running.settle()
+    failed_at = []
+
+    def fail(_cache):
+        failed_at.append(time.monotonic())
+        raise error
+
+    def has_failed_thrice():
+        assert running.worker.troubles[site.v].cause.endswith(ending)
+        return len(failed_at) == 3
+
+    with monkeypatch.context() as patch:
+        patch.setattr(cache.Cache, "checkpoint", fail)
+        with monkeypatch.context() as once:
+            once.setattr(feeds, "CHECKPOINT_S", 0)
+            running.trouble(site.v)
+        running.until(has_failed_thrice)
+    assert failed_at[2] - failed_at[1] >= 0.2
+    site.send({"n": 2})
+    running.until(lambda: not running.worker.troubles)
+    assert site.rows() == [{"n": 2}]
+
+
+def test_a_disk_without_room_for_a_new_folder_does_not_end_the_worker(site, monkeypatch):
+    def fail(*_args, **_options):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    running = site.start(COUNT)
+    running.settle()
+    running.worker._on_cache_failure(running.worker._cache.failure(duckdb.IOException("full")))
+    with monkeypatch.context() as patch:
+        patch.setattr(cache.tempfile, "mkdtemp", fail)
+        running.until(lambda: "(No space left on device)" in running.worker.troubles[site.v].cause)
+    assert running.worker.errors[site.v].needed == cache.CHECKPOINT_BYTES
+    running.until(lambda: not running.worker.troubles)
 
 
 def test_a_views_commits_are_not_logged_as_changes_but_a_reset_is(tmp_path):

@@ -30,25 +30,34 @@ CHECKPOINT_BYTES = 16 << 20
 _PREFIX = "view-cache-"
 _REWRITTEN = range(1000, 500_000)
 """Sizes of tables, with their deleted rows. DuckDB frees such rows only by merging groups of 122,880 rows."""
+_LACK_OF_MEMORY = re.compile("out of memory|could not allocate|failed to (allocate|pin)", re.IGNORECASE)
 _REFUSED_FUNCTIONS = ("enable_logging", "enable_profiling")
 """They change the database of all views. DuckDB aborts the process if it may not open their file."""
 
 
 class CacheFailed(OSError):
-    """The database cannot be written, as on a full disk. It has to be closed, and a new one has to be filled.
+    """The database has failed, as on a full disk. It has to be closed, and a new one has to be filled.
 
     Attributes:
         needed: the free bytes without which a new database would fail too.
     """
 
-    def __init__(self, folder: Path, cause: Exception, needed: int = 0) -> None:
-        reason = first_line(cause).rpartition(": ")[2]
-        super().__init__(
-            f"the copies of the topics cannot be written to {folder} ({reason}); free space there, or name another "
-            "folder in ZBROKER_STATE_DIR"
-        )
-        self.needed = needed
+    def __init__(self, folder: Path, cause: Exception, file_size: int = 0) -> None:
+        self.needed = 0
         self._folder = folder
+        # A failed checkpoint has the same type for any cause, and only quotes the original error.
+        if _LACK_OF_MEMORY.search(str(cause)):
+            problem = "need more memory; give them more with --memory"
+        elif isinstance(cause, OSError | duckdb.IOException) or str(folder) in str(cause):
+            self.needed = file_size + CHECKPOINT_BYTES
+            reason = getattr(cause, "strerror", None) or first_line(cause).rpartition(": ")[2]
+            problem = (
+                f"cannot be written to {folder} ({reason}); free space there, or name another folder in "
+                "ZBROKER_STATE_DIR"
+            )
+        else:
+            problem = f"have failed in DuckDB: {first_line(cause)}"
+        super().__init__(f"the copies of the topics {problem}")
 
     def has_room(self) -> bool:
         """Returns whether the disk has room for a new database."""
@@ -75,7 +84,10 @@ class Cache:
     def __init__(self, memory: int | None, *, reads_files: bool = False) -> None:
         self.memory = memory or MEMORY_BYTES
         self._stack = contextlib.ExitStack()
-        self.folder = self._stack.enter_context(_own_folder())
+        try:
+            self.folder = self._stack.enter_context(_own_folder())
+        except OSError as error:
+            raise CacheFailed(local_state_folder("views"), error) from None
         self._numbers = itertools.count(1)
         self.connection = duckdb.connect(
             config={
@@ -138,7 +150,7 @@ class Cache:
 
     def failure(self, error: duckdb.Error) -> CacheFailed:
         """Returns what an error in the database's upkeep means. Call it before `close`."""
-        return CacheFailed(self.folder.parent, error, self._file_size() + CHECKPOINT_BYTES)
+        return CacheFailed(self.folder.parent, error, self._file_size())
 
     def _size(self) -> int:
         """Returns the bytes of the file, and of the rows that are not in the file."""

@@ -105,6 +105,10 @@ class Feeds:
         else:
             self._read_at.pop(feed, None)
 
+    def tidy_soon(self) -> None:
+        """Makes the next `tidy` work, however recent the last one is."""
+        self._checkpoint_at = -math.inf
+
     def tidy(self) -> None:
         """Keeps the cache's size in step with the records that are needed. Raises `CacheFailed`."""
         is_loading = any(feed.complete != ALWAYS for feed in self._feeds.values())

@@ -124,6 +124,10 @@ class Worker:
         self._heap = HeapKeeper()
         self._jobs: dict[str, _Job] = {}
         self._cache_failure: CacheFailed | None = None
+        self._cache_pause = 0.0
+        """The wait after the cache's last failure; 0 once a new cache has proved itself."""
+        self._reopens_at = -math.inf
+        self._cpu_at_reopening = 0.0
         self._copies = contextlib.ExitStack()
         """Closes the views and their cache."""
         with contextlib.ExitStack() as stack:
@@ -175,7 +179,10 @@ class Worker:
             if self._cache_failure is None:
                 self._give_turns()
                 self._feeds.tidy()
-            elif self._cache_failure.has_room():
+                if not any(isinstance(job.error, CacheFailed) for job in self._jobs.values()):
+                    self._cache_pause = 0.0
+            elif time.monotonic() >= self._reopens_at and self._cache_failure.has_room():
+                self._cpu_at_reopening = time.thread_time()
                 self._open_views()
         except CacheFailed as failure:
             self._on_cache_failure(failure)
@@ -248,17 +255,23 @@ class Worker:
         messages = self._messages(name)
         new_producer = partial(self._new_producer, name)
         view = View(name, definition, self._feeds, new_producer, messages, on_progress=self.watchdog.on_progress)
-        if name in self._jobs:  # a worker that has taken the view over meanwhile stays the newer worker
-            view.progress.turn = self._jobs[name].view.progress.turn
         every_s = 0.0
         if not self._settings.until_end:
             view.progress.worker = "running"
             every_s = definition.every / 1000
-        return _Job(view, messages, _views_read_by(view, sorted(self._definitions)), Pause(every_s))
+        job = _Job(view, messages, _views_read_by(view, sorted(self._definitions)), Pause(every_s))
+        if (former := self._jobs.get(name)) is not None:
+            # A worker that has taken the view over meanwhile stays the newer worker.
+            view.progress.turn = former.view.progress.turn
+            job.error, job.logged = former.error, former.logged
+        return job
 
     def _on_cache_failure(self, failure: CacheFailed) -> None:
         """Gives up the cache, and has all views wait for a new cache."""
         self._cache_failure = failure
+        wasted = time.thread_time() - self._cpu_at_reopening if self._cache_pause else 0.0
+        self._cache_pause = retry_pause(self._cache_pause, wasted)
+        self._reopens_at = time.monotonic() + self._cache_pause
         self._copies.close()
         for job in self._jobs.values():
             if not (job.is_over or isinstance(job.error, Replaced)):
@@ -323,6 +336,11 @@ class Worker:
 
     def _on_success(self, job: _Job) -> None:
         view = job.view
+        if isinstance(job.error, CacheFailed):
+            # The failure lasts until a new cache has taken all records and its upkeep, which follows in this step.
+            if not view.is_current:
+                return
+            self._feeds.tidy_soon()
         if self._settings.until_end and view.is_current:
             view.finish()
             self._feeds.expect_news(view.name)
