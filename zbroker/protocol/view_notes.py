@@ -9,7 +9,7 @@ from typing import Literal
 import msgspec
 
 WorkerState = Literal["", "running", "stopped"]
-"""What a view's last worker has said of itself. It is empty with `--until-end`, and up to version 0.22.0."""
+"""What a view's last worker has said of itself. It is empty up to 0.22.0. `--until-end` keeps only "running"."""
 
 NOTE_TAG = "view"
 _NOTE_START = f'{{"kind":"{NOTE_TAG}"'

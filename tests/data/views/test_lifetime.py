@@ -21,13 +21,14 @@ from support.views import Site, rows_of
 
 from zbroker import Admin, InvalidRequest, Producer
 from zbroker.client.admin.operations import ask
-from zbroker.data.views import cache, feed, feeds, schedule, watchdog
+from zbroker.data.views import cache, feed, feeds, progress, schedule, view, watchdog
 from zbroker.data.views.definition import newest_note
 from zbroker.protocol import messages
 from zbroker.shared.security.keys import cluster_key
 from zbroker.testing.nodes import NodeProcess, wait_for
 
 COUNT = "select count(*) as n from T"
+SUM = "select sum(n) as n from T"
 HANGS = """
 import os, threading
 from zbroker.data.views import view, watchdog
@@ -90,6 +91,58 @@ def test_ctrl_c_is_a_wanted_stop_and_a_closed_terminal_is_not(site, start, numbe
     assert noted(site) == "running"
     process.send_signal(number)
     assert (process.wait(PATIENCE), noted(site), "warning" in said()) == (0, state, False)
+
+
+def stop(running):
+    """Ends a worker as Ctrl-C does."""
+    running.worker.stop()
+    running.worker.run()
+    running.worker.retire()
+    running.worker.close()
+
+
+@pytest.mark.parametrize("was_stopped", [True, False])
+def test_a_worker_that_waits_for_records_counts_as_running_until_it_is_stopped(site, was_stopped):
+    first = site.start(SUM)
+    first.settle()
+    if was_stopped:
+        stop(first)
+    site.admin.delete_records(site.t, 0, 1)
+    waiting = site.start(SUM)
+    waiting.settle()
+    assert ("waiting for the first records" in waiting.said, noted(site)) == (True, "running")
+    stop(waiting)
+    assert noted(site) == "stopped"
+
+
+@pytest.mark.parametrize("sql", [SUM, "select sum(typo) from T"])
+def test_a_waiting_worker_leaves_a_running_worker_its_view(site, monkeypatch, sql):
+    monkeypatch.setattr(progress, "COMMIT_S", 0)
+    monkeypatch.setattr(view, "LOOK_S", 0)
+    first = site.start(SUM)
+    first.settle()
+    site.admin.delete_records(site.t, 0, 1)
+    first.until(lambda: site.rows() == [{"n": None}])
+    waiting = site.start(sql)
+    waiting.settle()
+    stop(waiting)
+    assert sql == SUM or noted(site) == "running"
+    first.until(lambda: noted(site) == "running")
+    site.send({"n": 2})
+    first.until(lambda: site.rows() == [{"n": 2}])
+
+
+@pytest.mark.parametrize(("before", "after"), [("none", ""), ("stopped", ""), ("running", "running")])
+def test_a_single_run_leaves_only_a_view_that_was_running_to_be_missed(site, before, after):
+    if before != "none":
+        running = site.start(COUNT)
+        running.settle()
+        if before == "stopped":
+            stop(running)
+    for _ in range(2):
+        site.refresh(COUNT)
+        assert noted(site) == after
+    assert site.start_all({site.v: site.definition(COUNT)}, until_end=True).worker.served == []
 
 
 def test_a_failing_view_can_be_stopped_and_pages_learn_of_it(site, start):

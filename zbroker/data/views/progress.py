@@ -73,6 +73,8 @@ class Progress:
         self._name = name
         self._definition = definition
         self._committed_at = -math.inf
+        self._attended_turn: int | None = None
+        """The turn of an earlier worker, whose note this worker keeps up while it waits for records."""
 
     @property
     def is_stored(self) -> bool:
@@ -117,14 +119,26 @@ class Progress:
         self.commit(topics, dict.fromkeys(self.committed.keys() - starts.keys(), -1) if before else {})
         self._committed_at = -math.inf  # the first refresh may cover a backlog, which would look as if it were stuck
 
+    def attend(self) -> None:
+        """Stores that a stopped view has a worker again. It takes no turn, and so replaces no other worker."""
+        if (note := self.note) is None:
+            return
+        if note.worker == "stopped" or self.is_stored:
+            self._attended_turn = note.turn
+        if note.worker == "stopped" != self.worker:
+            self._change_worker(note.turn, "stopped", self.worker)
+            self.look()
+
     def retire(self) -> None:
         """Stores that the view was stopped on purpose, unless another worker has it. Any thread may call it."""
-        if self.turn is None:
-            return
+        if (turn := self.turn or self._attended_turn) is not None:
+            self._change_worker(turn, "running", "stopped")
+
+    def _change_worker(self, turn: int, before: WorkerState, after: WorkerState) -> None:
         offsets = [one for one in self._client.committed(self._name) if is_view_note(one.metadata)]
         note = find_note(offsets)
-        if note is not None and (note.turn, note.worker) == (self.turn, "running"):
-            text = msgspec.json.encode(replace(note, worker="stopped")).decode()
+        if note is not None and (note.turn, note.worker) == (turn, before):
+            text = msgspec.json.encode(replace(note, worker=after)).decode()
             for part in split_list([replace(one, metadata=text) for one in offsets]):
                 self._client.commit(self._name, part)
 
@@ -134,6 +148,7 @@ class Progress:
         is_current = (
             note is not None
             and (note.turn, note.refreshed_at) == (self.turn, self.refreshed_at)
+            and note.worker == self._noted_worker()  # a second worker may have waited, and may have been stopped
             and self.done.items() <= self.committed.items()
         )
         if is_current:
@@ -146,7 +161,7 @@ class Progress:
         assert self.turn is not None
         self._committed_at = time.monotonic()
         restores = tuple(_restored(topics.inputs))
-        note = encode_note(self._definition, self.turn, self.refreshed_at, restores, self.worker)
+        note = encode_note(self._definition, self.turn, self.refreshed_at, restores, self._noted_worker())
         metadata = {feed.topic.name: note for feed in topics.inputs}
         places = {**(others or {}), **self.done}
         if topics.split:
@@ -168,6 +183,11 @@ class Progress:
         self.note = find_note(offsets)
         self.committed = dict(self.done)
         self.final_rows = find_final_rows(offsets)
+
+    def _noted_worker(self) -> WorkerState:
+        """Returns the state for the note. A run with `--until-end` leaves a view that was meant to run as such."""
+        was_running = self.note is not None and self.note.worker == "running"
+        return self.worker or ("running" if was_running else "")
 
 
 def _restored(inputs: Iterable[Feed]) -> dict[str, Feed]:

@@ -208,6 +208,7 @@ class View:
             if not self.is_waiting:
                 writer.find_or_create_topic()  # its readers can start meanwhile
                 self._messages.say(str(empty))
+            self.progress.attend()
             self.is_waiting = self.is_current = True
             return
         self.is_waiting = False

@@ -138,7 +138,9 @@ class Worker:
 
     @property
     def served(self) -> list[str]:
-        """The views whose worker this is, whether they work or fail."""
+        """The views whose worker this is, whether they work or fail. A single run stands in for no missing worker."""
+        if self._settings.until_end:
+            return []
         return [name for name, job in self._jobs.items() if not isinstance(job.error, Replaced)]
 
     @property
