@@ -16,7 +16,6 @@ from functools import partial
 from zbroker.base.service_reports import REPORTS_VARIABLE, SIGN_OF_LIFE
 from zbroker.cli.query_results.interruption import start_thread
 from zbroker.cli.terminal import Terminated, print_error
-from zbroker.data.views import watchdog
 from zbroker.data.views.findings import Reporter
 from zbroker.data.views.worker import Worker
 
@@ -57,7 +56,7 @@ def _watch(worker: Worker, working: Future[None], reporting: Future[None]) -> No
         worker.watchdog.on_second()
         is_stuck = worker.watchdog.is_stuck
         if is_stuck and not was_stuck:
-            print_error(f"the worker hangs: it has made no progress for {watchdog.STUCK_S} s", "warning")
+            print_error(f"the worker hangs: it has made no progress for {worker.watchdog.limit_s:g} s", "warning")
         was_stuck = is_stuck
         if is_service and not is_stuck:
             with contextlib.suppress(OSError):

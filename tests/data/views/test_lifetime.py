@@ -17,22 +17,28 @@ from released.releases import TWELFTH, Release
 from services.plant_files import set_services
 from support.command_line import CommandLine
 from support.patience import PATIENCE
-from support.views import Site, rows_of
+from support.views import Running, Site, rows_of
 
 from zbroker import Admin, InvalidRequest, Producer
 from zbroker.client.admin.operations import ask
-from zbroker.data.views import cache, feed, feeds, progress, schedule, view, watchdog
+from zbroker.data.views import cache, feed, feeds, progress, schedule, view
 from zbroker.data.views.definition import newest_note
+from zbroker.data.views.worker import Settings
 from zbroker.protocol import messages
 from zbroker.shared.security.keys import cluster_key
 from zbroker.testing.nodes import NodeProcess, wait_for
 
 COUNT = "select count(*) as n from T"
 SUM = "select sum(n) as n from T"
-HANGS = """
+
+
+def hangs(limit_s):
+    """Returns code that makes a worker hang once the file `hang` exists, and notice that after some seconds."""
+    return f"""
 import os, threading
-from zbroker.data.views import view, watchdog
-watchdog.STUCK_S = 2
+from unittest import mock
+from zbroker.data.views import view, watchdog, worker
+mock.patch.object(watchdog, "STUCK_S", {limit_s} - worker.Settings().timeout).start()
 refresh = view.View.refresh
 view.View.refresh = lambda self: threading.Event().wait() if os.path.exists("hang") else refresh(self)
 """
@@ -155,25 +161,38 @@ def test_a_failing_view_can_be_stopped_and_pages_learn_of_it(site, start):
 
 
 def test_a_hung_service_stops_its_signs_of_life_and_its_end_is_no_wanted_stop(site, start, tmp_path):
-    code = f"{HANGS}\nfrom zbroker.cli import view_process\nview_process.STOP_S = 0\nview_process.TICK_S = 0.3"
-    process, said = start(site.v, code=code.replace("STUCK_S = 2", "STUCK_S = 20"), ZBROKER_SERVICE_REPORTS="1")
+    code = f"{hangs(20)}\nfrom zbroker.cli import view_process\nview_process.STOP_S = 0\nview_process.TICK_S = 0.3"
+    process, said = start(site.v, code=code, ZBROKER_SERVICE_REPORTS="1")
     wait_until(lambda: "zbroker-alive" in said())
     (tmp_path / "hang").touch()
     site.send({"n": 2})
     wait_until(lambda: "the worker hangs" in said())
+    assert "no progress for 20 s" in said()
     process.terminate()
     process.wait(PATIENCE)
     assert ("zbroker-alive" in said().rpartition("the worker hangs")[2], noted(site)) == (False, "running")
 
 
+@pytest.mark.parametrize(("timeout", "limit_s"), [(Settings().timeout, 150), (600, 740)])
+def test_a_request_that_waits_for_its_whole_timeout_is_no_hang(site, timeout, limit_s):
+    running = Running({site.v: site.definition(COUNT)}, Settings(site.servers, timeout=timeout))
+    site.callback(running.worker.close)
+    watchdog = running.worker.watchdog
+    for _ in range(limit_s):
+        watchdog.on_second()
+    assert not watchdog.is_stuck
+    watchdog.on_second()
+    assert watchdog.is_stuck
+
+
 def test_a_first_copy_may_outlast_the_limit(site, monkeypatch):
     """Each piece of the copy takes a second of the watchdog's time, and all of them are read in one turn."""
-    monkeypatch.setattr(watchdog, "STUCK_S", 2)
     monkeypatch.setattr(feed, "SLICE_S", PATIENCE)
     for _ in range(8):
         site.send({"text": os.urandom(300_000).hex()})
     monkeypatch.setattr(feed, "FETCH_BYTES", 1)
     running = site.start(COUNT)
+    monkeypatch.setattr(running.worker.watchdog, "limit_s", 2)
     stuck = []
     copy_piece = feed.Feed._copy_piece
 
@@ -184,7 +203,7 @@ def test_a_first_copy_may_outlast_the_limit(site, monkeypatch):
 
     monkeypatch.setattr(feed.Feed, "_copy_piece", copy_slowly)
     running.worker.step()
-    assert (len(stuck) > watchdog.STUCK_S, any(stuck), site.rows()) == (True, False, [{"n": 9}])
+    assert (len(stuck) > 2, any(stuck), site.rows()) == (True, False, [{"n": 9}])
 
 
 def test_sql_that_is_stopped_for_its_time_is_an_error_and_no_ctrl_c(site, monkeypatch):
@@ -302,7 +321,7 @@ def test_only_dead_and_hung_workers_are_missed(site, start, tmp_path, tmp_path_f
     replaced = run("older", "--every", "1s")
     run("older", **release.variables)  # it has to understand the newer note
     run("killed").kill()
-    run("hung", code=HANGS.replace("STUCK_S = 2", "STUCK_S = 8"))
+    run("hung", code=hangs(8))
     (tmp_path / "hang").touch()
     site.send({"n": 2})
 

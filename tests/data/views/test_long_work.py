@@ -9,7 +9,7 @@ from support.views import TODAY, Site
 
 from zbroker import Admin, InvalidRequest
 from zbroker.data.archive import log_reader
-from zbroker.data.views import archived, calendar, view, worker
+from zbroker.data.views import archived, calendar, watchdog
 from zbroker.errors import TransactionAborted
 from zbroker.testing.nodes import PORTS_A_NODE, free_ports, running_node, wait_for
 
@@ -18,13 +18,16 @@ RECORDS = 30
 
 @pytest.fixture
 def on_progress(monkeypatch):
-    """The functions that all views call for a sign of life."""
+    """The functions that are called whenever a worker's watchdog gets a sign of life."""
     functions = []
+    note_progress = watchdog.Watchdog.on_progress
 
-    def new_view(name, definition, feeds, new_producer, messages, *_args, **_options):
-        return view.View(name, definition, feeds, new_producer, messages, lambda: [one() for one in functions])
+    def call_functions(self):
+        note_progress(self)
+        for function in functions:
+            function()
 
-    monkeypatch.setattr(worker, "View", new_view)
+    monkeypatch.setattr(watchdog.Watchdog, "on_progress", call_functions)
     return functions
 
 

@@ -2,20 +2,25 @@
 
 from __future__ import annotations
 
-STUCK_S = 150
-"""Longer than a run of the SQL, and than a wait for a transaction."""
+STUCK_S = 140
+"""Longer than a run of the SQL, and than a wait for a transaction. A request's timeout is added to it."""
 
 
 class Watchdog:
-    """Counts the seconds without progress in ticks, so that a process which was suspended does not blame itself."""
+    """Counts the seconds without progress in ticks, so that a process which was suspended does not blame itself.
 
-    def __init__(self) -> None:
+    Args:
+        timeout: for how long one request may wait for the cluster.
+    """
+
+    def __init__(self, timeout: float) -> None:
+        self.limit_s = STUCK_S + timeout
         self._still_s = 0
 
     @property
     def is_stuck(self) -> bool:
         """Whether the worker has made no progress for too long."""
-        return self._still_s > STUCK_S
+        return self._still_s > self.limit_s
 
     def on_progress(self) -> None:
         """Notes a step of the worker's thread, or a part of a long copy or write."""

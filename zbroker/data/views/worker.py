@@ -113,7 +113,7 @@ class Worker:
         explain: Callable[[Exception], str] = str,
     ) -> None:
         self.troubles: dict[str, Trouble] = {}
-        self.watchdog = Watchdog()
+        self.watchdog = Watchdog(settings.timeout)
         self._definitions = definitions
         self._settings = settings
         self._messages = messages
