@@ -183,6 +183,25 @@ def test_a_reader_is_behind_only_if_it_has_not_finished_what_waited_a_while_ago(
     assert marks(**facts, earlier_ends={("id of a deleted topic", 0): END}) == {}
 
 
+@pytest.mark.parametrize(("lag", "marked"), [(60, {}), (62, {"view": "behind"})])
+def test_a_view_is_excused_only_for_its_pause(lag, marked):
+    view = group("view", "t", lag=lag, note=encode_note(Definition("from t", every=60_000), 1, 0))
+    ends = {"earlier_ends": {("id-t", 0): END - 10}, "ends_before_pauses": {60: {("id-t", 0): END - 60}}}
+    assert marks(topics=topics("t"), groups=[view], **ends) == marked
+
+
+@pytest.mark.parametrize("pause", [1, 60, 3600])
+def test_a_few_looks_reach_back_over_a_pause(pause):
+    history = EndHistory()
+    for second in range(10_000):
+        history.add({("t", 0): second}, second)
+        earlier = history.earlier(second, pause).get(("t", 0))
+        assert (
+            earlier is None if second < BEHIND_S + pause else 0 <= second - earlier - BEHIND_S - pause < 5 + pause / 2
+        )
+        assert len(history._looks) <= 40
+
+
 def test_old_offsets_and_old_counts_mark_nothing():
     moved = group("moved", "old", "new")
     old, new = moved.offsets

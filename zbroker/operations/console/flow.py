@@ -103,6 +103,7 @@ class Facts(msgspec.Struct, frozen=True):
 
     Attributes:
         earlier_ends: where the partitions ended at least `BEHIND_S` ago. Empty until that is known.
+        ends_before_pauses: by the seconds of a view's pause, where they ended that much earlier still.
         is_whole: whether the key may see everything, and all nodes and coordinators have answered. Only then is it a
             fact that something is missing.
     """
@@ -114,6 +115,7 @@ class Facts(msgspec.Struct, frozen=True):
     queues: Sequence[QueueDescription] = ()
     findings: Sequence[Finding] = ()
     earlier_ends: Ends = {}
+    ends_before_pauses: Mapping[float, Ends] = {}
     is_whole: bool = False
 
 
@@ -125,6 +127,7 @@ class Flow:
         self.arrows: dict[tuple[str, str], Arrow] = {}
         self._topics = {topic.name: topic for topic in facts.topics if not is_bookkeeping(topic.name)}
         self._earlier_ends = facts.earlier_ends
+        self._ends_before_pauses = facts.ends_before_pauses
         self._is_whole = facts.is_whole
         self._running: set[str] = set()
         """The ids of the parts that have a connected writer."""
@@ -220,14 +223,16 @@ class Flow:
 
     def _mark_if_behind(self, group: GroupDescription) -> None:
         part = self.parts.get(f"group:{group.name}")
-        if part is None or _waits_on_purpose(group):
+        if part is None or _is_archive(group):
             return
+        pause = pause_of(group)
+        earlier_ends = self._ends_before_pauses.get(pause, {}) if pause else self._earlier_ends
         inputs = self._inputs(group)
         # A group keeps its offsets in a topic that its members no longer read.
         for one in [one for one in inputs if one.member] or inputs:
             if one.lag is None or one.high_watermark is None:
                 continue
-            earlier_end = self._earlier_ends.get((self._topics[one.topic].id, one.partition)) or 0
+            earlier_end = earlier_ends.get((self._topics[one.topic].id, one.partition)) or 0
             # Kafka's clients commit behind their last record, and so stay before a transaction's marker.
             if one.high_watermark - one.lag + 1 < min(earlier_end, one.high_watermark):
                 part.set_mark("behind", BEHIND)
@@ -366,10 +371,14 @@ def _name_of(writer: Writer) -> str:
     return writer.address if writer.user in (ANONYMOUS.name, ADMIN.name) else writer.user
 
 
-def _waits_on_purpose(group: GroupDescription) -> bool:
-    """Returns whether a group is an archive, which commits only when it writes a file, or a view with `--every`."""
-    is_archive = any(member.client.startswith(ARCHIVE_PREFIX) for member in group.members)
-    return is_archive or summarize_notes(one.note for one in group.offsets).definition.every > 0
+def pause_of(group: GroupDescription) -> float:
+    """Returns the seconds of a view's `--every`, and 0 for any other group."""
+    return summarize_notes(one.note for one in group.offsets).definition.every / 1000
+
+
+def _is_archive(group: GroupDescription) -> bool:
+    """Returns whether a group is an archive, which commits only when it writes a file."""
+    return any(member.client.startswith(ARCHIVE_PREFIX) for member in group.members)
 
 
 def _is_view(group: GroupDescription) -> bool:

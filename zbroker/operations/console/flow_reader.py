@@ -18,7 +18,7 @@ from zbroker.client.records import APP_NOTES
 from zbroker.errors import ZBrokerError
 from zbroker.operations.console.apps import AppReader, UnreadableApp
 from zbroker.operations.console.client import ConsoleClient
-from zbroker.operations.console.flow import AppFacts, Facts, Flow, PipelineFacts
+from zbroker.operations.console.flow import AppFacts, Facts, Flow, PipelineFacts, pause_of
 from zbroker.operations.console.folding import fold
 from zbroker.operations.console.progress import EndHistory, WriterMeter
 from zbroker.operations.console.views import ClusterView
@@ -91,7 +91,10 @@ class FlowReader:
         if not with_readers:
             return
         # Old lags must not be held against newer ends.
-        self._facts = replace(self._facts, groups=found.groups, earlier_ends=self._ends.earlier(now))
+        before_pauses = {pause: self._ends.earlier(now, pause) for pause in map(pause_of, found.groups) if pause}
+        self._facts = replace(
+            self._facts, groups=found.groups, earlier_ends=self._ends.earlier(now), ends_before_pauses=before_pauses
+        )
         self._groups_missing = found.groups_missing
         self._app_names = app_names(found.topics)  # with the groups, or a new app would seem to have no worker
         if self._details is not None and self._details.done():

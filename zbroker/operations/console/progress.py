@@ -26,17 +26,27 @@ class EndHistory:
 
     def __init__(self) -> None:
         self._looks: deque[tuple[float, Ends]] = deque()
+        self._longest_pause = 0.0
 
     def add(self, ends: Ends, now: float) -> None:
         """Takes a look, and forgets the looks that `earlier` no longer needs."""
         if not self._looks or now >= self._looks[-1][0] + ENDS_INTERVAL_S:
             self._looks.append((now, ends))
-        while len(self._looks) > 1 and self._looks[1][0] <= now - BEHIND_S:
+        while len(self._looks) > 1 and self._looks[1][0] <= now - BEHIND_S - self._longest_pause:
             self._looks.popleft()
+        # Older looks may lie further apart, so that a pause of days needs only some dozens of them.
+        for at in reversed(range(1, len(self._looks) - 1)):
+            before, after = self._looks[at - 1][0], self._looks[at + 1][0]
+            if after - before <= (now - BEHIND_S - after) / 2:
+                del self._looks[at]
 
-    def earlier(self, now: float) -> Ends:
-        """Returns the newest ends that are at least `BEHIND_S` old, or no ends."""
-        return next((ends for then, ends in reversed(self._looks) if then <= now - BEHIND_S), {})
+    def earlier(self, now: float, pause: float = 0.0) -> Ends:
+        """Returns the newest ends that are at least `BEHIND_S` plus a pause old, or no ends.
+
+        From this call on, the history reaches back that far.
+        """
+        self._longest_pause = max(self._longest_pause, pause)
+        return next((ends for then, ends in reversed(self._looks) if then <= now - BEHIND_S - pause), {})
 
 
 class Writes(NamedTuple):
