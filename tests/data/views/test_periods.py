@@ -219,6 +219,20 @@ def test_a_record_in_a_margin_deletes_no_row_of_a_topic_that_was_created_again(s
     assert totals(site) == [1, 5]
 
 
+def test_a_record_in_a_margin_counts_in_its_row_after_the_topic_was_created_again(site):
+    site.create()
+    send_days(site, -3, -2, n=5)
+    running = site.start(SHIFTED, each="day", margin=6 * HOUR)
+    running.settle()
+    site.admin.delete_topic(site.t)
+    site.create()
+    with site.afresh() as other:
+        other.send({"n": 1}, at=TODAY - DAY + HOUR)
+    running.settle()
+    assert (totals(site), site.rows()[1:]) == ([5, 1], site.query(SHIFTED))
+    assert "only its present records count" in running.said
+
+
 def test_a_value_that_python_cannot_read_is_a_difference(site):
     site.create()
     send_days(site, -2, -1)

@@ -139,6 +139,7 @@ class Writer:
         with explaining_errors():
             output = self.take_over(rows, period.since)
         # Without records of its own, a period's old rows may be all that is left of a deleted topic.
+        # A row that the present records give is written all the same, or those records would silently not count.
         kept_below = 0 if self._periods.schedule.has_records(period) else self.progress.final_rows.first_offset
         with self._writing():
             output.write(rows, period, self._periods.final_before(), kept_below)
