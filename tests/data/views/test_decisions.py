@@ -243,7 +243,11 @@ def test_the_default_key(cache, sql):
     [
         ("sum(a) over (order by Day)", True, True),
         ("1 + count(*) over by_time", False, True),
-        ("max(a) over (partition by b order by _timestamp)", False, True),
+        ("max(a) over (partition by _key order by _timestamp)", False, True),
+        ("max(a) over (partition by Plug order by day)", False, True),
+        ("sum(a) over (partition by _key order by _timestamp)", True, False),
+        ("sum(a) over (partition by _key, day order by _timestamp)", False, False),
+        ("sum(a) over (partition by order_id order by _timestamp)", False, False),
         ("sum(a) over (order by day rows between current row and unbounded following)", False, True),
         ("sum(a) over (partition by batch order by _timestamp)", True, False),
         ("sum(a) over (partition by day order by _timestamp)", False, False),
@@ -254,7 +258,7 @@ def test_the_default_key(cache, sql):
     ],
 )
 def test_what_is_a_running_total(cache, column, has_margin, is_refused):
-    rows = "select *, strftime(_timestamp, '%Y-%m-%d') as label from t"
+    rows = "select *, _key as plug, strftime(_timestamp, '%Y-%m-%d') as label from t"
     sql = f"select _timestamp::date as day, {column} from ({rows}) window by_time as (order by _timestamp)"
     select = syntax_tree(cache.connection, sql)["statements"][0]["node"]
     assert bool(find_running_total(select, ["day"], has_margin=has_margin)) == is_refused

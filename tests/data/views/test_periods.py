@@ -194,6 +194,16 @@ def test_a_running_total_is_refused_on_its_first_day(site):
     assert site.v not in [topic.name for topic in site.admin.topics()]
 
 
+def test_a_running_total_for_each_order_is_accepted_until_an_order_spans_two_days(site):
+    sql = "select _timestamp, o, sum(n) over (partition by o order by _timestamp) as total from T"
+    site.create()
+    site.send({"o": 1, "n": 1}, at=TODAY - 2 * DAY)
+    site.refresh(sql, each="day")
+    assert site.rows() == site.query(sql)
+    site.send({"o": 1, "n": 2}, at=TODAY - DAY)
+    assert "a row depends on records outside its period" in site.refresh(sql, each="day")
+
+
 @pytest.mark.parametrize("later_days", [(), (-3, -2, -1)])
 def test_a_period_without_records_gets_the_row_of_its_margin(site, later_days):
     site.create()

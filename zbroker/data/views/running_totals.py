@@ -16,10 +16,11 @@ def find_running_total(select: Node, times: Collection[str], *, has_margin: bool
         times: the result's columns with a date or a time.
     """
     names = {"_timestamp", *(name.casefold() for name in times)}
-    derived = _derived_names(select, names)
+    keys = _names_of_key(select)
     for window in filter(_is_unbounded, nodes_in(select.get("select_list", []))):
-        may_end_in_margin = has_margin and window["partitions"]  # as the total of a batch may
-        if _reads(window["orders"], names) and not _reads(window["partitions"], derived) and not may_end_in_margin:
+        # Any other partition, such as an order or a batch, may end within its period or its margin.
+        goes_on = all(column_of(node) in keys and not has_margin for node in window["partitions"])
+        if goes_on and _reads(window["orders"], names):
             return (
                 f"{function_of(window).removesuffix('_star')}(…) over (order by …) would begin again in each period; "
                 "compute it in a second view over this view's rows, or if that is meant, add the period to its "
@@ -35,11 +36,11 @@ def _is_unbounded(node: Node) -> bool:
     return bool(node["start"] == "UNBOUNDED_PRECEDING" or node["end"] == "UNBOUNDED_FOLLOWING")
 
 
-def _derived_names(select: Node, times: set[str]) -> set[str]:
-    """Returns some names, with the aliases of all expressions that are computed from them, such as a day as text."""
-    names = set(times)
-    aliased = [(node["alias"].casefold(), node) for node in nodes_in(select) if node.get("class") and node.get("alias")]
-    while found := {alias for alias, node in aliased if alias not in names and _reads(node, names)}:
+def _names_of_key(select: Node) -> set[str]:
+    """Returns `_key` and its aliases."""
+    names = {"_key"}
+    aliased = [(node["alias"].casefold(), column_of(node)) for node in nodes_in(select) if node.get("alias")]
+    while found := {alias for alias, column in aliased if alias not in names and column in names}:
         names |= found
     return names
 
