@@ -296,7 +296,8 @@ class Worker:
         if self._cache_failure is not None or (job.is_over and self._settings.until_end):
             return math.inf
         for other in map(self._jobs.__getitem__, job.upstream):
-            has_failed = other.error is not None and not self._settings.until_end
+            # After a failure of the cache, the upstream view is merely copying its input again.
+            has_failed = not (other.error is None or isinstance(other.error, CacheFailed) or self._settings.until_end)
             if other is not job and not (other.has_caught_up or other.is_over or has_failed or other.view.written):
                 return math.inf  # the upstream view's topic may not exist yet
             if other is not job and self._settings.until_end and not other.is_over:
