@@ -3,32 +3,42 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import signal
 import subprocess
 import sys
+import time
 from pathlib import Path
 
+import duckdb
 import pytest
 from released.releases import TWELFTH, Release
 from services.plant_files import set_services
 from support.command_line import CommandLine
 from support.patience import PATIENCE
-from support.views import Site, rows_of
+from support.views import Running, Site, rows_of
 
 from zbroker import Admin, InvalidRequest, Producer
 from zbroker.client.admin.operations import ask
-from zbroker.data.views import cache, feed, watchdog
+from zbroker.data.views import cache, feed, feeds, progress, schedule, view
 from zbroker.data.views.definition import newest_note
+from zbroker.data.views.worker import Settings
 from zbroker.protocol import messages
 from zbroker.shared.security.keys import cluster_key
 from zbroker.testing.nodes import NodeProcess, wait_for
 
 COUNT = "select count(*) as n from T"
-HANGS = """
+SUM = "select sum(n) as n from T"
+
+
+def hangs(limit_s):
+    """Returns code that makes a worker hang once the file `hang` exists, and notice that after some seconds."""
+    return f"""
 import os, threading
-from zbroker.data.views import view, watchdog
-watchdog.STUCK_S = 2
+from unittest import mock
+from zbroker.data.views import view, watchdog, worker
+mock.patch.object(watchdog, "STUCK_S", {limit_s} - worker.Settings().timeout).start()
 refresh = view.View.refresh
 view.View.refresh = lambda self: threading.Event().wait() if os.path.exists("hang") else refresh(self)
 """
@@ -89,6 +99,58 @@ def test_ctrl_c_is_a_wanted_stop_and_a_closed_terminal_is_not(site, start, numbe
     assert (process.wait(PATIENCE), noted(site), "warning" in said()) == (0, state, False)
 
 
+def stop(running):
+    """Ends a worker as Ctrl-C does."""
+    running.worker.stop()
+    running.worker.run()
+    running.worker.retire()
+    running.worker.close()
+
+
+@pytest.mark.parametrize("was_stopped", [True, False])
+def test_a_worker_that_waits_for_records_counts_as_running_until_it_is_stopped(site, was_stopped):
+    first = site.start(SUM)
+    first.settle()
+    if was_stopped:
+        stop(first)
+    site.admin.delete_records(site.t, 0, 1)
+    waiting = site.start(SUM)
+    waiting.settle()
+    assert ("waiting for the first records" in waiting.said, noted(site)) == (True, "running")
+    stop(waiting)
+    assert noted(site) == "stopped"
+
+
+@pytest.mark.parametrize("sql", [SUM, "select sum(typo) from T"])
+def test_a_waiting_worker_leaves_a_running_worker_its_view(site, monkeypatch, sql):
+    monkeypatch.setattr(progress, "COMMIT_S", 0)
+    monkeypatch.setattr(view, "LOOK_S", 0)
+    first = site.start(SUM)
+    first.settle()
+    site.admin.delete_records(site.t, 0, 1)
+    first.until(lambda: site.rows() == [{"n": None}])
+    waiting = site.start(sql)
+    waiting.settle()
+    stop(waiting)
+    assert sql == SUM or noted(site) == "running"
+    first.until(lambda: noted(site) == "running")
+    site.send({"n": 2})
+    first.until(lambda: site.rows() == [{"n": 2}])
+
+
+@pytest.mark.parametrize(("before", "after"), [("none", ""), ("stopped", ""), ("running", "running")])
+def test_a_single_run_leaves_only_a_view_that_was_running_to_be_missed(site, before, after):
+    if before != "none":
+        running = site.start(COUNT)
+        running.settle()
+        if before == "stopped":
+            stop(running)
+    for _ in range(2):
+        site.refresh(COUNT)
+        assert noted(site) == after
+    assert site.start_all({site.v: site.definition(COUNT)}, until_end=True).worker.served == []
+
+
 def test_a_failing_view_can_be_stopped_and_pages_learn_of_it(site, start):
     process, _ = start(site.v, sql="select max(if(n > 1, error('too high'), n)) as n from T")
     site.send({"n": 2})
@@ -99,25 +161,38 @@ def test_a_failing_view_can_be_stopped_and_pages_learn_of_it(site, start):
 
 
 def test_a_hung_service_stops_its_signs_of_life_and_its_end_is_no_wanted_stop(site, start, tmp_path):
-    code = f"{HANGS}\nfrom zbroker.cli import view_process\nview_process.STOP_S = 0\nview_process.TICK_S = 0.3"
-    process, said = start(site.v, code=code.replace("STUCK_S = 2", "STUCK_S = 20"), ZBROKER_SERVICE_REPORTS="1")
+    code = f"{hangs(20)}\nfrom zbroker.cli import view_process\nview_process.STOP_S = 0\nview_process.TICK_S = 0.3"
+    process, said = start(site.v, code=code, ZBROKER_SERVICE_REPORTS="1")
     wait_until(lambda: "zbroker-alive" in said())
     (tmp_path / "hang").touch()
     site.send({"n": 2})
     wait_until(lambda: "the worker hangs" in said())
+    assert "no progress for 20 s" in said()
     process.terminate()
     process.wait(PATIENCE)
     assert ("zbroker-alive" in said().rpartition("the worker hangs")[2], noted(site)) == (False, "running")
 
 
+@pytest.mark.parametrize(("timeout", "limit_s"), [(Settings().timeout, 150), (600, 740)])
+def test_a_request_that_waits_for_its_whole_timeout_is_no_hang(site, timeout, limit_s):
+    running = Running({site.v: site.definition(COUNT)}, Settings(site.servers, timeout=timeout))
+    site.callback(running.worker.close)
+    watchdog = running.worker.watchdog
+    for _ in range(limit_s):
+        watchdog.on_second()
+    assert not watchdog.is_stuck
+    watchdog.on_second()
+    assert watchdog.is_stuck
+
+
 def test_a_first_copy_may_outlast_the_limit(site, monkeypatch):
     """Each piece of the copy takes a second of the watchdog's time, and all of them are read in one turn."""
-    monkeypatch.setattr(watchdog, "STUCK_S", 2)
     monkeypatch.setattr(feed, "SLICE_S", PATIENCE)
     for _ in range(8):
         site.send({"text": os.urandom(300_000).hex()})
     monkeypatch.setattr(feed, "FETCH_BYTES", 1)
     running = site.start(COUNT)
+    monkeypatch.setattr(running.worker.watchdog, "limit_s", 2)
     stuck = []
     copy_piece = feed.Feed._copy_piece
 
@@ -128,7 +203,7 @@ def test_a_first_copy_may_outlast_the_limit(site, monkeypatch):
 
     monkeypatch.setattr(feed.Feed, "_copy_piece", copy_slowly)
     running.worker.step()
-    assert (len(stuck) > watchdog.STUCK_S, any(stuck), site.rows()) == (True, False, [{"n": 9}])
+    assert (len(stuck) > 2, any(stuck), site.rows()) == (True, False, [{"n": 9}])
 
 
 def test_sql_that_is_stopped_for_its_time_is_an_error_and_no_ctrl_c(site, monkeypatch):
@@ -168,6 +243,56 @@ def test_the_views_go_on_when_a_full_disk_has_room_again(site, start, state_fold
     assert (process.poll(), said().count("No space left"), "should not happen" in said()) == (None, 1, False)
 
 
+@pytest.mark.parametrize(
+    ("error", "ending"),
+    [
+        (duckdb.OutOfMemoryException("Out of Memory Error: could not allocate block"), "more with --memory"),
+        (duckdb.FatalException("Failed to create checkpoint: failed to pin block"), "more with --memory"),
+        (duckdb.IOException("IO Error: Disk quota exceeded"), "another folder in ZBROKER_STATE_DIR"),
+        (duckdb.InternalException("INTERNAL Error: odd"), "in DuckDB: INTERNAL Error: odd"),
+    ],
+)
+def test_failing_upkeep_is_one_alarm_with_its_own_advice_and_growing_pauses(site, monkeypatch, error, ending):
+    monkeypatch.setattr(schedule, "RETRY_MIN_S", 0.1)
+    monkeypatch.setattr(schedule, "RETRY_FACTOR", 0)
+    running = site.start(COUNT)
+    running.settle()
+    failed_at = []
+
+    def fail(_cache):
+        failed_at.append(time.monotonic())
+        raise error
+
+    def has_failed_thrice():
+        assert running.worker.troubles[site.v].cause.endswith(ending)
+        return len(failed_at) == 3
+
+    with monkeypatch.context() as patch:
+        patch.setattr(cache.Cache, "checkpoint", fail)
+        with monkeypatch.context() as once:
+            once.setattr(feeds, "CHECKPOINT_S", 0)
+            running.trouble(site.v)
+        running.until(has_failed_thrice)
+    assert failed_at[2] - failed_at[1] >= 0.2
+    site.send({"n": 2})
+    running.until(lambda: not running.worker.troubles)
+    assert site.rows() == [{"n": 2}]
+
+
+def test_a_disk_without_room_for_a_new_folder_does_not_end_the_worker(site, monkeypatch):
+    def fail(*_args, **_options):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    running = site.start(COUNT)
+    running.settle()
+    running.worker._on_cache_failure(running.worker._cache.failure(duckdb.IOException("full")))
+    with monkeypatch.context() as patch:
+        patch.setattr(cache.tempfile, "mkdtemp", fail)
+        running.until(lambda: "(No space left on device)" in running.worker.troubles[site.v].cause)
+    assert running.worker.errors[site.v].needed == cache.CHECKPOINT_BYTES
+    running.until(lambda: not running.worker.troubles)
+
+
 def test_a_views_commits_are_not_logged_as_changes_but_a_reset_is(tmp_path):
     cluster_key(tmp_path / "cluster.key").write()
     node = NodeProcess(tmp_path, key=tmp_path / "cluster.key", topics={"fsync": "never"})
@@ -196,7 +321,7 @@ def test_only_dead_and_hung_workers_are_missed(site, start, tmp_path, tmp_path_f
     replaced = run("older", "--every", "1s")
     run("older", **release.variables)  # it has to understand the newer note
     run("killed").kill()
-    run("hung", code=HANGS.replace("STUCK_S = 2", "STUCK_S = 8"))
+    run("hung", code=hangs(8))
     (tmp_path / "hang").touch()
     site.send({"n": 2})
 

@@ -194,6 +194,16 @@ def test_a_running_total_is_refused_on_its_first_day(site):
     assert site.v not in [topic.name for topic in site.admin.topics()]
 
 
+def test_a_running_total_for_each_order_is_accepted_until_an_order_spans_two_days(site):
+    sql = "select _timestamp, o, sum(n) over (partition by o order by _timestamp) as total from T"
+    site.create()
+    site.send({"o": 1, "n": 1}, at=TODAY - 2 * DAY)
+    site.refresh(sql, each="day")
+    assert site.rows() == site.query(sql)
+    site.send({"o": 1, "n": 2}, at=TODAY - DAY)
+    assert "a row depends on records outside its period" in site.refresh(sql, each="day")
+
+
 @pytest.mark.parametrize("later_days", [(), (-3, -2, -1)])
 def test_a_period_without_records_gets_the_row_of_its_margin(site, later_days):
     site.create()
@@ -217,6 +227,20 @@ def test_a_record_in_a_margin_deletes_no_row_of_a_topic_that_was_created_again(s
         other.send({"n": 5}, at=TODAY - DAY)
     running.settle()
     assert totals(site) == [1, 5]
+
+
+def test_a_record_in_a_margin_counts_in_its_row_after_the_topic_was_created_again(site):
+    site.create()
+    send_days(site, -3, -2, n=5)
+    running = site.start(SHIFTED, each="day", margin=6 * HOUR)
+    running.settle()
+    site.admin.delete_topic(site.t)
+    site.create()
+    with site.afresh() as other:
+        other.send({"n": 1}, at=TODAY - DAY + HOUR)
+    running.settle()
+    assert (totals(site), site.rows()[1:]) == ([5, 1], site.query(SHIFTED))
+    assert "only its present records count" in running.said
 
 
 def test_a_value_that_python_cannot_read_is_a_difference(site):
