@@ -116,7 +116,8 @@ def test_one_odd_first_value_does_not_fix_a_fields_type(site):
     assert site.rows() == [{"values": 2, "top": 10}]
     site.send({"n": "n/a"})
     running.settle()
-    assert running.said.count("of another type") == 1
+    assert running.said.count("is null in place of") == 1
+    assert running.said.count("are left out of the field 'n'") == 1
 
 
 def test_a_schema_corrects_the_types_of_a_running_view(site):

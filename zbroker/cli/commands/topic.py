@@ -51,7 +51,6 @@ from zbroker.client.reachability import down_nodes
 from zbroker.data.archive.locations import check_location
 from zbroker.errors import InvalidRequest, InvalidSetting, UnknownTopic
 from zbroker.formats.times import Start
-from zbroker.protocol.view_notes import is_view_note
 
 if TYPE_CHECKING:
     from zbroker.client.admin.admin import Admin
@@ -448,6 +447,8 @@ def delete(admin: Admin, name: str, if_exists: bool, yes: bool) -> None:
 
 def _warn_of_unarchived(admin: Admin, name: str) -> None:
     """Warns about the lag of archiving bridges, and of groups without members, which may be stopped bridges."""
+    from zbroker.protocol.view_notes import is_view_note  # it loads msgspec, which would slow down `--help`
+
     overview = admin.overview(groups=True)
     if all(one.name != name for one in overview.topics):
         return
