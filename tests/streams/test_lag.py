@@ -9,12 +9,14 @@ from click.testing import CliRunner
 
 from zbroker import InvalidRequest, Producer
 from zbroker.cli.root import cli
+from zbroker.client.consumer.offset_committer import OffsetCommitter
 from zbroker.client.records import APP_NOTE
 from zbroker.protocol.messages import GroupOffset
 from zbroker.shared.lag import BY_HAND_NOTE
 from zbroker.streams import App, count, tumbling
 from zbroker.streams.worker import lag_reporter
 from zbroker.streams.worker.host import ClusterHost
+from zbroker.streams.worker.membership import Membership
 from zbroker.testing.nodes import wait_for
 
 TWO_READERS = """
@@ -119,6 +121,28 @@ def test_the_slowest_reader_of_a_partition_counts_on_whichever_worker_it_runs(de
     workers[0].send_signal(signal.SIGINT)
     assert workers[0].wait(60) == 0
     assert notes(deployment) == {APP_NOTE}
+
+
+def test_a_worker_that_pauses_its_commit_logs_late_commits_no_offset_in_them(deployment, monkeypatch):
+    on_assigned, submit = Membership._on_assigned, OffsetCommitter.submit
+    committed = []
+
+    def pause_late(self, tasks):
+        wait_for(lambda: all(self._consumer.position(*task) is not None for task in tasks), 60)
+        on_assigned(self, tasks)
+
+    def note(self, commit):
+        committed.extend(commit.positions)
+        submit(self, commit)
+
+    monkeypatch.setattr(Membership, "_on_assigned", pause_late)
+    monkeypatch.setattr(OffsetCommitter, "submit", note)
+    deployment.create("in", "out")
+    deployment.send(range(3))
+    app = App("app")
+    app.stream("in").to("out")
+    app.run(until_end=True)
+    assert (committed, offsets(deployment)) == ([], {"in": 3})
 
 
 def test_a_topic_that_the_program_no_longer_reads_has_no_lag(deployment):

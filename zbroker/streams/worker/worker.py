@@ -155,8 +155,9 @@ class Worker:
     def run(self) -> None:
         """Runs tasks until `stop` is called or the input has ended. Raises the error of a task that has failed."""
         host, manager, settings = self._host, self._manager, self._settings
+        # The member reads nothing. It would commit any other start, which would count as a lag in the commit logs.
         open_consumer = partial(
-            Consumer, settings.servers, *self._logs, group=self._app, auto_commit=False,
+            Consumer, settings.servers, *self._logs, group=self._app, auto_commit=False, start="earliest",
             session_timeout=settings.session_timeout, client_id=host.name, key=settings.key,
         )  # fmt: skip
 
