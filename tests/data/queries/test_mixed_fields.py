@@ -105,6 +105,11 @@ def test_two_fields_of_one_record_lose_no_value(topics):
     assert (ask(sql), ask.notes) == ([(4, 2)], "")
 
 
+def test_garbage_does_not_decide_between_numbers_and_booleans(ask):
+    assert ask("select sum(V) from t", [True, True, True, True, 9, 0.5, "n/a", ""])[0] == [(9.5,)]
+    assert ask("select sum(V) from t", [True, True, False, 9])[0] == [(2,)]
+
+
 def test_booleans_stay_booleans_beside_ones_and_zeros(ask):
     assert ask("select count(*) from t where V", [True, True, True, 0, 1])[0] == [(3,)]
 

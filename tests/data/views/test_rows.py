@@ -105,6 +105,35 @@ def test_a_first_fraction_is_not_rounded_and_changes_no_other_row(site):
     assert [record.key for record in site.records()] == [b"74", b"74.5"]
 
 
+@pytest.mark.parametrize(
+    ("first", "fraction"),
+    [(["n/a", "n/a", 74], 2.5), (["n/a", "n/a", 74], "2.5"), ([74, 0, 0, "n/a"], "2.5"), ([True, True, 74, 0], 2.5)],
+)
+def test_a_first_fraction_in_a_mixed_field_is_not_rounded(site, first, fraction):
+    site.create(retention="forever")
+    site.send(*({"n": value} for value in first))
+    running = site.start("select sum(n) as total, max(n) as top from T")
+    running.settle()
+    site.send({"n": fraction})
+    running.settle()
+    assert site.rows() == [{"total": 76.5, "top": 74}]
+
+
+@pytest.mark.parametrize("others", [(), ("n/a", "n/a", "n/a")])
+def test_a_fraction_is_not_rounded_after_all_earlier_fractions_have_expired(site, others):
+    site.create(retention="forever")
+    site.send({"n": 0.5}, *({"n": value} for value in others), {"n": 1})
+    running = site.start("select min(n) as low, max(n) as top from T")
+    running.settle()
+    site.admin.delete_records(site.t, 0, 1)
+    running.until(lambda: site.rows() == [{"low": 1, "top": 1}])
+    site.send({"n": 2, "new_field": 1})  # the types are chosen again
+    running.settle()
+    site.send({"n": 2.5})
+    running.settle()
+    assert site.rows() == [{"low": 1, "top": 2.5}]
+
+
 def test_one_odd_first_value_does_not_fix_a_fields_type(site):
     site.create(retention="forever")
     sql = "select count(n) as values, max(n) as top from T"

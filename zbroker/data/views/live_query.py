@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
 
 import duckdb
 
 from zbroker.base.log_limits import LogLimiter
 from zbroker.client.periods import ALWAYS, LATEST, Period
-from zbroker.data.archive.columns import RAW_COLUMNS
+from zbroker.data.archive.columns import RAW_COLUMNS, Column
 from zbroker.data.queries import parts_column
 from zbroker.data.queries.catalog import Catalog
 from zbroker.data.queries.column_types.binding import Binder
 from zbroker.data.queries.column_types.field_types import Choice
+from zbroker.data.queries.column_types.fields import Field
 from zbroker.data.queries.column_types.other_values import OtherValues
 from zbroker.data.queries.column_types.pitfalls import WrongResult
 from zbroker.data.queries.column_types.typed_rows import Input
@@ -41,6 +42,8 @@ from zbroker.data.views.other_values import OtherValueSenders
 from zbroker.data.views.topic_copy import TopicCopy
 from zbroker.errors import InvalidRequest
 from zbroker.formats.times import now_ms
+
+_WholeColumn = tuple[TopicCopy, Column, Field | None]
 
 _LIMITS = "_timestamp >= getvariable('zbroker since') and _timestamp < getvariable('zbroker until')"
 _TIME_MAX = 10**15
@@ -85,6 +88,9 @@ class LiveQuery:
         self._catalog = Catalog(self.connection)
         self._limits: dict[str, int] = {}
         self._shape: object = None
+        self._whole: list[_WholeColumn] = []
+        """The columns that the bound query takes as integers only because they had no fractions at that time."""
+        self._fractions: list[int] = []
         self._result: duckdb.DuckDBPyRelation | None = None
         with explaining_errors():
             set_named_zone(self.connection, time_zone or "local", self._note)
@@ -174,7 +180,8 @@ class LiveQuery:
         """
         copies = {name: feed.copy for name, (feed, _) in self.inputs.items() if feed.copy is not None}
         shape = ([copy.shape for copy in copies.values()], sorted(limited))
-        if self._result is None or shape != self._shape or afresh or not self.nodes:  # a PIVOT's columns are data
+        is_outdated = shape != self._shape or self._count_fractions() != self._fractions
+        if self._result is None or is_outdated or afresh or not self.nodes:  # a PIVOT's columns are data
             self._result = None
             self.limit(period)
             try:
@@ -185,6 +192,7 @@ class LiveQuery:
                     raise InputIsEmpty(f"waiting for the first records of {', '.join(empty)}") from error
                 raise
             self._shape = shape
+            self._fractions = self._count_fractions()
         for name in limited:
             self._note_far_ahead(name, copies[name], period.until)
         return self._result
@@ -211,6 +219,7 @@ class LiveQuery:
             with explaining_columns(tables, self._catalog, self.nodes, expressions):
                 result = binder.bind(self._sql, self.nodes, None)
             self.choice = binder.choice
+            self._whole = list(_whole_columns(copies, binder))
             if has_notes:
                 scopes = {name: Scope(self.nodes, name, expressions, is_fetched_now=True) for name in copies}
                 self._other_values = [(one, scopes[one.topic]) for one in binder.other_values]
@@ -219,6 +228,9 @@ class LiveQuery:
                 for note in (*notes, *binder.notes_on_other_values(scopes)):
                     self._note(note)
         return result
+
+    def _count_fractions(self) -> list[int]:
+        return [copy.count_fractions(column, retyped) for copy, column, retyped in self._whole]
 
     def _rows(self, name: str, copy: TopicCopy, is_limited: bool) -> str:
         layout = copy.table.layout
@@ -242,3 +254,12 @@ class LiveQuery:
     def _note(self, note: str) -> None:
         if self._told.admits(re.sub(r"[\d,]+ (\w+?)s?\b", r"\1", note)):  # a count may have grown
             self._on_note(note)
+
+
+def _whole_columns(copies: dict[str, TopicCopy], binder: Binder) -> Iterator[_WholeColumn]:
+    retyped = {(field.topic, field.column.name): field for field in binder.choice if not field.path}
+    for topic, copy in copies.items():
+        stored = {column.name: column.type for column in copy.table.layout.columns}
+        for column in binder.views[topic].layout.columns:
+            if column.type == "integer" != stored.get(column.name):
+                yield copy, column, retyped.get((topic, column.name))

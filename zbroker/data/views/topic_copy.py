@@ -13,8 +13,9 @@ import pyarrow.compute as pc
 
 from zbroker.client.periods import ALWAYS, EARLIEST, Period
 from zbroker.client.records import Record
-from zbroker.data.archive.columns import Layout, declared_types
+from zbroker.data.archive.columns import Column, Layout, declared_types
 from zbroker.data.archive.conversion import Converter
+from zbroker.data.queries.column_types.fields import Field
 from zbroker.data.queries.column_types.survey import Survey
 from zbroker.data.queries.left_out import LeftOut, sum_up
 from zbroker.data.queries.replaced_rows import find_replaced
@@ -76,8 +77,8 @@ class TopicCopy:
         self.survey = Survey(self._connection, f"from {self._name}")
         self._raw = raw
         self._columns: set[str] = set()
-        self._inexact: set[str] = set()
-        """The numeric columns with a value that no signed integer can hold."""
+        self._inexact: Counter[str] = Counter()
+        """By numeric column, how many pieces have had a value that no signed integer can hold."""
         self._spans: list[Span] = []
         self._connection.execute(f"create table {self._name} ({_IS_SHOWN} boolean, {_IS_DELETED} boolean)")
         self._add_columns()
@@ -97,6 +98,16 @@ class TopicCopy:
     @property
     def _has_versions(self) -> bool:
         return self.table.is_newest_only or self.table.has_rows
+
+    def count_fractions(self, column: Column, retyped: Field | None) -> int:
+        """Returns a number that grows whenever a column, or another spelling of its field, gets fractions.
+
+        Args:
+            retyped: the column's field, if a query also takes numbers from its texts and from `_misfits`.
+        """
+        spellings = [one for one in self.table.layout.columns if one.field.casefold() == column.field.casefold()]
+        count = sum(self._inexact[one.name] for one in spellings)
+        return count if retyped is None else count + self.survey.census(retyped).fractions
 
     def rows(self, *, with_deleted: bool = False) -> str:
         """Returns the query for the rows that a query of the topic sees, and perhaps the kept deleted records."""
@@ -209,8 +220,6 @@ class TopicCopy:
 
     def _note_inexact(self, part: pa.Table) -> None:
         for name, values in zip(part.column_names, part.columns, strict=True):
-            if name in self._inexact:
-                continue
             if values.type == pa.float64():
                 fits = pc.and_(pc.equal(values, pc.trunc(values)), pc.less_equal(pc.abs(values), float(EXACT_IN_FLOAT)))
             elif values.type == pa.uint64():
@@ -218,7 +227,7 @@ class TopicCopy:
             else:
                 continue
             if pc.all(fits).as_py() is False:
-                self._inexact.add(name)
+                self._inexact[name] += 1
 
     def _mark_newest_of_keys(self) -> None:
         """Compacts the keys that have new records. A key's last record in each partition stays."""

@@ -47,18 +47,28 @@ class Census:
     """The different values of a field. Records do not count, so a flood of "n/a" is a single value.
 
     Attributes:
-        has_fractions: whether some number is no 64-bit integer.
+        fractions: grows whenever numbers come that are no 64-bit integers.
     """
 
     def __init__(self) -> None:
-        self.has_fractions = False
+        self.fractions = 0
         self._values: defaultdict[CountedKind, set[str]] = defaultdict(set)
         self._keys: defaultdict[CountedKind, set[str]] = defaultdict(set)
 
     @property
+    def has_fractions(self) -> bool:
+        """Whether some number is no 64-bit integer."""
+        return self.fractions > 0
+
+    @property
+    def has_more_than_states(self) -> bool:
+        """Whether the numbers, without 0 and 1, are at least as many as the booleans. Garbage counts for neither."""
+        return 0 < len(self._values["number"] - {"0", "1"}) >= len(self._values["other"] & {"true", "false"})
+
+    @property
     def summary(self) -> object:
         """Changes whenever a query might get other types."""
-        return self.is_mostly("number"), self.is_mostly("list"), self.has_fractions
+        return self.is_mostly("number"), self.is_mostly("list"), self.has_fractions, self.has_more_than_states
 
     def add(self, kind: CountedKind, values: Iterable[str], keys: Iterable[str]) -> None:
         """Adds values of one kind as text, and the keys that have sent them."""
@@ -110,6 +120,8 @@ def _for_calculation(uses: Collection[Use], usual: Wanted, census: Callable[[], 
     if "meets word" in uses and (usual == "text" or "picks" not in uses):
         yield "text"  # the query sorts the garbage out itself, and a number cannot be compared with it
     may_read_json = usual == "json" and "calculates" in uses
+    if usual == "boolean":
+        yield "numbers" if census().has_more_than_states else "boolean"
     if usual == "numbers" or (not may_read_json and census().is_mostly("number")):
         yield "numbers"
     if usual == "text" and "calculates" not in uses and "converts" not in uses:

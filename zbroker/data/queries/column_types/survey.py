@@ -128,7 +128,7 @@ class _CensusQuestion:
         """)
         for counted, values, keys, has_fractions in found.fetchall():
             self.census.add(counted, values, keys)
-            self.census.has_fractions |= bool(has_fractions)
+            self.census.fractions += bool(has_fractions)
 
 
 class _SpellingsQuestion:
