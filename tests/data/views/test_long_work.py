@@ -51,8 +51,7 @@ def test_each_piece_of_long_work_is_a_sign_of_life(site, archive, on_progress, m
                 yield from ([record] for record in piece) if is_cut[self._topic.name] else [piece]
 
         monkeypatch.setattr(log_reader.LogReader, "pieces", single_records)
-    if work == "fetch ahead":
-        monkeypatch.setattr("zbroker.data.views.feed.SLICE_S", -1)
+    monkeypatch.setattr("zbroker.data.views.feed.SLICE_S", -1 if work == "fetch ahead" else PATIENCE)
     monkeypatch.setattr(archived, "ROWS_AT_ONCE", 1)
     signs = []
     on_progress.append(lambda: signs.append(None))

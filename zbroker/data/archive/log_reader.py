@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+import time
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 
@@ -76,15 +78,19 @@ class LogReader:
         self._on_damage = on_damage
         self._epoch = -1
 
-    def pieces(self, end: int, size_max: float = float("inf")) -> Iterator[list[Record]]:
+    def pieces(self, end: int, size_max: float = math.inf, deadline: float = math.inf) -> Iterator[list[Record]]:
         """Yields the records before an offset, or up to an open transaction, or until `size` has reached a limit.
+
+        Args:
+            deadline: the monotonic time after which no further fetch follows, since `size` does not count the batches
+                that are passed over.
 
         Raises:
             OffsetOutOfRange, Diverged, TopicChanged: the log has changed since the offset was chosen.
         """
         piece: list[Record] = []
         piece_bytes = 0
-        for records, size in self._batches(end, size_max):
+        for records, size in self._batches(end, size_max, deadline):
             piece += records
             piece_bytes += size
             if len(piece) >= PIECE_RECORDS or piece_bytes >= PIECE_BYTES:
@@ -95,7 +101,7 @@ class LogReader:
         if piece:
             yield piece
 
-    def _batches(self, end: int, size_max: float) -> Iterator[tuple[list[Record], int]]:
+    def _batches(self, end: int, size_max: float, deadline: float) -> Iterator[tuple[list[Record], int]]:
         """Yields each batch's records, and its uncompressed size."""
         while self.offset < end and self.size < size_max:
             first = self.offset
@@ -112,7 +118,7 @@ class LogReader:
                 self.offset = unreadable.stop
                 self.damage_end = unreadable.stop
                 self._on_damage(unreadable)
-            if self.offset == first:
+            if self.offset == first or time.monotonic() > deadline:
                 return
 
     def _fetch(self, end: int, size: int) -> Iterator[tuple[list[Record], int]]:

@@ -4,7 +4,8 @@
 |---|---|
 | `definition` | a view's SQL and options, and the note that stores them in the cluster; pure |
 | `rules`, `schedule`, `default_key` | what is refused; which periods are due, and the pace; a row's key; all pure |
-| `cache`, `topic_copy`, `archived` | the disposable database, a topic's table in it, and an archive's records |
+| `cache`, `topic_copy` | the disposable database, and a topic's table in it |
+| `backfill`, `archived` | extend a copy backwards: from the log, and from an archive |
 | `feed`, `feeds` | keeps one copy up to date; all copies of a process, and the wait for new records |
 | `live_query`, `calendar` | a query over the copies; its hours, days, weeks and months |
 | `periods`, `late_records` | what a view sees, and which periods are due or final; the records that it never counts |

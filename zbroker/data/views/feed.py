@@ -2,11 +2,14 @@
 
 Each partition is copied in its order, a slice at a time, so that no backlog holds the worker up. While a backlog lasts,
 the records of the urgent period are fetched ahead of their turn, and replaced when their turn comes.
+
+When a query needs an earlier time than the copy has, a backfill adds the missing period, after the new records.
 """
 
 from __future__ import annotations
 
 import time
+from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
@@ -22,7 +25,8 @@ from zbroker.data.archive.coverage import Gap
 from zbroker.data.archive.gaps import describe_gaps
 from zbroker.data.archive.log_reader import FETCH_BYTES, LogReader
 from zbroker.data.queries.topic_table import learn_newest_fields
-from zbroker.data.views.archived import copy_archived
+from zbroker.data.views.archived import ArchiveBackfill, ArchiveChanged
+from zbroker.data.views.backfill import LogBackfill
 from zbroker.data.views.cache import Cache
 from zbroker.data.views.calendar import STEP_MS
 from zbroker.data.views.topic_copy import Span, TopicCopy
@@ -124,7 +128,10 @@ class Feed:
         self._readers: list[Reader] = []
         self._partitions: dict[int, _Partition] = {}
         self._copied = Need()
-        """What the copy was made for. Its `urgent` is the period that was fetched ahead."""
+        """What the copy was made or extended for. Its `urgent` is the period that was fetched ahead."""
+        self._backfill: LogBackfill | ArchiveBackfill | None = None
+        self._has_newest = False
+        """Whether the last `read` has reached the ends of all partitions."""
         self._topic_id = topic.topic_id
         self._origin: object = None
         self._is_first_load = True
@@ -146,6 +153,30 @@ class Feed:
         """By partition, the offset behind the last record that the copy has removed or has never had."""
         return {number: partition.missing_end for number, partition in self._partitions.items()}
 
+    @property
+    def lacks_older(self) -> bool:
+        """Whether a query needs an earlier time than the copy has."""
+        return self._backfill is not None and bool(self._readers) and self._need().since < self._backfill.since
+
+    def covers(self, since: int) -> bool:
+        """Returns whether the copy has every record from a time on that existed at the last `read`."""
+        if self._backfill is None or not self._has_newest:
+            return False
+        return self._backfill.since <= (EARLIEST if self._needs_all_times else since)
+
+    def progress(self) -> tuple[int, int]:
+        """Returns how many offsets are copied, and how many the queries need, as of the last `read`."""
+        backfill = self._backfill
+        if backfill is None or not self._partitions:
+            return 0, 0
+        if isinstance(backfill, ArchiveBackfill):
+            copied, total = backfill.progress(self.positions)
+        else:
+            offsets = {number: range(one.start, one.log.offset) for number, one in self._partitions.items()}
+            copied, total = backfill.progress(self._need().since, offsets)
+        backlog = sum(max(0, one.end - one.log.offset) for one in self._partitions.values())
+        return copied, total + backlog
+
     def add_reader(self) -> Reader:
         """Returns a new reader, for which all records count as changed."""
         reader = Reader()
@@ -164,11 +195,12 @@ class Feed:
     def read(self) -> None:
         """Copies new records. If `complete` is less than `ALWAYS` afterwards, there are more."""
         self.complete = NEVER
+        self._has_newest = False
         try:
             self._read()
         except OffsetOutOfRange:
             pass  # the next look at the log's ends shows why
-        except (_CopyIsWrong, Diverged):
+        except (_CopyIsWrong, ArchiveChanged, Diverged):
             self._discard()
         except ZBrokerError as error:
             if isinstance(error, TopicChanged):
@@ -187,16 +219,22 @@ class Feed:
     def trim(self) -> None:
         """Removes the records that are too old for all queries."""
         since = self._need().since
-        if self.copy is not None and since > self._copied.since:
+        if self.copy is not None and self._backfill is not None and since > self._copied.since:
             self._copied = self._copied._replace(since=since)
+            self._backfill.trim(since, self.positions)
             self.copy.remove_older(since)
+
+    @property
+    def _needs_all_times(self) -> bool:
+        """Whether a record of any time may replace a row."""
+        return self._has_removable_rows or self.topic.settings["cleanup"] != "delete"
 
     def _need(self) -> Need:
         needs = [reader.need for reader in self._readers]
         raw = any(need.raw for need in needs)
         kept = _spanning([need.kept for need in needs if need.kept])
-        if self._has_removable_rows or self.topic.settings["cleanup"] != "delete":
-            return Need(raw=raw, kept=kept)  # a record of any time may replace a row
+        if self._needs_all_times:
+            return Need(raw=raw, kept=kept)
         urgent = _spanning([need.urgent for need in needs if need.urgent])
         return Need(min(need.since for need in needs), urgent, raw, kept)
 
@@ -215,37 +253,79 @@ class Feed:
         if topic.topic_id != self._topic_id:
             self._topic_id = topic.topic_id
             self._note(self.describe_replacement())
-        if origin != self._origin or need.since < self._copied.since or need.raw > self._copied.raw:
+        if origin != self._origin or need.raw > self._copied.raw:
             self._discard()
         copy = self.copy or self._begin(need)
         self._origin = origin
+        if need.since < self._copied.since:
+            # What the topic has deleted of the earlier period cannot be added.
+            self.copy_floor = max(self.copy_floor, min(self.floor, self._copied.since))
+            self._copied = self._copied._replace(since=need.since)
         copy.table.partitions = len(topic.partitions)
         for (_, number), ends in list_ends(self._client, [topic]).items():
             if isinstance(ends, ZBrokerError):
                 raise ends
-            self._follow_ends(number, ends)
+            if number not in self._partitions:
+                self._add_partition(number, ends, need)
+            self._follow_ends(number, ends, need.since)
+            self._reach_back(number, ends, need.since)
             self._remove_deleted(copy, number, need.kept)
-        is_complete = self._copy_slice(copy)
-        was_first_load = self._is_first_load
-        if is_complete and was_first_load:
-            self._end_first_load(copy)
-        if not is_complete and need.urgent:
+        self._copy_records(copy, need)
+
+    def _copy_records(self, copy: TopicCopy, need: Need) -> None:
+        """Copies a slice, the new records first, and finds out what is complete afterwards."""
+        assert self._backfill is not None
+        backfill = self._backfill
+        deadline = time.monotonic() + SLICE_S
+        has_newest = self._copy_slice(copy)
+        if has_newest:
+            self._extend(backfill, need, deadline)
+        elif need.urgent:
             self._fetch_ahead(copy, need.urgent)
+        was_first_load = self._is_first_load
+        if has_newest and was_first_load and backfill.since < LATEST:
+            self._end_first_load(copy, backfill.since)
         spans = copy.settle()
         for reader in self._readers:
             reader.add(spans)
         self._has_removable_rows = copy.table.has_removable_rows
-        is_mistyped = is_complete and self._has_wrong_type(copy) and not was_first_load
-        if is_mistyped or self._need().since < self._copied.since:
+        need = self._need()  # which removable rows have just widened
+        is_complete = has_newest and backfill.since <= need.since
+        if is_complete and self._has_wrong_type(copy) and not was_first_load:
             raise _CopyIsWrong
-        self.complete = ALWAYS if is_complete else self._need().urgent or NEVER
+        self._has_newest = has_newest and not self._is_first_load
+        if is_complete:
+            self.complete = ALWAYS
+        elif need.urgent and backfill.since <= max(need.urgent.since, need.since):
+            self.complete = need.urgent
+
+    def _goals(self, need: Need) -> list[int]:
+        """Returns the times to which the copy is extended, the latest first, so that short periods do not wait."""
+        if self._needs_all_times:
+            return [EARLIEST]
+        times = {reader.need.since for reader in self._readers}
+        if need.urgent:
+            times.add(max(need.urgent.since, need.since))
+        return sorted(times, reverse=True)
+
+    def _extend(self, backfill: LogBackfill | ArchiveBackfill, need: Need, deadline: float) -> None:
+        for since in self._goals(need):
+            if since >= backfill.since:
+                continue
+            if isinstance(backfill, ArchiveBackfill):
+                backfill.extend(since, deadline, self.positions)
+            else:
+                backfill.extend(since, deadline)
+            if since < backfill.since or time.monotonic() > deadline:
+                return
 
     def _begin(self, need: Need) -> TopicCopy:
         self._copied = need._replace(urgent=None)
         if not self.archive:
             self.copy = TopicCopy(self._cache, self.topic, raw=need.raw)
+            self._backfill = LogBackfill(self.copy, self._find_first, self._open_log, self._report_progress)
             return self.copy
-        self.copy, ends, self.floor = copy_archived(
+        self._backfill = archived = ArchiveBackfill(
             self._cache,
             self._client,
             self.topic,
@@ -255,20 +335,23 @@ class Feed:
             note=self._note,
             on_progress=self._report_progress,
         )
-        self.copy_floor = self.floor
-        for number, (end, generation) in ends.items():
+        self.copy = archived.copy
+        self.floor = self.copy_floor = archived.complete_from
+        for number, (end, generation) in archived.ends.items():
             self._partitions[number] = _Partition(self._open_log(number, end), 0, end, generation)
         return self.copy
 
     def _discard(self) -> None:
-        copy = self.copy
-        self.copy = None
+        copy, backfill = self.copy, self._backfill
+        self.copy = self._backfill = None
         self.floor = self.copy_floor = EARLIEST
         self._partitions = {}
         self._is_first_load = True
         for reader in self._readers:
             reader.spans.clear()
             reader.is_reset = True
+        if isinstance(backfill, ArchiveBackfill):
+            backfill.close()
         if copy is not None:
             copy.drop()
 
@@ -279,26 +362,55 @@ class Feed:
 
         return LogReader(self._client, self.topic, number, offset, note_damage, period=period)
 
-    def _follow_ends(self, number: int, ends: messages.ListOffsetsReply) -> None:
+    def _find_first(self, number: int, since: int) -> int:
+        """Returns the offset before which all of a partition's records are older than a time."""
+        return PartitionHistory(self._client, self.topic, number).first_newer(since - 1) if since > 0 else 0
+
+    def _add_partition(self, number: int, ends: messages.ListOffsetsReply, need: Need) -> None:
+        """Chooses the offset from which a partition is copied in its order."""
+        since = self._copied.since
+        start = min(max(self._find_first(number, since), ends.log_start_offset), ends.high_watermark)
+        self._raise_floor(number, ends, is_copied=False)
+        log = self._open_log(number, start)
+        if isinstance(self._backfill, LogBackfill):
+            # A backfill passes over the old records behind a record from a clock that was ahead. But a query that
+            # keeps a period also counts such records, as late ones.
+            if since > EARLIEST and need.kept is None and start < ends.high_watermark:
+                log = self._open_log(number, ends.high_watermark - 1)
+                deque(log.pieces(ends.high_watermark), maxlen=0)  # with this record's epoch, it notices a truncation
+            self._backfill.add_partition(number, range(ends.log_start_offset, start), since, log.offset)
+        self._partitions[number] = _Partition(log, start, log.offset, missing_end=start)
+
+    def _follow_ends(self, number: int, ends: messages.ListOffsetsReply, since: int) -> None:
         """Takes note of where a partition's log starts and ends now."""
         start = ends.log_start_offset
-        if number not in self._partitions:
-            since = self._copied.since
-            first = PartitionHistory(self._client, self.topic, number).first_newer(since - 1) if since > 0 else 0
-            first = min(max(first, start), ends.high_watermark)
-            self._raise_floor(number, ends, is_copied=False)
-            self._partitions[number] = _Partition(self._open_log(number, first), first, first, missing_end=first)
         partition = self._partitions[number]
         if ends.offset < partition.log.offset or (self.archive and start > partition.log.offset):
             raise _CopyIsWrong
         partition.end = ends.high_watermark
-        if start > partition.start and not self.archive:
-            is_copied = start <= partition.log.offset
+        if not isinstance(self._backfill, LogBackfill):
+            return
+        if start > partition.start:
+            lacking = self._backfill.lacking(number, since)
+            is_copied = start <= (lacking[0].start if lacking else partition.log.offset)
             self._raise_floor(number, ends, is_copied=is_copied)
             partition.start = start
             if not is_copied:
-                partition.log = self._open_log(number, start)
                 partition.missing_end = start
+            if start > partition.log.offset:
+                partition.log = self._open_log(number, start)
+        self._backfill.forget_before(number, start)
+
+    def _reach_back(self, number: int, ends: messages.ListOffsetsReply, since: int) -> None:
+        """Moves a partition's start back to the first record that the backfill may add."""
+        if not isinstance(self._backfill, LogBackfill):
+            return
+        partition = self._partitions[number]
+        self._backfill.skip_older(number, since)
+        lacking = self._backfill.lacking(number, since)
+        if lacking and lacking[0].start < partition.start:
+            partition.start = partition.missing_end = lacking[0].start
+            self._raise_floor(number, ends, is_copied=False)  # deletions before the old start have not counted
 
     def _remove_deleted(self, copy: TopicCopy, number: int, kept: Period | None) -> None:
         """Removes the records that the topic has deleted, unless a query keeps them."""
@@ -374,8 +486,8 @@ class Feed:
                 copy.remove_offsets(number, partition.generation, range(partition.log.offset, partition.ahead))
             partition.ahead = 0
 
-    def _end_first_load(self, copy: TopicCopy) -> None:
-        if self._copied.since > EARLIEST and not self.archive:
+    def _end_first_load(self, copy: TopicCopy, since: int) -> None:
+        if since > EARLIEST and not self.archive:
             histories = [PartitionHistory(self._client, self.topic, number) for number in self._partitions]
             learn_newest_fields(self._client, histories, copy.converter)
         self._is_first_load = False

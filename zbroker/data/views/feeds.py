@@ -73,7 +73,8 @@ class Feeds:
 
     def due_at(self, feeds: Iterable[Feed]) -> float:
         """Returns when any of some feeds should be read next."""
-        return min((self._read_at.get(feed, -math.inf) + LOOK_S for feed in feeds), default=math.inf)
+        times = (-math.inf if feed.lacks_older else self._read_at.get(feed, -math.inf) + LOOK_S for feed in feeds)
+        return min(times, default=math.inf)
 
     def expect_news(self, topic: str) -> None:
         """Has a topic read at the next chance."""

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from zbroker.client.periods import ALWAYS, EARLIEST, Period
+from zbroker.client.periods import ALWAYS, EARLIEST, LATEST, Period
 from zbroker.client.records import Record
 from zbroker.data.archive.columns import Column, Layout, declared_types
 from zbroker.data.archive.conversion import Converter
@@ -138,6 +138,10 @@ class TopicCopy:
     def remove_offsets(self, partition: int, generation: int, offsets: range) -> None:
         """Removes some of a partition's records."""
         self._change(f"delete from {self._name}", _of_offsets(partition, generation, offsets))
+
+    def remove_period(self, period: Period) -> None:
+        """Removes the records of a period."""
+        self._change(f"delete from {self._name}", _in_period(period))
 
     def remove_deleted(self, partition: int, generation: int, start: int, kept: Period) -> int:
         """Removes the records below a partition's start, but only marks those of a period.
@@ -279,7 +283,9 @@ def _of_offsets(partition: int, generation: int, offsets: range) -> str:
 
 
 def _in_period(period: Period) -> str:
-    return f"_timestamp >= {time_literal(period.since)} and _timestamp < {time_literal(period.until)}"
+    since = "true" if period.since == EARLIEST else f"_timestamp >= {time_literal(period.since)}"
+    until = "true" if period.until == LATEST else f"_timestamp < {time_literal(period.until)}"
+    return f"{since} and {until}"
 
 
 def _spans_of(times: pa.ChunkedArray) -> Iterable[Span]:
