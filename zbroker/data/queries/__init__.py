@@ -4,6 +4,7 @@
 |---|---|
 | `query`, `session` | a query's steps, from its text to its result and its notes |
 | `statement`, `expressions`, `scope`, `joins` | what the SQL names, and which records it asks for |
+| `instants`, `needed_columns` | whether a time depends on the zone; whether a period has the query's columns |
 | `topic_table`, `live_files` | a topic's files and live records as one table |
 | `outdated_files` | archived records, decoded again with the topic's present schema |
 | `views`, `checked_files` | how DuckDB reads those files |

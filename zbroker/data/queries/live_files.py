@@ -15,10 +15,12 @@ class LiveFiles:
 
     Attributes:
         paths: the files so far.
+        filled: the columns that have a value.
     """
 
     def __init__(self, folder: Path) -> None:
         self.paths: list[str] = []
+        self.filled: set[str] = set()
         self._folder = folder
         self._writer: pq.ParquetWriter | None = None
 
@@ -32,6 +34,7 @@ class LiveFiles:
                 self.paths[-1], schema, compression="lz4", use_dictionary=False, write_statistics=["_timestamp"]
             )
         self._writer.write_table(with_schema(table, schema))
+        self.filled.update(name for name in table.column_names if table[name].null_count < len(table))
 
     def close(self) -> None:
         """Finishes the last file."""

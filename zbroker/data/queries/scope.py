@@ -11,11 +11,14 @@ from typing import Any, NamedTuple
 
 from zbroker.client.periods import ALWAYS, EARLIEST, LATEST, Period
 from zbroker.data.queries.expressions import CLOCK_NAMES, Expressions, column_of, function_of, reads_clock
+from zbroker.data.queries.instants import is_instant
 from zbroker.data.queries.joins import is_filtered, table_of, without_other_branches
 from zbroker.data.queries.statement import Node, nodes_in
 
 MARGIN_MS = 2 * 86_400_000
 """Around the period whose files are read. A local time may occur twice, and a result may be fetched in another zone."""
+_REPEATED_MS = 2 * 3_600_000
+"""No zone sets its clocks back by more."""
 
 _PLACES = frozenset(("_timestamp", "_key", "_partition"))
 _TIME_TYPES = ("date", "timestamp", "timestamptz")
@@ -46,6 +49,7 @@ class Scope:
 
     def __init__(self, nodes: Sequence[Node], topic: str, expressions: Expressions, *, is_fetched_now: bool) -> None:
         self._expressions = expressions
+        self._is_fetched_now = is_fetched_now
         self._clock_names = CLOCK_NAMES - _aliases(nodes)
         self.conditions = _own_conditions(nodes, topic, self._clock_names)
         self.period = ALWAYS
@@ -62,6 +66,21 @@ class Scope:
             clauses = [node[part] for node in related for part in ("where_clause", "condition") if node.get(part)]
             operands = _operands(clauses, "CONJUNCTION_AND", "CONJUNCTION_OR")
             self.partner_periods = [limit for limit, _ in self._limits(operands)]
+
+    def find_log_period(self) -> Period:
+        """Returns the timestamps that are read from the log. Unlike a file, each further record there costs time."""
+        period = self.file_period
+        for condition in self.conditions:
+            is_local = any(column_of(node.get("child") or {}) == "_timestamp" for node in nodes_in(condition))
+            margin = _REPEATED_MS if is_local else 1  # a limit may lie between two milliseconds
+            for limit, bound in self._limits([condition]):
+                if not self._is_fetched_now and (is_local or not is_instant(bound, self._expressions)):
+                    continue  # the result may be fetched in another zone
+                if limit.until == LATEST:
+                    period &= Period(limit.since - margin, LATEST)
+                elif not reads_clock(bound):  # the clock goes on while the log is read
+                    period &= Period(EARLIEST, limit.until + margin)
+        return period
 
     def excludes(self, partition: int) -> bool:
         """Returns whether the query is known to select no row of a partition."""

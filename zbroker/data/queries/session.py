@@ -7,7 +7,8 @@ import re
 import shutil
 import tempfile
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -29,12 +30,14 @@ from zbroker.data.queries.expressions import CLOCK_NAMES, Expressions
 from zbroker.data.queries.joins import join_notes, names_of_others
 from zbroker.data.queries.left_out import AHEAD_MAX_MS, describe_far_ahead
 from zbroker.data.queries.names import check_syntax, explaining_columns, explaining_topics, listed, topics_by_path
+from zbroker.data.queries.needed_columns import needs_other_records
 from zbroker.data.queries.pasted import without_semicolon
 from zbroker.data.queries.replaced_rows import has_repeated_updates, newest_files_have
 from zbroker.data.queries.scope import Rows, Scope
 from zbroker.data.queries.sql_errors import first_line, message_of
 from zbroker.data.queries.statement import (
     Node,
+    TablePath,
     may_use,
     syntax_nodes,
     uses_positions,
@@ -64,6 +67,8 @@ _SHOW_TABLES = re.compile(r"\s*show\s+(all\s+)?tables\s*;?\s*", re.IGNORECASE)
 _NAMES_TIMESTAMP = re.compile(r"\b_timestamp\b", re.IGNORECASE)
 _ARCHIVE_ERROR = re.compile(r"\bArchiveError: (.*?; (?:restore or remove it|run the query again))", re.DOTALL)
 """DuckDB passes on only the text of an error in `CheckedFiles`."""
+
+_Bound = tuple[Binder, duckdb.DuckDBPyRelation]
 
 
 class QuerySession:
@@ -137,16 +142,9 @@ class QuerySession:
             self._scopes = {
                 name: Scope(self._nodes, name, expressions, is_fetched_now=is_fetched_now) for name in names
             }
-            loaders = [self._loader(topic, client, live) for topic in names]
-            self._tables = dict(zip(names, load_tables(client, loaders), strict=True))
-            inputs = {name: Input(self._tables[name], self._select(name, sql), self._period_of(name)) for name in names}
-            binder = Binder(self._catalog, expressions, {path: topic for path, topic in paths.items() if topic}, inputs)
-            unknown = [path for path, topic in paths.items() if topic is None]
-            with (
-                explaining_topics(unknown, topics),
-                explaining_columns(self._tables, self._catalog, self._nodes, expressions),
-            ):
-                result = binder.bind(sql, self._nodes, parameters)
+            loaders = {topic: self._loader(topic, client, live) for topic in names}
+            bind = partial(self._bind, sql, parameters, paths, topics, expressions)
+            binder, result = self._load_and_bind(client, loaders, bind)
             self._views = binder.views
             self._binder = binder
             for note in dict.fromkeys([*binder.notes, *self._catalog.notes(sql, parameters, self._scopes)]):
@@ -176,6 +174,46 @@ class QuerySession:
         """Frees everything now. Otherwise that happens when the result is no longer used."""
         self.connection.close()
         self._remove_folder()
+
+    def _load_and_bind(
+        self, client: BatchClient, loaders: Mapping[str, TableLoader], bind: Callable[[], _Bound]
+    ) -> _Bound:
+        """Reads only the periods that `where` sets, unless the query turns out to need other records' columns."""
+        for topic, loader in loaders.items():
+            if not needs_other_records(self._nodes, topic):
+                loader.limit(self._scopes[topic].find_log_period())
+        while True:
+            self._tables = dict(zip(loaders, load_tables(client, list(loaders.values())), strict=True))
+            limited = [topic for topic, loader in loaders.items() if loader.is_limited]
+            lacking = list(filter(self._lacks_columns, limited))
+            if not lacking:
+                try:
+                    return bind()
+                except InvalidRequest:  # other records may have the field inside an object, or another kind of value
+                    if not limited:
+                        raise
+            for topic in lacking or limited:
+                loaders[topic].limit(ALWAYS)
+
+    def _lacks_columns(self, topic: str) -> bool:
+        # A period may have no window's result for the very reason that `_report_window_ends` looks for.
+        may_miss_results = self._tables[topic].unfilled >= {"start", "end"}
+        return may_miss_results or needs_other_records(self._nodes, topic, self._tables)
+
+    def _bind(
+        self,
+        sql: str,
+        parameters: Any,
+        paths: Mapping[TablePath, str | None],
+        topics: list[str],
+        expressions: Expressions,
+    ) -> _Bound:
+        tables = self._tables
+        inputs = {name: Input(table, self._select(name, sql), self._period_of(name)) for name, table in tables.items()}
+        binder = Binder(self._catalog, expressions, {path: topic for path, topic in paths.items() if topic}, inputs)
+        unknown = [path for path, topic in paths.items() if topic is None]
+        with explaining_topics(unknown, topics), explaining_columns(tables, self._catalog, self._nodes, expressions):
+            return binder, binder.bind(sql, self._nodes, parameters)
 
     def _note(self, note: str) -> None:
         self._notes.append(note)
@@ -229,7 +267,8 @@ class QuerySession:
 
     def _without_far_ahead(self, topic: str, rows: str) -> str:
         until = now_ms() + AHEAD_MAX_MS
-        if note := describe_far_ahead(self.connection, topic, self._scopes[topic].narrowed(rows), until):
+        note = describe_far_ahead(self.connection, topic, self._scopes[topic].narrowed(rows), until)
+        if note and note not in self._notes:  # a query may be bound twice
             self._note(note)
         return of_period(rows, Period(until=until))
 

@@ -18,10 +18,11 @@ import msgspec
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.log_ends import Ends, take_ends
 from zbroker.client.admin.partition_history import PartitionHistory, find_topic
-from zbroker.client.periods import ALWAYS, Period
+from zbroker.client.periods import ALWAYS, LATEST, Period
 from zbroker.client.records import Record, TopicPartition
 from zbroker.data.archive.columns import Column, ColumnType, Layout, declared_types
 from zbroker.data.archive.continuation import generations_before, generations_of, is_newer_than_archive
+from zbroker.data.archive.conversion import SAMPLE_RECORDS as TYPED_RECORDS
 from zbroker.data.archive.conversion import Converter
 from zbroker.data.archive.coverage import Gap, cover, lost_by_topic
 from zbroker.data.archive.deleted_topics import find_deleted_files
@@ -95,6 +96,7 @@ class TopicTable:
         has_updates: whether the temporary files have an update from `.to()`.
         foreign_format: the format that their values seem to have, if readers do not take it apart.
         null_fields: the fields that were null in those values, and so may have no column.
+        unfilled: the columns that have values only in records which the query does not see.
         declared: the types in the topic's present schema.
         retyped: those of the declared types that differ from their columns' types.
         corrections: the type to which each declared field with misfits is converted.
@@ -122,6 +124,7 @@ class TopicTable:
     has_updates: bool = False
     foreign_format: ForeignFormat | None = None
     null_fields: set[str] = field(default_factory=set)
+    unfilled: set[str] = field(default_factory=set)
     declared: dict[str, ColumnType] = field(default_factory=dict)
     retyped: dict[str, ColumnType] = field(default_factory=dict)
     corrections: dict[str, ColumnType] = field(default_factory=dict)
@@ -163,6 +166,14 @@ def learn_newest_fields(client: BatchClient, histories: list[PartitionHistory], 
         reader = LogReader(client, history.topic, history.partition, first, lambda _damaged: None)
         for records in reader.pieces(history.end, PIECE_BYTES):
             deque(converter.tables(records, 0), maxlen=0)
+
+
+def _learn_oldest_fields(client: BatchClient, history: PartitionHistory, period: Period, converter: Converter) -> None:
+    """Gives the fields of a period's first records columns, with the types that a read of the whole period chooses."""
+    first = history.first_newer(period.since - 1) if period.since > 0 else history.start
+    reader = LogReader(client, history.topic, history.partition, first, lambda _damaged: None, period=period)
+    for records in reader.pieces(min(history.end, first + TYPED_RECORDS), PIECE_BYTES):
+        deque(converter.tables(records, 0), maxlen=0)
 
 
 class _ListingIsOld(Exception):
@@ -225,6 +236,18 @@ class TableLoader:
         self._partitions: dict[int, list[DataFile]] = {}
         self._notes: list[str] = []
 
+    @property
+    def is_limited(self) -> bool:
+        """Whether a `limit` leaves records of the selection unread."""
+        period = self._selection.period
+        return self._read_selection.period & period != period
+
+    def limit(self, period: Period) -> None:
+        """Has the log read only for a period, unless a record of another time may replace a row of that period."""
+        period &= self._selection.period
+        since = period.since if period.since > 0 else self._selection.since
+        self._read_selection = Selection(since, None if period.until == LATEST else period.until)
+
     def prepare(self) -> messages.Topic | None:
         """Lists the files. Returns the topic, if the cluster answers for it."""
         self._topic = None
@@ -233,6 +256,8 @@ class TableLoader:
             self._topic = None if self._client is None else find_topic(self._client, self._name)
         except ZBrokerError as error:
             self._fall_back(error)
+        if self.is_limited and (self._topic is None or self._topic.settings["cleanup"] != "delete"):
+            self.limit(ALWAYS)
         if self._archive is not None:
             self._partitions = self._archive.partitions()
             check_archive(self._archive.store)  # a share that was lost just now looks like an archive without files
@@ -432,6 +457,10 @@ class TableLoader:
         ranges = [(log, offsets, generation) for log in logs for offsets, generation in log.reads]
         table.notes += [note for log in logs for note in log.notes]
         declared = declared_types(topic.schema)
+        archived = {column.name for column in table.layout.columns}
+        learner = Converter(table.layout, table.add_columns, declared, raw=False, schema=topic.schema)
+        if self.is_limited:
+            self._learn_first_types(histories, learner)
         converter = Converter(table.layout, table.add_columns, declared, raw=True, schema=topic.schema)
         self._decode_outdated(table.outdated, converter, declared)
         total = sum(len(offsets) for _, offsets, _ in ranges)
@@ -454,18 +483,27 @@ class TableLoader:
         table.foreign_format = converter.foreign_format
         table.null_fields = converter.null_fields
         with_misfits = set(converter.misfits)
-        if self._selection.since is not None or self._selection.until is not None:
-            learner = Converter(table.layout, table.add_columns, declared, raw=False, schema=topic.schema)
+        if self._selection.since is not None or self._selection.until is not None or self.is_limited:
             assert self._client is not None
             learn_newest_fields(self._client, histories, learner)
             with_misfits.update(learner.misfits)
             table.null_fields |= learner.null_fields
             table.is_table |= learner.is_table
+        if self.is_limited:
+            table.misfits |= learner.misfits  # a mixed field stays mixed
+            table.unfilled = {column.name for column in table.layout.columns} - archived - live.filled
         table.correct_types(
             lambda column, is_changed: (
                 column.name in with_misfits or (is_changed and self._has_archived_misfits(column.name))
             )
         )
+
+    def _learn_first_types(self, histories: list[PartitionHistory], learner: Converter) -> None:
+        """Keeps the types from depending on the limit, as far as the first records show."""
+        assert self._client is not None
+        for history in histories:
+            if not learner.layout.columns:
+                _learn_oldest_fields(self._client, history, self._selection.period, learner)
 
     def _decode_outdated(self, outdated: OutdatedFiles, converter: Converter, declared: Collection[str]) -> None:
         for done, file in enumerate(outdated.decodable):

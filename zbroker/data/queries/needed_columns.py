@@ -1,0 +1,80 @@
+"""Decides whether the records of a query's period have all columns that the query needs. Pure.
+
+A topic's columns come from the records that are read. A needless "yes" costs only time, so that is the answer for every
+name that is not understood here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+
+from zbroker.data.archive.columns import ARRIVAL, FIRST_COLUMNS, LAST_COLUMNS, RAW_COLUMNS
+from zbroker.data.queries.column_types.corrections import NUMBER
+from zbroker.data.queries.expressions import CLOCK_NAMES, column_of, table_names
+from zbroker.data.queries.joins import names_of_others
+from zbroker.data.queries.statement import Node, nodes_in, uses_positions
+from zbroker.data.queries.topic_table import TopicTable
+from zbroker.formats.record_json import VALUE
+
+_BUILT_IN = frozenset((*FIRST_COLUMNS, *LAST_COLUMNS, *RAW_COLUMNS, *CLOCK_NAMES, ARRIVAL, "_frames"))
+
+
+def needs_other_records(nodes: Sequence[Node], topic: str, tables: Mapping[str, TopicTable] | None = None) -> bool:
+    """Returns whether a query may need columns that only a topic's records outside the query's period have.
+
+    Args:
+        nodes: all nodes of the query's tree.
+        tables: each of the query's topics, as read for its period. Without them, only the SQL decides.
+    """
+    if not nodes or uses_positions(nodes) or any(map(_takes_all_columns, nodes)):
+        return True
+    if tables is None:
+        return False
+    table = tables[topic]
+    fields = _fields_of(table)
+    if fields & CLOCK_NAMES:  # such a field hides the clock, so the period is not what it seems to be
+        return True
+    present = _BUILT_IN | (fields - {name.casefold() for name in table.unfilled})
+    if VALUE in present:
+        present |= {NUMBER}
+    lacking = set(_used_names(nodes, names_of_others(nodes, topic, tables))) - present
+    explained = _aliases(nodes)
+    # A subquery takes a name from the outer query only if its own topic has no such column.
+    if not any(node.get("class") == "SUBQUERY" for node in nodes):
+        explained.update(*(_fields_of(other) for name, other in tables.items() if name != topic))
+    explained -= fields | {name.casefold() for name in table.null_fields}
+    return not lacking <= explained
+
+
+def _takes_all_columns(node: Node) -> bool:
+    return node.get("class") == "STAR" or node.get("ref_type") == "NATURAL" or "show_type" in node
+
+
+def _fields_of(table: TopicTable) -> set[str]:
+    return {column.name.casefold() for column in table.layout.columns}
+
+
+def _used_names(nodes: Sequence[Node], other_topics: Collection[str]) -> Iterator[str]:
+    """Yields the names that may be a topic's columns, or its whole row. In `t.air.celsius`, that is `air`."""
+    tables = table_names(nodes)
+    for node in nodes:
+        yield from (name.casefold() for name in node.get("using_columns", ()))
+        if not column_of(node):
+            continue
+        path = [name.casefold() for name in node["column_names"]]
+        place = next((place for place, name in enumerate(path) if name not in tables), len(path) - 1)
+        if ".".join(path[:place]) not in other_topics:
+            yield path[place]
+
+
+def _aliases(nodes: Sequence[Node]) -> set[str]:
+    """Returns the names that a query gives to columns, unless it may also mean a field, as in `sum(n) as n`."""
+    aliases = {name.casefold() for node in nodes for name in node.get("column_name_alias", ())}
+    doubtful = table_names(nodes)
+    for select in (node for node in nodes if "select_list" in node):
+        for expression in select["select_list"]:
+            alias = expression["alias"].casefold()
+            aliases.add(alias)
+            if alias in map(column_of, nodes_in([expression, select["where_clause"]])):
+                doubtful.add(alias)
+    return aliases - doubtful
