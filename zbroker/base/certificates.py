@@ -1,6 +1,6 @@
 """A server's certificate while the server runs: it takes renewed files, and tells when the certificate ends.
 
-The MQTT server, the Kafka gateway, `zbroker web` and the console all get their TLS context here.
+The MQTT server, the Kafka gateway, `zbroker web`, `zbroker sql` and the console all get their TLS context here.
 """
 
 from __future__ import annotations

@@ -1,10 +1,15 @@
-"""The one place where listening sockets are opened. Callers say in their own words what to do about an error."""
+"""The one place where listening sockets are opened."""
 
 from __future__ import annotations
 
+import ipaddress
 import socket
 
 from zbroker.base.system.sockets import allow_quick_restart
+from zbroker.base.units import Address
+from zbroker.errors import ConfigError
+
+BACKLOG = 128
 
 
 def listen(host: str, port: int, backlog: int, *, dual_stack: bool = True) -> socket.socket:
@@ -20,6 +25,25 @@ def listen(host: str, port: int, backlog: int, *, dual_stack: bool = True) -> so
         listener.close()
         raise
     return listener
+
+
+def open_listener(address: Address, who: str) -> socket.socket:
+    """Returns the listening socket for `--listen`. Raises `ConfigError`, whose sentence begins with `who`."""
+    try:
+        listener = listen(address.host, address.port, BACKLOG, dual_stack=False)
+    except OSError as error:
+        why = "the name is not known" if isinstance(error, socket.gaierror) else error.strerror
+        raise ConfigError(f"{who} cannot listen on {address}: {why}; choose another with --listen") from None
+    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # connections inherit it
+    return listener
+
+
+def is_loopback(host: str) -> bool:
+    """Returns whether only this machine can reach an address."""
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"
 
 
 def socket_address(host: str, port: int) -> tuple[str, int] | tuple[str, int, int, int]:

@@ -33,6 +33,7 @@ SECTIONS = {
     "Servers": (
         ("run", "commands.node", "Run a node."),
         ("web", "commands.web", "Serve records over HTTP, until Ctrl-C."),
+        ("sql", "commands.sql", "Answer SQL from Grafana and psql, until Ctrl-C."),
         ("mqtt", "commands.mqtt", "Set up the MQTT server, and show or delete its sessions."),
         ("kafka", "commands.kafka", "Serve Kafka clients and tools, until Ctrl-C."),
         ("plain", "commands.plain", "Serve the plain port on this machine, until Ctrl-C."),

@@ -1,9 +1,8 @@
-"""What the commands that serve HTTP share: `console` and `web`."""
+"""What the servers with logins share: `console`, `web` and `sql`."""
 
 from __future__ import annotations
 
 import importlib.util
-import ipaddress
 from collections.abc import Callable
 from typing import Any
 
@@ -18,6 +17,12 @@ WEB_PORT = 5580
 FILE = click.Path(dir_okay=False)
 
 tls_key_option = click.option("--tls-key", type=FILE, help="The certificate's private key, if it is in another file.")
+open_option = click.option(
+    "--open",
+    "is_open",
+    is_flag=True,
+    help="Allow access without a login, even though other machines can reach the server.",
+)
 hosts_option = click.option(
     "--host",
     "hosts",
@@ -29,11 +34,20 @@ hosts_option = click.option(
 
 
 class ServerCommand(click.Command):
-    """A command that serves HTTP. `check` refuses wrong options without opening a port, for `zbroker config check`."""
+    """A server's command. `check` refuses wrong options without opening a port, for `zbroker config check`."""
 
     def __init__(self, name: str | None, *, check: Callable[[click.Context], object], **options: Any) -> None:
         super().__init__(name, **options)
         self.check = check
+
+
+def check_open(access: str, *, is_local: bool, is_open: bool) -> None:
+    """Refuses a server without keys that other machines can reach, unless `--open` allows them such access."""
+    if not (is_local or is_open):
+        raise click.UsageError(
+            f"other machines can reach this server, and without keys they can {access} every topic; add --open if that "
+            "is wanted, or pass --key if the cluster has keys"
+        )
 
 
 def check_tls_options(tls_cert: str | None, tls_key: str | None) -> None:
@@ -46,11 +60,3 @@ def check_web_extra(who: str) -> None:
     """Ends the command if the extra `web` is not installed."""
     if not all(map(importlib.util.find_spec, ("starlette", "uvicorn"))):
         raise click.ClickException(missing_extra(who, "web"))
-
-
-def is_loopback(host: str) -> bool:
-    """Returns whether only this machine can reach an address."""
-    try:
-        return ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return host == "localhost"

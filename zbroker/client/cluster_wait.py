@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from math import inf
+from time import monotonic
 
 from zbroker.base.log_limits import Trouble
 from zbroker.client.lasting_warning import REMIND_S
 from zbroker.client.logger import log
 from zbroker.errors import UnknownPartition, UnknownTopic, ZBrokerError
+
+RETRY_S = 1.0
 
 
 def is_cluster_away(error: ZBrokerError) -> bool:
@@ -31,3 +35,21 @@ class ClusterWait:
         """Logs that the cluster answers, if the wait was logged."""
         if self._trouble.end(inf) is not None:
             log.warning("the cluster answers, and %s starts", self._who)
+
+
+async def wait_for_cluster(who: str, check: Callable[[], Awaitable[None]]) -> None:
+    """Repeats a server's first request while the cluster is away. Raises any other error, such as a refused key."""
+    import asyncio  # programs without an event loop import this module too
+
+    wait = ClusterWait(who)
+    while True:
+        try:
+            await check()
+        except ZBrokerError as error:
+            if not is_cluster_away(error):
+                raise
+            wait.note(error, monotonic())
+            await asyncio.sleep(RETRY_S)
+        else:
+            wait.end()
+            return

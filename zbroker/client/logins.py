@@ -1,4 +1,4 @@
-"""Logins at a server that acts for its users: the Kafka gateway and `zbroker web`.
+"""Logins at a server that acts for its users: the Kafka gateway, `zbroker web` and `zbroker sql`.
 
 A password is a user's secret key. It is right if a node lets the server in with it. Each key has one client of the
 cluster, so that the nodes check the rights.

@@ -2,51 +2,14 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
 from pathlib import Path
 
-from zbroker.testing.nodes import free_ports, wait_for
+from zbroker.testing.server_process import ServerProcess
 
 
-class WebProcess:
+class WebProcess(ServerProcess):
     """`zbroker web` with some options, on a free port of loopback. A context manager."""
 
     def __init__(self, folder: Path, servers: str, *options: str | Path) -> None:
-        self.port = free_ports(1)
+        super().__init__("web", folder, servers, *options)
         self.url = f"{'https' if '--tls-cert' in options else 'http'}://127.0.0.1:{self.port}"
-        self.log = folder / f"web-{self.port}.log"
-        self._arguments = ["--servers", servers, "--listen", f"127.0.0.1:{self.port}", *map(str, options)]
-
-    def __enter__(self) -> WebProcess:
-        self.spawn()
-        try:
-            wait_for(self.is_serving, 60, "zbroker web to serve")
-        except BaseException:
-            self.kill()
-            raise
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.kill()
-
-    def spawn(self) -> None:
-        """Starts the process without waiting, also again after `kill`."""
-        with self.log.open("ab") as log:
-            command = [sys.executable, "-m", "zbroker", "web", *self._arguments]
-            self.process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
-
-    def kill(self) -> None:
-        """Ends the process at once."""
-        self.process.kill()
-        self.process.wait()
-
-    def said(self) -> str:
-        """Returns what the process has printed."""
-        return self.log.read_text(encoding="utf-8")
-
-    def is_serving(self) -> bool:
-        """Returns whether the cluster has answered it. Raises `RuntimeError` if the process has ended."""
-        if self.process.poll() is not None:
-            raise RuntimeError(f"zbroker web ended: {self.said()}")
-        return "until Ctrl-C" in self.said()

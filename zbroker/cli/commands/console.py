@@ -7,6 +7,7 @@ import threading
 
 import click
 
+from zbroker.base.listening import is_loopback
 from zbroker.base.system.terminal import has_desktop
 from zbroker.base.units import Address, parse_address
 from zbroker.cli.help import epilog
@@ -16,7 +17,6 @@ from zbroker.cli.http_options import (
     check_tls_options,
     check_web_extra,
     hosts_option,
-    is_loopback,
     tls_key_option,
 )
 from zbroker.cli.parsing import ParsedText, client_options

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 import click
 from click.core import ParameterSource
 
+from zbroker.base.listening import is_loopback
 from zbroker.base.origins import parse_origin
 from zbroker.base.units import Address, parse_address
 from zbroker.cli.help import epilog
@@ -16,10 +17,11 @@ from zbroker.cli.http_options import (
     FILE,
     WEB_PORT,
     ServerCommand,
+    check_open,
     check_tls_options,
     check_web_extra,
     hosts_option,
-    is_loopback,
+    open_option,
     tls_key_option,
 )
 from zbroker.cli.parsing import ParsedText, client_options
@@ -56,11 +58,7 @@ def _read_settings(ctx: click.Context) -> WebSettings:
     is_local = is_loopback(listen.host)
     is_encrypted = bool(options["tls_cert"]) or behind_proxy
     if key is None and anonymous_key is None:
-        if (behind_proxy or not is_local) and not options["is_open"]:
-            raise click.UsageError(
-                "other machines can reach this server, and without keys they can read and write every topic; add "
-                "--open if that is wanted, or pass --key if the cluster has keys"
-            )
+        check_open("read and write", is_local=is_local and not behind_proxy, is_open=options["is_open"])
     elif not (is_local or is_encrypted or anonymous_key):
         raise click.UsageError(
             f"other machines can reach {listen}, and their passwords need HTTPS: add --tls-cert or --behind-proxy, or "
@@ -106,12 +104,7 @@ def _read_settings(ctx: click.Context) -> WebSettings:
     help="Serve this folder's files too, to everybody.",
 )
 @click.option("--anonymous", type=FILE, help="Serve requests without credentials as the user of this key file.")
-@click.option(
-    "--open",
-    "is_open",
-    is_flag=True,
-    help="Allow access without a login, even though other machines can reach the server.",
-)
+@open_option
 @click.option("--tls-cert", type=FILE, help="Serve HTTPS, with this certificate (PEM).")
 @tls_key_option
 @click.option("--behind-proxy", is_flag=True, help="Clients come through a proxy that serves HTTPS.")

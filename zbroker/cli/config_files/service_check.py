@@ -260,7 +260,7 @@ def _check_notify(options: Mapping[str, Any]) -> None:
 
 
 def _check_server(command: ServerCommand, ctx: click.Context) -> None:
-    """Checks the options of `web` or `console`, and looks for their files. No port is opened."""
+    """Checks the options of `web`, `sql` or `console`, and looks for their files. No port is opened."""
     options = ctx.params
     for file in (options["tls_cert"], options["tls_key"]):
         if file and not Path(file).is_file():

@@ -11,7 +11,7 @@
 | `catalog`, `zone_names` | the names of the views, `_number`, and the time zone |
 | `column_types` | the type that each column has in a query, and notes about misleading SQL |
 | `replaced_rows`, `parts_column` | the newest version of each row, and the column `_frames` |
-| `basis`, `left_out` | what an answer rests on; the records that it leaves out |
+| `basis`, `left_out`, `record_notes` | what an answer rests on; the records that it leaves out; notes about them |
 | `names`, `sql_errors` | the topics that a query names; DuckDB's errors, with the column and a hint |
 | `pasted` | what SQL brings along from an e-mail or another database |
 | `json_rows` | a result's rows as JSON |

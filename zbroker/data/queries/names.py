@@ -33,8 +33,8 @@ def check_syntax(connection: duckdb.DuckDBPyConnection, sql: str) -> None:
 
 def topics_by_path(connection: duckdb.DuckDBPyConnection, sql: str, topics: list[str]) -> dict[TablePath, str | None]:
     """Returns the topic for each table that a query reads; None for a table that is no topic."""
-    paths = {path: _topic_at(path, topics) for path in table_paths(connection, sql, topics)}
-    _check_case(filter(None, paths.values()))
+    paths = {path: topic_at(path, topics) for path in table_paths(connection, sql, topics)}
+    check_case(filter(None, paths.values()))
     return paths
 
 
@@ -80,7 +80,7 @@ def listed(names: list[str]) -> str:
     return (", ".join(names[:NAMES_SHOWN]) or "(none)") + more
 
 
-def _topic_at(path: TablePath, topics: list[str]) -> str | None:
+def topic_at(path: TablePath, topics: list[str]) -> str | None:
     """Returns the topic that a table's name means. As in SQL, letter case counts only if it has to."""
     name = ".".join(path)
     if name in topics:
@@ -89,7 +89,8 @@ def _topic_at(path: TablePath, topics: list[str]) -> str | None:
     return similar[0] if len(similar) == 1 else None
 
 
-def _check_case(topics: Iterable[str]) -> None:
+def check_case(topics: Iterable[str]) -> None:
+    """Raises `InvalidRequest` if the names of two topics in a query differ only in their letter case."""
     seen: dict[str, str] = {}
     for topic in topics:
         if seen.setdefault(topic.casefold(), topic) != topic:

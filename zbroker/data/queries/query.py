@@ -115,10 +115,10 @@ def query(
     return result
 
 
-def check_extra() -> None:
+def check_extra(who: str = "a query") -> None:
     """Raises `InvalidRequest` if a library is missing."""
     if not all(map(importlib.util.find_spec, ("duckdb", "fsspec", "pyarrow"))):
-        raise InvalidRequest(missing_extra("a query", "query"))
+        raise InvalidRequest(missing_extra(who, "query"))
 
 
 def _plain_parameters(parameters: object) -> list[Any] | dict[str, Any] | None:

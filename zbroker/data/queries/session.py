@@ -20,11 +20,10 @@ from zbroker.client.periods import ALWAYS, Period
 from zbroker.data.archive.folders import TopicArchive, archived_topics, check_archive, open_store
 from zbroker.data.archive.gaps import describe_gaps
 from zbroker.data.archive.store import ArchiveError, Store
-from zbroker.data.queries import basis, parts_column
+from zbroker.data.queries import basis, parts_column, record_notes
 from zbroker.data.queries.catalog import Catalog, View
 from zbroker.data.queries.checked_files import CheckedFiles
 from zbroker.data.queries.column_types.binding import Binder
-from zbroker.data.queries.column_types.corrections import has_column
 from zbroker.data.queries.column_types.typed_rows import Input
 from zbroker.data.queries.expressions import CLOCK_NAMES, Expressions
 from zbroker.data.queries.joins import join_notes, names_of_others
@@ -32,12 +31,13 @@ from zbroker.data.queries.left_out import AHEAD_MAX_MS, describe_far_ahead
 from zbroker.data.queries.names import check_syntax, explaining_columns, explaining_topics, listed, topics_by_path
 from zbroker.data.queries.needed_columns import needs_other_records
 from zbroker.data.queries.pasted import without_semicolon
-from zbroker.data.queries.replaced_rows import has_repeated_updates, newest_files_have
+from zbroker.data.queries.replaced_rows import newest_files_have
 from zbroker.data.queries.scope import Rows, Scope
 from zbroker.data.queries.sql_errors import first_line, message_of
 from zbroker.data.queries.statement import (
     Node,
     TablePath,
+    has_name,
     may_use,
     syntax_nodes,
     uses_positions,
@@ -54,17 +54,14 @@ from zbroker.data.queries.topic_table import (
 from zbroker.data.queries.views import needed_files, of_period, select_records, with_arrival_if_named
 from zbroker.data.queries.zone_names import set_named_zone
 from zbroker.errors import InvalidRequest, ZBrokerError
-from zbroker.formats.record_json import VALUE
 from zbroker.formats.row_versions import UPDATE_HEADER
 from zbroker.formats.times import now_ms
-from zbroker.shared.schemas.foreign_values import ADVICE
 
 MEMORY_BYTES = 512 << 20
 LARGE_PART_BYTES = 16 << 10
 """Above this size of a message's further parts, a query has one thread, since each thread holds its own rows."""
 
-_SHOW_TABLES = re.compile(r"\s*show\s+(all\s+)?tables\s*;?\s*", re.IGNORECASE)
-_NAMES_TIMESTAMP = re.compile(r"\b_timestamp\b", re.IGNORECASE)
+SHOW_TABLES = re.compile(r"\s*show\s+(all\s+)?tables\s*;?\s*", re.IGNORECASE)
 _ARCHIVE_ERROR = re.compile(r"\bArchiveError: (.*?; (?:restore or remove it|run the query again))", re.DOTALL)
 """DuckDB passes on only the text of an error in `CheckedFiles`."""
 
@@ -132,7 +129,7 @@ class QuerySession:
         live = self._live_topics(client)
         archived = [] if self._store is None else archived_topics(self._store)
         topics = sorted({*(live or ()), *archived})
-        if _SHOW_TABLES.fullmatch(without_semicolon(sql)):
+        if SHOW_TABLES.fullmatch(without_semicolon(sql)):
             return self.connection.sql("select unnest(?::varchar[]) as name", params=[topics])
         with explaining_errors():
             paths = topics_by_path(self.connection, sql, topics)
@@ -196,7 +193,7 @@ class QuerySession:
                 loaders[topic].limit(ALWAYS)
 
     def _lacks_columns(self, topic: str) -> bool:
-        # A period may have no window's result for the very reason that `_report_window_ends` looks for.
+        # A period may have no window's result for the very reason that `about_window_ends` looks for.
         may_miss_results = self._tables[topic].unfilled >= {"start", "end"}
         return may_miss_results or needs_other_records(self._nodes, topic, self._tables)
 
@@ -296,53 +293,31 @@ class QuerySession:
                 "created again; for the topic's own values, query without the archive"
             )
         self._report_deleted(table)
-        self._report_updates(table)
-        self._report_changes(table, sql)
-        self._report_window_ends(layout.topic, sql)
+        for note in self._find_record_notes(table, sql):
+            self._note(note)
         is_by_position = uses_positions(self._nodes)
-        uses_fields = is_by_position or any(may_use(sql, name) for name in basis.field_columns(layout))
-        may_miss = uses_fields and has_column(layout, VALUE)
-        if may_miss and (count := basis.count_unreadable(self.connection, self._queried_rows(layout.topic), layout)):
-            self._note(
-                f"all fields are null in {format_count(count, 'record')} of {layout.topic} whose value cannot be read "
-                "as an object; _value has the text"
-            )
         for note in table.outdated.notes(layout, lambda name: is_by_position or may_use(sql, name)):
             self._note(note)
 
-    def _report_updates(self, table: TopicTable) -> None:
-        if self._selection.all_versions or table.is_newest_only or table.is_table:
-            return
+    def _find_record_notes(self, table: TopicTable, sql: str) -> Iterator[str]:
         topic = table.layout.topic
-        has_updates = table.has_updates
-        if not has_updates and (files := self._files_of(topic)) is not None:
+        view = self._views[topic]
+        rows = self._queried_rows(topic)
+        if not (self._selection.all_versions or table.is_newest_only):
+            if not table.is_table and self._has_updates(table):
+                yield from record_notes.about_updates(self.connection, topic, rows)
+            yield from record_notes.about_changes(self.connection, table.layout, rows, sql)
+        if self._selection.period != ALWAYS or has_name(sql, "_timestamp"):
+            yield from record_notes.about_window_ends(self.connection, view)
+        yield from record_notes.about_unreadable(self.connection, view.layout, rows, sql, self._nodes)
+
+    def _has_updates(self, table: TopicTable) -> bool:
+        topic = table.layout.topic
+        if not table.has_updates and (files := self._files_of(topic)) is not None:
             needed = needed_files(table, files, self._selection, self._scopes[topic].file_period)
             with contextlib.suppress(OSError):  # the query itself reports a file that it cannot read
-                has_updates = newest_files_have(files, needed, UPDATE_HEADER)
-        if has_updates and has_repeated_updates(self.connection, self._queried_rows(topic)):
-            self._note(
-                f"each update of a total in {topic} is a row, so sums and rankings include outdated values; for the "
-                "present values, change .to() to .to_table() in the app, or for the history, add --all-versions"
-            )
-
-    def _report_changes(self, table: TopicTable, sql: str) -> None:
-        # A query that shows or names the kind of change is meant to see changes.
-        if self._selection.all_versions or table.is_newest_only or may_use(sql, "op"):
-            return
-        topic = table.layout.topic
-        if basis.has_debezium_changes(self.connection, self._queried_rows(topic), table.layout):
-            self._note(
-                f"each change in {topic} is a row, so counts and sums include outdated rows: {ADVICE['envelope']}"
-            )
-
-    def _report_window_ends(self, topic: str, sql: str) -> None:
-        is_by_time = self._selection.period != ALWAYS or _NAMES_TIMESTAMP.search(sql)
-        # Not only the rows that `where` selects count, since it may miss a result for this very reason.
-        if is_by_time and basis.has_window_ends(self.connection, *self._views[topic]):
-            self._note(
-                f"results in {topic} have their window's end as _timestamp, so a day's result is found under the next "
-                'day; write to_timestamp(start / 1000) for its start, or give the app\'s window timestamp="start"'
-            )
+                return newest_files_have(files, needed, UPDATE_HEADER)
+        return table.has_updates
 
     def _report_deleted(self, table: TopicTable) -> None:
         topic = table.layout.topic

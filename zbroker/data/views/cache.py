@@ -99,7 +99,8 @@ class Cache:
                 "threads": 1,  # the calling thread does all the work, so its CPU time sets the pace
             }
         )
-        self._connections = [self.connection]
+        self._connections = {self.connection: ""}
+        """Each with the database that has its names."""
         prepare_connection(self.connection)
         file = literal(str(self.folder / "cache.db"))
         try:
@@ -120,8 +121,15 @@ class Cache:
         for function in _REFUSED_FUNCTIONS:
             refusal = literal(f"{function}() changes DuckDB's settings; remove it from the SQL")
             connection.execute(f"create temp macro {function}() as table select 1 where error({refusal})")
-        self._connections.append(connection)
+        self._connections[connection] = name
         return connection
+
+    def disconnect(self, connection: duckdb.DuckDBPyConnection) -> None:
+        """Closes a connection from `connect`, and frees its names. Any thread may call both."""
+        name = self._connections.pop(connection)
+        connection.close()
+        with self.connection.cursor() as other:  # the connection itself may just have been interrupted
+            other.execute(f"detach {name}")
 
     def new_table_name(self) -> str:
         """Returns an unused name for a table in the file."""
@@ -176,7 +184,7 @@ class Cache:
 
     def interrupt(self) -> None:
         """Ends the statements that run. Any thread may call it."""
-        for connection in self._connections:
+        for connection in list(self._connections):
             with contextlib.suppress(duckdb.Error):
                 connection.interrupt()
 

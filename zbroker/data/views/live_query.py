@@ -10,7 +10,6 @@ import duckdb
 from zbroker.base.log_limits import LogLimiter
 from zbroker.client.periods import ALWAYS, LATEST, Period
 from zbroker.data.archive.columns import RAW_COLUMNS, Column
-from zbroker.data.queries import parts_column
 from zbroker.data.queries.catalog import Catalog
 from zbroker.data.queries.column_types.binding import Binder
 from zbroker.data.queries.column_types.field_types import Choice
@@ -33,7 +32,7 @@ from zbroker.data.queries.statement import (
     syntax_tree,
     uses_positions,
 )
-from zbroker.data.queries.views import time_literal, with_arrival_if_named
+from zbroker.data.queries.views import time_literal
 from zbroker.data.queries.zone_names import set_named_zone
 from zbroker.data.views.definition import Definition
 from zbroker.data.views.feed import NEVER, Feed, Need, Reader
@@ -233,13 +232,8 @@ class LiveQuery:
         return [copy.count_fractions(column, retyped) for copy, column, retyped in self._whole]
 
     def _rows(self, name: str, copy: TopicCopy, is_limited: bool) -> str:
-        layout = copy.table.layout
-        rows = copy.rows(with_deleted=self.inputs[name][1].need.kept is not None)
-        rows = f"select * from ({rows}) where {_LIMITS}" if is_limited else rows
-        rows = with_arrival_if_named(rows, layout, self._sql)
-        if copy.has_parts or parts_column.is_named(self._sql, layout):
-            return parts_column.with_parts(rows, layout)
-        return rows
+        with_deleted = self.inputs[name][1].need.kept is not None
+        return copy.rows_for(self._sql, with_deleted=with_deleted, condition=_LIMITS if is_limited else "")
 
     def _drop_pivot_types(self) -> None:
         """Drops the types that DuckDB creates for each run of a PIVOT."""

@@ -15,6 +15,7 @@ from zbroker.client.periods import ALWAYS, EARLIEST, LATEST, Period
 from zbroker.client.records import Record
 from zbroker.data.archive.columns import Column, Layout, declared_types
 from zbroker.data.archive.conversion import Converter
+from zbroker.data.queries import parts_column
 from zbroker.data.queries.column_types.fields import Field
 from zbroker.data.queries.column_types.survey import Survey
 from zbroker.data.queries.left_out import LeftOut, sum_up
@@ -28,6 +29,7 @@ from zbroker.data.queries.views import (
     newest_of_each_key,
     of_period,
     time_literal,
+    with_arrival_if_named,
     with_null_keys,
 )
 from zbroker.data.views.cache import Cache
@@ -115,6 +117,16 @@ class TopicCopy:
         exists = "true" if with_deleted else f"{_IS_DELETED} is null"
         rows = f"{self._all_rows()} where {is_shown} and {exists}"
         return with_null_keys(rows) if self.table.is_table else rows
+
+    def rows_for(self, sql: str, *, with_deleted: bool = False, condition: str = "") -> str:
+        """Returns `rows` with the columns that a query gets: `_arrival` only if it is named, and perhaps `_frames`."""
+        layout = self.table.layout
+        rows = self.rows(with_deleted=with_deleted)
+        rows = f"select * from ({rows}) where {condition}" if condition else rows
+        rows = with_arrival_if_named(rows, layout, sql)
+        if self.has_parts or parts_column.is_named(sql, layout):
+            return parts_column.with_parts(rows, layout)
+        return rows
 
     def add(self, records: Sequence[Record], generation: int) -> None:
         """Appends records of one partition."""

@@ -3,7 +3,7 @@
 ============ ====================================================================
 module       owns
 ============ ====================================================================
-`server`     the listening socket and TLS
+`server`     uvicorn's settings and TLS
 `connection` the limits of one connection
 `parameters` the numbers in a request's query; pure
 ============ ====================================================================

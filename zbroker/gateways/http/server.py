@@ -1,4 +1,4 @@
-"""The HTTP server of the console and of `zbroker web`: uvicorn's settings, TLS, and the listening socket."""
+"""The HTTP server of the console and of `zbroker web`: uvicorn's settings and TLS."""
 
 from __future__ import annotations
 
@@ -11,16 +11,12 @@ import sys
 import uvicorn
 from starlette.types import ASGIApp, Receive
 
-from zbroker.base import listening
 from zbroker.base.certificates import renewing_context
 from zbroker.base.heap import HeapKeeper
-from zbroker.base.units import Address
-from zbroker.errors import ConfigError
 from zbroker.gateways.http.connection import Connection
 
 REQUEST_HEAD_BYTES_MAX = 256 << 10
 """An address has an offset for each of up to 4096 partitions."""
-BACKLOG = 128
 STOP_S = 3
 SWITCH_INTERVAL_S = 0.001
 """How long the thread that decodes records may keep the event loop waiting."""
@@ -63,17 +59,6 @@ class HttpServer(uvicorn.Server):
     async def on_tick(self, counter: int) -> bool:
         self._heap.on_tick()
         return await super().on_tick(counter)
-
-
-def open_listener(address: Address, who: str) -> socket.socket:
-    """Returns a listening socket. Raises `ConfigError`, whose sentence begins with `who`."""
-    try:
-        listener = listening.listen(address.host, address.port, BACKLOG, dual_stack=False)
-    except OSError as error:
-        why = "the name is not known" if isinstance(error, socket.gaierror) else error.strerror
-        raise ConfigError(f"{who} cannot listen on {address}: {why}; choose another with --listen") from None
-    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # connections inherit it
-    return listener
 
 
 async def client_gone(receive: Receive) -> None:

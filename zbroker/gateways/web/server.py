@@ -8,10 +8,11 @@ import socket
 from collections.abc import Callable
 from time import monotonic
 
+from zbroker.base.listening import open_listener
 from zbroker.base.system.descriptors import raise_descriptor_limit
-from zbroker.client.cluster_wait import ClusterWait, is_cluster_away
+from zbroker.client.cluster_wait import wait_for_cluster
 from zbroker.errors import ZBrokerError
-from zbroker.gateways.http.server import HttpServer, TlsFiles, open_listener
+from zbroker.gateways.http.server import HttpServer, TlsFiles
 from zbroker.gateways.web.app import WebApp, WebSettings
 from zbroker.gateways.web.connection import WebConnection, drop_slowest_streams
 from zbroker.gateways.web.file_budget import CONNECTIONS_MAX, FileBudget
@@ -41,20 +42,13 @@ class _Server(HttpServer):
 
     async def _check_keys(self) -> None:
         """Waits for the cluster, and ends the server if a key that it was given is wrong."""
-        wait = ClusterWait("zbroker web")
-        while True:
-            try:
-                await self._users.check_keys()
-                break
-            except ZBrokerError as error:
-                if not is_cluster_away(error):
-                    self.failure = error
-                    self.should_exit = True
-                    return
-                wait.note(error, monotonic())
-            await asyncio.sleep(TICK_S)
-        wait.end()
-        self._on_ready()
+        try:
+            await wait_for_cluster("zbroker web", self._users.check_keys)
+        except ZBrokerError as error:
+            self.failure = error
+            self.should_exit = True
+        else:
+            self._on_ready()
 
     async def on_tick(self, counter: int) -> bool:
         now = monotonic()

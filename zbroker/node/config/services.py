@@ -61,6 +61,7 @@ COMMANDS = {
     "view run": Needs(reports=True),
     "notify": Needs(reports=True, is_notifier=True),
     "web": Needs(serves_tls=True),
+    "sql": Needs(serves_tls=True),
     "console": Needs(serves_tls=True),
     "kafka": Needs(serves_tls=True),
 }

@@ -7,10 +7,11 @@ import socket
 from collections.abc import Callable
 from time import monotonic
 
+from zbroker.base.listening import open_listener
 from zbroker.base.units import Address
 from zbroker.client.admin.admin import Admin
 from zbroker.errors import ConfigError, KeyRefused
-from zbroker.gateways.http.server import HttpServer, TlsFiles, open_listener
+from zbroker.gateways.http.server import HttpServer, TlsFiles
 from zbroker.operations.console.access import Visits
 from zbroker.operations.console.app import Console, ConsoleSettings
 from zbroker.operations.console.client import CLIENT_ID, Clients

@@ -37,7 +37,7 @@ _EXTRAS = {
     "web": r"\bzbroker[ .](web|console)\b",
     "notify": r"\bzbroker notify\b",
     "kafka": r"\bzbroker kafka\b",
-    "query": r"\bzbroker[ .]query\b",
+    "query": r"\bzbroker([ .]query| sql| view run)\b",
     "plot": r"\bzbroker query\b.* --plot\b",
     "arrow": r"""\bzbroker consume\b.* --parquet\b|\bframes=["']arrow""",
     "polars": r"""\bframes=["']polars|@\w+\.batches\((?![^)]*frames=)""",

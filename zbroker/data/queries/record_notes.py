@@ -1,0 +1,57 @@
+"""Notes about the records that a query sees: unreadable values, and rows that only seem to be present values."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+import duckdb
+
+from zbroker.base.text import format_count
+from zbroker.data.archive.columns import Layout
+from zbroker.data.queries import basis
+from zbroker.data.queries.catalog import View
+from zbroker.data.queries.column_types.corrections import has_column
+from zbroker.data.queries.replaced_rows import has_repeated_updates
+from zbroker.data.queries.scope import Rows
+from zbroker.data.queries.statement import Node, may_use, uses_positions
+from zbroker.formats.record_json import VALUE
+from zbroker.shared.schemas.foreign_values import ADVICE
+
+
+def about_updates(connection: duckdb.DuckDBPyConnection, topic: str, rows: Rows) -> Iterator[str]:
+    """Yields a note if the rows have several updates of an app's total."""
+    if has_repeated_updates(connection, rows):
+        yield (
+            f"each update of a total in {topic} is a row, so sums and rankings include outdated values; for the "
+            "present values, change .to() to .to_table() in the app, or for the history, add --all-versions"
+        )
+
+
+def about_changes(connection: duckdb.DuckDBPyConnection, layout: Layout, rows: Rows, sql: str) -> Iterator[str]:
+    """Yields a note if the rows are Debezium's changes. A query that shows or names `op` is meant to see changes."""
+    if not may_use(sql, "op") and basis.has_debezium_changes(connection, rows, layout):
+        yield f"each change in {layout.topic} is a row, so counts and sums include outdated rows: {ADVICE['envelope']}"
+
+
+def about_window_ends(connection: duckdb.DuckDBPyConnection, view: View) -> Iterator[str]:
+    """Yields a note for a query by time if results have their window's end as their timestamp.
+
+    Not only the rows that `where` selects count, since it may miss a result for this very reason.
+    """
+    if basis.has_window_ends(connection, *view):
+        yield (
+            f"results in {view.layout.topic} have their window's end as _timestamp, so a day's result is found under "
+            'the next day; write to_timestamp(start / 1000) for its start, or give the app\'s window timestamp="start"'
+        )
+
+
+def about_unreadable(
+    connection: duckdb.DuckDBPyConnection, layout: Layout, rows: Rows, sql: str, nodes: Sequence[Node]
+) -> Iterator[str]:
+    """Yields a note if a query uses fields, and some of the rows have no object."""
+    uses_fields = uses_positions(nodes) or any(may_use(sql, name) for name in basis.field_columns(layout))
+    if uses_fields and has_column(layout, VALUE) and (count := basis.count_unreadable(connection, rows, layout)):
+        yield (
+            f"all fields are null in {format_count(count, 'record')} of {layout.topic} whose value cannot be read as "
+            "an object; _value has the text"
+        )

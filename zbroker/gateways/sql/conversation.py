@@ -1,0 +1,297 @@
+"""The messages of a client who has logged in, as the chapter "Message Flow" of PostgreSQL's manual orders them.
+
+A prepared statement is only its text, and is bound anew for each run. A portal keeps its result until that is fetched.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass, field
+
+from zbroker.gateways.sql import wire
+from zbroker.gateways.sql.channel import Question
+from zbroker.gateways.sql.database_process import CHUNK_BYTES, Result
+from zbroker.gateways.sql.pg_types import TEXT, Column
+from zbroker.gateways.sql.session import Command, Session, parse_command
+from zbroker.gateways.sql.sql_error import SqlError, State
+from zbroker.gateways.sql.sql_text import count_parameters, split_statements
+
+PARAMETERS_MAX = 65_535
+PREPARED_BYTES_MAX = 4 << 20
+"""Of a connection's prepared statements together. Drivers keep up to 512 statements."""
+STATEMENT_BYTES = 1024
+"""What a statement counts as, beside its text."""
+PORTALS_MAX = 8
+
+
+@dataclass
+class _Statement:
+    """
+    Attributes:
+        columns: those that the client was told last.
+        is_described: whether the client was told them for the statement itself, and not for one of its portals.
+    """
+
+    sql: str
+    parameter_oids: list[int] = field(default_factory=list)
+    columns: list[Column] | None = None
+    is_described: bool = False
+
+    def __post_init__(self) -> None:
+        self.command = parse_command(self.sql)
+        self.size = STATEMENT_BYTES + len(self.sql) + 8 * len(self.parameter_oids)
+
+
+@dataclass
+class _Portal:
+    statement: _Statement
+    parameters: list[wire.Parameter] = field(default_factory=list)
+    binary: list[bool] = field(default_factory=list)
+    result: Result | None = None
+
+
+class Conversation:
+    """One connection."""
+
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, session: Session) -> None:
+        self._reader = reader
+        self._writer = writer
+        self._session = session
+        self._output = bytearray()
+        self._statements: dict[str, _Statement] = {}
+        self._portals: dict[str, _Portal] = {}
+        self._asking: asyncio.Task[Result] | None = None
+
+    async def run(self) -> None:
+        """Answers until the client leaves.
+
+        Raises:
+            SqlError: the connection cannot go on.
+            OSError, EOFError: the connection is lost.
+        """
+        is_skipping = False
+        try:
+            await self._send_ready()
+            while (kind := await self._reader.readexactly(1)) != wire.TERMINATE:
+                body = await self._read_body(kind)
+                # After an error, the rest of a batch of the extended protocol is ignored.
+                if kind == wire.SYNC or not is_skipping:
+                    is_skipping = not await self._answer(kind, body)
+                await self._take_turns()
+        finally:
+            self._close_portals()
+
+    def cancel(self) -> None:
+        """Ends the statement that is running, if there is one."""
+        if self._asking is not None:
+            self._asking.cancel()
+
+    async def _read_body(self, kind: bytes) -> bytes:
+        if kind not in wire.KINDS:
+            raise wire.violation(f"a message has the type {kind[0]}")
+        size = wire.body_size(await self._reader.readexactly(4), wire.MESSAGE_BYTES_MAX)
+        return await self._reader.readexactly(size)
+
+    async def _answer(self, kind: bytes, body: bytes) -> bool:
+        """Answers a message, and returns whether the next message counts."""
+        has_failed = False
+        try:
+            await self._handle(wire.parse_request(kind, body))
+        except SqlError as error:
+            if error.is_fatal:
+                await self._flush()
+                raise
+            self._output += wire.error(error)
+            has_failed = True
+        if kind in (wire.QUERY, wire.SYNC, wire.FUNCTION_CALL):
+            await self._send_ready()
+            return True
+        if has_failed or kind == wire.FLUSH:
+            await self._flush()
+        return not has_failed
+
+    async def _handle(self, request: wire.Request | None) -> None:
+        match request:
+            case wire.Query():
+                await self._query(request.text)
+            case wire.Parse():
+                self._parse(request)
+            case wire.Bind():
+                self._bind(request)
+            case wire.Describe(is_portal=True):
+                await self._describe_portal(self._portal(request.name))
+            case wire.Describe():
+                await self._describe_statement(self._statement(request.name))
+            case wire.Execute():
+                await self._execute(self._portal(request.portal), request.rows_max)
+            case wire.Close(is_portal=True):
+                self._close_portal(request.name)
+                self._output += wire.CLOSE_COMPLETE
+            case wire.Close():
+                self._statements.pop(request.name, None)
+                self._output += wire.CLOSE_COMPLETE
+
+    async def _query(self, text: str) -> None:
+        self._statements.pop("", None)
+        for sql in split_statements(text) or [""]:
+            self._close_portal("")
+            portal = _Portal(_Statement(sql))
+            self._portals[""] = portal
+            if portal.statement.command is None or portal.statement.command.columns:
+                await self._describe_portal(portal)
+            await self._execute(portal, 0)
+            await self._take_turns()
+        self._close_portal("")
+
+    def _parse(self, request: wire.Parse) -> None:
+        if not request.name:
+            self._statements.pop("", None)
+        if request.name in self._statements:
+            raise SqlError(State.DUPLICATE_STATEMENT, f"the prepared statement {request.name!r} exists already")
+        sql, *others = split_statements(request.text) or [""]
+        if others:
+            raise SqlError(State.INVALID_QUERY, "a prepared statement has only one command; send the others separately")
+        count = count_parameters(sql)
+        if count > PARAMETERS_MAX:
+            raise SqlError(State.TOO_LARGE, f"a statement has at most {PARAMETERS_MAX:,} parameters")
+        statement = _Statement(sql, request.parameter_oids + [0] * (count - len(request.parameter_oids)))
+        statement.size += len(request.name)
+        if statement.size + sum(other.size for other in self._statements.values()) > PREPARED_BYTES_MAX:
+            raise SqlError(State.TOO_LARGE, "the connection has too many prepared statements; close some of them")
+        self._statements[request.name] = statement
+        self._output += wire.PARSE_COMPLETE
+
+    def _bind(self, request: wire.Bind) -> None:
+        statement = self._statement(request.statement)
+        found, expected = len(request.parameters), len(statement.parameter_oids)
+        if found != expected:
+            raise SqlError(State.INVALID_VALUE, f"found {found} parameters, but the statement has {expected}")
+        if not request.portal:
+            self._close_portal("")
+        if request.portal in self._portals:
+            raise SqlError(State.DUPLICATE_PORTAL, f"the portal {request.portal!r} exists already")
+        if len(self._portals) >= PORTALS_MAX and request.portal:
+            raise SqlError(State.TOO_LARGE, f"a connection has at most {PORTALS_MAX} open results; close one of them")
+        self._portals[request.portal] = _Portal(statement, request.parameters, request.binary)
+        self._output += wire.BIND_COMPLETE
+
+    async def _describe_statement(self, statement: _Statement) -> None:
+        if statement.command is not None:
+            statement.parameter_oids = [oid or TEXT.oid for oid in statement.parameter_oids]
+            statement.columns = statement.command.columns
+        elif not statement.is_described:
+            result = await self._ask(Question("describe", statement.sql, parameter_oids=statement.parameter_oids))
+            result.close()
+            statement.parameter_oids = result.answer.parameter_oids
+            statement.columns = result.answer.columns
+            statement.is_described = True
+        self._output += wire.parameter_description(statement.parameter_oids)
+        self._output += wire.row_description(statement.columns or [])
+
+    async def _describe_portal(self, portal: _Portal) -> None:
+        statement = portal.statement
+        if statement.command is not None:
+            columns = statement.command.columns
+        else:
+            # The types depend on the records, so only the result itself can tell them.
+            result = await self._result_of(portal, statement.columns if statement.is_described else None)
+            columns = result.answer.columns
+        self._output += wire.row_description(columns, portal.binary)
+        statement.columns = columns
+
+    async def _execute(self, portal: _Portal, rows_max: int) -> None:
+        command = portal.statement.command
+        if command is not None and not command.columns:
+            await self._run_command(command)
+            return
+        result = await self._result_of(portal, portal.statement.columns)
+        count = min(rows_max, result.rows_left) if rows_max > 0 else result.rows_left
+        for rows in result.take(count):
+            self._output += rows
+            if len(self._output) > CHUNK_BYTES:
+                await self._take_turns()
+        if count == rows_max > 0:
+            self._output += wire.PORTAL_SUSPENDED
+        else:
+            self._output += wire.completion(command.tag if command else f"SELECT {count}")
+
+    async def _run_command(self, command: Command) -> None:
+        await self._session.run(command)
+        name = command.rest.rpartition(" ")[2].strip('"')
+        is_all = name.lower() == "all"
+        if command.word in ("deallocate", "discard") and is_all:
+            self._statements.clear()
+        elif command.word == "deallocate":
+            self._statements.pop(name, None)
+        if command.ends_transaction or (command.word in ("close", "discard") and is_all):
+            self._close_portals()
+        elif command.word == "close":
+            self._close_portal(name)
+        self._output += wire.completion(command.tag)
+
+    async def _result_of(self, portal: _Portal, described: list[Column] | None) -> Result:
+        statement = portal.statement
+        if portal.result is None and statement.command is not None:
+            portal.result = self._session.show(statement.command)
+        if portal.result is None:
+            question = Question(
+                "run",
+                statement.sql,
+                parameter_oids=statement.parameter_oids,
+                parameters=portal.parameters,
+                binary=portal.binary,
+                described=described,
+            )
+            portal.result = await self._ask(question)
+            self._output += b"".join(map(wire.notice, portal.result.answer.notes))
+        return portal.result
+
+    async def _ask(self, question: Question) -> Result:
+        asking = asyncio.create_task(self._session.ask(question))
+        self._asking = asking
+        try:
+            await asyncio.wait([asking])
+        finally:
+            self._asking = None
+            asking.cancel()
+        if asking.cancelled():
+            raise SqlError(State.CANCELLED, "the query was cancelled")
+        return asking.result()
+
+    def _statement(self, name: str) -> _Statement:
+        if name not in self._statements:
+            raise SqlError(State.UNKNOWN_STATEMENT, f"there is no prepared statement {name!r}")
+        return self._statements[name]
+
+    def _portal(self, name: str) -> _Portal:
+        if name not in self._portals:
+            raise SqlError(State.UNKNOWN_PORTAL, f"there is no portal {name!r}; a portal ends with its transaction")
+        return self._portals[name]
+
+    def _close_portal(self, name: str) -> None:
+        portal = self._portals.pop(name, None)
+        if portal is not None and portal.result is not None:
+            portal.result.close()
+
+    def _close_portals(self) -> None:
+        for name in list(self._portals):
+            self._close_portal(name)
+
+    async def _send_ready(self) -> None:
+        if not self._session.is_in_transaction:
+            self._close_portals()
+        for name, value in self._session.take_unreported().items():
+            self._output += wire.setting(name, value)
+        self._output += wire.ready(is_in_transaction=self._session.is_in_transaction)
+        await self._flush()
+
+    async def _flush(self) -> None:
+        self._writer.write(bytes(self._output))
+        self._output.clear()
+        await self._writer.drain()
+
+    async def _take_turns(self) -> None:
+        """Bounds the output, and lets the other connections work. A fast client never makes this one wait."""
+        if len(self._output) > CHUNK_BYTES:
+            await self._flush()
+        await asyncio.sleep(0)

@@ -1,0 +1,13 @@
+"""One user's database: a process that has the user's key, copies of the topics that were queried, and DuckDB.
+
+| module | has |
+|---|---|
+| `__main__`, `runner`, `job` | the process, a thread for each question, and the limits on time and memory |
+| `answers` | a question's steps, and the choice between the topics and the catalog |
+| `guard` | the check that a statement only reads topics |
+| `topic_query` | a query over the copies, bound by the code of `zbroker query` |
+| `copies`, `keeper` | how far each copy reaches, and the one thread that changes the copies |
+| `rights` | the topics that the user may read |
+| `catalog`, `topic_columns` | the answers about tables and columns |
+| `parameters`, `rows` | PostgreSQL's values as constants, and a result's values as PostgreSQL's |
+"""

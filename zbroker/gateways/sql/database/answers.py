@@ -1,0 +1,135 @@
+"""A question's steps, from its text to its rows. Topics answer it, or else the catalog does."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import shutil
+import threading
+from collections.abc import Callable, Iterator, Mapping
+from typing import NoReturn
+
+import duckdb
+
+from zbroker.client.admin.batch_client import StreamsClient
+from zbroker.data.queries.session import SHOW_TABLES
+from zbroker.data.queries.statement import literal, syntax_nodes
+from zbroker.data.queries.zone_names import set_named_zone
+from zbroker.data.views.cache import Cache
+from zbroker.errors import Forbidden
+from zbroker.gateways.sql.channel import Answer, Question, Start
+from zbroker.gateways.sql.database import catalog, guard, parameters, rows
+from zbroker.gateways.sql.database.copies import Copies
+from zbroker.gateways.sql.database.job import Job
+from zbroker.gateways.sql.database.rights import Rights
+from zbroker.gateways.sql.database.topic_columns import TopicColumns
+from zbroker.gateways.sql.database.topic_query import TopicQuery, topic_of
+from zbroker.protocol.messages import Topic
+from zbroker.shared.security.keys import parse_key
+
+CLIENT_ID = "zbroker-sql"
+QUERIES_MAX = 4
+"""That DuckDB runs at a time, each with one thread. Further queries wait."""
+
+Send = Callable[[bytes], None]
+_Bound = tuple[duckdb.DuckDBPyConnection, duckdb.DuckDBPyRelation, list[str]]
+"""A result, with its connection and the names of its tables."""
+
+
+class Answers:
+    """The database. Each question's thread calls `answer`.
+
+    Args:
+        end: ends the process with a reason, if the database has failed.
+    """
+
+    def __init__(self, start: Start, end: Callable[[str], NoReturn]) -> None:
+        key = parse_key(start.key.encode()) if start.key else ""
+        self._client = StreamsClient(start.servers, start.timeout, key=key, client_id=CLIENT_ID)
+        self._cache = Cache(start.memory)
+        self._rights = Rights(self._client)
+        self._copies = Copies(self._cache, self._client, start.archive, end)
+        self._catalog = catalog.PgCatalog(TopicColumns(self._client, self._rights, self._copies, start.archive))
+        self._turns = threading.Semaphore(QUERIES_MAX)
+
+    def answer(self, question: Question, job: Job, send: Send) -> Answer:
+        """Passes a question's rows on, and returns the rest of its answer.
+
+        Raises:
+            SqlError, ZBrokerError, duckdb.Error: the question has no answer.
+        """
+        if question.action == "zone":
+            return Answer(zone=self._find_zone(question.text))
+        topics = self._rights.topics()
+        if question.action == "describe":
+            return self._describe(question, topics, job)
+        sql = parameters.with_values(question.text, question.parameter_oids, question.parameters)
+        notes: list[str] = []
+        with self._bound(sql, question, topics, job, notes) as (_, result, _):
+            if question.described is not None:
+                result = rows.as_described(result, question.described)
+            count = rows.send_rows(result, question.binary, self._cache.memory, send)
+            return Answer(columns=rows.columns_of(result), row_count=count, notes=notes)
+
+    def remove_files(self) -> None:
+        """Removes the copies from the disk, although queries may be running. Where it cannot, the next process does."""
+        shutil.rmtree(self._cache.folder, ignore_errors=True)
+
+    def _find_zone(self, name: str) -> str:
+        with self._connected() as connection:
+            set_named_zone(connection, name, lambda _note: None)  # the client is told which zone it has got
+            return str(connection.execute("select current_setting('TimeZone')").fetchall()[0][0])
+
+    def _describe(self, question: Question, topics: Mapping[str, Topic], job: Job) -> Answer:
+        oids = question.parameter_oids
+        bind = functools.partial(self._bound, question=question, topics=topics, job=job, notes=[])
+        if parameters.has_open_types(oids):
+            with bind(parameters.with_nulls(question.text, oids)) as (connection, _, tables):
+                oids = parameters.infer_oids(connection, question.text, oids, tables)
+        with bind(parameters.with_nulls(question.text, oids)) as (_, result, _):
+            return Answer(columns=rows.columns_of(result), parameter_oids=oids)
+
+    @contextlib.contextmanager
+    def _bound(
+        self, sql: str, question: Question, topics: Mapping[str, Topic], job: Job, notes: list[str]
+    ) -> Iterator[_Bound]:
+        """Yields a statement's result, which can be fetched within the block. Adds its notes to a list."""
+        if SHOW_TABLES.fullmatch(sql):
+            sql = "select table_name as name from information_schema.tables order by 1"
+        with self._connected() as connection:
+            if catalog.is_asked(sql) and not _names_topic(connection, sql, topics):
+                with self._catalog.bound(sql, question, topics, job) as (own_connection, result):
+                    yield own_connection, result, []
+                return
+            connection.execute(f"set TimeZone = {literal(question.settings['timezone'])}")
+            with job.using(connection):
+                lacks_values = question.action == "describe" and bool(question.parameter_oids)
+                query = TopicQuery(connection, sql, topics, lacks_values=lacks_values)
+                self._check_rights(query)
+                while True:
+                    query.prepare(self._copies, job)
+                    with job.holding(self._turns), query.bound(self._copies, job) as bound:
+                        if bound is not None:
+                            query.note_expiry(self._client)
+                            notes += query.notes
+                            yield connection, bound, query.view_names()
+                            return
+
+    def _check_rights(self, query: TopicQuery) -> None:
+        for name, error in self._rights.refusals(query.topics.values()).items():
+            if isinstance(error, Forbidden):
+                self._copies.forget(name)
+            raise error
+
+    @contextlib.contextmanager
+    def _connected(self) -> Iterator[duckdb.DuckDBPyConnection]:
+        """Yields a new connection, so that no statement finds the views of an earlier statement."""
+        connection = self._cache.connect()
+        try:
+            yield connection
+        finally:
+            self._cache.disconnect(connection)
+
+
+def _names_topic(connection: duckdb.DuckDBPyConnection, sql: str, topics: Mapping[str, Topic]) -> bool:
+    return any(topic_of(path[-2:], list(topics)) for path in guard.table_paths(syntax_nodes(connection, sql)))

@@ -1,0 +1,273 @@
+"""A user's copies of topics. Each reaches back as far as the queries of the last hour have asked.
+
+A query has its copies brought up to date, so nothing is read or written while nobody asks. Only a copy that is not yet
+complete goes on by itself.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import Future, wait
+from functools import partial
+from time import monotonic
+from typing import NoReturn, TypeVar
+
+import duckdb
+
+from zbroker.client.admin.batch_client import StreamsClient
+from zbroker.client.cluster_wait import is_cluster_away
+from zbroker.client.logger import log
+from zbroker.client.periods import ALWAYS, EARLIEST
+from zbroker.data.queries.sql_errors import first_line
+from zbroker.data.views.cache import Cache, CacheFailed
+from zbroker.data.views.feed import Feed, Need
+from zbroker.data.views.feeds import Feeds
+from zbroker.errors import ZBrokerError
+from zbroker.gateways.sql.database.job import POLL_S, Job
+from zbroker.gateways.sql.database.keeper import Keeper
+from zbroker.gateways.sql.sql_error import SqlError, State
+from zbroker.protocol.messages import Topic
+
+WAIT_MAX_S = 20.0
+"""For a copy. Proxies and browsers commonly give up after 30 s, and then nobody would see how far the copy is."""
+UNUSED_MAX_S = 3600.0
+RECORDS_MAX = 200_000_000
+UPKEEP_S = 60.0
+RETRY_S = 1.0
+NOTES_MAX = 20
+_STEP_MS = 60_000
+"""Starts are rounded down to this, so that a dashboard's refreshes ask for the same."""
+
+Bound = TypeVar("Bound")
+Wish = tuple[Topic, Need]
+
+
+class Copy:
+    """One topic's copy. Only the keeper's thread changes it.
+
+    Attributes:
+        asked: when each need was last asked for.
+        notes: about records that the copy lacks.
+        read_at: when the last read that has succeeded began.
+        progress: the offsets that are copied, and those that are needed.
+        trouble: why the last read has failed; empty if it has not.
+    """
+
+    def __init__(self, feeds: Feeds, topic: Topic, archive: str) -> None:
+        self.feed, self._widest = feeds.open(topic, archive)
+        self._next = self.feed.add_reader()
+        self._feeds = feeds
+        self.asked: dict[Need, float] = {}
+        self.notes: dict[str, None] = {}
+        self.read_at = 0.0
+        self.progress = (0, 0)
+        self.trouble = ""
+        self._raw = False
+
+    def has(self, need: Need) -> bool:
+        """Returns whether the copy has all that a query needs, as of the last read."""
+        return self.feed.covers(need.since) and self._raw >= need.raw
+
+    def read(self) -> None:
+        """Copies records for a short while. The shortest period that is missing comes first."""
+        began_at = monotonic()
+        since = min(need.since for need in self.asked)
+        self._raw |= any(need.raw for need in self.asked)
+        self._widest.need = Need(since, raw=self._raw)
+        self._next.need = Need(max((need.since for need in self.asked if not self.has(need)), default=since))
+        self._feeds.expect_news(self.feed.topic.name)
+        self._feeds.read(self.feed)
+        self._widest.spans.clear()
+        self._next.spans.clear()
+        self.read_at = began_at
+        self.progress = self.feed.progress()
+        if self.progress[1] > RECORDS_MAX and self.feed.complete != ALWAYS:
+            self.asked = {need: at for need, at in self.asked.items() if need.since > since}
+
+    def close(self) -> None:
+        """Frees the copy."""
+        self._feeds.close(self.feed, self._next)
+        self._feeds.close(self.feed, self._widest)
+
+
+class Copies:
+    """All copies. Any thread may call the public methods.
+
+    Args:
+        archive: its location, or empty.
+        end: ends the process with a reason, if the database has failed.
+    """
+
+    def __init__(self, cache: Cache, client: StreamsClient, archive: str, end: Callable[[str], NoReturn]) -> None:
+        self._feeds = Feeds(cache, client, self._note)
+        self._archive = archive
+        self._end = end
+        self._copies: dict[str, Copy] = {}
+        self._reading: Copy | None = None
+        self._snapshots: set[duckdb.DuckDBPyConnection] = set()
+        self._keeper = Keeper(self._keep_up)
+
+    def feed_of(self, topic: Topic) -> Feed | None:
+        """Returns a topic's feed, if it has a copy."""
+        copy = self._copies.get(topic.name)
+        return copy.feed if copy and copy.feed.topic.topic_id == topic.topic_id else None
+
+    def forget(self, name: str) -> None:
+        """Frees a topic's copy soon."""
+        self._keeper.submit(partial(self._drop, name))
+
+    def wait_for(self, wishes: list[Wish], job: Job) -> None:
+        """Returns once the copies have what a query needs, with all records that were committed before the job began.
+
+        Raises:
+            SqlError: a copy is not ready in time, or would be too large.
+        """
+        for topic, need in wishes:
+            step = partial(self._step, topic, _rounded(need), job.started_at)
+            while not self._result_in_time(self._keeper.submit(step), topic, job):
+                if (copy := self._copies.get(topic.name)) and copy.trouble:
+                    job.pause()
+
+    @contextlib.contextmanager
+    def snapshot(
+        self,
+        connection: duckdb.DuckDBPyConnection,
+        wishes: list[Wish],
+        bind: Callable[[Mapping[str, Copy]], Bound],
+        job: Job,
+    ) -> Iterator[Bound | None]:
+        """Yields what `bind` returns for the copies, which the connection sees unchanged until the block ends.
+
+        So a fraction that arrives later cannot be rounded in a column that `bind` has found to be whole. It yields None
+        if a copy was begun again since `wait_for`.
+        """
+        binding = self._keeper.submit(partial(self._bind, connection, wishes, bind, job))
+        try:
+            while not wait([binding], POLL_S).done:
+                if monotonic() >= job.deadline and binding.cancel():  # once it runs, it uses the connection
+                    job.check()
+            yield binding.result()
+        finally:
+            if connection in self._snapshots:
+                with contextlib.suppress(duckdb.Error):  # if it is interrupted, closing the connection does the same
+                    connection.rollback()
+                self._snapshots.remove(connection)
+
+    def _result_in_time(self, step: Future[bool], topic: Topic, job: Job) -> bool:
+        while not wait([step], POLL_S).done and monotonic() < job.started_at + WAIT_MAX_S:
+            job.check()
+        if step.done() and step.result():
+            return True
+        job.check()
+        if monotonic() >= job.started_at + WAIT_MAX_S:
+            raise SqlError(State.NOT_READY, _describe_wait(topic.name, self._copies.get(topic.name)))
+        return False
+
+    # In the keeper's thread ---
+
+    def _step(self, topic: Topic, need: Need, asked_at: float) -> bool:
+        """Notes a need, copies for a short while if necessary, and returns whether the copy has what is needed."""
+        if self.feed_of(topic) is None:
+            self._drop(topic.name)
+            self._copies[topic.name] = Copy(self._feeds, topic, self._archive)
+        copy = self._copies[topic.name]
+        copy.asked[need] = monotonic()
+        if copy.read_at < asked_at or not copy.has(need):
+            if not copy.trouble:  # otherwise the feed has asked for newer metadata than the query's
+                copy.feed.topic = topic
+            self._read(topic.name, copy)
+        if need not in copy.asked:
+            raise SqlError(
+                State.TOO_LARGE,
+                f"the query needs {copy.progress[1]:,} records of {topic.name}, and the limit is {RECORDS_MAX:,}; name "
+                "its columns and a shorter period, or draw long periods from a view with --each hour",
+            )
+        return copy.read_at >= asked_at and copy.has(need)
+
+    def _read(self, name: str, copy: Copy) -> None:
+        """Reads once. It raises only errors that no further attempt would mend."""
+        self._reading = copy
+        try:
+            copy.read()
+            copy.trouble = ""
+        except duckdb.OutOfMemoryException as error:  # a query may hold the memory for now
+            copy.trouble = f"{first_line(error)}; give the port more with --memory"
+        except ZBrokerError as error:
+            copy.trouble = str(error)
+            if not is_cluster_away(error):
+                self._drop(name)
+                raise
+        finally:
+            if not copy.asked:
+                self._drop(name)
+
+    def _bind(
+        self,
+        connection: duckdb.DuckDBPyConnection,
+        wishes: list[Wish],
+        bind: Callable[[Mapping[str, Copy]], Bound],
+        job: Job,
+    ) -> Bound | None:
+        copies = {topic.name: self._copies[topic.name] for topic, _ in wishes if self.feed_of(topic)}
+        for topic, need in wishes:
+            copy = copies.get(topic.name)
+            if copy is None or copy.read_at < job.started_at or not copy.has(need):
+                return None
+        bound = bind(copies)
+        self._snapshots.add(connection)
+        connection.begin()
+        for copy in copies.values():
+            assert copy.feed.copy is not None
+            connection.execute(f"from ({copy.feed.copy.rows()}) limit 0")  # a snapshot begins with the first read
+        return bound
+
+    def _keep_up(self, is_idle: bool) -> float | None:
+        """Frees what is no longer asked for, and goes on with incomplete copies. Returns when that is due again."""
+        try:
+            self._expire(monotonic() - UNUSED_MAX_S)
+            if is_idle:
+                self._go_on()
+            if not self._snapshots:  # DuckDB refuses a checkpoint while a snapshot needs older rows
+                self._feeds.tidy()
+        except CacheFailed as error:
+            self._end(str(error))
+        except Exception as error:
+            log.error("the copies have failed", cause=error)
+            self._end(first_line(error))
+        pauses = [RETRY_S if copy.trouble else 0 for copy in self._incomplete().values()]
+        return min(pauses, default=UPKEEP_S if self._copies else None)
+
+    def _go_on(self) -> None:
+        for name, copy in self._incomplete().items():
+            with contextlib.suppress(ZBrokerError):  # the next query meets the same error, and reports it
+                self._read(name, copy)
+
+    def _incomplete(self) -> dict[str, Copy]:
+        return {name: copy for name, copy in self._copies.items() if copy.feed.complete != ALWAYS}
+
+    def _expire(self, oldest: float) -> None:
+        for name, copy in list(self._copies.items()):
+            copy.asked = {need: at for need, at in copy.asked.items() if at > oldest}
+            if not copy.asked:
+                self._drop(name)
+
+    def _drop(self, name: str) -> None:
+        if copy := self._copies.pop(name, None):
+            copy.close()
+
+    def _note(self, note: str) -> None:
+        if self._reading is not None and len(self._reading.notes) < NOTES_MAX:
+            self._reading.notes[note] = None
+
+
+def _rounded(need: Need) -> Need:
+    return need._replace(since=max(EARLIEST, need.since // _STEP_MS * _STEP_MS))
+
+
+def _describe_wait(name: str, copy: Copy | None) -> str:
+    copied, total = copy.progress if copy else (0, 0)
+    if copy and copy.trouble:
+        return f"{name} cannot be read now: {copy.trouble}"
+    done = f"{100 * copied // total} % of {total:,} records are copied" if total else "it has just begun"
+    return f"the copy of {name} is not ready: {done}, and the copy goes on; try again, or choose a shorter period"

@@ -1,0 +1,203 @@
+"""A query over the copies of its topics. It is bound by the code of `zbroker query`, so its types are the same."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Mapping
+from functools import partial
+
+import duckdb
+
+from zbroker.client.admin.batch_client import BatchClient
+from zbroker.client.admin.partition_history import run_operation
+from zbroker.client.expiry import find_expiry_note
+from zbroker.client.periods import ALWAYS, EARLIEST, Period
+from zbroker.data.archive.columns import RAW_COLUMNS
+from zbroker.data.queries import record_notes
+from zbroker.data.queries.catalog import Catalog
+from zbroker.data.queries.column_types.binding import Binder
+from zbroker.data.queries.column_types.typed_rows import Input
+from zbroker.data.queries.expressions import CLOCK_NAMES, Expressions
+from zbroker.data.queries.joins import join_notes, names_of_others
+from zbroker.data.queries.names import check_case, explaining_columns, topic_at, unknown_topic
+from zbroker.data.queries.needed_columns import needs_other_records
+from zbroker.data.queries.pasted import check_quotes
+from zbroker.data.queries.scope import Scope
+from zbroker.data.queries.sql_errors import first_line, may_lack_column
+from zbroker.data.queries.statement import (
+    TablePath,
+    has_name,
+    identifier,
+    may_use,
+    rename_table,
+    uses_positions,
+    without_columns_of,
+)
+from zbroker.data.views.feed import Need
+from zbroker.data.views.topic_copy import TopicCopy
+from zbroker.errors import InvalidRequest
+from zbroker.formats.times import now_ms
+from zbroker.gateways.sql.database import guard
+from zbroker.gateways.sql.database.copies import Copies, Copy
+from zbroker.gateways.sql.database.job import Job
+from zbroker.gateways.sql.sql_error import SqlError, State
+from zbroker.protocol.messages import Topic
+
+
+def topic_of(path: TablePath, topics: list[str]) -> str | None:
+    """Returns the topic that a table's name means, with or without the schema `public`."""
+    is_in_public = len(path) == 2 and path[0].lower() == "public"
+    return topic_at(path, topics) or (topic_at(path[1:], topics) if is_in_public else None)
+
+
+class TopicQuery:
+    """One statement. The constructor raises `SqlError` or `ZBrokerError` unless it only reads topics.
+
+    Args:
+        topics: those that the user sees.
+        lacks_values: whether nulls stand in for its parameters, so that only the result's types count.
+
+    Attributes:
+        topics: those that the query reads.
+        notes: what the user has to know about the result, once that is bound.
+    """
+
+    def __init__(
+        self, connection: duckdb.DuckDBPyConnection, sql: str, topics: Mapping[str, Topic], *, lacks_values: bool
+    ) -> None:
+        names = sorted(topics)
+        nodes = guard.parse_select(connection, sql)
+        # Any database name is accepted, but it must not reach DuckDB, whose own databases have names too.
+        for path in guard.table_paths(nodes):
+            if len(path) == 3 and not topic_at(path, names) and topic_of(path[1:], names):
+                sql = rename_table(sql, path, path[1:])
+                nodes = guard.parse_select(connection, sql)
+        guard.check_functions(nodes)
+        if unknown := guard.find_unknown_table(connection, nodes, lambda path: bool(topic_of(path, names))):
+            raise unknown_topic(".".join(unknown), names)
+        check_quotes(connection, sql)
+        self._paths = {path: topic for path in guard.table_paths(nodes) if (topic := topic_of(path, names))}
+        check_case(self._paths.values())
+        self.topics = {name: topics[name] for name in self._paths.values()}
+        self.notes: list[str] = []
+        self._connection = connection
+        self._sql = sql
+        self._nodes = nodes
+        self._lacks_values = lacks_values
+        self._expressions = Expressions(connection)
+        self._catalog = Catalog(connection)
+        self._scopes = {name: Scope(nodes, name, self._expressions, is_fetched_now=True) for name in self.topics}
+        self._periods = {name: self._period_of(name) for name in self.topics}
+        self._is_raw = uses_positions(nodes) or any(may_use(sql, name) for name in RAW_COLUMNS)
+        self._may_have_expired: list[Topic] = []
+        self._mistake = ""
+        """Why the query could not be bound with the columns of its periods."""
+
+    def prepare(self, copies: Copies, job: Job) -> None:
+        """Waits until the copies have the query's records. Raises `SqlError` if that takes too long."""
+        try:
+            copies.wait_for(self._wishes(), job)
+        except SqlError as error:
+            if self._mistake and error.state in (State.NOT_READY, State.TOO_LARGE):
+                raise SqlError(
+                    error.state, f"{self._mistake}. Older records may have that column, but {error}"
+                ) from None
+            raise
+
+    @contextlib.contextmanager
+    def bound(self, copies: Copies, job: Job) -> Iterator[duckdb.DuckDBPyRelation | None]:
+        """Yields the result, which DuckDB computes when it is fetched; None if `prepare` has to be called again."""
+        with copies.snapshot(self._connection, self._wishes(), self._bind, job) as result:
+            yield result
+
+    def view_names(self) -> list[str]:
+        """Returns the names of the bound query's tables in SQL."""
+        return self._catalog.view_names()
+
+    def note_expiry(self, client: BatchClient) -> None:
+        """Adds a note for each partition that has lost records of the query's period."""
+        for topic in self._may_have_expired:
+            scope = self._scopes[topic.name]
+            for number in (one.partition for one in topic.partitions if not scope.excludes(one.partition)):
+                if note := run_operation(client, partial(find_expiry_note, topic, number, scope.period)):
+                    self.notes.append(note)
+
+    def _period_of(self, name: str) -> Period:
+        if needs_other_records(self._nodes, name):
+            return ALWAYS
+        return Period(now_ms()) if self._lacks_values else self._scopes[name].find_log_period()
+
+    def _wishes(self) -> list[tuple[Topic, Need]]:
+        return [(topic, Need(self._periods[name].since, raw=self._is_raw)) for name, topic in self.topics.items()]
+
+    def _bind(self, copies: Mapping[str, Copy]) -> duckdb.DuckDBPyRelation | None:
+        """Returns the result; None if it needs the columns of records outside the periods. Runs in the keeper."""
+        found = {name: copy.feed.copy for name, copy in copies.items() if copy.feed.copy is not None}
+        is_limited = any(period.since > EARLIEST for period in self._periods.values())
+        fields = {column.name.casefold() for copy in found.values() for column in copy.table.layout.columns}
+        if is_limited and fields & CLOCK_NAMES:  # such a field hides the clock
+            self._periods = dict.fromkeys(self._periods, ALWAYS)
+            return None
+        try:
+            binder, result = self._bind_types(found)
+        except InvalidRequest as error:
+            if is_limited and (may_lack_column(error) or "Could not find key" in first_line(error)):
+                self._mistake = str(error)
+                self._periods = dict.fromkeys(self._periods, ALWAYS)
+                return None
+            raise
+        if not self._lacks_values:
+            self.notes = list(dict.fromkeys(self._find_notes(binder, copies, found)))
+            self._may_have_expired = [
+                self.topics[name]
+                for name, copy in copies.items()
+                if not copy.feed.archive and self._scopes[name].period.since < copy.feed.floor
+            ]
+        return binder.without_variants(result)
+
+    def _bind_types(self, copies: Mapping[str, TopicCopy]) -> tuple[Binder, duckdb.DuckDBPyRelation]:
+        """Binds the query. Without values, a number that is whole so far is a double, unless only integers will do."""
+        inputs = {
+            name: Input(copy.table, copy.rows_for(self._sql), self._periods[name], copy.survey)
+            for name, copy in copies.items()
+        }
+        if self._lacks_values:
+            with contextlib.suppress(InvalidRequest):
+                return self._bind_inputs({name: _with_fractions(one) for name, one in inputs.items()})
+        return self._bind_inputs(inputs)
+
+    def _bind_inputs(self, inputs: Mapping[str, Input]) -> tuple[Binder, duckdb.DuckDBPyRelation]:
+        binder = Binder(self._catalog, self._expressions, self._paths, inputs)
+        tables = {name: one.table for name, one in inputs.items()}
+        with explaining_columns(tables, self._catalog, self._nodes, self._expressions):
+            return binder, binder.bind(self._sql, self._nodes, None)
+
+    def _find_notes(self, binder: Binder, copies: Mapping[str, Copy], found: Mapping[str, TopicCopy]) -> Iterator[str]:
+        connection = self._connection
+        yield from binder.notes
+        yield from self._catalog.notes(self._sql, None, self._scopes)
+        newest_only = [name for name, copy in found.items() if copy.table.is_newest_only]
+        yield from join_notes(self._nodes, found, newest_only, has_start=False)
+        for name, copy in found.items():
+            view = binder.views[name]
+            rows = self._scopes[name].narrowed(view.rows)
+            sql = without_columns_of(self._sql, names_of_others(self._nodes, name, list(found)))
+            yield from copies[name].notes
+            if not copy.table.is_newest_only:
+                if copy.converter.has_updates and not copy.table.is_table:
+                    yield from record_notes.about_updates(connection, name, rows)
+                yield from record_notes.about_changes(connection, view.layout, rows, sql)
+            if has_name(sql, "_timestamp"):
+                yield from record_notes.about_window_ends(connection, view)
+            yield from record_notes.about_unreadable(connection, view.layout, rows, sql, self._nodes)
+        yield from binder.notes_on_other_values(self._scopes)
+
+
+def _with_fractions(source: Input) -> Input:
+    """Returns an input with one more row, in which each number of JSON has a fraction."""
+    doubles = [column.name for column in source.table.layout.columns if column.type == "double"]
+    fractions = [f"0.5::double as {identifier(name)}" for name in doubles]
+    if not fractions:
+        return source
+    rows = f"select * from (({source.rows}) union all by name select {', '.join(fractions)})"
+    return source._replace(rows=rows, period=ALWAYS)
