@@ -127,6 +127,7 @@ if TYPE_CHECKING:
         UnsupportedVersion,
         UsersChanged,
         WaitTimedOut,
+        WorkerFailed,
         ZBrokerError,
     )
     # end
@@ -282,6 +283,7 @@ __all__ += [
     "UnsupportedVersion",
     "UsersChanged",
     "WaitTimedOut",
+    "WorkerFailed",
     "ZBrokerError",
 ]
 # end

@@ -518,6 +518,12 @@ class LeaseLost(ZBrokerError):
     code = "lease_lost"
 
 
+class WorkerFailed(ZBrokerError):
+    """A queue worker has ended, because all its handlers hang or their pool refuses work. Restart its process."""
+
+    code = "worker_failed"
+
+
 class InvalidApp(ZBrokerError):
     """A stream app cannot start, because its definition is invalid or does not match its topics or its stored state."""
 
@@ -543,6 +549,7 @@ LOCAL_ERRORS: tuple[type[ZBrokerError], ...] = (
     SerializationError,
     WaitTimedOut,
     LeaseLost,
+    WorkerFailed,
     InvalidApp,
     AppFailed,
 )

@@ -54,6 +54,7 @@ ADDED: dict[str, int] = {
     "TopicState.kafka_configs": 3,
     "DeclareQueue": 4,
     "DeleteQueue": 4,
+    "Failure.suspect": 4,  # needs no higher level: an older coordinator ignores it, and reads what a newer one stores
     "FloorsWanted": 4,
     "QueueDeclared": 4,
     "QueueDeleted": 4,

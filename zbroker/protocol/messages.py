@@ -1049,6 +1049,9 @@ class Failure(msgspec.Struct, omit_defaults=True, kw_only=True):
     receipt: Receipt
     delay: Annotated[Uint | None, Meta(description="ms until the next attempt; nil: a `retry`'s back-off")] = None
     error: Annotated[str, Meta(description="why, for people; 1,000 bytes of it are kept")] = ""
+    suspect: Annotated[
+        bool, Meta(description="in `retry`: it may have killed the process that ran it, and counts as an expired lease")
+    ] = False
 
 
 class Work(Message, tag_field="op", tag="work"):

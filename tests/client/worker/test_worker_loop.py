@@ -379,6 +379,17 @@ def test_a_worker_whose_only_thread_hangs_beyond_job_timeout_stays_in_the_queue(
     assert [(work.max_jobs, work.holding) for work in script.works[asked:]] == [(0, [])]
 
 
+def test_a_handler_hangs_once_it_is_three_timeouts_overdue_and_one_that_has_returned_does_not():
+    script, hangs = Script(job_timeout=0.5), []
+    demand = script.ask(2, once=False, on_hang=lambda job: hangs.append((job, script.now)))
+    script.answer(2)
+    late, hung = script.jobs
+    script.wait(1.9)
+    del demand.busy[late]
+    script.wait(5)
+    assert (hangs, demand.is_hung) == ([(hung, 102.0)], False)
+
+
 # Prefetching ---
 
 

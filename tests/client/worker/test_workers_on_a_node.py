@@ -9,11 +9,13 @@ import logging
 import multiprocessing
 import os
 import signal
+import socket
 import subprocess
 import sys
 import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
+from multiprocessing.pool import ThreadPool
 
 import pytest
 from client.tracing import interrupted
@@ -38,6 +40,7 @@ from zbroker import (
     UnknownQueue,
     UnknownTopic,
     WaitTimedOut,
+    WorkerFailed,
 )
 from zbroker.client.logger import log
 from zbroker.testing.nodes import free_ports, running_node, wait_for
@@ -190,6 +193,27 @@ def test_a_job_fails_with_the_future_that_its_handler_returns(queue, is_async):
 
 
 @pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize(
+    "begin",
+    [lambda pool, value: pool.apply_async(int, (value,)), lambda pool, value: [pool.map_async(int, [b"1", value])]],
+    ids=["alone", "in a list"],
+)
+def test_a_job_fails_with_the_result_of_a_pool_that_its_handler_returns(queue, is_async, begin):
+    queue.fill(b"1", b"no number", attempts=1)
+    with ThreadPool(1, time.sleep, (0.05,)) as pool:  # a slow start, so that the first result is not ready
+        queue.run(lambda job: begin(pool, job.value), is_async)
+    assert [(job.offset, job.error[:10]) for job in queue.admin.jobs(queue.name)] == [(1, "ValueError")]
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_job_is_not_finished_by_an_iterator_of_a_pool(queue, is_async):
+    queue.fill(b"work")
+    with ThreadPool(1) as pool, pytest.raises(InvalidRequest, match="use `map_async`"):
+        queue.run(lambda job: pool.imap_unordered(int, [job.value]), is_async)
+    assert queue.rest() == [(b"work", 1)]
+
+
+@pytest.mark.parametrize("is_async", [False, True])
 @pytest.mark.parametrize("wrap", [lambda one: one, lambda one: {"sent": [(1, one)]}], ids=["alone", "nested"])
 def test_a_job_fails_with_the_delivery_that_its_handler_returns(queue, is_async, wrap):
     queue.fill(b"no key", attempts=1)
@@ -283,13 +307,25 @@ def test_a_job_that_kills_its_worker_is_free_after_its_lease_and_dead_after_its_
     program = (
         "import os, sys, zbroker\n"
         "worker = zbroker.QueueWorker(sys.argv[1], queue=sys.argv[2])\n"
-        "worker.run(lambda job: (os.write(1, b'%d' % job.attempt), os.kill(os.getpid(), 9)))"
+        "worker.run(lambda job: (os.write(1, b'%d %d' % (job.attempt, os.getpid())), os.kill(os.getpid(), 9)))"
     )
     for attempt in (b"1", b"2"):
         ended = subprocess.run([sys.executable, "-c", program, queue.servers, queue.name], capture_output=True)
-        assert (ended.returncode, ended.stdout) == (-signal.SIGKILL, attempt)
+        begun, pid = ended.stdout.split()
+        assert (ended.returncode, begun) == (-signal.SIGKILL, attempt)
     assert queue.rest() == []
-    assert queue.dead()[0][0] == 2
+    attempts, error = queue.dead()[0]
+    assert attempts == 2
+    assert f"({socket.gethostname()[:40]}" in error
+    assert f":{int(pid)}:" in error
+
+
+def test_a_long_host_name_is_cut_to_what_a_node_accepts(queue, monkeypatch):
+    monkeypatch.setattr(socket, "gethostname", lambda: "h" * 255)
+    queue.fill(b"", attempts=1)
+    with queue.worker() as worker:
+        worker.take(PATIENCE)
+    assert f"hhh:{os.getpid()}:" in queue.dead()[0][1]
 
 
 def test_a_job_that_ends_its_workers_does_not_take_its_neighbours_with_it(queue):
@@ -342,6 +378,217 @@ def test_job_timeout_ends_the_job_of_a_hung_thread_which_keeps_its_slot(queue):
         with pytest.raises(LeaseLost):
             worker.flush()
         worker.flush()
+
+
+# Workers that can no longer work ---
+
+PROGRAM = """
+import asyncio, multiprocessing, os, sys, threading, time, zbroker
+from concurrent.futures import ProcessPoolExecutor
+
+FORK = multiprocessing.get_context("fork")
+
+def work(value):
+    if value == b"poison":
+        os.kill(os.getpid(), 9)
+    time.sleep(0.3 if value == b"slow" else 0)
+
+{setup}
+
+async def main():
+    async with zbroker.AsyncQueueWorker(sys.argv[1], queue=sys.argv[2], job_timeout={job_timeout}) as worker:
+        await worker.run(handler, concurrency={concurrency}, until_empty=True)
+
+if {is_async}:
+    asyncio.run(main())
+else:
+    with zbroker.QueueWorker(sys.argv[1], queue=sys.argv[2], job_timeout={job_timeout}) as worker:
+        worker.run(handler, concurrency={concurrency}, until_empty=True)
+"""
+SHARED_POOL = "pool = ProcessPoolExecutor(2, FORK)\n"
+
+
+def run_program(queue, setup, is_async=False, concurrency=2, job_timeout=None):
+    """Runs a worker whose `handler` is defined by `setup`. Returns the text of its `WorkerFailed`, if any."""
+    options = {"is_async": is_async, "concurrency": concurrency, "job_timeout": job_timeout}
+    command = [sys.executable, "-c", PROGRAM.format(setup=setup, **options), queue.servers, queue.name]
+    ended = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE)
+    error = ended.stderr.partition("zbroker.errors.WorkerFailed: ")[2].partition("\n")[0]
+    assert ended.returncode == (1 if error else 0), ended.stderr
+    return error
+
+
+def broken_pool():
+    """Returns a pool that refuses all work, and that no worker can know to be broken before it has refused."""
+    pool = ThreadPoolExecutor(1)
+    pool.shutdown()
+    return pool
+
+
+@pytest.mark.parametrize(
+    ("setup", "concurrency"),
+    [
+        ("handler = lambda job: threading.Event().wait()", 2),
+        ("pool = FORK.Pool(1)\nhandler = lambda job: pool.apply_async(work, (job.value,))", 1),
+    ],
+    ids=["in its threads", "in a result that its only thread waits for"],
+)
+def test_a_process_whose_handlers_all_hang_exits(queue, setup, concurrency):
+    queue.fill(b"poison")
+    error = run_program(queue, setup, concurrency=concurrency, job_timeout=0.1)
+    assert error.startswith(f"all handlers hang: <Job {queue.name}/0/0, attempt 1>")
+    assert queue.rest() == [(b"poison", concurrency + 1)]
+
+
+def test_a_process_exits_after_it_kills_the_children_of_a_pool_that_hangs(queue):
+    """The reference gives this advice, since Python waits for the pool at the exit."""
+    queue.fill(b"")
+    setup = (
+        "with ProcessPoolExecutor(1, FORK) as pool:\n"
+        "    worker = zbroker.QueueWorker(sys.argv[1], queue=sys.argv[2], job_timeout=0.1)\n"
+        "    try:\n"
+        "        worker.run(lambda job: pool.submit(time.sleep, 3600), concurrency=2)\n"
+        "    except zbroker.WorkerFailed:\n"
+        "        for child in multiprocessing.active_children():\n"
+        "            child.kill()\n"
+        "        raise"
+    )
+    assert run_program(queue, setup).startswith("all handlers hang")
+
+
+def test_an_async_process_exits_although_a_result_never_comes(queue):
+    queue.fill(b"poison", attempts=1)
+    setup = "pool = FORK.Pool(1)\nhandler = lambda job: pool.apply_async(work, (job.value,))"
+    assert run_program(queue, setup, is_async=True, job_timeout=0.1) == ""
+    assert "job_timeout" in queue.dead()[0][1]
+
+
+def test_a_run_whose_tasks_all_outlast_their_cancellation_fails(queue):
+    queue.fill(b"")
+
+    async def handler(_job):
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await asyncio.Event().wait()
+
+    with pytest.raises(WorkerFailed, match=r"all handlers hang: .* and 1 more .* 4 times job_timeout \(0.05 s\)"):
+        queue.run(handler, True, concurrency=2, job_timeout=0.05)
+
+
+def test_a_worker_with_one_thread_that_does_not_hang_goes_on(queue):
+    queue.fill(b"hangs", attempts=1)
+    let_go = threading.Event()
+
+    def handler(job):
+        if job.value == b"hangs":
+            wait_for(lambda: job._is_hung, PATIENCE, "the job to count as hung")
+            queue.producer.send(queue.name, b"later")
+            let_go.wait(PATIENCE)
+        else:
+            worker.stop()
+
+    with queue.worker(job_timeout=0.05) as worker:
+        worker.run(handler, concurrency=2)
+        let_go.set()
+
+
+@pytest.mark.parametrize(("is_async", "cause"), [(False, "blocks `run`'s thread"), (True, "event loop is blocked")])
+def test_a_handler_that_blocks_the_thread_of_run_is_logged_and_may_still_return(queue, caplog, is_async, cause):
+    queue.fill(b"")
+
+    def handler(_job):
+        wait_for(lambda: cause in caplog.text, PATIENCE, "the line in the log")
+
+    queue.run(handler, is_async, job_timeout=0.05)
+    assert [line for line in caplog.messages if cause in line and f"<Job {queue.name}/0/0, attempt 1>" in line]
+
+
+@pytest.mark.parametrize(("is_async", "concurrency"), [(False, 1), (False, 8), (True, 8)])
+def test_jobs_that_a_broken_pool_refuses_end_the_worker_and_use_no_attempt(queue, is_async, concurrency):
+    queue.fill(*[b""] * 20, attempts=1)
+    setup = SHARED_POOL + "pool.submit(work, b'poison').exception()\nhandler = lambda job: pool.submit(work, b'')"
+    error = run_program(queue, setup, is_async, concurrency)
+    assert error.startswith(f"a pool has refused two jobs in a row, the last being <Job {queue.name}/0/")
+    assert "BrokenProcessPool" in error
+    assert queue.rest() == [(b"", 1)] * 20
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_slow_neighbour_in_the_pool_does_not_die_with_the_job_that_breaks_it(queue, is_async):
+    queue.fill(b"slow", b"poison", attempts=2)
+    setup = SHARED_POOL + "handler = lambda job: pool.submit(work, job.value)"
+    assert any(run_program(queue, setup, is_async) == "" for _ in range(4))
+    assert [(offset, error[:17]) for offset, (_, error) in queue.dead().items()] == [(1, "BrokenProcessPool")]
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_slow_neighbour_outside_the_pool_ends_as_if_its_lease_had_expired(queue, is_async):
+    queue.fill(b"slow", b"refused", attempts=3, lease="1h")
+    pool, never, slow = broken_pool(), Future(), []
+
+    def handler(job):
+        if job.value == b"refused":
+            return pool.submit(print)
+        slow.append(job)
+        return never
+
+    with pytest.raises(WorkerFailed, match="cannot schedule new futures"):
+        queue.run(handler, is_async, concurrency=2)
+    never.cancel()
+    with queue.worker() as worker:
+        again = {job.value: (job.attempt, job._is_suspect) for job in worker.take(PATIENCE, 2)}
+    assert (slow[0].lost, again[b"slow"]) == (True, (2, True))
+
+
+def test_a_job_that_is_refused_by_the_pool_that_it_broke_uses_an_attempt(queue):
+    queue.fill(b"poison", attempts=1)
+    setup = SHARED_POOL + "handler = lambda job: (pool.submit(work, job.value).exception(), pool.submit(work, b''))"
+    assert run_program(queue, setup) == ""
+    assert "not usable anymore" in queue.dead()[0][1]
+
+
+@pytest.mark.parametrize("last_call", ["first.result()", "pool.submit(work, b'')"], ids=["fails", "refuses"])
+def test_a_handler_with_a_new_pool_for_each_job_recovers(queue, last_call):
+    queue.fill(b"poison", b"poison", b"", attempts=2)
+    setup = (
+        "def handler(job):\n"
+        "    with ProcessPoolExecutor(1, FORK) as pool:\n"
+        "        first = pool.submit(work, job.value)\n"
+        "        first.exception()\n"
+        f"        {last_call}"
+    )
+    assert run_program(queue, setup, concurrency=1) == ""
+    assert {offset: attempts for offset, (attempts, _) in queue.dead().items()} == {0: 2, 1: 2}
+
+
+def test_refusals_with_another_job_between_them_do_not_end_the_worker(queue):
+    queue.fill(b"refused", b"", b"refused", attempts=1)
+    pool = broken_pool()
+    queue.run(lambda job: job.value and pool.submit(print), False)
+    assert list(queue.dead()) == [0, 2]
+
+
+def test_a_refusal_is_noticed_inside_another_error(queue):
+    queue.fill(b"")
+    pool = broken_pool()
+
+    def handler(_job):
+        try:
+            pool.submit(print)
+        except RuntimeError as error:
+            raise ValueError("no thumbnail") from ExceptionGroup("tasks", [error])
+
+    with pytest.raises(WorkerFailed, match="no thumbnail"):
+        queue.run(handler, False)
+
+
+def test_a_pool_that_ends_with_a_stopping_worker_is_no_failure(queue):
+    queue.fill(b"", b"")
+    pool, both = broken_pool(), threading.Barrier(2, action=lambda: worker.stop())
+    with queue.worker() as worker:
+        worker.run(lambda _job: (both.wait(PATIENCE), pool.submit(print)), concurrency=2)
+    assert queue.rest() == [(b"", 2)] * 2
 
 
 # Prefetching ---

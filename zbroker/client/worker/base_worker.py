@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import inspect
+import os
 import random
 import secrets
+import socket
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
@@ -29,13 +31,19 @@ from zbroker.client.waiter import Waiter
 from zbroker.client.worker import suspects
 from zbroker.client.worker.declaration import WorkerSettings
 from zbroker.client.worker.job import Job, error_text
-from zbroker.client.worker.worker_loop import CLOSE_TIMEOUT, Demand, OnDone, WorkerLoop
-from zbroker.errors import ClientClosed, InvalidRequest, ZBrokerError, clone_error
+from zbroker.client.worker.pools import is_pool_iterator
+from zbroker.client.worker.worker_loop import CLOSE_TIMEOUT, HUNG_TIMEOUTS, Demand, OnDone, WorkerLoop
+from zbroker.errors import ClientClosed, InvalidRequest, WorkerFailed, ZBrokerError, clone_error
 from zbroker.shared.queue_settings import QUEUE_TOPICS_MAX, check_queue_name, settings_to_send
 from zbroker.shared.schemas.encodings import ENCODINGS, check_encoding
 from zbroker.shared.schemas.foreign_values import with_advice
 from zbroker.shared.security.keys import KeyFile, KeyOption, find_key
 from zbroker.shared.topics import check_name
+
+FAILURE_GRACE = 1.0
+"""Seconds that a failed worker waits for its handlers, so that jobs that are about to be refused use no attempt."""
+WORKER_ID_MAX = 64
+"""The most characters that a node accepts."""
 
 _COLLECTIONS = (list, tuple, set, frozenset, deque, dict)
 
@@ -228,6 +236,17 @@ class BaseWorker(BaseClient, HasValues[Value]):
             pass  # some built-in functions have no signature, and Python 3.14 evaluates the annotations here
         require(not self._is_running, "this worker runs already; for more jobs at a time, raise `concurrency`")
 
+    def _hang_error(self, demand: Demand) -> WorkerFailed:
+        """Returns the error of a run whose handlers all hang."""
+        names = [repr(job) for job in list(demand.busy)]
+        first, *others = names or ["a job"]  # its handler may have returned this very moment
+        rest = f" and {len(others):,} more" if others else ""
+        return WorkerFailed(f"all handlers hang: {first}{rest} did not end within {self._hang_time()}")
+
+    def _hang_time(self) -> str:
+        """Returns how long a handler that hangs has been running, as text."""
+        return f"{HUNG_TIMEOUTS + 1} times job_timeout ({self._loop.settings.job_timeout:g} s)"
+
     async def _end_run(self) -> None:
         """Waits a moment for the last outcomes. If they take longer, `close` goes on trying, and says if it fails."""
         with contextlib.suppress(ClientClosed):
@@ -236,13 +255,14 @@ class BaseWorker(BaseClient, HasValues[Value]):
 
 def new_loop(options: WorkerSettings, network: NetworkClient, metadata: MetadataCache) -> WorkerLoop:
     """Returns a worker's core, with the real clock and a random id."""
-    return WorkerLoop(options, network, metadata, random.Random().random, partial(secrets.token_hex, 8), monotonic)
+    return WorkerLoop(options, network, metadata, random.Random().random, new_worker_id, monotonic)
 
 
-def on_handler_failed(job: Job, error: BaseException) -> None:
-    """A handler has raised: its job is tried again, unless it has an outcome."""
-    log.error("the handler of %r failed: %s", job, error_text(error), cause=error)
-    job.retry(error=error)
+def new_worker_id() -> str:
+    """Returns `HOST:PID:RANDOM`. Nodes of every version put the id into the error of a job whose worker fell silent."""
+    ending = f":{os.getpid()}:{secrets.token_hex(6)}"
+    host = socket.gethostname().encode(errors="replace").decode()
+    return host[: WORKER_ID_MAX - len(ending)] + ending
 
 
 def parts_of(result: object) -> Iterator[object]:
@@ -260,7 +280,11 @@ def parts_of(result: object) -> Iterator[object]:
 
 def check_has_run(job: Job, result: object) -> None:
     """Refuses a handler that has returned without doing its work, which would acknowledge every job unseen."""
-    coroutines = filter(inspect.iscoroutine, parts_of(result))
+    parts = list(parts_of(result))
+    if any(map(is_pool_iterator, parts)):
+        job.release()
+        raise InvalidRequest("the handler returned the iterator of `imap`, so its work was not done; use `map_async`")
+    coroutines = filter(inspect.iscoroutine, parts)
     unstarted = [one for one in coroutines if inspect.getcoroutinestate(one) == inspect.CORO_CREATED]
     is_generator = inspect.isgenerator(result) or inspect.isasyncgen(result)
     if not (unstarted or is_generator or inspect.isawaitable(result)):

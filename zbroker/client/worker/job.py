@@ -42,8 +42,9 @@ class Job(HasValues[Value]):
     """
 
     __slots__ = (
-        "_interrupt", "_is_prefetched", "_is_revoked", "_is_settled", "_is_suspect", "_leases", "_receipt",
-        "_timed_out", "attempt", "headers", "key", "offset", "partition", "timestamp", "topic", "value",
+        "_has_crashed", "_interrupt", "_is_hung", "_is_prefetched", "_is_revoked", "_is_settled", "_is_suspect",
+        "_leases", "_receipt", "_timed_out", "attempt", "headers", "key", "offset", "partition", "timestamp", "topic",
+        "value",
     )  # fmt: skip
 
     def __init__(self, leased: LeasedJob, leases: Leases) -> None:
@@ -66,7 +67,11 @@ class Job(HasValues[Value]):
         """Whether the application has given it an outcome."""
         self._is_revoked = False
         """Whether its lease is known to have ended without that."""
+        self._has_crashed = False
+        """Whether it has failed because its pool broke."""
         self._timed_out = False
+        self._is_hung = False
+        """Whether its handler still runs long after `job_timeout`."""
         self._interrupt: Callable[[], object] | None = None
         """Ends its handler at `job_timeout`. The client's thread calls it."""
 

@@ -3,7 +3,8 @@
 A coordinator gives a worker only one such *suspect* at a time, so that the job that is to blame takes no other with it
 to its death. But it does not know which workers, perhaps of other queues, share a process and so die together.
 
-A job is a suspect if it has used half of its attempts and its last lease expired. A process runs one at a time.
+A job is a suspect if it has used half of its attempts and its last attempt ended with an expired lease or a broken
+pool. A process runs one at a time.
 """
 
 from __future__ import annotations

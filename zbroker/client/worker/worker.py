@@ -8,22 +8,27 @@ import os
 import signal
 import threading
 from collections.abc import Callable
-from concurrent.futures import Future
+from concurrent.futures import Future, wait
+from functools import partial
+from math import inf
 from queue import Empty, SimpleQueue
+from time import monotonic
 from types import TracebackType
 
 from zbroker.base.forks import exit_if_forked
 from zbroker.base.signals import handling_signals, not_handled
 from zbroker.client.base_client import require
 from zbroker.client.latch import WAIT_MAX, Latch, check_not_client_thread
+from zbroker.client.logger import log
 from zbroker.client.producer.delivery import Delivery, DeliveryGroup
 from zbroker.client.value_type import Value
 from zbroker.client.waiter import run, thread_waiter
-from zbroker.client.worker.base_worker import BaseWorker, check_has_run, on_handler_failed, parts_of
+from zbroker.client.worker.base_worker import FAILURE_GRACE, BaseWorker, check_has_run, parts_of
 from zbroker.client.worker.job import Job
+from zbroker.client.worker.pools import PoolWatch, is_async_result
 from zbroker.client.worker.prefetch import Prefetch
 from zbroker.client.worker.worker_loop import CLOSE_TIMEOUT, Demand
-from zbroker.errors import ZBrokerError, clone_error
+from zbroker.errors import WorkerFailed, ZBrokerError, clone_error
 
 Handler = Callable[[Job], object]
 
@@ -94,6 +99,9 @@ class QueueWorker(BaseWorker[Value]):
     ) -> None:
         """Calls `handler(job)` for each job, until `stop` is called. A job is acknowledged if the handler returns.
 
+        If the handler returns a future, a delivery, the result of a pool's `apply_async` or a list of these, the worker
+        first waits for their results.
+
         If the handler raises an `Exception`, the job is retried. An exception that is not a subclass of `Exception`,
         such as `SystemExit`, stops the worker. `run` then raises that exception.
 
@@ -114,6 +122,9 @@ class QueueWorker(BaseWorker[Value]):
             until_empty: return once the queue has no waiting, delayed or leased job.
 
         Raises:
+            WorkerFailed: the handlers of all threads are three times `job_timeout` overdue, or a pool has refused
+                `submit` for two jobs in a row. The worker is then closed, and running jobs end as if their leases had
+                expired. A handler that hangs in the calling thread is only logged.
             ZBrokerError: any error of `take`. It is raised after the running handlers have returned.
         """
         check_not_client_thread()
@@ -168,12 +179,17 @@ class _Threads:
         self._handler = handler
         self._pid = os.getpid()
         self._demand = Demand(
-            concurrency, self._on_jobs, self._on_end, once=False, until_empty=until_empty, prefetch=Prefetch(prefetch)
-        )
+            concurrency, self._on_jobs, self._on_end, once=False, until_empty=until_empty, prefetch=Prefetch(prefetch),
+            on_hang=self._on_hang,
+        )  # fmt: skip
+        self._pools = PoolWatch()
         self._line: SimpleQueue[Job | None] = SimpleQueue()
         self._ended = Latch()
         self._all_returned = Latch()
         self._is_aborted = False
+        self._is_waiting_for_work = False
+        """With one thread: whether it is in `_wait_for_work`, which it can leave although the work hangs."""
+        self._has_failed = False
         self._error: BaseException | None = None
 
     def _on_jobs(self, jobs: list[Job]) -> None:
@@ -186,8 +202,26 @@ class _Threads:
         self._ended.set()
         self._line.put(None)
 
+    def _on_hang(self, _job: Job) -> None:
+        if not self._demand.is_hung:
+            return
+        error = self._worker._hang_error(self._demand)
+        if self._demand.limit > 1 or self._is_waiting_for_work:
+            self._fail(error)
+        else:  # if the handler returns after all, the worker can go on
+            log.error("the worker takes no jobs, and cannot end, since its handler blocks `run`'s thread: %s", error)
+
+    def _fail(self, error: WorkerFailed) -> None:
+        """Ends the run with an error. If the worker stops anyway, its pool may have got the same signal."""
+        if self._worker._is_stopping:
+            return
+        log.error("the worker ends: %s", error)  # the error may never be printed, if a pool hangs at its shutdown
+        self._error = error
+        self._has_failed = True
+        self._worker.stop()
+
     def run(self) -> None:
-        busy, concurrency = self._demand.busy, self._demand.limit
+        concurrency = self._demand.limit
         for number in range(concurrency if concurrency > 1 else 0):
             threading.Thread(target=self._serve, name=f"zbroker-handler-{number + 1}", daemon=True).start()
         self._worker._ask(self._demand)
@@ -195,10 +229,19 @@ class _Threads:
             self._serve()
         while not self._ended.wait(WAIT_MAX):
             pass
-        while not self._is_aborted and not all(job._timed_out for job in list(busy)):
-            self._all_returned.wait(END_CHECK_INTERVAL)
+        self._wait_for_handlers(FAILURE_GRACE if self._has_failed else inf)
+        if self._has_failed:
+            run(self._worker._leave, CLOSE_TIMEOUT)  # before `abort`, which would release the running jobs
         if self._error is not None:
             raise self._error
+
+    def _wait_for_handlers(self, seconds: float) -> None:
+        """Waits for the handlers that have not timed out."""
+        deadline = monotonic() + seconds
+        while not self._is_aborted and monotonic() < deadline:
+            if all(job._timed_out for job in list(self._demand.busy)):
+                return
+            self._all_returned.wait(END_CHECK_INTERVAL)
 
     def abort(self) -> None:
         """Releases the jobs in hand, and lets the threads end."""
@@ -234,32 +277,54 @@ class _Threads:
             return
         if not worker._loop.start(self._demand, job):
             return
+        broken_pools = self._pools.broken_pools()
         try:
             result = self._handler(job) if worker._deserialize(job) else None
-            if result is not None:
-                _finish(result)
+            if result is not None and not self._finish(job, result):
+                return
         except BaseException as error:
             exit_if_forked(self._pid, error)
             if not isinstance(error, Exception):
                 worker.stop()  # first, or the job could come back to another thread
             if self._is_aborted or isinstance(error, KeyboardInterrupt):
                 job.release()
-            else:
-                on_handler_failed(job, error)
+            elif failure := self._pools.on_error(job, error, broken_pools):
+                self._fail(failure)
             if not isinstance(error, Exception):
                 raise
         else:
             exit_if_forked(self._pid)
             if result is not None:
                 check_has_run(job, result)
+            self._pools.on_success()
             job.ack()
 
+    def _finish(self, job: Job, result: object) -> bool:
+        """Waits for the work that a handler has returned, and raises its error. Returns False if it was given up."""
+        for part in parts_of(result):
+            if isinstance(part, Delivery | DeliveryGroup):
+                part.result()
+            elif isinstance(part, Future):
+                if not self._wait_for_work(job, part.done, partial(wait, [part])):
+                    return False
+                part.result()
+            elif is_async_result(part):
+                if not self._wait_for_work(job, part.ready, part.wait):
+                    return False
+                part.get()
+        return True
 
-def _finish(result: object) -> None:
-    """Waits for the work that a handler has returned, and raises its error."""
-    for part in parts_of(result):
-        if isinstance(part, Future | Delivery | DeliveryGroup):
-            part.result()
+    def _wait_for_work(self, job: Job, is_done: Callable[[], bool], wait_once: Callable[[float], object]) -> bool:
+        """Waits for a pool. Returns False if the worker has failed because this job hangs."""
+        self._is_waiting_for_work = True
+        try:
+            while not is_done():
+                if self._has_failed and job._is_hung:
+                    return False
+                wait_once(WAIT_MAX)
+            return True
+        finally:
+            self._is_waiting_for_work = False
 
 
 def _stop_at_signals(stop: Callable[[], None], abort: Callable[[], None]) -> contextlib.AbstractContextManager[None]:

@@ -61,9 +61,11 @@ ATTEMPT_TIMEOUT_MIN = 2.0
 CLOSE_TIMEOUT = 3.0
 SUSPECT_DELAY_MS = 2000
 """About how long a suspect is put off while the process has another."""
+HUNG_TIMEOUTS = 3
+"""A handler hangs once it is overdue by so many times `job_timeout`."""
 ATTEMPTS_ASSUMED = 2
 """The setting `attempts` of a queue that no node has described: only first attempts are prefetched."""
-RECEIPT_BYTES, FAILURE_BYTES, OTHER_BYTES = 34, 34, 3000
+RECEIPT_BYTES, FAILURE_BYTES, OTHER_BYTES = 34, 43, 3000
 """The most that a request's head takes for a receipt, for a failure beside receipt and error, and for all the rest but
 the topics."""
 
@@ -89,6 +91,13 @@ class Demand(msgspec.Struct, eq=False):
     deadline: float | None = None
     prefetch: Prefetch = msgspec.field(default_factory=Prefetch)
     """Its jobs beyond `limit`, which are in `busy` too. The caller asks `WorkerLoop.start` before it runs a job."""
+    on_hang: Callable[[Job], object] | None = None
+    """Called once for each job that is still in `busy` when it is `HUNG_TIMEOUTS` overdue."""
+
+    @property
+    def is_hung(self) -> bool:
+        """Whether all its handlers hang."""
+        return sum([job._is_hung for job in list(self.busy)]) >= self.limit
 
     @property
     def free(self) -> int:
@@ -144,6 +153,8 @@ class WorkerLoop(LoopHandler):
         """Jobs without an outcome, and when `job_timeout` ends each. Those times that are finite are in order."""
         self._started: deque[tuple[Job, float]] = deque()
         """Prefetched jobs that have started, and when `job_timeout` ends each. From any thread to the client's."""
+        self._overdue: deque[tuple[Job, float]] = deque()
+        """Jobs that have timed out in a handler, and when each counts as hung."""
         self._attempts = ATTEMPTS_ASSUMED
         self._is_prefetch_warned = False
         self._reported: deque[Report] = deque()
@@ -318,8 +329,22 @@ class WorkerLoop(LoopHandler):
                 for demand in self._demands:
                     if job in demand.busy:  # its thread may never return
                         self._release_prefetched(demand)
+                        self._overdue.append((job, now + HUNG_TIMEOUTS * self.settings.job_timeout))
                 if job._interrupt is not None:
                     job._interrupt()
+        return inf
+
+    def _report_hangs(self, now: float) -> float:
+        """Tells demands of their handlers that hang; returns when the next one does."""
+        while self._overdue:
+            job, hangs_at = self._overdue[0]
+            demand = next((each for each in self._demands if job in each.busy), None)
+            if demand is not None and now < hangs_at:
+                return hangs_at
+            self._overdue.popleft()
+            if demand is not None and demand.on_hang is not None:
+                job._is_hung = True
+                demand.on_hang(job)
         return inf
 
     # Deciding ---
@@ -336,6 +361,7 @@ class WorkerLoop(LoopHandler):
             self.looks_soon = False  # before looking: who reports from now on wakes the thread
         self._collect()
         times = [self._time_out(now), self._expire_prefetched(now), self._expire_demands(now), self._give_up_at]
+        times.append(self._report_hangs(now))
         if self._outcomes and self._report_at == inf:
             self._report_at, self.looks_soon = now + LINGER, True
         elif not self._outcomes and now >= self._report_at:
@@ -481,7 +507,8 @@ class WorkerLoop(LoopHandler):
                 work.ack.append(job._receipt)
             else:
                 failures = {"retry": work.retry, "reject": work.reject, "release": work.release}[outcome]
-                failures.append(messages.Failure(receipt=job._receipt, delay=delay_ms, error=error))
+                failure = messages.Failure(receipt=job._receipt, delay=delay_ms, error=error, suspect=job._has_crashed)
+                failures.append(failure)
         work.holding += [report[0]._receipt for report in self._outcomes[count:]][: LEASES_MAX - len(work.holding)]
         return count
 

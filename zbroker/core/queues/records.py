@@ -42,7 +42,7 @@ BY_WALL = 1
 DEAD = 2
 """The job died at the run time `Entry.time`."""
 EXPIRED = 4
-"""The flags' bit 2: the job's last lease expired. The other bits are written as 0, and ignored."""
+"""The flags' bit 2: the job's last lease expired, or its pool broke. The other bits are written as 0, and ignored."""
 
 
 class Entry(NamedTuple):

@@ -163,7 +163,7 @@ class Workers:
                 if (lease := self._take(worker, failure.receipt)) is None:
                     lost.append(failure.receipt)
                 else:
-                    self._fail(lease, outcome, failure.delay, failure.error)
+                    self._fail(lease, outcome, failure.delay, failure.error, is_suspect=failure.suspect)
         for release in request.release:
             if (lease := self._take(worker, release.receipt)) is not None:
                 self._release(lease, release.delay or 0)
@@ -249,7 +249,7 @@ class Workers:
         source = self._sources[lease.tag]
         source.set_aside(lease.offset, lease.flags, lease.attempt - 1, self._due_after(delay), lease.key)
 
-    def _fail(self, lease: Lease, outcome: str, delay: int | None, error: str) -> None:
+    def _fail(self, lease: Lease, outcome: str, delay: int | None, error: str, *, is_suspect: bool) -> None:
         ledger = self._ledger
         source = self._sources[lease.tag]
         settings = ledger.settings
@@ -261,7 +261,7 @@ class Workers:
         if delay is None:
             delay = min(settings.backoff << (lease.attempt - 1), settings.backoff_max)
             delay -= int(delay * ledger.random() / 5)
-        flags = EXPIRED if outcome == "expired" else BY_RUN_TIME
+        flags = EXPIRED if is_suspect else BY_RUN_TIME
         source.set_aside(lease.offset, flags, lease.attempt, self._due_after(delay), lease.key)
 
     def drop_leases(self, source: Source, first: int) -> None:
@@ -278,7 +278,7 @@ class Workers:
         if worker.leases:
             self._ledger.report("queue_worker_out", client=worker.name, reason=why, jobs=len(worker.leases))
         for lease in worker.leases.values():
-            self._fail(lease, "expired", 0, f"worker {worker.name} {why}")
+            self._fail(lease, "expired", 0, f"worker {worker.name} {why}", is_suspect=True)
         worker.leases = {}
         self._ledger.pace.on_attended()
         del self.by_id[worker.worker_id]
