@@ -405,7 +405,7 @@ class DiskFull(ZBrokerError):
 
 
 class LimitReached(ZBrokerError):
-    """The node has reached a limit, such as the number of open files, or lacks a permission. See the error message."""
+    """The node or the client has reached a limit, such as the number of open files, or the node lacks a permission."""
 
     code = "limit_reached"
     hint = "retry"

@@ -19,8 +19,10 @@ from zbroker.base.gil_send import WakeupWriter
 from zbroker.base.zmq_calls import POLLIN, poll
 from zbroker.client.latch import WAIT_MAX, Latch, check_real_threads, client_threads
 from zbroker.client.logger import log
+from zbroker.client.network.context import shared_context
+from zbroker.client.network.descriptors import needing_descriptors
 from zbroker.client.network.loop_handler import LoopHandler
-from zbroker.client.network.sockets import ClientSockets
+from zbroker.client.network.sockets import NODE_DESCRIPTORS, ClientSockets
 from zbroker.errors import ClientClosed, InternalError, ZBrokerError
 from zbroker.shared.security.keys import KeyFile
 
@@ -31,6 +33,8 @@ ORPHAN_LINGER = 1000
 SUSPENSION_MIN = 1.0
 """Seconds that the thread wakes late at least if the process was stopped, with Ctrl-Z for instance."""
 AWAKE = -math.inf
+START_DESCRIPTORS = 2 + NODE_DESCRIPTORS
+"""For the sockets that wake the thread, and those to a first node. With fewer, a consumer would just poll in vain."""
 
 orphans: dict[Connection, None] = {}
 """Clients that were garbage collected without `close`, while their threads finish. Changed without a lock."""
@@ -78,6 +82,7 @@ class Connection:
 
         Raises:
             InvalidRequest: gevent or eventlet has taken the place of Python's threads.
+            LimitReached: the process is out of file descriptors. A later call tries again.
         """
         if self._thread is not None:
             return
@@ -95,8 +100,10 @@ class Connection:
     def _start_thread(self) -> None:
         """Starts the thread. If Ctrl-C interrupts that, the thread may run or not, and the next call starts another."""
         self._pid = os.getpid()
+        shared_context()  # here, so that the caller gets its error
         if self._wakeup_reader is None:
-            ends = socket.socketpair()
+            with needing_descriptors(START_DESCRIPTORS):
+                ends = socket.socketpair()
             for end in ends:
                 end.setblocking(False)
             self._wakeup_reader, self._wakeup_writer = ends[0], WakeupWriter(ends[1])

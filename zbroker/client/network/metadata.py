@@ -30,6 +30,7 @@ from zbroker.client.lasting_warning import LastingWarning
 from zbroker.client.lineage import ancestors_of
 from zbroker.client.logger import log
 from zbroker.client.network.backoff import Backoff, RetryBackoff, earliest
+from zbroker.client.network.descriptors import NO_DESCRIPTORS
 from zbroker.client.network.network_client import NetworkClient, ReplyOrError, SubjectSubscription
 from zbroker.client.network.node_addresses import NodeAddresses
 from zbroker.client.network.request_size import names_fit
@@ -158,6 +159,8 @@ class MetadataCache:
         self.usual_gap_s = USUAL_GAP_S
         """How long an outage may last without a warning, once a node has answered."""
         self._gap_began_at: float | None = None
+        self._may_have_spare = False
+        """Whether there may be a connection to one of the `_spare_servers`."""
         network.disconnect_listener = self._on_disconnect
         network.connect_listener = self._on_connect
 
@@ -288,7 +291,30 @@ class MetadataCache:
             moved, due = self.node_addresses.step(now)
             if moved:
                 self._apply_new_addresses(now)
+        if self._may_have_spare:
+            self._close_spare_connections()
         return earliest(self._refresh_if_due(now), due)
+
+    def _spare_servers(self) -> list[Address]:
+        """Returns the `servers` that are other names, such as `localhost`, of nodes that the client is connected to."""
+        spare = []
+        for address in self.bootstrap_servers:
+            hello = self._network.hellos.get(address)
+            if hello is None or hello.cluster_id != self.cluster_id or self.node_addresses.name_of(address):
+                continue
+            in_use = self.nodes.get(hello.node)
+            if in_use != address and in_use in self._network.connected:
+                spare.append(address)
+        return spare
+
+    def _close_spare_connections(self) -> None:
+        """Closes second connections to a node once they are idle, since each takes four file descriptors."""
+        self._may_have_spare = False
+        for address in self._spare_servers():
+            if address in self._network.in_flight_counts:
+                self._may_have_spare = True
+            elif address in self._network.connected:
+                self._network.hang_up(address)
 
     def _refresh_if_due(self, now: float) -> float | None:
         request = self._refresh_request
@@ -372,7 +398,8 @@ class MetadataCache:
     def find(self, _now: float) -> list[Address]:
         """All known nodes, the best one to ask first."""
         known = list(dict.fromkeys((*self.nodes.values(), *self.bootstrap_servers)))
-        responsive = [address for address in known if address not in self.failures]
+        spare = [address for address in self._spare_servers() if address not in self.failures]
+        responsive = [address for address in known if address not in self.failures and address not in spare]
         if self._rotate and responsive:
             self._rotate = False
             self._rotation += 1
@@ -383,7 +410,7 @@ class MetadataCache:
         if self._announced_version > self.version:
             responsive.sort(key=lambda address: address != self._announcer)
         failed = [address for address in self.failures if address in known]  # the longest ago first
-        return responsive + failed
+        return responsive + spare + failed
 
     def still_leads_to(self, _address: Address) -> bool:
         """True: any node can answer."""
@@ -416,7 +443,7 @@ class MetadataCache:
         else:
             reason = f"{', '.join(map(str, self.bootstrap_servers))}: no answer"
         advice = self.key_file_advice()
-        question = "; is the node running, and are these its host and port?"
+        question = "" if NO_DESCRIPTORS in reason else "; is the node running, and are these its host and port?"
         error = ServersUnreachable(
             f"no server answered in time ({reason}){advice or question}",
             servers=[str(server) for server in self.bootstrap_servers],
@@ -434,6 +461,7 @@ class MetadataCache:
             self.request_refresh(now)
 
     def _on_connect(self, address: Address, hello: messages.HelloReply, now: float) -> None:
+        self._may_have_spare = True
         if self.node_addresses.on_connect(address, hello, now):
             self._apply_new_addresses(now)
 
@@ -577,6 +605,8 @@ class MetadataCache:
         A client that has had an answer knows the cluster's present nodes, and no longer depends on the file.
         """
         key = self._network.key_file
+        if any(NO_DESCRIPTORS in failure for failure in self.failures.values()):
+            return ""
         if key is None or key.in_memory or key.is_cluster_key or self._network.hellos:
             return ""
         if key.servers.replace(" ", "") != ",".join(map(str, self.bootstrap_servers)):

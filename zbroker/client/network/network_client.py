@@ -105,9 +105,10 @@ class Transmit(NamedTuple):
 
 
 class Disconnect(NamedTuple):
-    """Close the socket to a node; the next message opens another."""
+    """Close the socket to a node; the next message opens another. `has_failed`: False if it is merely not needed."""
 
     address: Address
+    has_failed: bool = True
 
 
 class SubjectSubscription(NamedTuple):
@@ -234,6 +235,12 @@ class NetworkClient:
     def cancel(self, request: InFlightRequest) -> None:
         """Forgets a request; its reply will be dropped."""
         self._remove(request.id)
+
+    def hang_up(self, address: Address) -> None:
+        """Closes a connection that works, and has no request in flight."""
+        del self.connected[address]
+        self.refusing.discard(address)
+        self.effects.append(Disconnect(address, has_failed=False))
 
     def on_reply(self, address: Address, reply: Reply, body: Body, now: float) -> None:
         """A reply arrived. It is dropped if its request was cancelled or has failed."""

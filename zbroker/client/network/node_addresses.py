@@ -28,6 +28,7 @@ from zbroker.base.log_limits import LogLimiter
 from zbroker.base.units import Address, UnitError, parse_address
 from zbroker.client.lasting_warning import REMIND_S
 from zbroker.client.logger import log
+from zbroker.client.network.descriptors import NO_DESCRIPTORS
 from zbroker.client.network.network_client import NetworkClient
 from zbroker.errors import ServersUnreachable
 from zbroker.protocol import messages
@@ -250,6 +251,8 @@ class NodeAddresses:
     def _describe_failure(self, advertised: Address, entry: _NodeAddress, *, among: str = "") -> str:
         """Which address does not work, and what to do; `among`: the address at which the node does answer."""
         node, reason = entry.node, entry.reason
+        if reason == NO_DESCRIPTORS:  # the address was not even tried
+            return reason
         if node.internal_address:
             address = f"{advertised}, its `advertised` address in the cluster's configuration ({reason})"
             remedy = "change `advertised` to what clients can reach"

@@ -20,17 +20,19 @@ While the application computes, each call that releases the GIL (a large send, a
 from __future__ import annotations
 
 import contextlib
+import itertools
 import math
 import struct
 import sys
 import threading
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from ipaddress import ip_address
 from time import monotonic
 
 import zmq
+from zmq.utils.garbage import gc as frame_collector
 
 from zbroker.base.dns import has_route, is_numeric, resolve_host
 from zbroker.base.gil_send import send_keeping_gil
@@ -38,6 +40,8 @@ from zbroker.base.tcp_progress import TcpProgress
 from zbroker.base.units import Address
 from zbroker.base.zmq_calls import EVENTS, MORE, NOBLOCK, POLLIN, POLLOUT, send
 from zbroker.client.logger import log
+from zbroker.client.network.context import next_affinity, shared_context
+from zbroker.client.network.descriptors import NO_DESCRIPTORS, can_open, is_shortage
 from zbroker.client.network.handshakes import Handshakes, Reason, read_mechanism
 from zbroker.client.network.loop_handler import LoopHandler, SendOutcome
 from zbroker.client.network.network_client import Body, Disconnect, LinkProgress, SubjectSubscription, Transmit
@@ -63,6 +67,10 @@ close the SUB each time it connects, and bar its key."""
 SEND_HWM = 1000
 CONNECT_TIMEOUT = 2000
 """Milliseconds that a node has to accept a connection before the name's next address is tried."""
+NODE_DESCRIPTORS = 6
+"""For the sockets to one node: the DEALER, the two ends of its monitor, the SUB, and two TCP connections."""
+COLLECTOR_DESCRIPTORS = 7
+"""For the context that pyzmq starts when the process first sends a frame without copying it."""
 
 _MONITORED_EVENTS = (
     zmq.EVENT_DISCONNECTED | zmq.EVENT_CONNECT_RETRIED | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
@@ -74,6 +82,8 @@ _FIRST_RELEASE = (
 )
 """That release says the same protocol version. It is told by its `hello`, which has the limits under other names."""
 _EVENT_STRUCT = struct.Struct("=hi")
+_monitor_numbers = itertools.count()
+"""pyzmq would name a monitor after a descriptor, which another client may get before libzmq has freed that name."""
 
 
 class ServerSockets:
@@ -141,15 +151,15 @@ class ClientSockets:
         self._name = name
         self._post = post
         self._sub_rcvhwm = sub_rcvhwm
-        self._context = zmq.Context()
+        self._context = shared_context()
+        self._affinity = next_affinity()
         self._servers: dict[Address, ServerSockets] = {}
 
     def close(self, linger: int) -> None:
-        """Closes all sockets; `linger`: milliseconds that they have to send what is queued."""
+        """Closes all sockets, and waits until they have sent what is queued, for at most `linger` milliseconds."""
         for server in self._servers.values():
-            self._close_dealer(server, linger)
             self._close_sub(server)
-        self._context.term()
+        self._close_dealers(self._servers.values(), linger)
 
     def _link_progress(self, address: Address, now: float) -> LinkProgress:
         progress = self._server(address).progress
@@ -329,7 +339,7 @@ class ClientSockets:
     def _disconnect(self, server: ServerSockets) -> None:
         """Closes the DEALER to a node and drops its queued messages. The next one uses the name's next address."""
         server.address_index += 1
-        self._close_dealer(server, 0)
+        self._close_dealers([server], 0)
         server.outbox.clear()
 
     # Effects ---
@@ -359,9 +369,11 @@ class ClientSockets:
             for effect in network.take_effects():
                 if isinstance(effect, Transmit):
                     self._transmit(effect, now)
-                elif isinstance(effect, Disconnect):
+                elif isinstance(effect, Disconnect) and effect.has_failed:
                     self._disconnect(self._server(effect.address))
                     self._on_failure(self._server(effect.address))
+                elif isinstance(effect, Disconnect):
+                    self._close_dealers([self._server(effect.address)], 0)
                 else:
                     self._subscribe(effect, now)
 
@@ -414,13 +426,14 @@ class ClientSockets:
         try:
             self._connect_dealer(server)
         except zmq.ZMQError as error:
-            self._close_dealer(server, 0)
-            reason = f"no connection can be opened ({error})"
+            self._close_dealers([server], 0)
+            reason = NO_DESCRIPTORS if is_shortage(error) else f"no connection can be opened ({error})"
             self._post(lambda now: self._drop_connection(server, reason, now))
 
     def _connect_dealer(self, server: ServerSockets) -> None:
         server.opened_at = monotonic()
         server.dealer = dealer = self._context.socket(zmq.DEALER)
+        dealer.affinity = self._affinity
         dealer.linger = 0
         dealer.sndhwm = SEND_HWM
         dealer.rcvhwm = 0
@@ -431,12 +444,29 @@ class ClientSockets:
         dealer.tcp_keepalive = 1
         dealer.ipv6 = True
         self._handshakes.prepare(dealer, server.address)
-        server.monitor = dealer.get_monitor_socket(_MONITORED_EVENTS | zmq.EVENT_CONNECTED)
+        server.monitor = self._open_monitor(dealer)
         self._register(dealer, server)
         self._register(server.monitor, server)
         dealer.connect(self._endpoint(server, 0))
         hello = messages.Hello(software=f"zbroker-python {__version__}", client_id=self._name[:255])
         _send(dealer, frames.encode(hello), None)  # fails only if the node has refused already, which the monitor tells
+
+    def _open_monitor(self, dealer: zmq.Socket[bytes]) -> zmq.Socket[bytes]:
+        """Returns a socket that gets a DEALER's events.
+
+        libzmq's threads, which serve all clients, block while nobody takes an event. So the reader exists before the
+        events begin, takes any number of them, and stays until the last one.
+        """
+        name = f"inproc://zbroker-monitor-{next(_monitor_numbers)}"
+        monitor = self._context.socket(zmq.PAIR)
+        monitor.rcvhwm = 0
+        try:
+            dealer.monitor(name, _MONITORED_EVENTS | zmq.EVENT_CONNECTED | zmq.EVENT_MONITOR_STOPPED)
+        except zmq.ZMQError:
+            monitor.close(0)
+            raise
+        monitor.connect(name)
+        return monitor
 
     @staticmethod
     def _endpoint(server: ServerSockets, port_offset: int) -> str:
@@ -444,18 +474,22 @@ class ClientSockets:
         name = f"[{host}]" if ":" in host else host
         return f"tcp://{name}:{server.address.port + port_offset}"
 
-    def _close_dealer(self, server: ServerSockets, linger: int) -> None:
-        dealer, monitor = server.dealer, server.monitor
-        server.dealer = server.monitor = server.progress = None
-        server.blocked = False
-        if dealer is None:
-            return
-        self._unregister(dealer)
-        dealer.disable_monitor()
-        if monitor is not None:
-            self._unregister(monitor)
+    def _close_dealers(self, servers: Iterable[ServerSockets], linger: int) -> None:
+        """Closes DEALERs, and waits until libzmq has sent or dropped their messages. They linger side by side."""
+        monitors = []
+        for server in servers:
+            dealer, monitor = server.dealer, server.monitor
+            server.dealer = server.monitor = server.progress = None
+            server.blocked = False
+            if dealer is not None:
+                self._unregister(dealer)
+                dealer.close(linger)
+            if monitor is not None:
+                self._unregister(monitor)
+                monitors.append(monitor)
+        for monitor in monitors:
+            _wait_until_stopped(monitor)
             monitor.close(0)
-        dealer.close(linger)
 
     def _register(self, sock: zmq.Socket[bytes], server: ServerSockets) -> None:
         descriptor = self._descriptor_of[sock] = int(sock.get(zmq.FD))
@@ -515,6 +549,7 @@ class ClientSockets:
 
     def _connect_sub(self, server: ServerSockets) -> None:
         server.sub = sub = self._context.socket(zmq.SUB)
+        sub.affinity = self._affinity
         sub.linger = 0
         sub.rcvhwm = self._sub_rcvhwm
         sub.sndhwm = 0  # all subscriptions are queued at once for each connection, and those beyond a limit are dropped
@@ -580,8 +615,18 @@ class ClientSockets:
             self._open_sub(server, now)
 
 
+def _wait_until_stopped(monitor: zmq.Socket[bytes]) -> None:
+    """Waits for the last event of a closed socket, which libzmq sends when it destroys the socket after its linger."""
+    event = None
+    while event != zmq.EVENT_MONITOR_STOPPED:
+        head, *_ = monitor.recv_multipart()
+        event, _value = _EVENT_STRUCT.unpack_from(head)
+
+
 def _why_not_connected(server: ServerSockets, now: float) -> str:
     """Returns why a connection could not be made, which libzmq does not say."""
+    if not can_open(1):
+        return NO_DESCRIPTORS
     if not any(map(has_route, server.addresses)):
         return "this machine has no network that leads there"
     if now - server.opened_at >= CONNECT_TIMEOUT / 1000:
@@ -604,6 +649,8 @@ def resolve_in_background(host: str, on_resolved: Callable[[list[str] | str], ob
             found: list[str] | str = list(resolve_host(host))
         except OSError as error:
             found = f"the name {host} cannot be resolved ({error.strerror or error})"
+            if is_shortage(error) or not can_open(1):  # the resolver may report that as an unknown name
+                found = NO_DESCRIPTORS
         on_resolved(found)
 
     try:
@@ -625,11 +672,16 @@ def _receive(sock: zmq.Socket[bytes]) -> list[frames.Frame]:
         return []
 
 
+def _can_send_without_copy() -> bool:
+    """Returns whether pyzmq has the thread that frees such frames, or can start it without aborting the process."""
+    return frame_collector.is_alive() or can_open(COLLECTOR_DESCRIPTORS)
+
+
 def _send(dealer: zmq.Socket[bytes], head: bytes, body: Body) -> bool:
     """Whether a socket has taken a message."""
     try:
         send_keeping_gil(dealer, head, NOBLOCK if body is None else MORE)
-        if body is not None and len(body) < ZERO_COPY_MIN:
+        if body is not None and (len(body) < ZERO_COPY_MIN or not _can_send_without_copy()):
             send_keeping_gil(dealer, body, NOBLOCK)
         elif body is not None:
             try:
