@@ -199,7 +199,7 @@ def test_what_a_server_answered_before_it_went_counts(monkeypatch: pytest.Monkey
             return self.events.pop()
 
     monkeypatch.setattr(sockets, "_read_dealer", answered)
-    monkeypatch.setattr(sockets, "_close_dealer", lambda *_: None)
+    monkeypatch.setattr(sockets, "_close_dealers", lambda *_: None)
     server.dealer = object()  # type: ignore[assignment]
     sockets._read_monitor(Monitor(), server, 0.1)  # type: ignore[arg-type]
     sockets.close(0)

@@ -16,6 +16,7 @@ from support.fakebroker import FakeBroker
 from zbroker import Admin, AsyncAdmin, ClientClosed, Consumer, Producer
 from zbroker.client.network import sockets
 from zbroker.client.network.connection import Connection
+from zbroker.client.network.context import shared_context
 from zbroker.client.network.loop_handler import LoopHandler
 from zbroker.client.network.metadata import MetadataCache
 from zbroker.client.network.network_client import NetworkClient
@@ -145,18 +146,20 @@ def test_a_name_is_looked_up_without_a_thread_where_there_is_none(
 
 
 def scarce(monkeypatch: pytest.MonkeyPatch, kind: int, failures: float) -> list[int]:
-    """Has contexts fail to open so many sockets of a kind; the list gets one entry for each that was asked for."""
+    """Has the context fail to open so many sockets of a kind; the list gets one entry for each that was asked for."""
     asked: list[int] = []
 
-    class Scarce(zmq.Context):  # type: ignore[type-arg]
-        def socket(self, socket_type: int, *args: Any, **options: Any) -> Any:
-            if socket_type == kind:
-                asked.append(socket_type)
-                if len(asked) <= failures:
-                    raise zmq.ZMQError(errno.EMFILE)
-            return super().socket(socket_type, *args, **options)
+    context = shared_context()
+    open_socket = zmq.Context.socket
 
-    monkeypatch.setattr(zmq, "Context", Scarce)
+    def scarce_socket(self: Any, socket_type: int, *args: Any, **options: Any) -> Any:
+        if self is context and socket_type == kind:
+            asked.append(socket_type)
+            if len(asked) <= failures:
+                raise zmq.ZMQError(errno.EMFILE)
+        return open_socket(self, socket_type, *args, **options)
+
+    monkeypatch.setattr(zmq.Context, "socket", scarce_socket)
     return asked
 
 
@@ -178,7 +181,7 @@ def test_a_socket_that_can_never_be_opened_is_tried_ever_less_often(
 ) -> None:
     asked = scarce(monkeypatch, zmq.DEALER, float("inf"))
     with Admin("127.0.0.1:1", timeout=1) as admin:
-        with pytest.raises(ZBrokerError, match="no connection can be opened"):
+        with pytest.raises(ZBrokerError, match="run out of file descriptors"):
             admin.topics()
         assert 1 < len(asked) < 100
 

@@ -17,8 +17,9 @@ from zbroker.base.units import Address
 from zbroker.client.admin.requests import AdminRequest, AdminRequests
 from zbroker.client.logger import log
 from zbroker.client.network import node_addresses
+from zbroker.client.network.descriptors import NO_DESCRIPTORS
 from zbroker.client.network.metadata import MetadataCache
-from zbroker.client.network.network_client import NetworkClient
+from zbroker.client.network.network_client import Disconnect, NetworkClient
 from zbroker.client.network.node_addresses import UNREACHABLE_GRACE
 from zbroker.errors import DeliveryTimeout, ServersUnreachable
 from zbroker.protocol import messages
@@ -132,6 +133,30 @@ def test_silence_does_not_prove_an_address_wrong(own) -> None:
     fail_for_long(cluster)
     said = str(cluster.node_addresses.never_reached_error(leader(cluster)))
     assert "; a link may be down, or a firewall in the way. Only if that address never works from here" in said
+
+
+def test_no_address_is_blamed_for_a_lack_of_descriptors() -> None:
+    cluster = client(typed="node2")
+    cluster.node_addresses.on_disconnect(TOLD, NO_DESCRIPTORS, 1.0)
+    said = str(cluster.node_addresses.unreachable_error(TOLD, at_once=True))
+    assert said == f"node1 is up, and cannot be reached from here: {NO_DESCRIPTORS}"
+
+
+def test_a_second_connection_to_a_node_is_closed_once_the_first_works_and_it_is_idle() -> None:
+    cluster = client()
+    network = cluster.node_addresses._network
+    cluster.step(1.0)
+    assert TYPED in network.connected, "it may be the only way to the node"
+    (request,) = network.requests.values()  # for metadata
+    assert request.address == TYPED
+    network.on_reply(TOLD, HelloReply(node="node1"), None, 1.0)
+    cluster.step(1.0)
+    assert TYPED in network.connected
+    network.cancel(request)
+    cluster.step(1.0)
+    assert list(network.connected) == [TOLD]
+    assert Disconnect(TYPED, has_failed=False) in network.effects
+    assert cluster.find(1.0)[-1] == TYPED
 
 
 def test_the_answer_of_another_node_proves_an_address_wrong() -> None:

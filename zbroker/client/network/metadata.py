@@ -300,7 +300,9 @@ class MetadataCache:
         spare = []
         for address in self.bootstrap_servers:
             hello = self._network.hellos.get(address)
-            if hello is None or hello.cluster_id != self.cluster_id or self.node_addresses.name_of(address):
+            if hello is None or self.node_addresses.name_of(address):
+                continue
+            if hello.cluster_id not in ("", self.cluster_id):
                 continue
             in_use = self.nodes.get(hello.node)
             if in_use != address and in_use in self._network.connected:

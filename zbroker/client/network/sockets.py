@@ -20,9 +20,7 @@ While the application computes, each call that releases the GIL (a large send, a
 from __future__ import annotations
 
 import contextlib
-import itertools
 import math
-import struct
 import sys
 import threading
 from collections import deque
@@ -44,6 +42,7 @@ from zbroker.client.network.context import next_affinity, shared_context
 from zbroker.client.network.descriptors import NO_DESCRIPTORS, can_open, is_shortage
 from zbroker.client.network.handshakes import Handshakes, Reason, read_mechanism
 from zbroker.client.network.loop_handler import LoopHandler, SendOutcome
+from zbroker.client.network.monitor import EVENT_STRUCT, close_monitor, open_monitor
 from zbroker.client.network.network_client import Body, Disconnect, LinkProgress, SubjectSubscription, Transmit
 from zbroker.errors import Forbidden, KeyRefused, ZBrokerError
 from zbroker.protocol import frames, messages
@@ -81,9 +80,6 @@ _FIRST_RELEASE = (
     "runs zbroker's first release, which this client cannot use; upgrade the nodes (docs/reference/old-versions.md)"
 )
 """That release says the same protocol version. It is told by its `hello`, which has the limits under other names."""
-_EVENT_STRUCT = struct.Struct("=hi")
-_monitor_numbers = itertools.count()
-"""pyzmq would name a monitor after a descriptor, which another client may get before libzmq has freed that name."""
 
 
 class ServerSockets:
@@ -279,7 +275,7 @@ class ClientSockets:
                 head, *_ = sock.recv_multipart(zmq.NOBLOCK)
             except zmq.Again:
                 break
-            event, value = _EVENT_STRUCT.unpack_from(head)
+            event, value = EVENT_STRUCT.unpack_from(head)
             if event == zmq.EVENT_CONNECTED:
                 server.progress = TcpProgress(value)
             elif event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
@@ -444,29 +440,12 @@ class ClientSockets:
         dealer.tcp_keepalive = 1
         dealer.ipv6 = True
         self._handshakes.prepare(dealer, server.address)
-        server.monitor = self._open_monitor(dealer)
+        server.monitor = open_monitor(dealer, _MONITORED_EVENTS | zmq.EVENT_CONNECTED)
         self._register(dealer, server)
         self._register(server.monitor, server)
         dealer.connect(self._endpoint(server, 0))
         hello = messages.Hello(software=f"zbroker-python {__version__}", client_id=self._name[:255])
         _send(dealer, frames.encode(hello), None)  # fails only if the node has refused already, which the monitor tells
-
-    def _open_monitor(self, dealer: zmq.Socket[bytes]) -> zmq.Socket[bytes]:
-        """Returns a socket that gets a DEALER's events.
-
-        libzmq's threads, which serve all clients, block while nobody takes an event. So the reader exists before the
-        events begin, takes any number of them, and stays until the last one.
-        """
-        name = f"inproc://zbroker-monitor-{next(_monitor_numbers)}"
-        monitor = self._context.socket(zmq.PAIR)
-        monitor.rcvhwm = 0
-        try:
-            dealer.monitor(name, _MONITORED_EVENTS | zmq.EVENT_CONNECTED | zmq.EVENT_MONITOR_STOPPED)
-        except zmq.ZMQError:
-            monitor.close(0)
-            raise
-        monitor.connect(name)
-        return monitor
 
     @staticmethod
     def _endpoint(server: ServerSockets, port_offset: int) -> str:
@@ -488,8 +467,7 @@ class ClientSockets:
                 self._unregister(monitor)
                 monitors.append(monitor)
         for monitor in monitors:
-            _wait_until_stopped(monitor)
-            monitor.close(0)
+            close_monitor(monitor)
 
     def _register(self, sock: zmq.Socket[bytes], server: ServerSockets) -> None:
         descriptor = self._descriptor_of[sock] = int(sock.get(zmq.FD))
@@ -613,14 +591,6 @@ class ClientSockets:
             self._flush_outbox(server, now)
         if server.subjects and server.sub is None:
             self._open_sub(server, now)
-
-
-def _wait_until_stopped(monitor: zmq.Socket[bytes]) -> None:
-    """Waits for the last event of a closed socket, which libzmq sends when it destroys the socket after its linger."""
-    event = None
-    while event != zmq.EVENT_MONITOR_STOPPED:
-        head, *_ = monitor.recv_multipart()
-        event, _value = _EVENT_STRUCT.unpack_from(head)
 
 
 def _why_not_connected(server: ServerSockets, now: float) -> str:
