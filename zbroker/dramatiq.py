@@ -54,7 +54,7 @@ log = logging.getLogger(__name__)
 
 
 class _Clients:
-    """The clients of one process: a client that was used is of no use after a fork. Each connects on first use."""
+    """The clients of one process: workers and locks are of no use after a fork. Each connects on first use."""
 
     def __init__(self, servers: str | list[str] | None, timeout: float, key: KeyOption) -> None:
         self.producer = Producer(servers, linger_ms=0, delivery_timeout=timeout, key=key)

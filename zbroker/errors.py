@@ -494,7 +494,7 @@ class BufferFull(ZBrokerError):
 
 
 class ClientClosed(ZBrokerError):
-    """The client was closed, or it was used before a fork and is now used in the child process."""
+    """The client was closed, or a forked child has used something that stays with its parent, such as a consumer."""
 
     code = "closed"
 

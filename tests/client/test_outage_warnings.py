@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import errno
 import itertools
+import os
 import socket
 from functools import partial
 from unittest.mock import Mock
@@ -139,7 +140,7 @@ def test_a_missing_network_is_not_called_a_refused_connection(monkeypatch):
 def test_a_broken_pipe_in_the_handshake_is_not_blamed_on_the_server(monkeypatch):
     client = sockets.ClientSockets(Mock(), "test", Mock())
     monkeypatch.setattr(client, "_drop_connection", dropped := Mock())
-    event = sockets._EVENT_STRUCT.pack(zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL, errno.EPIPE)
+    event = sockets.EVENT_STRUCT.pack(zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL, errno.EPIPE)
     monitor = Mock(**{"recv_multipart.side_effect": [[event], zmq.Again]})
     client._read_monitor(monitor, sockets.ServerSockets(Address("127.0.0.1", 1)), 0.0)
     client.close(0)
@@ -153,7 +154,7 @@ def test_a_tables_watch_warns_only_of_an_outage_that_lasts(error, seconds, count
     monkeypatch.setattr("zbroker.client.table.table.time", Mock(monotonic=itertools.count().__next__))
     table = Mock(_read=Mock(side_effect=[*[error("why")] * seconds, ["a change"]]))
     warnings(caplog)
-    assert next(KeyValueTable._follow(table, Mock(), [])) == "a change"
+    assert next(KeyValueTable._follow(table, Mock(), [], os.getpid())) == "a change"
     assert len(warnings(caplog)) == count
 
 

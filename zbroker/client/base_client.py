@@ -1,4 +1,4 @@
-"""What all clients have in common: they refuse pickling and use after a fork, and finish when the interpreter exits.
+"""What all clients have in common: they refuse pickling, notice a fork, and finish when the interpreter exits.
 
 Owns the list of this process's open clients. Never touches a socket.
 
@@ -13,8 +13,8 @@ the interpreter exits, or a process that    finished, within `EXIT_TIMEOUT` for 
 `multiprocessing` has started
 a `multiprocessing.Pool` is terminated      the same, in a worker that has used a producer (`pool_workers`)
 Ctrl-C during one of these                  given up at once
-a fork                                      finished by the parent. The child can use a client that was not used before,
-                                            and no other
+a fork                                      finished by the parent. In the child, a producer, an admin client and a
+                                            table start afresh, and other clients are closed if they were used
 `os._exit`, a signal that kills             lost
 =========================================== ==========================================================================
 
@@ -51,11 +51,14 @@ EXIT_TIMEOUT = 5.0
 REPORT_TIMEOUT = 1.0
 """Seconds that writing the log may take after that."""
 ORPHANS_MAX = 20
-"""Most clients that may be finishing after they were garbage collected. Each has a thread and about 20 descriptors."""
+"""Most clients that may be finishing after they were garbage collected. Each has a thread and 8 or more descriptors."""
 
 SERVERS_VARIABLE = "ZBROKER_SERVERS"
 
-FORKED = "the process forked after this client was used; a child process opens its own clients"
+FORKED = (
+    "the process forked after this consumer or worker was used, and its records and jobs stay with the parent; open "
+    "another one in the child"
+)
 
 
 class NotPicklable(InvalidRequest, TypeError):
@@ -76,27 +79,32 @@ unreported: weakref.WeakSet[Unreported] = weakref.WeakSet()
 class BaseClient:
     """The base class of all clients.
 
-    A client cannot be pickled. If the process forks after a client has started, the client is closed in the child
-    process.
+    A client cannot be pickled. After a fork, the child process never sends or finishes what its parent has begun.
     """
 
     _closed_reason: str | None = "an argument of its constructor was wrong"
     """Why the client cannot be used any more; None while it can."""
 
     def __init__(self, connection: Connection) -> None:
-        self._connection = connection
         self._closed_reason = None
+        self._attach(connection)
+        _open_clients.add(self)
+
+    def _attach(self, connection: Connection) -> None:
+        self._connection = connection
         connection.on_start = register_exit_hook
         self._finalizer = weakref.finalize(self, connection.orphan)
         self._finalizer.atexit = False
-        _open_clients.add(self)
 
     def _after_fork(self) -> None:
-        """Called in the child, which must not touch the parent's threads and sockets."""
+        """Closes an open client in a forked child if the parent has used it. Clients that start afresh override it."""
         if self._connection.started:
             self._closed_reason = FORKED
-        else:
-            self._connection.reset_after_fork()
+
+    def _start_afresh(self, connection: Connection) -> None:
+        """Replaces the parent's connection in a forked child. The first use starts the new one."""
+        self._finalizer.detach()
+        self._attach(connection)
 
     def _at_exit(self) -> None:
         """Has an open client finish, because the interpreter exits. Never waits."""
@@ -156,9 +164,12 @@ def wait_for_orphans(timeout: float | None) -> bool:
 def _after_fork() -> None:
     orphans.clear()
     client_threads.clear()
+    unreported.clear()
     log.after_fork()
     for client in list(_open_clients):
-        client._after_fork()
+        client._connection.reset_after_fork()
+        if client._closed_reason is None:
+            client._after_fork()
         if client._closed_reason is not None:
             # The child's exit neither ends it nor waits for locks that the parent's threads held.
             _open_clients.discard(client)

@@ -78,15 +78,23 @@ class BaseAdmin(BaseClient):
         key: KeyOption = None,
         client_id: str = "zbroker-admin",
     ) -> None:
-        key_file = find_key(key)
-        addresses = parse_server_argument(servers, key_file)
+        self._key_file = find_key(key)
+        self._addresses = parse_server_argument(servers, self._key_file)
         check_timeout(timeout)
         self._timeout = timeout
+        self._client_id = client_id
+        super().__init__(self._new_core())
+
+    def _new_core(self) -> Connection:
+        """Gives the client a core that knows nothing of the cluster yet, and returns the core's connection."""
         random_float = random.Random().random
         network = NetworkClient()
-        metadata = MetadataCache(addresses, network, random_float, follow_changes=self._follows_changes)
+        metadata = MetadataCache(self._addresses, network, random_float, follow_changes=self._follows_changes)
         self._requests = AdminRequests(network, metadata, random_float)
-        super().__init__(Connection(self._requests, client_id, key=key_file))
+        return Connection(self._requests, self._client_id, key=self._key_file)
+
+    def _after_fork(self) -> None:
+        self._start_afresh(self._new_core())
 
     async def _call(self, operation: Operation[Result], timeout_each_step: bool = False) -> Result:
         """Runs an operation: the client's thread sends its requests, and this one waits for the outcomes."""
@@ -156,7 +164,7 @@ def _check_sendable(message: Message) -> None:
 
 
 class Admin(BaseAdmin):
-    """Manages topics, consumer groups, queues and the cluster. Thread-safe.
+    """Manages topics, consumer groups, queues and the cluster. Thread-safe, and usable after a fork.
 
         with Admin("localhost:5550") as admin:
             admin.create_topic("sales", partitions=4, retention="7d")

@@ -104,9 +104,9 @@ class Connection:
         if self._wakeup_reader is None:
             with needing_descriptors(START_DESCRIPTORS):
                 ends = socket.socketpair()
-            for end in ends:
-                end.setblocking(False)
-            self._wakeup_reader, self._wakeup_writer = ends[0], WakeupWriter(ends[1])
+                for end in ends:
+                    end.setblocking(False)
+                self._wakeup_reader, self._wakeup_writer = ends[0], WakeupWriter(ends[1])
         thread = threading.Thread(target=self._run, name=self.name, daemon=True)
         try:
             thread.start()
@@ -203,9 +203,11 @@ class Connection:
         self._request_stop()
 
     def reset_after_fork(self) -> None:
-        """Makes an unused connection usable in a forked process, as threads of the parent may have held the locks."""
+        """Cuts a forked child's ties to the parent's threads, which may have held the locks, and must not be woken."""
         self._start_lock = threading.RLock()
         self._post_lock = threading.RLock()
+        self._close_wakeup_sockets()  # only the child's copies
+        self._wakeup_reader = self._wakeup_writer = None
 
     def is_current(self) -> bool:
         """Whether this is the thread."""

@@ -22,7 +22,6 @@ from collections.abc import Callable, Iterable, Sequence
 from time import monotonic, time
 from typing import cast
 
-from zbroker.client.base_client import FORKED
 from zbroker.client.latch import ON_CLIENT_THREAD, Latch, on_client_thread, wait_for
 from zbroker.client.producer.batch_appender import (
     LOCK_FREE,
@@ -335,7 +334,7 @@ class Accumulator:
     def check_wait(self, timeout: float | None = None) -> None:
         """Refuses a wait that would be a deadlock (`InvalidRequest`), or in a forked process (`ClientClosed`)."""
         if os.getpid() != self._pid:
-            raise ClientClosed(FORKED)
+            raise ClientClosed("the process forked after the record was sent, and only the parent learns its outcome")
         deadlock = self._deadlock_reason() if timeout is None or timeout > 0 else None
         if deadlock is not None:
             raise InvalidRequest(deadlock)
@@ -479,11 +478,6 @@ class Accumulator:
             or f"{self.buffer_bytes} bytes wait to be sent and buffer_bytes allows no more; "
             "send again later, or give the producer a larger buffer"
         )
-
-    def reset_after_fork(self) -> None:
-        """Makes an unused producer usable in a forked process."""
-        self._pid = os.getpid()
-        self.lock = threading.RLock()
 
     # The client's thread ---
 

@@ -332,6 +332,7 @@ class ProducerBatch:
 
     def call_when_settled(self, callback: Callable[[], None]) -> bool:
         """Calls `callback` on the client's thread once the batch is finished or divided; False if it is already."""
+        self.owner.check_wait(0.0)
         with self.owner.lock:
             if self.settled():
                 return False
@@ -374,7 +375,7 @@ class Delivery(msgspec.Struct, gc=False, eq=False):
         Raises:
             WaitTimedOut: the outcome is not known yet; the producer keeps trying.
             InvalidRequest: called from `on_delivery` or a signal handler, where waiting would deadlock.
-            ClientClosed: the process has forked.
+            ClientClosed: this is a forked child, and the record is its parent's.
             ZBrokerError: the delivery has failed. If `outcome_unknown` is True, the record may still be in the log.
         """
         batch, index = self._wait(timeout)

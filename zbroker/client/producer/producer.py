@@ -46,7 +46,7 @@ from zbroker.client.producer.late_attempts import LateAttempts
 from zbroker.client.producer.partitioner import crc32
 from zbroker.client.producer.producer_loop import ProducerLoop
 from zbroker.client.producer.sender import SenderSettings
-from zbroker.client.producer.transaction import Transaction, Transactions, split_arguments
+from zbroker.client.producer.transaction import FORKED_TRANSACTIONS, Transaction, Transactions, split_arguments
 from zbroker.client.records import Record
 from zbroker.client.serializers import (
     Serializer,
@@ -78,6 +78,9 @@ CLOSE_LINGER = 1.0
 """Seconds that sockets have to send what they were given, once the producer is closed."""
 TIMEOUT_MAX = 1_000_000
 """Longest timeout in seconds: in milliseconds it has to fit into messages and into the poller's argument."""
+FORKED_OUTBOX = (
+    "the process forked, and a producer's outbox stays with the parent; open a producer with another file in the child"
+)
 
 
 class Producer(BaseClient):
@@ -86,6 +89,9 @@ class Producer(BaseClient):
         with Producer("localhost:5550") as producer:
             delivery = producer.send("sales", b"17.50", key=b"store-7")
             print(delivery.result(timeout=5).offset)
+
+    In a forked child, the producer starts afresh, and the parent sends the records from before the fork. A producer
+    with an `outbox` or a `transactional_id` is closed in the child.
 
     Args:
         servers: `"host:port"` of one or more nodes, as a list or separated by commas. Defaults to `ZBROKER_SERVERS`,
@@ -187,18 +193,18 @@ class Producer(BaseClient):
         self._serialize = make_serializer(serializer, "value")
         self._encode = builtin_encoder(serializer)
         self._serialize_key = make_serializer(key_serializer, "key")
-        key_file = find_key(key)
-        addresses = parse_server_argument(servers, key_file)
-        random_float = random.Random().random
-        self._accumulator = accumulator = Accumulator(
-            batch_bytes=batch_bytes, buffer_bytes=buffer_bytes, linger=linger_ms / 1000,
-            delivery_timeout=delivery_timeout, record_max=record_max,
-            first_partition=int(random_float() * 4096), expedites_lone=expedites_lone,
+        self._key_file = find_key(key)
+        addresses = parse_server_argument(servers, self._key_file)
+        self._client_id = client_id
+        self._max_block = 0.0 if not block_on_full else max_block
+        self._delivery_timeout = delivery_timeout
+        self._new_accumulator = partial(
+            Accumulator, batch_bytes=batch_bytes, buffer_bytes=buffer_bytes, linger=linger_ms / 1000,
+            delivery_timeout=delivery_timeout, record_max=record_max, expedites_lone=expedites_lone,
         )  # fmt: skip
-        network = NetworkClient()
         on_schema = partial(_warn_of_other_encoding, serializer) if isinstance(serializer, str) else None
-        metadata = MetadataCache(addresses, network, random_float, right="write", on_schema=on_schema)
-        settings = SenderSettings(
+        self._new_metadata = partial(MetadataCache, addresses, right="write", on_schema=on_schema)
+        self._settings = SenderSettings(
             acks,
             CODECS.index(compression),
             request_timeout,
@@ -206,33 +212,39 @@ class Producer(BaseClient):
             transaction_timeout,
             self._is_gapless,
         )
-        manager = None
+        self._transactions: Transactions | None = None
+        super().__init__(self._new_core(outbox, outbox_bytes))
+        if self._transactions is not None:
+            self._start()  # consumers wait for the offsets that a former producer has left pending
+        if self._outbox is not None:
+            self._outbox.start(self._start)
+
+    def _new_core(self, outbox: str | PathLike[str] | None = None, outbox_bytes: int = 0) -> Connection:
+        """Gives the producer an empty buffer and a core without a producer id, and returns the core's connection."""
+        settings = self._settings
+        random_float = random.Random().random
+        self._accumulator = accumulator = self._new_accumulator(first_partition=int(random_float() * 4096))
+        self._topics = accumulator.unlocked_topics
+        self._appenders: dict[str, Appender] = accumulator.keyless_appenders
+        network = NetworkClient()
+        metadata = self._new_metadata(network, random_float)
         if outbox is None:
             sender = ProducerLoop(settings, accumulator, network, metadata, random_float, self._late_attempts)
-            connection = Connection(sender, client_id, key=key_file)
+            connection = Connection(sender, self._client_id, key=self._key_file)
             accumulator.stall_reason = sender.stall_reason
-            manager = sender.transactions
+            if sender.transactions is not None:
+                self._transactions = Transactions(self, sender.transactions, thread_waiter(), sender.stall_reason)
         else:
             from zbroker.client.outbox.outbox import Outbox
             from zbroker.client.outbox.outbox_loop import OutboxLoop
             from zbroker.client.outbox.store import OutboxStore
 
             loop = OutboxLoop(OutboxStore(outbox, outbox_bytes), settings, accumulator, network, metadata, random_float)
-            connection = Connection(loop, client_id, key=key_file)
+            connection = Connection(loop, self._client_id, key=self._key_file)
             accumulator.stall_reason = loop.stall_reason
             self._outbox = Outbox(loop, connection)
         accumulator.wake = connection.wake
-        super().__init__(connection)
-        self._max_block = 0.0 if not block_on_full else max_block
-        self._delivery_timeout = delivery_timeout
-        self._topics = accumulator.unlocked_topics
-        self._appenders: dict[str, Appender] = accumulator.keyless_appenders
-        self._transactions: Transactions | None = None
-        if manager is not None:
-            self._transactions = Transactions(self, manager, thread_waiter(), accumulator.stall_reason)
-            self._start()  # consumers wait for the offsets that a former producer has left pending
-        if self._outbox is not None:
-            self._outbox.start(self._start)
+        return connection
 
     @property
     def _awaits_first_block(self) -> bool:
@@ -277,7 +289,8 @@ class Producer(BaseClient):
                 returned, the `Delivery` fails instead.
             InvalidTopic: the topic's name is not allowed.
             SerializationError: the key or the value cannot be encoded.
-            ClientClosed: the producer was closed, or the process has forked.
+            ClientClosed: the producer was closed.
+            LimitReached: the producer cannot start, because the process is out of file descriptors.
         """
         if self._serialize is None:
             if type(value) is not bytes:
@@ -537,11 +550,11 @@ class Producer(BaseClient):
         self.close(None if kind is None else EXIT_TIMEOUT)
 
     def _after_fork(self) -> None:
-        super()._after_fork()
-        if self._closed_reason is None:
-            self._accumulator.reset_after_fork()
-        else:
-            self._topics, self._appenders = {}, {}
+        if self._outbox is None and self._transactions is None:
+            self._start_afresh(self._new_core())
+            return
+        self._closed_reason = FORKED_TRANSACTIONS if self._outbox is None else FORKED_OUTBOX
+        self._topics, self._appenders = {}, {}
 
     def _at_exit(self) -> None:
         self._accumulator.close("the interpreter exits")

@@ -6,6 +6,7 @@ and a consumer's `transaction_input` decides which offsets a block may commit.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import datetime
@@ -25,6 +26,7 @@ from zbroker.client.producer.transaction_manager import TransactionManager, Tran
 from zbroker.client.records import Record
 from zbroker.client.waiter import Waiter, run
 from zbroker.errors import (
+    ClientClosed,
     InvalidRequest,
     InvalidTimestamp,
     InvalidTopic,
@@ -44,6 +46,10 @@ SEND_MANY_REFUSALS: Refusals = (InvalidRequest, InvalidTimestamp, InvalidTopic, 
 """Errors that `send_many` raises before it has taken any record. They leave the transaction open."""
 SEND_REFUSALS: Refusals = (*SEND_MANY_REFUSALS, MessageTooLarge, UnknownPartition)
 """The same for `send`."""
+FORKED_TRANSACTIONS = (
+    "the process forked, and a producer's transactional_id and transactions stay with the parent; open a producer with "
+    "another id in the child"
+)
 
 
 class Transactions:
@@ -63,6 +69,16 @@ class Transactions:
         self.callers: dict[object, TransactionState] = {}
         """The threads, or tasks, that are in a block or wait for their turn."""
         self.has_committed = False
+        self._pid = os.getpid()
+
+    def is_inherited(self) -> bool:
+        """Returns whether this process is a forked child of the producer's."""
+        return os.getpid() != self._pid
+
+    def check_process(self) -> None:
+        """Raises `ClientClosed` in a forked child."""
+        if self.is_inherited():
+            raise ClientClosed(FORKED_TRANSACTIONS)
 
     def has_turn(self, state: TransactionState) -> bool:
         """Returns whether a block may begin. The previous block must be left first, which notifies its consumers."""
@@ -207,6 +223,7 @@ class BaseTransaction:
         state = self._state
         shared = self._shared
         caller = self._shared.waiter.current_caller()
+        shared.check_process()
         check_not_client_thread()
         require(caller not in shared.callers, "transactions cannot be nested: pass `tx` on, or end the outer one first")
         require(self._caller is None, "a transaction is used once: call producer.transaction() again")
@@ -229,6 +246,9 @@ class BaseTransaction:
     async def _exit(self, error: BaseException | None) -> None:
         state = self._state
         shared = self._shared
+        if error is not None and shared.is_inherited():
+            return  # the child's own exception, such as its `SystemExit`, says more
+        shared.check_process()
         try:
             deadline = monotonic() + self._timeout
             if error is None and state.error is None:
@@ -334,6 +354,7 @@ class BaseTransaction:
         self._state.calls.add(caller)
         if not self._is_open or self._state.error is not None:
             self._end_call(caller)
+            self._shared.check_process()
             require(self._is_open, "this transaction is not open: use it only within its `with` block")
             raise self._error()
 
@@ -375,6 +396,7 @@ class BaseTransaction:
             await named.consumer._group_for_commit().commit_records(named.claim, self._timeout, into)
 
     async def _commit_offsets(self, consumer: BaseConsumer, offsets: Any) -> None:
+        self._shared.check_process()
         source = self._input_of(consumer)
         claim = self._claims.setdefault(source, Claim(self._shared.manager.transactional_id))
         self._check_cluster(consumer)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import random
 import threading
 import time
@@ -13,7 +14,7 @@ from zbroker.client.admin.operations import Operation
 from zbroker.client.latch import check_timeout
 from zbroker.client.logger import log
 from zbroker.client.table.lease import Lease
-from zbroker.errors import CorruptBatch, LeaseLost, WaitTimedOut, ZBrokerError
+from zbroker.errors import ClientClosed, CorruptBatch, LeaseLost, WaitTimedOut, ZBrokerError
 
 Run = Callable[[Callable[[], Operation[bool]]], bool]
 """Runs an operation in its turn among a table's calls."""
@@ -22,6 +23,7 @@ RENEWALS_PER_TTL = 4
 RETRY_INTERVAL = 0.1
 """About how many seconds lie between two attempts to take or to renew a lock."""
 _REPLACED = "its key was deleted or overwritten, or the topic was restored or created again"
+_FORKED = "stays with the parent, because the process forked after it was taken; take another lock in the child"
 
 
 def acquire(lease: Lease, run: Run, timeout: float | None) -> TableLock:
@@ -54,6 +56,8 @@ def _may_pass(error: ZBrokerError) -> bool:
 class TableLock:
     """A lock that `KeyValueTable.lock` has taken. The lock is renewed until it is released or lost. Thread-safe.
 
+    A forked child does not hold its parent's lock. There, `check` and `release` raise `ClientClosed`.
+
     Attributes:
         fencing_number: a number that increases each time the lock gets a new holder. Pass the number to the resource
             that the lock protects. The resource can then reject a former holder, for example a paused process that has
@@ -64,6 +68,7 @@ class TableLock:
         self.fencing_number = lease.fencing_number
         self._lease = lease
         self._run = run
+        self._pid = os.getpid()
         self._ended = threading.Event()
         self._mutex = threading.Lock()
         self._is_released = False
@@ -75,6 +80,8 @@ class TableLock:
     @property
     def held(self) -> bool:
         """Whether the lock is still held. This sends no request. Once False, it stays False."""
+        if self._is_inherited():
+            return False
         self._check_expiry()
         return not self._ended.is_set()
 
@@ -87,6 +94,7 @@ class TableLock:
 
     def check(self) -> None:
         """Raises `LeaseLost` unless the lock is still held."""
+        self._check_process()
         if not self.held:
             raise self._lost_error()
 
@@ -107,6 +115,7 @@ class TableLock:
         Raises:
             LeaseLost: the lock was lost before this call, so another program may have held the lock in the meantime.
         """
+        self._check_process()
         self._check_expiry()
         with self._mutex:
             if self._is_released:
@@ -131,9 +140,16 @@ class TableLock:
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         try:
             self.release()
-        except LeaseLost:
+        except (LeaseLost, ClientClosed):
             if kind is None:  # the block's own exception says more
                 raise
+
+    def _is_inherited(self) -> bool:
+        return os.getpid() != self._pid
+
+    def _check_process(self) -> None:
+        if self._is_inherited():
+            raise ClientClosed(f"{self._lease.name} {_FORKED}")
 
     def _keep_renewing(self) -> None:
         interval = self._lease.ttl / RENEWALS_PER_TTL

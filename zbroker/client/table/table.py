@@ -16,11 +16,12 @@ from zbroker.base.system.clocks import stopwatch
 from zbroker.client.admin.admin import BaseAdmin
 from zbroker.client.admin.operations import Operation, Result
 from zbroker.client.admin.suspension import retry_if_suspended
-from zbroker.client.base_client import FORKED, require
+from zbroker.client.base_client import require
 from zbroker.client.consumer.consumer_settings import check_seconds
 from zbroker.client.lasting_warning import grace_for
 from zbroker.client.latch import check_timeout
 from zbroker.client.logger import log
+from zbroker.client.network.connection import Connection
 from zbroker.client.records import Record
 from zbroker.client.serializers import to_bytes
 from zbroker.client.table.lease import TTL_MAX, TTL_MIN, Lease
@@ -35,10 +36,11 @@ from zbroker.shared.topics import check_name
 WATCH_BACKOFF = 0.5
 """Seconds after which a watch tries again."""
 WATCH_WARNING_INTERVAL = 30.0
+FORKED_WATCH = "the process forked after this watch began, and it stays with the parent; watch again in the child"
 
 
 class KeyValueTable(BaseAdmin):
-    """A key-value store on a topic with `cleanup=compact` and one partition. Thread-safe.
+    """A key-value store on a topic with `cleanup=compact` and one partition. Thread-safe, and usable after a fork.
 
         with KeyValueTable("localhost:5550", "config") as table:
             revision = table.put("oven.limit", b"220")
@@ -69,16 +71,21 @@ class KeyValueTable(BaseAdmin):
         require(isinstance(topic, str), f"topic is a topic's name, not {topic!r}")
         check_name(topic)
         check_seconds(request_timeout=request_timeout)
+        self._topic = topic
         super().__init__(servers, request_timeout, key=key, client_id="zbroker-table")
-        self._reader = self._new_reader(topic, b"")
+
+    def _new_core(self) -> Connection:
+        connection = super()._new_core()
+        self._reader = self._new_reader(b"")
         self._writer = TableWriter(self._reader, time.time)
         self._lock = threading.Lock()
         self._next_turn = threading.Lock()
         """Held by the thread that waits for `_lock`. Otherwise a loop of calls could keep a renewal from its turn."""
+        return connection
 
-    def _new_reader(self, topic: str, prefix: bytes) -> TableReader:
+    def _new_reader(self, prefix: bytes) -> TableReader:
         network = self._requests.network
-        return TableReader(topic, self._timeout, time.monotonic, prefix, lambda: network.disconnects)
+        return TableReader(self._topic, self._timeout, time.monotonic, prefix, lambda: network.disconnects)
 
     def get(self, key: bytes | str) -> Record | None:
         """Returns the key's record, or None if the key has no value. The record's `offset` is the revision."""
@@ -176,22 +183,24 @@ class KeyValueTable(BaseAdmin):
                 there are no current records.
         """
         self._check_open()
-        reader = self._new_reader(self._reader.topic.name, _as_bytes(prefix, "prefix"))
+        reader = self._new_reader(_as_bytes(prefix, "prefix"))
         present: list[Record | None] = list(self._read(reader.changes))
         if mark_ready:
             present.append(None)
-        return self._follow(reader, present)
+        return self._follow(reader, present, os.getpid())
 
-    def _follow(self, reader: TableReader, present: list[Record | None]) -> Iterator[Record | None]:
+    def _follow(self, reader: TableReader, present: list[Record | None], pid: int) -> Iterator[Record | None]:
         yield from present
         del present
         outage = Trouble(remind=WATCH_WARNING_INTERVAL)
         while True:
+            if os.getpid() != pid:
+                raise ClientClosed(FORKED_WATCH)
             try:
                 yield from self._read(reader.changes)
                 outage.end(time.monotonic())
             except ZBrokerError as error:
-                if isinstance(error, ClientClosed) and self._closed_reason not in (None, FORKED):
+                if isinstance(error, ClientClosed) and self._closed_reason is not None:
                     return
                 if not error.retriable or isinstance(error, CorruptBatch):
                     raise
@@ -208,7 +217,7 @@ class KeyValueTable(BaseAdmin):
     @contextlib.contextmanager
     def _turn(self) -> Iterator[None]:
         """Waits for the calls of other threads, as long as the leader answers those."""
-        self._check_open()  # after a fork, the lock may be held for ever
+        self._check_open()  # a closed table's lock may be held for ever in a forked child
         self._wait_for(self._next_turn)
         try:
             self._wait_for(self._lock)

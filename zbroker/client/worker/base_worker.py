@@ -202,6 +202,10 @@ class BaseWorker(BaseClient, HasValues[Value]):
             if self._connection.running:
                 await self._call(partial(self._loop.leave, deadline=monotonic() + timeout), timeout)
 
+    def _after_fork(self) -> None:
+        super()._after_fork()
+        self._loop.is_inherited = self._connection.started
+
     def _end_thread(self) -> None:
         self._unregister()
         self._connection.stop()

@@ -30,6 +30,7 @@ import msgspec
 
 from zbroker.base.lease_limit import LEASES_MAX
 from zbroker.base.log_limits import USUAL_GAP_S, Trouble
+from zbroker.client.base_client import FORKED
 from zbroker.client.cluster_wait import ClusterWait, is_cluster_away
 from zbroker.client.held_back import open_transaction
 from zbroker.client.lasting_warning import REMIND_S
@@ -128,6 +129,8 @@ class WorkerLoop(LoopHandler):
         """Whether `step` will be called within `LINGER` anyway, so that nobody has to wake the thread."""
         self.failure: ZBrokerError | None = None
         """Why the worker has ended for good."""
+        self.is_inherited = False
+        """Whether this is a forked child's copy of a worker that the parent has used."""
         self.suspects = Suspects()
         """Workers of one process share this."""
         self._is_delay_lost = False
@@ -177,6 +180,8 @@ class WorkerLoop(LoopHandler):
         """Notes an outcome. Takes no lock, and a call that Ctrl-C has cut short can be repeated."""
         if job._is_settled:
             return
+        if self.is_inherited:
+            raise ClientClosed(FORKED)
         self._reported.append((job, outcome, delay_ms, error))
         if not self.looks_soon:
             self.wake()
