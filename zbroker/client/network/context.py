@@ -15,9 +15,9 @@ import zmq
 from zbroker.base.system.forks import after_fork_in_child
 from zbroker.client.network.descriptors import needing_descriptors
 
-IO_THREADS = min(os.cpu_count() or 1, 4)
+IO_THREADS = 4
 """They copy and encrypt what the clients send. A single one would hold several busy clients to the speed of one core.
-Each takes two descriptors, also in a process with one client."""
+Even on two cores, clients that share a thread need more CPU time, for page faults."""
 _CONTEXT_DESCRIPTORS = 4 + 2 * IO_THREADS
 """The context's own, two for each I/O thread and for the thread that closes sockets, and the first socket's."""
 
@@ -41,7 +41,7 @@ def shared_context() -> zmq.Context[zmq.Socket[bytes]]:
 def next_affinity() -> int:
     """Returns the `affinity` for all sockets of a new client, which gives the I/O threads to the clients in turn.
 
-    libzmq would choose for each socket, and so give all DEALERs to one of two threads, and all SUBs to the other.
+    libzmq would choose for each socket, and so give all DEALERs to half of the threads, and all SUBs to the rest.
     """
     return 1 << (next(_turns) % IO_THREADS)
 

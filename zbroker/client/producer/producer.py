@@ -137,6 +137,7 @@ class Producer(BaseClient):
     _is_gapless = False
     _late_attempts: LateAttempts | None = None
     _outbox: Outbox | None = None
+    _transactions: Transactions | None = None
 
     def __init__(
         self,
@@ -212,7 +213,6 @@ class Producer(BaseClient):
             transaction_timeout,
             self._is_gapless,
         )
-        self._transactions: Transactions | None = None
         super().__init__(self._new_core(outbox, outbox_bytes))
         if self._transactions is not None:
             self._start()  # consumers wait for the offsets that a former producer has left pending
@@ -249,7 +249,7 @@ class Producer(BaseClient):
     @property
     def _awaits_first_block(self) -> bool:
         """Whether it is transactional, and has not begun a block. Other threads ask, even before `__init__` ends."""
-        transactions: Transactions | None = getattr(self, "_transactions", None)
+        transactions = self._transactions
         return transactions is not None and not transactions.manager.has_begun
 
     # Sending ---
