@@ -405,7 +405,7 @@ class DiskFull(ZBrokerError):
 
 
 class LimitReached(ZBrokerError):
-    """The node has reached a limit, such as the number of open files, or lacks a permission. See the error message."""
+    """The node or the client has reached a limit, such as the number of open files, or the node lacks a permission."""
 
     code = "limit_reached"
     hint = "retry"
@@ -494,7 +494,7 @@ class BufferFull(ZBrokerError):
 
 
 class ClientClosed(ZBrokerError):
-    """The client was closed, or it was used before a fork and is now used in the child process."""
+    """The client was closed, or a forked child has used something that stays with its parent, such as a consumer."""
 
     code = "closed"
 
