@@ -16,7 +16,7 @@ from collections import Counter, defaultdict
 
 import pytest
 import zmq
-from plant import bridges, clients, mqtt_server, notify, outbox, plain_port, view, web  # noqa: F401  (the parts)
+from plant import bridges, clients, mqtt_server, notify, outbox, plain_port, sql_port, view, web  # noqa: F401  (the parts)
 from plant.outcomes import GOES_ON, Event, Round
 from plant.part import KEYS, PARTS, PROGRAMS, ZBROKER, Message, Reader, Writer
 from support.bridges import Mosquitto

@@ -98,7 +98,7 @@ ACCEPTED_WARNINGS = {
     wifi_gap: [INTERRUPTED_WORK, NEW_CLIENT],
 }
 SHIFTS = {
-    "first": ("producer", "group", "worker", "app", "notify", "outbox", "sql", "pull"),
+    "first": ("producer", "group", "worker", "app", "notify", "outbox", "sql", "pull", "panel"),
     "second": ("watch", "loop", "kafka", "plain-group", "web-out", "push", "copy", "mqtt-in", "view"),
 }
 """All parts at once would starve the nodes of a small machine."""

@@ -125,8 +125,9 @@ def test_config_check_tries_commands_and_files(tmp_path, lines, line, says):
 
 
 @pytest.mark.parametrize("listen", ["127.0.0.1:5560", "localhost:5553", "0.0.0.0:5550 --open"])
-def test_config_check_refuses_a_server_on_the_port_of_a_node(tmp_path, listen):
-    result = check(tmp_path, f"zbroker: web --listen {listen}")
+@pytest.mark.parametrize("command", ["web", "sql"])
+def test_config_check_refuses_a_server_on_the_port_of_a_node(tmp_path, command, listen):
+    result = check(tmp_path, f"zbroker: {command} --listen {listen}")
     assert result.exit_code == 1
     assert "needs for itself; choose another port with --listen" in result.stderr
 

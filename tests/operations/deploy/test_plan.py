@@ -114,6 +114,14 @@ def test_a_protobuf_topic_brings_the_extra_to_the_nodes_with_services(tmp_path):
     assert planned_extras(protobuf) == [("protobuf", "sql"), ()]
 
 
+@pytest.mark.parametrize("command", ["sql", "view run totals 'from ovens'"])
+def test_the_sql_port_and_views_bring_the_extra_query(tmp_path, command):
+    site = Site(tmp_path)
+    entry = f"  grafana: {{zbroker: {command}, nodes: [b], key: keys/ovens.key}}\n"
+    (tmp_path / "shared/cluster.yaml").write_text(SERVICES + entry)
+    assert ["query" in step.node.release.environment.extras for step in site.plan().steps] == [False, True]
+
+
 def test_the_first_run_starts_all_nodes_together_and_leaves_out_services_without_keys(tmp_path):
     site = Site(tmp_path)
     (tmp_path / "shared/keys/ovens.key").unlink()

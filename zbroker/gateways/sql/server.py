@@ -14,7 +14,7 @@ from functools import partial
 from time import monotonic
 
 from zbroker.base.certificates import renewing_context
-from zbroker.base.listening import is_loopback, open_listener
+from zbroker.base.listening import open_listener
 from zbroker.base.log_limits import LogLimiter
 from zbroker.base.signals import handling_signals, not_ignored
 from zbroker.base.system.descriptors import raise_descriptor_limit
@@ -154,8 +154,6 @@ class _Server:
             options = client.read_options(code, body)
             password = ""
             if self._users.needs_password:
-                if not client.is_encrypted and not is_loopback(client.host):
-                    raise SqlError(State.LOGIN_REFUSED, "the port takes passwords only over TLS; set sslmode=require")
                 password = await client.read_password()
         try:
             return await self._users.log_in(options["user"], password, client.host), options

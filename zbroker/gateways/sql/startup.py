@@ -7,6 +7,7 @@ import socket
 import ssl
 from collections.abc import Callable
 
+from zbroker.base.listening import is_loopback
 from zbroker.gateways.sql import wire
 from zbroker.gateways.sql.sql_error import SqlError, State
 
@@ -82,7 +83,9 @@ class Client:
         return options
 
     async def read_password(self) -> str:
-        """Asks for the password, and returns it."""
+        """Asks for the password, unless it would cross the network unencrypted, and returns it."""
+        if not self.is_encrypted and not is_loopback(self.host):
+            raise SqlError(State.LOGIN_REFUSED, "the port takes passwords only over TLS; set sslmode=require")
         self.writer.write(wire.ASK_FOR_PASSWORD)
         if await self.reader.readexactly(1) != wire.PASSWORD:
             raise wire.violation("the client has sent no password")

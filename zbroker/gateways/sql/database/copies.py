@@ -269,5 +269,5 @@ def _describe_wait(name: str, copy: Copy | None) -> str:
     copied, total = copy.progress if copy else (0, 0)
     if copy and copy.trouble:
         return f"{name} cannot be read now: {copy.trouble}"
-    done = f"{100 * copied // total} % of {total:,} records are copied" if total else "it has just begun"
+    done = f"{100 * copied // total} % of {total:,} records are read" if total else "it has just begun"
     return f"the copy of {name} is not ready: {done}, and the copy goes on; try again, or choose a shorter period"
