@@ -99,6 +99,10 @@ def test_a_column_that_the_period_lacks_is_null(database):
     assert database.ask("select old from TOPIC where _timestamp > now() - interval 1 hour") == [(None,)]
 
 
+def test_a_column_that_the_period_lacks_is_not_taken_for_an_alias(database):
+    assert database.ask("select n, 0 as old from TOPIC where _timestamp > now() - interval 1 hour and old = 0") == []
+
+
 def test_a_query_that_waits_too_long_is_told_how_far_the_copy_is_and_the_copy_goes_on(database, monkeypatch):
     assert database.count(25) == 25
     may_go_on = threading.Event()

@@ -105,7 +105,7 @@ def test_a_statement_that_does_more_than_read_the_users_topics_is_refused(db, po
         db.execute(sql.format(file=file, port=port.port))
     assert refused.value.sqlstate in ("25006", "42501", "42P01", "42704", "0A000"), refused.value
     assert "hidden_field" not in str(refused.value)
-    assert "private" not in str(refused.value) or "private" in sql
+    assert all(name in sql for name in ("private", "inbox") if name in str(refused.value))
     assert list(tmp_path.iterdir()) == [file]
     assert db.execute("select celsius from ovens").fetchall() == [(180.5,)]
 

@@ -47,6 +47,14 @@ def test_a_portal_gives_its_rows_in_pieces_until_its_transaction_ends(client):
     assert client.error["C"] == "34000"
 
 
+def test_deallocate_frees_prepared_statements(client):
+    client.ask(parse("select 1", name="a"), parse("select 1", name="B"), SYNC)
+    assert client.ask(query("deallocate A"), parse("select 2", name="a"), SYNC) + client.until_ready() == "CZ1Z"
+    client.ask(query("deallocate all"))
+    assert client.bodies(b"C") == [b"DEALLOCATE ALL\0"]
+    assert client.ask(bind(statement="B"), SYNC) == "EZ"
+
+
 def test_a_large_result_arrives_whole_and_in_order(client):
     client.ask(query("select range::text || repeat('x', 100) from range(30000) order by range desc"))
     assert [value.rstrip("x") for value in client.values] == [str(number) for number in reversed(range(30000))]

@@ -7,7 +7,7 @@ import psutil
 import psycopg
 import pytest
 from gateways.sql.ports import connect, running_port
-from gateways.sql.raw import FLUSH, SYNC, Raw, bind, execute, parse
+from gateways.sql.raw import FLUSH, SYNC, Raw, bind, execute, parse, query
 from gateways.sql.test_protocol import ENDLESS
 from support.patience import PATIENCE
 
@@ -61,6 +61,16 @@ def test_queries_that_take_too_much_fail_by_themselves(port, users):
                 greedy.execute(sql)
             assert greedy.execute(COUNT).fetchall() == modest.execute(COUNT).fetchall() == [(1,)]
         assert [process.is_running() for process in before].count(True) == 1
+
+
+def test_unfetched_results_are_limited_for_each_user(port, users):
+    with Raw(port, key=users[0]) as hoarder:
+        hoarder.ask(query("begin"))
+        hoarder.ask(parse("select repeat('x', 10000) from range(4000)", name="s"), SYNC)
+        for portal in "abc":
+            hoarder.ask(bind(statement="s", portal=portal), execute(portal, 1), SYNC)
+        assert "wait for their clients" in hoarder.error["M"]
+        assert hoarder.ask(query("commit; select 1")) == "CTDCZ"
 
 
 def test_a_users_flood_leaves_room_for_others(port, users):

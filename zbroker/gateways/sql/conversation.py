@@ -6,7 +6,10 @@ A prepared statement is only its text, and is bound anew for each run. A portal 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
+from typing import AnyStr, TypeVar
 
 from zbroker.gateways.sql import wire
 from zbroker.gateways.sql.channel import Question
@@ -22,6 +25,10 @@ PREPARED_BYTES_MAX = 4 << 20
 STATEMENT_BYTES = 1024
 """What a statement counts as, beside its text."""
 PORTALS_MAX = 8
+SHORT_BYTES = 2048
+"""A longer message is taken apart in a thread, since it could hold up all connections for a second."""
+
+Read = TypeVar("Read")
 
 
 @dataclass
@@ -51,9 +58,16 @@ class _Portal:
 
 
 class Conversation:
-    """One connection."""
+    """One connection.
 
-    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, session: Session) -> None:
+    Args:
+        users_turn: shared by a user's connections, and held while a thread reads one of their long messages.
+    """
+
+    def __init__(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, session: Session, users_turn: asyncio.Lock
+    ) -> None:
+        self._users_turn = users_turn
         self._reader = reader
         self._writer = writer
         self._session = session
@@ -96,7 +110,7 @@ class Conversation:
         """Answers a message, and returns whether the next message counts."""
         has_failed = False
         try:
-            await self._handle(wire.parse_request(kind, body))
+            await self._handle(await self._take_apart(partial(wire.parse_request, kind), body))
         except SqlError as error:
             if error.is_fatal:
                 await self._flush()
@@ -110,12 +124,18 @@ class Conversation:
             await self._flush()
         return not has_failed
 
+    async def _take_apart(self, read: Callable[[AnyStr], Read], data: AnyStr) -> Read:
+        if len(data) <= SHORT_BYTES:
+            return read(data)
+        async with self._users_turn:
+            return await asyncio.to_thread(read, data)
+
     async def _handle(self, request: wire.Request | None) -> None:
         match request:
             case wire.Query():
                 await self._query(request.text)
             case wire.Parse():
-                self._parse(request)
+                await self._parse(request)
             case wire.Bind():
                 self._bind(request)
             case wire.Describe(is_portal=True):
@@ -133,7 +153,7 @@ class Conversation:
 
     async def _query(self, text: str) -> None:
         self._statements.pop("", None)
-        for sql in split_statements(text) or [""]:
+        for sql in await self._take_apart(split_statements, text) or [""]:
             self._close_portal("")
             portal = _Portal(_Statement(sql))
             self._portals[""] = portal
@@ -143,15 +163,15 @@ class Conversation:
             await self._take_turns()
         self._close_portal("")
 
-    def _parse(self, request: wire.Parse) -> None:
+    async def _parse(self, request: wire.Parse) -> None:
         if not request.name:
             self._statements.pop("", None)
         if request.name in self._statements:
             raise SqlError(State.DUPLICATE_STATEMENT, f"the prepared statement {request.name!r} exists already")
-        sql, *others = split_statements(request.text) or [""]
+        sql, *others = await self._take_apart(split_statements, request.text) or [""]
         if others:
             raise SqlError(State.INVALID_QUERY, "a prepared statement has only one command; send the others separately")
-        count = count_parameters(sql)
+        count = await self._take_apart(count_parameters, sql)
         if count > PARAMETERS_MAX:
             raise SqlError(State.TOO_LARGE, f"a statement has at most {PARAMETERS_MAX:,} parameters")
         statement = _Statement(sql, request.parameter_oids + [0] * (count - len(request.parameter_oids)))
@@ -217,17 +237,18 @@ class Conversation:
 
     async def _run_command(self, command: Command) -> None:
         await self._session.run(command)
-        name = command.rest.rpartition(" ")[2].strip('"')
-        is_all = name.lower() == "all"
+        last = command.rest.rpartition(" ")[2]
+        name = last.strip('"') if last.endswith('"') else last.lower()
+        is_all = last.lower() == "all"
         if command.word in ("deallocate", "discard") and is_all:
-            self._statements.clear()
+            self._statements = {key: one for key, one in self._statements.items() if not key}
         elif command.word == "deallocate":
             self._statements.pop(name, None)
         if command.ends_transaction or (command.word in ("close", "discard") and is_all):
             self._close_portals()
         elif command.word == "close":
             self._close_portal(name)
-        self._output += wire.completion(command.tag)
+        self._output += wire.completion("DEALLOCATE ALL" if command.word == "deallocate" and is_all else command.tag)
 
     async def _result_of(self, portal: _Portal, described: list[Column] | None) -> Result:
         statement = portal.statement

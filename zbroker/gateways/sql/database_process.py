@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from time import monotonic
 
 from zbroker.base.system.node_processes import OWN_GROUP, start_python
+from zbroker.base.units import format_size
 from zbroker.client.logger import log
 from zbroker.gateways.sql import channel, wire
 from zbroker.gateways.sql.channel import Answer, Question
@@ -29,16 +30,20 @@ class Result:
     """A statement's rows, as messages for the client. It is whole before the first row is sent.
 
     So a slow client holds up no database, and an error never follows some rows.
+
+    Attributes:
+        size: the bytes that it takes; 0 once it is closed.
     """
 
     def __init__(self) -> None:
         self.answer = Answer()
         self.rows_left = 0
+        self.size = 0
         self._rows = tempfile.SpooledTemporaryFile(RESULT_MEMORY_BYTES)  # noqa: SIM115 (closed by `close`)
 
     def add(self, rows: bytes) -> None:
         """Appends rows. Raises `OSError` on a full disk, and `ValueError` after `close`."""
-        self._rows.write(rows)
+        self.size += self._rows.write(rows)
 
     def finish(self, answer: Answer) -> Result:
         """Makes the rows readable, and returns the result."""
@@ -59,6 +64,7 @@ class Result:
 
     def close(self) -> None:
         """Frees the rows."""
+        self.size = 0
         with contextlib.suppress(OSError):  # of rows that a full disk has not taken
             self._rows.close()
 
@@ -75,6 +81,8 @@ class DatabaseProcess:
         self.used_at = monotonic()
         self.has_ended = False
         self._owner = owner
+        self._memory = start.memory
+        self._unfetched: list[Result] = []
         self._loop = asyncio.get_running_loop()
         self._numbers = itertools.count(1)
         self._open: dict[int, tuple[Result, asyncio.Future[Answer | SqlError]]] = {}
@@ -104,6 +112,7 @@ class DatabaseProcess:
             answer = await outcome
             if isinstance(answer, SqlError):
                 raise answer
+            self._keep(result)
             return result.finish(answer)
         except BaseException:
             self._outgoing.put(channel.Cancel(number))
@@ -122,6 +131,14 @@ class DatabaseProcess:
         """Blocks until the process has ended after `close`, or else kills it."""
         self._writer.join(STOP_S)
         self._child.kill()
+
+    def _keep(self, result: Result) -> None:
+        """Counts a result until it is closed. Raises `SqlError` if the user's clients have left too much unfetched."""
+        self._unfetched = [other for other in self._unfetched if other.size]
+        if sum(other.size for other in self._unfetched) > self._memory:
+            problem = f"results of more than {format_size(self._memory)} wait for their clients; fetch or close them"
+            raise SqlError(State.OUT_OF_RESOURCES, problem)
+        self._unfetched.append(result)
 
     def _write(self) -> None:
         assert self._child.stdin is not None

@@ -7,7 +7,8 @@ import contextlib
 import secrets
 import socket
 import ssl
-from collections import Counter
+import sys
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
@@ -41,6 +42,8 @@ NEWCOMERS_MAX = 100
 LOGIN_S = 10.0
 """For a client's part of the login."""
 TICK_S = 1.0
+SWITCH_INTERVAL_S = 0.001
+"""How long a thread that reads a long statement may keep the event loop waiting."""
 REFUSALS_INTERVAL_S = 60.0
 REFUSED_HOSTS_MAX = 20
 
@@ -77,6 +80,7 @@ class _Server:
         self._conversations: dict[bytes, Conversation] = {}
         """By the key that cancels their statements."""
         self._connections: Counter[str] = Counter()
+        self._turns: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._zones: dict[str, str] = {}
         self._refusals = LogLimiter(REFUSALS_INTERVAL_S, REFUSED_HOSTS_MAX)
 
@@ -162,8 +166,9 @@ class _Server:
 
     async def _converse(self, client: Client, key: KeyFile | None, options: dict[str, str]) -> None:
         session = Session(partial(self._databases.ask, key), options, self._zones)
-        conversation = Conversation(client.reader, client.writer, session)
-        with self._admitting(key.user if key else "", conversation) as cancel_key:
+        user = key.user if key else ""
+        conversation = Conversation(client.reader, client.writer, session, self._turns[user])
+        with self._admitting(user, conversation) as cancel_key:
             client.writer.write(wire.LOGGED_IN)
             await session.start()
             client.writer.write(wire.cancel_key(cancel_key))
@@ -200,6 +205,7 @@ def serve(settings: SqlSettings, on_ready: Callable[[], None]) -> None:
         KeyRefused: the cluster refuses the server's key, or needs one.
     """
     raise_descriptor_limit(8 * CONNECTIONS_MAX)
+    sys.setswitchinterval(SWITCH_INTERVAL_S)
     tls = renewing_context(settings.tls_cert, settings.tls_key)
 
     async def run(listener: socket.socket) -> None:

@@ -28,7 +28,7 @@ from zbroker.gateways.sql.database.job import POLL_S, Job
 from zbroker.gateways.sql.sql_error import SqlError, State, from_zbroker
 
 STOP_S = 10.0
-"""For how long a query may go on after it was told to stop."""
+"""For how long a query may go on after it was told to stop, beside its waits for a node."""
 OVERHEAD_BYTES = 256 << 20
 """The process may take this much, and twice DuckDB's limit."""
 
@@ -50,6 +50,7 @@ class Runner:
         if not isinstance(start, channel.Start):
             raise SystemExit("only `zbroker sql` starts this process")
         self._resident_max = 2 * start.memory + OVERHEAD_BYTES
+        self._stop_s = STOP_S + 2 * start.timeout
         try:
             self._answers = Answers(start, self._end)
         except (OSError, ZBrokerError, duckdb.Error) as error:
@@ -114,7 +115,7 @@ class Runner:
         for job in list(self._jobs.values()):
             if now >= job.deadline:
                 job.interrupt()
-            if now >= job.deadline + STOP_S:
+            if now >= job.deadline + self._stop_s:
                 self._end("a query could not be stopped")
 
     def _end(self, reason: str) -> NoReturn:

@@ -17,9 +17,9 @@ from zbroker.data.queries import record_notes
 from zbroker.data.queries.catalog import Catalog
 from zbroker.data.queries.column_types.binding import Binder
 from zbroker.data.queries.column_types.typed_rows import Input
-from zbroker.data.queries.expressions import CLOCK_NAMES, Expressions
+from zbroker.data.queries.expressions import Expressions
 from zbroker.data.queries.joins import join_notes, names_of_others
-from zbroker.data.queries.names import check_case, explaining_columns, topic_at, unknown_topic
+from zbroker.data.queries.names import check_case, explaining_columns, topic_at
 from zbroker.data.queries.needed_columns import needs_other_records
 from zbroker.data.queries.pasted import check_quotes
 from zbroker.data.queries.scope import Scope
@@ -35,7 +35,7 @@ from zbroker.data.queries.statement import (
 )
 from zbroker.data.views.feed import Need
 from zbroker.data.views.topic_copy import TopicCopy
-from zbroker.errors import InvalidRequest
+from zbroker.errors import InvalidRequest, UnknownTopic
 from zbroker.formats.times import now_ms
 from zbroker.gateways.sql.database import guard
 from zbroker.gateways.sql.database.copies import Copies, Copy
@@ -74,7 +74,8 @@ class TopicQuery:
                 nodes = guard.parse_select(connection, sql)
         guard.check_functions(nodes)
         if unknown := guard.find_unknown_table(connection, nodes, lambda path: bool(topic_of(path, names))):
-            raise unknown_topic(".".join(unknown), names)
+            # No names are suggested, since the user also sees the topics that it may only write.
+            raise UnknownTopic(f"there is no topic {'.'.join(unknown)!r}; `show tables` lists the topics")
         check_quotes(connection, sql)
         self._paths = {path: topic for path in guard.table_paths(nodes) if (topic := topic_of(path, names))}
         check_case(self._paths.values())
@@ -133,19 +134,20 @@ class TopicQuery:
     def _bind(self, copies: Mapping[str, Copy]) -> duckdb.DuckDBPyRelation | None:
         """Returns the result; None if it needs the columns of records outside the periods. Runs in the keeper."""
         found = {name: copy.feed.copy for name, copy in copies.items() if copy.feed.copy is not None}
-        is_limited = any(period.since > EARLIEST for period in self._periods.values())
-        fields = {column.name.casefold() for copy in found.values() for column in copy.table.layout.columns}
-        if is_limited and fields & CLOCK_NAMES:  # such a field hides the clock
-            self._periods = dict.fromkeys(self._periods, ALWAYS)
-            return None
+        limited = [name for name, period in self._periods.items() if period.since > EARLIEST]
         try:
             binder, result = self._bind_types(found)
         except InvalidRequest as error:
-            if is_limited and (may_lack_column(error) or "Could not find key" in first_line(error)):
-                self._mistake = str(error)
-                self._periods = dict.fromkeys(self._periods, ALWAYS)
-                return None
-            raise
+            if not (limited and (may_lack_column(error) or "Could not find key" in first_line(error))):
+                raise
+            self._mistake = str(error)
+            self._periods |= dict.fromkeys(limited, ALWAYS)
+            return None
+        tables = {name: copy.table for name, copy in found.items()}
+        # A name that the period lacks may have been taken for an alias, or for a column of an outer query.
+        if lacking := [name for name in limited if needs_other_records(self._nodes, name, tables)]:
+            self._periods |= dict.fromkeys(lacking, ALWAYS)
+            return None
         if not self._lacks_values:
             self.notes = list(dict.fromkeys(self._find_notes(binder, copies, found)))
             self._may_have_expired = [
