@@ -37,6 +37,7 @@ _FIXED = {name.lower(): value for name, value in REPORTED.items()} | {
     "transaction_read_only": "on",
     "max_identifier_length": "255",
     "max_index_keys": "32",
+    "jit": "off",
 }
 _HARMLESS = ("application_name", "extra_float_digits", "client_min_messages", "transaction", "characteristics")
 """What drivers set by themselves. No result depends on it."""

@@ -53,10 +53,13 @@ _REWRITES = [
     (r'\bcollate\s+(default\b|"\w+")', ""),
     (rf"({_STRING})::regclass\b", r"regclass_of(\1)"),
     (rf"({_STRING})::regproc\b", r"\1"),
-    (r"(::|\bas )(oid|regclass|regtype|regproc|regnamespace)\b", r"\1bigint"),
+    # Only in a cast, since `oid` is also a common name of a column.
+    (r"(::|\bas (?=\w+[\[\]\s]*\)))(oid|regclass|regtype|regproc|regnamespace)\b", r"\1bigint"),
     (r'::(name\b|"char")', "::text"),
     (r"\bjson_build_object\(", "json_object("),
     (r"\bpg_get_(expr|\w+def\w*|serial_sequence)\s*\(", "no_definition("),
+    # psql 18 looks for the foreign keys of a table's ancestors, with a function in the place of a table.
+    (rf",\s*pg_partition_ancestors\({_STRING}\)", ", (select null::bigint as relid)"),
     # ODBC counts through the columns of foreign keys in a way that DuckDB cannot bind.
     (r"generate_series\(array_lower\(conkey, 1\), array_upper\(conkey, 1\)\)", "1"),
     # Grafana's pickers walk through the search path with functions in the place of tables.

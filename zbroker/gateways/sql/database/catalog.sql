@@ -14,6 +14,9 @@ create view own_columns as select one[1]::int8 as topic, one[2] as name, one[3]:
 -- Functions. They hide DuckDB's functions of the same names.
 
 create macro current_setting(wanted) as (select own.setting from own_settings own where own.name = lower(wanted));
+-- asyncpg switches `jit` off before it asks about a type.
+create macro set_config(wanted, value, is_local) as
+    if(current_setting(wanted) = value, value, error('set_config changes no setting at this port; use `set`'));
 create macro current_database() as getvariable('database')::text;
 create macro current_catalog() as getvariable('database')::text;
 create macro current_schema() as 'public';
@@ -36,8 +39,10 @@ create macro parse_ident(words) as
 create macro no_definition(a) as null::text, (a, b) as null::text, (a, b, c) as null::text;
 create macro pg_advisory_unlock_all() as null::text;
 create macro pg_backend_pid() as 1;
+create macro pg_database_size(name) as null::int8;
 create macro pg_encoding_to_char(encoding) as 'UTF8';
 create macro pg_get_userbyid(id) as current_user();
+create macro pg_partition_ancestors(id) as null::int8;
 create macro pg_relation_is_publishable(id) as false;
 create macro pg_table_size(id) as null::int8;
 create macro pg_size_pretty(size) as null::text;
@@ -79,25 +84,29 @@ create view pg_class as select
     from own_topics;
 create view pg_database as select
     1::int8 as oid, current_database() as datname, 10::int8 as datdba, 6 as encoding, 'c' as datlocprovider,
-    false as datistemplate, true as datallowconn, 0 as datconnlimit, null::text as datfrozenxid,
-    null::text as datminmxid, 0::int8 as dattablespace, 'C' as datcollate, 'C' as datctype, null::text as daticulocale,
-    null::text as datcollversion, null::text[] as datacl, null::text as datlocale;
+    false as datistemplate, true as datallowconn, -1 as datconnlimit, null::text as datfrozenxid,
+    null::text as datminmxid, 1663::int8 as dattablespace, 'C' as datcollate, 'C' as datctype,
+    null::text as daticulocale, null::text as datcollversion, null::text[] as datacl, null::text as datlocale;
 create view pg_namespace as select
     id as oid, name as nspname, 10::int8 as nspowner, null::text[] as nspacl
     from (values (11, 'pg_catalog'), (2200, 'public')) schemas(id, name);
 create view pg_roles as select
     current_user() as rolname, false as rolsuper, false as rolinherit, false as rolcreaterole, false as rolcreatedb,
-    true as rolcanlogin, false as rolreplication, 0 as rolconnlimit, null::text as rolpassword,
+    true as rolcanlogin, false as rolreplication, -1 as rolconnlimit, null::text as rolpassword,
     null::text as rolvaliduntil, false as rolbypassrls, null::text[] as rolconfig, 10::int8 as oid;
+create view pg_tablespace as select
+    1663::int8 as oid, 'pg_default' as spcname, 10::int8 as spcowner, null::text[] as spcacl,
+    null::text[] as spcoptions;
 create view pg_type as select
     id as oid, name as typname, 11::int8 as typnamespace, 0::int8 as typowner, size as typlen, false as typbyval,
     'b' as typtype, null::text as typcategory, false as typispreferred, true as typisdefined, ',' as typdelim,
-    0::int8 as typrelid, null::text as typsubscript, 0::int8 as typelem, array_id as typarray, null::text as typinput,
+    0::int8 as typrelid, null::text as typsubscript, element as typelem, array_id as typarray, null::text as typinput,
     null::text as typoutput, null::text as typreceive, null::text as typsend, null::text as typmodin,
     null::text as typmodout, null::text as typanalyze, null::text as typalign, null::text as typstorage,
     false as typnotnull, 0::int8 as typbasetype, -1 as typtypmod, 0 as typndims, 0::int8 as typcollation,
     null::text as typdefaultbin, null::text as typdefault, null::text[] as typacl
-    from own_types;
+    from (select id, name, size, array_id, 0::int8 as element from own_types
+        union all select array_id, '_' || name, -1, 0, id from own_types);
 
 -- The tables that are always empty.
 
@@ -160,8 +169,6 @@ create table pg_sequence (
 create table pg_statistic_ext (
     oid int8, stxrelid int8, stxname text, stxnamespace int8, stxowner int8, stxstattarget int, stxkeys int8[],
     stxkind text[], stxexprs text);
-create table pg_tablespace (
-    oid int8, spcname text, spcowner int8, spcacl text[], spcoptions text[]);
 create table pg_trigger (
     oid int8, tgrelid int8, tgparentid int8, tgname text, tgfoid int8, tgtype int, tgenabled text, tgisinternal bool,
     tgconstrrelid int8, tgconstrindid int8, tgconstraint int8, tgdeferrable bool, tginitdeferred bool, tgnargs int,

@@ -28,10 +28,13 @@ EPOCH = datetime.datetime(2000, 1, 1)
 _UNKNOWN = (0, 705)
 _TEXTS = (18, 19, 1042, 1043, *_UNKNOWN)
 """`"char"`, `name`, `char`, `varchar`, and the two ways to leave a type open."""
-_TYPES = BY_OID | dict.fromkeys(_TEXTS, pg_types.TEXT) | {26: pg_types.INT8}
-_ELEMENTS = {one.array_oid: one for one in pg_types.TYPES} | {1015: pg_types.TEXT, 1028: pg_types.INT8}
+_OIDS = 1028
+_JSONB = 3802
+_TYPES = BY_OID | dict.fromkeys(_TEXTS, pg_types.TEXT) | {26: pg_types.INT8, _JSONB: pg_types.JSON}
+_ELEMENTS = {one.array_oid: one for one in pg_types.TYPES} | {1015: pg_types.TEXT, _OIDS: pg_types.INT8}
 _WANTS_LIST = re.compile(r"\b(any|all|some|unnest)\s*\(\s*\Z", re.IGNORECASE)
 _CAST_TO_LIST = re.compile(r"\s*::[\w ]+\[\]")
+_CAST_TO_OIDS = re.compile(r"\$(\d+)::oid\[\]")
 _ELEMENT = r'\s*(?:"((?:[^"\\]|\\.)*+)"|([^\s,"{}\\][^,"{}\\]*+))\s*'
 _ARRAY = re.compile(rf"\{{(?:{_ELEMENT}(?:,{_ELEMENT})*+)?\}}", re.DOTALL)
 _DECIMAL = re.compile(r"[-+]?[0-9]+(\.[0-9]*)?([eE][-+]?[0-9]{1,3})?")
@@ -84,7 +87,8 @@ def infer_oids(connection: duckdb.DuckDBPyConnection, sql: str, oids: Sequence[i
                 return str(connection.sql(f"select {text} from {table}").types[0])
         return None
 
-    found: dict[str, int] = {}
+    # asyncpg asks the catalog about each array type but a few. If its question had a `bigint[]`, it would never end.
+    found = dict.fromkeys(_CAST_TO_OIDS.findall(sql), _OIDS)
     for parameter, partner, is_list in _partners(nodes):
         if parameter["identifier"] not in found and (name := "BIGINT" if partner is None else type_of(partner)):
             is_list |= name.endswith("[]")
@@ -139,6 +143,8 @@ def _constant(oid: int, parameter: Parameter, *, is_list: bool) -> str:
         return f"[{', '.join(_scalar(kind, element, is_binary=is_binary) for element in elements)}]"
     if is_binary and oid not in _TYPES:
         raise ValueError(f"a value of the type {oid} has to be sent as text")
+    if is_binary and oid == _JSONB and value:
+        value = value.removeprefix(b"\1")  # the version of its format, which the text follows
     return _scalar(_TYPES.get(oid, pg_types.TEXT), value, is_binary=is_binary)
 
 
