@@ -4,7 +4,7 @@
 programs=(
     ip:iproute2 chromium:chromium curl:curl openssl:openssl prometheus:prometheus mosquitto_passwd:mosquitto
     mosquitto_pub:mosquitto-clients pg_lsclusters:postgresql /usr/sbin/pgbouncer:pgbouncer /usr/sbin/nginx:nginx-light
-    c++:g++ /usr/include/zmq.h:libzmq3-dev /usr/include/zmq_addon.hpp:cppzmq-dev
+    psql:postgresql-client c++:g++ /usr/include/zmq.h:libzmq3-dev /usr/include/zmq_addon.hpp:cppzmq-dev
     protoc:protobuf-compiler /usr/include/google/protobuf/timestamp.proto:libprotobuf-dev
 )
 

@@ -254,6 +254,20 @@ def test_web(cli: CommandLine) -> None:
     assert cli("consume posted --from earliest --until-end --key-separator =") == "store-9=4.50\n"
 
 
+@with_all_extras
+def test_sql(cli: CommandLine) -> None:
+    import psycopg
+
+    port = free_ports(1)
+    load_readings(cli, "drawn")
+    with (
+        cli.serving(f"sql --listen 127.0.0.1:{port}", ready="until Ctrl-C"),
+        psycopg.connect(host="127.0.0.1", port=port, user="grafana") as db,
+    ):
+        assert db.execute("select celsius from drawn where _key = %s", ["b"]).fetchall() == [(183,)]
+        assert ("drawn",) in db.execute("select table_name from information_schema.tables").fetchall()
+
+
 def test_console(cli: CommandLine) -> None:
     port = free_ports(1)
     with cli.serving(f"console --no-browser --listen 127.0.0.1:{port}", ready=r"#token=(\S+)\s") as link:
