@@ -39,13 +39,14 @@ READY = {
     "zbroker web": "http://",
     "zbroker console": "#token=",
     "zbroker kafka": "is ready",
+    "zbroker sql": "serving SQL",
     "uvicorn": "Uvicorn running",
     "": "",
 }
 """What a reader waits for after a command that keeps running, by the command's first words."""
-OTHER_PORTS = (1883, 5540, 5595, 8000, 9092)
+OTHER_PORTS = (1883, 5532, 5540, 5595, 8000, 9092)
 """The ports on the pages besides 5550 to 5580."""
-LISTENS = {"zbroker web": 5580, "zbroker console": 5540, "zbroker kafka": 9092}
+LISTENS = {"zbroker web": 5580, "zbroker console": 5540, "zbroker kafka": 9092, "zbroker sql": 5532}
 
 
 class Step(NamedTuple):
