@@ -225,6 +225,20 @@ def test_the_time_zone_belongs_to_one_connection(port, db):
 
 
 @pytest.mark.parametrize(
+    ("statements", "zone"),
+    [
+        ("begin; set local timezone = 'Asia/Tokyo'", "Asia/Tokyo"),
+        ("begin; set local timezone = 'Asia/Tokyo'; commit", "UTC"),
+        ("begin; set timezone = 'Asia/Tokyo'; rollback", "UTC"),
+        ("begin; set timezone = 'Asia/Tokyo'; commit; begin; rollback", "Asia/Tokyo"),
+    ],
+)
+def test_a_transactions_time_zone_ends_as_in_postgresql(db, statements, zone):
+    db.execute(statements)
+    assert db.execute('show "TimeZone"').fetchone() == (zone,)
+
+
+@pytest.mark.parametrize(
     ("sql", "state"),
     [
         ("set client_encoding = 'latin1'", "0A000"),
@@ -278,6 +292,7 @@ def address_of(port):
         ("_key = any($1)", [["oven-2", "it's"]], ["text[]"], [90.25]),
         ("_offset in ($1, $2) and is_open = $3", [1, 7, False], ["int8", "int8", "bool"], [90.25]),
         ("celsius = any($1)", [[90.25, 1]], ["float8[]"], [90.25]),
+        ("_offset in (select _offset from ovens where _key = $1)", ["oven-2"], ["text"], [90.25]),
         ("true order by celsius limit $1 offset $2", [1, 1], ["int8", "int8"], [180.5]),
     ],
 )
@@ -292,6 +307,11 @@ def test_asyncpg_is_told_the_types_of_its_parameters(port, condition, values, ty
 
     inferred, rows = asyncio.run(ask())
     assert (inferred, [row["celsius"] for row in rows]) == (types, found)
+
+
+def test_a_parameter_whose_type_cannot_be_guessed_gets_a_hint(db):
+    db.pgconn.prepare(b"guess", b"select to_timestamp($1)")
+    assert b"give it a cast" in db.pgconn.describe_prepared(b"guess").error_message
 
 
 def test_asyncpgs_pool_resets_and_reuses_a_connection(port):

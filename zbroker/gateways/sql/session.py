@@ -88,7 +88,8 @@ class Command(NamedTuple):
     @property
     def setting(self) -> str:
         """The setting that `show` or `reset` names."""
-        return _ALIASES.get(self.rest.lower(), self.rest.lower())
+        name = self.rest.lower().strip('"')
+        return _ALIASES.get(name, name)
 
     @property
     def columns(self) -> list[Column]:
@@ -128,6 +129,7 @@ class Session:
         self._unreported = REPORTED | {"session_authorization": user}
         named = [value for name, value in options.items() if name.lower() == "timezone"]
         self._first_zone = [*named, *_ZONE_OPTION.findall(options.get("options", "")), "local"][0]
+        self._committed_zone = self._zone_after_commit = ""
 
     async def start(self) -> None:
         """Sets the time zone that the client has asked for. Raises `SqlError`."""
@@ -154,7 +156,9 @@ class Session:
         if command.word in ("begin", "start"):
             self.is_in_transaction = True
         elif command.ends_transaction:
-            self.is_in_transaction = False
+            self.is_in_transaction = command.rest.lower().endswith("and chain")
+            self._use_zone(self._zone_after_commit if command.tag == "COMMIT" else self._committed_zone)
+            self._committed_zone = self._zone_after_commit = self._settings["timezone"]
         elif command.word == "set":
             await self._set(command.rest)
         elif command.word in ("reset", "discard") and command.setting in ("all", "timezone"):
@@ -166,14 +170,16 @@ class Session:
         name = _ALIASES.get(name, name)
         value = found[2].strip("'\"") if found else ""
         if name == "timezone":
-            await self._set_zone(self._first_zone if value.lower() in ("default", "local") else value)
+            is_default = value.lower() in ("default", "local")
+            await self._set_zone(self._first_zone if is_default else value, is_local=words.lower().startswith("local "))
         elif name in _FIXED:
             if not re.fullmatch(f"{_SPELLINGS.get(name, _FIXED[name])}|default", value, re.IGNORECASE):
                 raise SqlError(State.NOT_SUPPORTED, f"{name} is always {_FIXED[name]!r} at this port")
         elif name not in _HARMLESS:
             raise SqlError(State.UNKNOWN_SETTING, f"the port has no setting {name!r}; only TimeZone can be set")
 
-    async def _set_zone(self, name: str) -> None:
+    async def _set_zone(self, name: str, *, is_local: bool = False) -> None:
+        """Sets the zone. As in PostgreSQL, a rollback takes that back, and so does a commit after `set local`."""
         if offset := _POSIX_OFFSET.fullmatch(name):  # for PostgreSQL, UTC+1 lies west of Greenwich
             name = ("-" if offset[1] == "+" else "+") + offset[2]
         elif not name[:1].isalpha():  # PostgreSQL reads +1 and +01:00 with opposite signs
@@ -183,5 +189,13 @@ class Session:
             result.close()
             self._zones[name.lower()] = result.answer.zone
         zone = self._zones[name.lower()]
-        self._settings = self._settings | {"timezone": zone}
-        self._unreported["TimeZone"] = zone
+        if not is_local:
+            self._zone_after_commit = zone
+        if not self.is_in_transaction:
+            self._committed_zone = zone = self._zone_after_commit
+        self._use_zone(zone)
+
+    def _use_zone(self, zone: str) -> None:
+        if zone != self._settings.get("timezone"):
+            self._settings = self._settings | {"timezone": zone}
+            self._unreported["TimeZone"] = zone

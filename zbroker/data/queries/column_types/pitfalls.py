@@ -45,6 +45,10 @@ class WrongResult(str):
     """A note about a result that is certainly not what the query's author meant."""
 
 
+class WrongPeriod(str):
+    """A note about times that are compared as text with a limit in another format, as by Grafana's `$__timeFilter`."""
+
+
 class Pitfalls:
     """Checks one query.
 
@@ -140,7 +144,8 @@ class Pitfalls:
                 if own and separators and len(own | separators) > 1:
                     text = self._expressions.text(operand)
                     remedy = f"write {text}::timestamptz" if limits else "cast both to timestamptz"
-                    yield f"{text} is text, so it is compared letter by letter with a time in another format; {remedy}"
+                    note = f"{text} is text, so it is compared letter by letter with a time in another format; {remedy}"
+                    yield WrongPeriod(note) if limits else note
                 separators |= own
 
     def _text_dates(self, operands: Iterable[Node], limits: set[str], *, is_ordered: bool) -> Iterator[str]:

@@ -13,10 +13,11 @@ import duckdb
 
 from zbroker.client.admin.batch_client import StreamsClient
 from zbroker.data.queries.session import SHOW_TABLES
+from zbroker.data.queries.sql_errors import first_line
 from zbroker.data.queries.statement import literal, syntax_nodes
 from zbroker.data.queries.zone_names import set_named_zone
 from zbroker.data.views.cache import Cache
-from zbroker.errors import Forbidden
+from zbroker.errors import Forbidden, InvalidRequest
 from zbroker.gateways.sql.channel import Answer, Question, Start
 from zbroker.gateways.sql.database import catalog, guard, parameters, rows
 from zbroker.gateways.sql.database.copies import Copies
@@ -86,8 +87,14 @@ class Answers:
         if parameters.has_open_types(oids):
             with bind(parameters.with_nulls(question.text, oids)) as (connection, _, tables):
                 oids = parameters.infer_oids(connection, question.text, oids, tables)
-        with bind(parameters.with_nulls(question.text, oids)) as (_, result, _):
-            return Answer(columns=rows.columns_of(result), parameter_oids=oids)
+        try:
+            with bind(parameters.with_nulls(question.text, oids)) as (_, result, _):
+                return Answer(columns=rows.columns_of(result), parameter_oids=oids)
+        except (InvalidRequest, duckdb.BinderException) as error:
+            if oids == question.parameter_oids:
+                raise
+            hint = "if a parameter is not text, give it a cast, such as $1::float8"
+            raise InvalidRequest(f"{first_line(error).rstrip('.')}; {hint}") from None
 
     @contextlib.contextmanager
     def _bound(

@@ -16,7 +16,7 @@ from decimal import Decimal
 import duckdb
 
 from zbroker.data.queries.expressions import Expressions, arguments_of, function_of, table_names, unqualified
-from zbroker.data.queries.statement import Node, literal, nodes_in, syntax_nodes
+from zbroker.data.queries.statement import Node, literal, syntax_nodes
 from zbroker.gateways.sql import pg_types
 from zbroker.gateways.sql.pg_types import BY_OID, PgType
 from zbroker.gateways.sql.sql_error import SqlError, State
@@ -103,8 +103,9 @@ def _partners(nodes: Sequence[Node]) -> Iterator[tuple[Node, Node | None, bool]]
         operands = [node[side] for side in ("left", "input", "right", "lower", "upper") if node.get(side)]
         if node.get("class") == "CAST":
             yield from ((one, node, False) for one in _placeholders([node["child"]]))
-        elif node.get("class") == "SUBQUERY" and node.get("child"):  # `= any($1)`
-            yield from ((one, node["child"], True) for one in _placeholders(list(nodes_in(node["subquery"]))))
+        elif node.get("class") == "SUBQUERY" and node.get("child"):  # `= any($1)` is `in (select unnest($1))`
+            calls = [one for one in node["subquery"]["node"].get("select_list", ()) if function_of(one) == "unnest"]
+            yield from ((one, node["child"], True) for call in calls for one in _placeholders(arguments_of(call)))
         elif node.get("type") == "LIMIT_MODIFIER":
             yield from ((one, None, False) for one in _placeholders([node["limit"], node["offset"]]))
         elif node.get("type") in ("COMPARE_IN", "COMPARE_NOT_IN"):

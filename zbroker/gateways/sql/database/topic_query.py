@@ -16,6 +16,7 @@ from zbroker.data.archive.columns import RAW_COLUMNS
 from zbroker.data.queries import record_notes
 from zbroker.data.queries.catalog import Catalog
 from zbroker.data.queries.column_types.binding import Binder
+from zbroker.data.queries.column_types.pitfalls import WrongPeriod, WrongResult
 from zbroker.data.queries.column_types.typed_rows import Input
 from zbroker.data.queries.expressions import Expressions
 from zbroker.data.queries.joins import join_notes, names_of_others
@@ -150,6 +151,9 @@ class TopicQuery:
             return None
         if not self._lacks_values:
             self.notes = list(dict.fromkeys(self._find_notes(binder, copies, found)))
+            for note in self.notes:
+                if isinstance(note, WrongResult | WrongPeriod):  # Grafana shows no notices
+                    raise InvalidRequest(note)
             self._may_have_expired = [
                 self.topics[name]
                 for name, copy in copies.items()
