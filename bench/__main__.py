@@ -16,6 +16,7 @@ The CPU time and memory of `zbroker web`: `python -m bench web`.
 The rates and costs of the plain port: `python -m bench plain`.
 Archives in Parquet, and queries: `python -m bench history`.
 Views beside PostgreSQL's materialized views: `python -m bench views --help`.
+Grafana's panels at `zbroker sql`, beside PostgreSQL: `python -m bench sql --help`.
 What a node writes to its disk in a day: `python -m bench wear`.
 Many topics on a slow card: `python -m bench card`.
 """
@@ -77,6 +78,10 @@ def main(argv: Sequence[str] | None = None) -> int:
         from bench.views import command as views  # it needs the extras `query` and `sql`
 
         return views.main(argv[1:])
+    if argv[:1] == ["sql"]:
+        from bench.sql import command as sql  # it needs the extras `query` and `sql`
+
+        return sql.main(argv[1:])
     if argv[:1] == ["card"]:
         return card.main(argv[1:])
     if argv[:1] == ["wear"]:

@@ -19,6 +19,7 @@ from bench.queues import page as queue_page
 from bench.report import chart, figures, further, losses
 from bench.report.figures import TITLES, Figure, mine, peers
 from bench.scenarios import fleet
+from bench.sql import page as sql_page
 from bench.usual import cases as usual_cases
 from bench.usual import page as usual_page
 from bench.usual import sealed as sealed_cases
@@ -183,6 +184,7 @@ def _with_goals(page: ModuleType, goal_title: str, path: Path) -> str:
 
 mqtt = partial(_with_goals, mqtt_page, "zbroker's goal")
 views = partial(_with_goals, views_page, "a view's goal")
+sql = partial(_with_goals, sql_page, "the port's goal")
 
 
 def lan(_published: Results) -> str:
@@ -212,6 +214,7 @@ WRITERS: dict[str, Callable[[Results], str]] = {
     "queues": lambda _: queues(RESULTS / "queues.json"),
     "mqtt": lambda _: mqtt(RESULTS / "mqtt.json"),
     "views": lambda _: views(RESULTS / "views.json"),
+    "sql": lambda _: sql(RESULTS / "sql.json"),
     **{name: partial(further_figures, name) for name in further.METRICS},
 }
 

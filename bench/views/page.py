@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from pathlib import Path
 
 from bench.harness.results import Results
@@ -22,21 +23,21 @@ def publishable(path: Path) -> Results:
     return results
 
 
-def conditions(results: Results) -> str:
+def conditions(results: Results, command: str = "views") -> str:
     """Returns a sentence on what was run, where, and beside what."""
     head, machine, versions = results.head, results.head["machine"], results.head["versions"]
     return (
-        f"`python -m bench views` measured commit `{head['commit']}` on {head['date'].split()[0]}: "
+        f"`python -m bench {command}` measured commit `{head['commit']}` on {head['date'].split()[0]}: "
         f"{machine['cores']} cores ({machine['cpu']}), Python {machine['python']}, "
         f"{versions[VIEW]}, beside PostgreSQL {versions[POSTGRES]}.\n"
     )
 
 
-def medians(results: Results) -> list[list[str]]:
+def medians(results: Results, systems: Mapping[str, str] = SYSTEMS) -> list[list[str]]:
     """Returns a table with its header: a column for each system, and a row for each figure."""
     cells: dict[str, dict[str, str]] = {}
     for row in results.rows:
         cell = with_spread(row) if len(row.values) > 1 else f"**{number(row.median)}**"
         cells.setdefault(f"{row.case}: {row.metric}", {})[row.system] = cell
-    body = [[title, *(found.get(system, "") for system in SYSTEMS)] for title, found in cells.items()]
-    return [["case", *SYSTEMS.values()], *body]
+    body = [[title, *(found.get(system, "") for system in systems)] for title, found in cells.items()]
+    return [["case", *systems.values()], *body]

@@ -1,0 +1,1 @@
+"""`python -m bench sql`: Grafana's panels at `zbroker sql`, beside the bridge into PostgreSQL."""
