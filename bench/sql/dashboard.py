@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import re
 import statistics
 import threading
 import time
@@ -82,6 +83,7 @@ def runaway(site: Site, case: str, sql: str) -> Iterator[Figure]:
     yield Figure(case, goals.ANSWERS, len(times) * len(DASHBOARD))
     yield Figure(case, goals.ERRORS, len(errors))
     yield Figure(case, goals.REFRESH, statistics.median(times))
+    yield Figure(case, goals.SLOWEST, max(times))
     yield Figure(case, goals.PEAK, max(memories))
 
 
@@ -117,11 +119,9 @@ def _error_of(connection: Connection, sql: str) -> str:
 
 
 def _run_away(connection: Connection, sql: str) -> None:
-    try:
-        connection.execute(sql.encode())
-    except psycopg.OperationalError:  # it was stopped, or has lacked memory
-        return
-    raise BenchError(f"this query does not run away: {sql}")
+    error = _error_of(connection, sql)
+    if not re.search("memory|stopped|cancel", error):
+        raise BenchError(f"this query does not run away: {sql}: {error}")
 
 
 def _check_count(connection: Connection, readings: Readings) -> None:

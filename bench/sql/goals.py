@@ -17,7 +17,8 @@ WRITES, WHERE = "disk writes", "zbroker query"
 
 TIME, CPU = "ms", "CPU s"
 COLD_RATIO, WARM_RATIO = "cold CPU time, the short history's as 1", "warm time, the short history's as 1"
-ANSWERS, ERRORS, PEAK, REFRESH = "panels asked", "panels failed", "highest resident MiB", "ms of a refresh"
+ANSWERS, ERRORS, PEAK = "panels asked", "panels failed", "highest resident MiB"
+REFRESH, SLOWEST = "ms of a refresh", "ms of the slowest refresh"
 OPEN, IDLE = "GB a day with a dashboard", "bytes while idle"
 WHERE_CPU, FROM_CPU, WHERE_RATIO = "CPU s with `where`", "CPU s with `--from`", "ratio of these"
 
