@@ -58,6 +58,27 @@ class Answers:
         Raises:
             SqlError, ZBrokerError, duckdb.Error: the question has no answer.
         """
+        has_sent = False
+
+        def send_and_note(data: bytes) -> None:
+            nonlocal has_sent
+            has_sent = True
+            send(data)
+
+        try:
+            return self._attempt(question, job, send_and_note)
+        except duckdb.OutOfMemoryException:
+            if has_sent:
+                raise
+        # All queries share the limit, so this one may have met another that was about to fail and free the memory.
+        job.pause()
+        return self._attempt(question, job, send)
+
+    def remove_files(self) -> None:
+        """Removes the copies from the disk, although queries may be running. Where it cannot, the next process does."""
+        shutil.rmtree(self._cache.folder, ignore_errors=True)
+
+    def _attempt(self, question: Question, job: Job, send: Send) -> Answer:
         if question.action == "zone":
             return Answer(zone=self._find_zone(question.text))
         topics = self._rights.topics()
@@ -70,10 +91,6 @@ class Answers:
                 result = rows.as_described(result, question.described)
             count = rows.send_rows(result, question.binary, self._cache.memory, send)
             return Answer(columns=rows.columns_of(result), row_count=count, notes=notes)
-
-    def remove_files(self) -> None:
-        """Removes the copies from the disk, although queries may be running. Where it cannot, the next process does."""
-        shutil.rmtree(self._cache.folder, ignore_errors=True)
 
     def _find_zone(self, name: str) -> str:
         with self._connected() as connection:
