@@ -52,7 +52,7 @@ def test_queries_that_take_too_much_fail_by_themselves(port, users):
         modest.execute(COUNT)
         before = databases(port)
         for sql, said in {
-            "select list(x::text) from range(100000000) t(x)": "give the query more with --memory",
+            "select list(x::text) from range(100000000) t(x)": "give the port more with --memory",
             "select 1 from range(1000001)": "more than 1,000,000 rows",
             "select repeat('x', 10000) from range(10000)": "more than 64",
             "select len(range(30000000))": "took more than 384",  # DuckDB's limit does not cover this

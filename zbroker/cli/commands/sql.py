@@ -78,7 +78,7 @@ def _read_settings(ctx: click.Context) -> SqlSettings:
     "--memory",
     metavar="SIZE",
     type=ParsedText(parse_size),
-    default="256MiB",
+    default="160MiB",
     show_default=True,
     help="Use temporary files above this much memory, for each user.",
 )

@@ -37,12 +37,18 @@ class Expressions:
         self._connection = connection
         pairs = parameters.items() if isinstance(parameters, Mapping) else enumerate(_listed(parameters), 1)
         self._parameters = {str(name).casefold(): value for name, value in pairs}
+        self._frame: Node = {}
+        """The tree of a query that selects one expression."""
+        self._texts: dict[str, str] = {}
 
     def text(self, expression: Node) -> str:
         """Returns an expression as SQL."""
-        tree = syntax_tree(self._connection, "select 1")
-        tree["statements"][0]["node"]["select_list"] = [expression | {"alias": ""}]
-        return self._sql_of(tree).removeprefix("SELECT ")
+        self._frame = self._frame or syntax_tree(self._connection, "select 1")
+        self._frame["statements"][0]["node"]["select_list"] = [expression | {"alias": ""}]
+        tree = json.dumps(self._frame)
+        if tree not in self._texts:
+            self._texts[tree] = self._sql_of(tree).removeprefix("SELECT ")
+        return self._texts[tree]
 
     def value(self, sql: str, expression: Node | list[Node]) -> Any:
         """Returns the first value of a query that contains an expression's text; None if the query fails.
@@ -87,7 +93,7 @@ class Expressions:
             parsed["alias"] = node["alias"]
             node.clear()
             node.update(parsed)
-        return sql if tree["error"] else self._sql_of(tree)
+        return sql if tree["error"] else self._sql_of(json.dumps(tree))
 
     def constant(self, expression: Node) -> Any:
         """Returns a placeholder's value, or a literal's text."""
@@ -107,8 +113,8 @@ class Expressions:
         time: int | None = self.value(sql, expression)
         return time
 
-    def _sql_of(self, tree: Node) -> str:
-        return str(self._connection.execute("select json_deserialize_sql(?)", [json.dumps(tree)]).fetchall()[0][0])
+    def _sql_of(self, tree: str) -> str:
+        return str(self._connection.execute("select json_deserialize_sql(?)", [tree]).fetchall()[0][0])
 
 
 def reads_clock(expression: Node) -> bool:

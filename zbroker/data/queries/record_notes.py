@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 import duckdb
 
@@ -17,19 +17,23 @@ from zbroker.data.queries.statement import Node, may_use, uses_positions
 from zbroker.formats.record_json import VALUE
 from zbroker.shared.schemas.foreign_values import ADVICE
 
+FindRows = Callable[[], Rows]
+"""Returns the rows in the query's scope. That takes some queries, which most topics do not need."""
 
-def about_updates(connection: duckdb.DuckDBPyConnection, topic: str, rows: Rows) -> Iterator[str]:
+
+def about_updates(connection: duckdb.DuckDBPyConnection, topic: str, rows: FindRows) -> Iterator[str]:
     """Yields a note if the rows have several updates of an app's total."""
-    if has_repeated_updates(connection, rows):
+    if has_repeated_updates(connection, rows()):
         yield (
             f"each update of a total in {topic} is a row, so sums and rankings include outdated values; for the "
             "present values, change .to() to .to_table() in the app, or for the history, add --all-versions"
         )
 
 
-def about_changes(connection: duckdb.DuckDBPyConnection, layout: Layout, rows: Rows, sql: str) -> Iterator[str]:
+def about_changes(connection: duckdb.DuckDBPyConnection, layout: Layout, rows: FindRows, sql: str) -> Iterator[str]:
     """Yields a note if the rows are Debezium's changes. A query that shows or names `op` is meant to see changes."""
-    if not may_use(sql, "op") and basis.has_debezium_changes(connection, rows, layout):
+    may_have_changes = has_column(layout, "op") or has_column(layout, "payload")
+    if may_have_changes and not may_use(sql, "op") and basis.has_debezium_changes(connection, rows(), layout):
         yield f"each change in {layout.topic} is a row, so counts and sums include outdated rows: {ADVICE['envelope']}"
 
 
@@ -46,11 +50,11 @@ def about_window_ends(connection: duckdb.DuckDBPyConnection, view: View) -> Iter
 
 
 def about_unreadable(
-    connection: duckdb.DuckDBPyConnection, layout: Layout, rows: Rows, sql: str, nodes: Sequence[Node]
+    connection: duckdb.DuckDBPyConnection, layout: Layout, rows: FindRows, sql: str, nodes: Sequence[Node]
 ) -> Iterator[str]:
     """Yields a note if a query uses fields, and some of the rows have no object."""
     uses_fields = uses_positions(nodes) or any(may_use(sql, name) for name in basis.field_columns(layout))
-    if uses_fields and has_column(layout, VALUE) and (count := basis.count_unreadable(connection, rows, layout)):
+    if uses_fields and has_column(layout, VALUE) and (count := basis.count_unreadable(connection, rows(), layout)):
         yield (
             f"all fields are null in {format_count(count, 'record')} of {layout.topic} whose value cannot be read as "
             "an object; _value has the text"

@@ -302,7 +302,7 @@ class QuerySession:
     def _find_record_notes(self, table: TopicTable, sql: str) -> Iterator[str]:
         topic = table.layout.topic
         view = self._views[topic]
-        rows = self._queried_rows(topic)
+        rows = partial(self._queried_rows, topic)
         if not (self._selection.all_versions or table.is_newest_only):
             if not table.is_table and self._has_updates(table):
                 yield from record_notes.about_updates(self.connection, topic, rows)

@@ -89,6 +89,9 @@ class Runner:
                     return self._answers.answer(ask.question, job, partial(self._send_rows, ask.number))
                 except duckdb.FatalException as error:
                     self._end(first_line(error))
+                except duckdb.OutOfMemoryException as error:
+                    problem = f"{first_line(error)}; simplify the query, or give the port more with --memory"
+                    raise SqlError(State.OUT_OF_RESOURCES, problem) from None
         except KeyboardInterrupt:  # how `explaining_errors` reports an interrupted statement
             job.check()
             raise

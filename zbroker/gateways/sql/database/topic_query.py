@@ -186,7 +186,7 @@ class TopicQuery:
         yield from join_notes(self._nodes, found, newest_only, has_start=False)
         for name, copy in found.items():
             view = binder.views[name]
-            rows = self._scopes[name].narrowed(view.rows)
+            rows = partial(self._scopes[name].narrowed, view.rows)
             sql = without_columns_of(self._sql, names_of_others(self._nodes, name, list(found)))
             yield from copies[name].notes
             if not copy.table.is_newest_only:
