@@ -94,6 +94,19 @@ def test_lists_stay_lists_among_many_other_values(others, ask):
     assert (rows, "has its lists here" in notes) == ([(1, 0, "dark-red")], True)
 
 
+def test_an_arrow_looks_into_the_objects_among_numbers(topics):
+    asked = topics(t=[{"v": 21}, {"v": 22}, {"v": 23}, {"v": {"tC": 42.5}}])
+    assert asked("select avg((v->>'tC')::double) from t") == [(42.5,)]
+    assert asked("select avg(v) from t") == [(22,)]
+
+
+@pytest.mark.slow
+def test_many_different_values_need_little_memory():
+    with duckdb.connect(config={"memory_limit": "64MiB", "threads": 1}) as connection:
+        asked = Topics(connection, t=[{"o": {"v": value}} for value in [*range(10_000), "n/a"]])
+        assert asked("select max(o.v) from t") == [(9999,)]
+
+
 def test_a_stray_list_turns_no_names_into_lists(ask):
     assert ask("select sum(len(V)) from t where _offset < 2", ["Ada", "Bo", ["x"]])[0] == [(5,)]
 

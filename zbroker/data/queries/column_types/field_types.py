@@ -22,7 +22,7 @@ from zbroker.data.queries.column_types.named_fields import NamedFields
 from zbroker.data.queries.column_types.nested_types import NestedType, Shape
 from zbroker.data.queries.column_types.plan_uses import Plan, UnreadablePlan
 from zbroker.data.queries.column_types.typed_rows import Input
-from zbroker.data.queries.expressions import arguments_of, function_of
+from zbroker.data.queries.expressions import arguments_of, dotted, function_of
 from zbroker.data.queries.statement import Node, identifier, nodes_in
 
 Choice = dict[Field, FieldType]
@@ -157,6 +157,8 @@ class FieldTypes:
             yield self.choice | {field: "stored"}
         if field in self._json:
             yield from self._unless_text_is_meant(field, self._typed[field])
+        elif self._is_read_as_object(field):
+            yield from self._with_type(field, "object")
         # Text has letters where a list has elements, so a valid query does not show which of the two it means.
         needs_elements = looks_inside and not self._binds(self.choice | {field: "marked"})
         if (
@@ -174,6 +176,14 @@ class FieldTypes:
                 yield from self._with_type(field, container)
         if shape.is_wide:  # otherwise a mistyped key would be null instead of an error
             yield from self._with_type(field, "map")
+
+    def _is_read_as_object(self, field: Field) -> bool:
+        """Returns whether `->>` or the like looks into the objects of a field that has mostly numbers or booleans."""
+        if field.path or field.column.type == "text":  # text may itself be JSON
+            return False
+        paths = (column["column_names"][:-1] for column in filter(None, map(dotted, self._nodes)))
+        is_extracted = any(field.name.casefold() in map(str.casefold, path) for path in paths)
+        return is_extracted and "object" in self._shape(field).kinds
 
     def _unless_text_is_meant(self, field: Field, container: FieldType) -> Iterator[Choice]:
         """Yields the choices with a container, unless the query searches the field's JSON as text."""

@@ -111,20 +111,19 @@ class _CensusQuestion:
         return self.census.summary
 
     def learn(self, connection: duckdb.DuckDBPyConnection, field: Field, rows: str) -> None:
-        sent = f"select distinct left(_key, {_TEXT_LENGTH}) as key, value from ({field.values(rows)})"
-        by_value = f"""
-            select try_cast(value as json) as value, min(coalesce(key, ''), {DISTINCT_MAX}) as keys
-            from ({sent}) group by value
-        """
-        kind = f"if({is_json_number('value')}, 'number', if(json_type(value) = 'ARRAY', 'list', 'other'))"
+        sent = f"select distinct left(coalesce(_key, ''), {_TEXT_LENGTH}) as key, value from ({field.values(rows)})"
+        distinct = 'select value as sent_value, try_cast(value as json) as parsed from "zbroker sent" group by value'
+        kind = f"if({is_json_number('parsed')}, 'number', if(json_type(parsed) = 'ARRAY', 'list', 'other'))"
         described = f"""
-            select {kind} as kind, left({json_as("text", "value")}, {_TEXT_LENGTH}) as text, keys,
-                {is_number("value")} and {json_as("integer", "value")} is null as is_fraction
-            from ({by_value})
+            select sent_value, {kind} as kind, left({json_as("text", "parsed")}, {_TEXT_LENGTH}) as text,
+                {is_number("parsed")} and {json_as("integer", "parsed")} is null as is_fraction
+            from ({distinct})
         """
+        # A join, since `min(key, n)` for each value would reserve room for n keys, however few the value has.
         found = connection.execute(f"""
+            with "zbroker sent" as materialized ({sent})
             select kind, min(distinct text, {DISTINCT_MAX}), min(distinct key, {DISTINCT_MAX}), bool_or(is_fraction)
-            from (select * exclude (keys), unnest(if(text is null, [], keys)) as key from ({described})) group by kind
+            from "zbroker sent" join ({described}) on value = sent_value where text is not null group by kind
         """)
         for counted, values, keys, has_fractions in found.fetchall():
             self.census.add(counted, values, keys)
