@@ -1,11 +1,20 @@
-"""Reads how many bytes the machine's network interfaces have carried. Only Linux tells."""
+"""Which network interfaces a thread sees, and how many bytes they have carried. Only Linux tells."""
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 _HEADER_LINES = 2
 _COLUMNS = {"in": 0, "out": 8}
+
+
+def network_namespace() -> str:
+    """Returns a name for the calling thread's network namespace; empty where there are none."""
+    try:
+        return os.readlink("/proc/thread-self/ns/net")
+    except OSError:
+        return ""
 
 
 def carried_bytes(table: Path = Path("/proc/self/net/dev")) -> dict[tuple[str, str], int]:

@@ -13,6 +13,7 @@ import threading
 import zmq
 
 from zbroker.base.system.forks import after_fork_in_child
+from zbroker.base.system.interfaces import network_namespace
 from zbroker.client.network.descriptors import needing_descriptors
 
 IO_THREADS = 4
@@ -21,8 +22,9 @@ Even on two cores, clients that share a thread need more CPU time, for page faul
 _CONTEXT_DESCRIPTORS = 4 + 2 * IO_THREADS
 """The context's own, two for each I/O thread and for the thread that closes sockets, and the first socket's."""
 
-_by_pid: dict[int, zmq.Context[zmq.Socket[bytes]]] = {}
-"""By process id, because a server such as uWSGI forks without calling Python's hooks."""
+_contexts: dict[tuple[int, str], zmq.Context[zmq.Socket[bytes]]] = {}
+"""By process id, because a server such as uWSGI forks without calling Python's hooks. Also by network namespace,
+because a context's threads make its connections, and stay in the namespace in which they were started."""
 _inherited: list[zmq.Context[zmq.Socket[bytes]]] = []
 """Kept, because pyzmq destroys a context that is garbage collected."""
 _lock = threading.RLock()  # a signal's handler may come between
@@ -31,11 +33,11 @@ _turns = itertools.count()
 
 def shared_context() -> zmq.Context[zmq.Socket[bytes]]:
     """Returns this process's context. Raises `LimitReached` if there are too few descriptors to start it."""
-    pid = os.getpid()
+    place = (os.getpid(), network_namespace())
     with _lock:
-        if pid not in _by_pid:
-            _by_pid[pid] = _start_context()
-        return _by_pid[pid]
+        if place not in _contexts:
+            _contexts[place] = _start_context()
+        return _contexts[place]
 
 
 def next_affinity() -> int:
@@ -62,8 +64,8 @@ def _after_fork() -> None:
     """Sets the ancestors' contexts aside, since a process can get the id of an ancestor that has ended."""
     global _lock
     _lock = threading.RLock()
-    _inherited.extend(_by_pid.values())
-    _by_pid.clear()
+    _inherited.extend(_contexts.values())
+    _contexts.clear()
 
 
 after_fork_in_child(_after_fork)

@@ -42,6 +42,7 @@ class OutdatedFiles:
         copies: for each decoded file, the temporary files that the query reads in its place.
         without_bytes, without_schema: the files whose stored columns have to do.
         former_columns: the columns that keep their stored values, since the schema no longer has their fields.
+        filled: the columns that have a value in the copies.
     """
 
     schema: TopicSchema | None = None
@@ -50,6 +51,7 @@ class OutdatedFiles:
     without_bytes: list[DataFile] = field(default_factory=list)
     without_schema: list[DataFile] = field(default_factory=list)
     former_columns: set[str] = field(default_factory=set)
+    filled: set[str] = field(default_factory=set)
 
     def decode(
         self, archive: TopicFiles, file: DataFile, converter: Converter, declared: Collection[str], folder: Path
@@ -69,6 +71,7 @@ class OutdatedFiles:
                     copy.add(self._with_former_fields(table, stored))
                     first += len(table)
         self.copies[file] = copy.paths
+        self.filled |= copy.filled
 
     def _with_former_fields(self, table: pa.Table, stored: pa.Table) -> pa.Table:
         """Returns a table with stored values in place of its nulls, so that a removed field keeps its history."""

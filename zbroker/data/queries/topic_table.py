@@ -491,7 +491,8 @@ class TableLoader:
             table.is_table |= learner.is_table
         if self.is_limited:
             table.misfits |= learner.misfits  # a mixed field stays mixed
-            table.unfilled = {column.name for column in table.layout.columns} - archived - live.filled
+            filled = archived | table.outdated.filled | live.filled
+            table.unfilled = {column.name for column in table.layout.columns} - filled
         table.correct_types(
             lambda column, is_changed: (
                 column.name in with_misfits or (is_changed and self._has_archived_misfits(column.name))
