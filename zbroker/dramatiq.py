@@ -23,11 +23,10 @@ from typing import TYPE_CHECKING, Any
 from zbroker.base.extras import missing_extra
 from zbroker.base.forks import exit_if_forked
 from zbroker.client.admin.admin import Admin
-from zbroker.client.producer.producer import Producer
+from zbroker.client.task_clients import TaskClients, make_queue, may_pass
 from zbroker.client.worker.job import Job, error_text, job_headers
-from zbroker.client.worker.shared_connection import SharedConnection
 from zbroker.client.worker.worker import QueueWorker
-from zbroker.errors import DeliveryTimeout, ServersUnreachable, UnknownQueue, UnknownTopic, ZBrokerError
+from zbroker.errors import UnknownQueue, UnknownTopic, ZBrokerError
 
 try:
     import dramatiq
@@ -51,33 +50,6 @@ _SUSPECT_PAUSE = 0.5
 """Seconds that a message that may crash the process waits, so that the other queues can give such messages back."""
 
 log = logging.getLogger(__name__)
-
-
-class _Clients:
-    """The clients of one process: workers and locks are of no use after a fork. Each connects on first use."""
-
-    def __init__(self, servers: str | list[str] | None, timeout: float, key: KeyOption) -> None:
-        self.producer = Producer(servers, linger_ms=0, delivery_timeout=timeout, key=key)
-        self.workers = SharedConnection()
-        self._open_admin = partial(Admin, servers, timeout, key=key)
-        self._lock = threading.Lock()
-        self._admin: Admin | None = None
-        self._admin_users = 0
-
-    @contextlib.contextmanager
-    def admin(self) -> Iterator[Admin]:
-        """Lends the `Admin` that all threads share, and closes it after the last of them."""
-        with self._lock:
-            admin = self._admin = self._admin or self._open_admin()
-            self._admin_users += 1
-        try:
-            yield admin
-        finally:
-            with self._lock:
-                self._admin_users -= 1
-                if not self._admin_users:
-                    self._admin = None
-                    admin.close()
 
 
 class _FollowUps(threading.local):
@@ -121,7 +93,7 @@ class ZBroker(dramatiq.Broker):
         self._namespace, self._settings, self._key = namespace, dict(settings or {}), key
         self._delivery_timeout = delivery_timeout
         self._wait_for_cluster = wait_for_cluster
-        self._clients_by_pid: dict[int, _Clients] = {}
+        self._clients_by_pid: dict[int, TaskClients] = {}
         self._follow_ups = _FollowUps()
         self._is_shutting_down = False
         self._known_topics: set[str] = set()
@@ -257,11 +229,11 @@ class ZBroker(dramatiq.Broker):
     def _name(self, queue_name: str) -> str:
         return f"{self._namespace}.{queue_name}"
 
-    def _clients(self) -> _Clients:
+    def _clients(self) -> TaskClients:
         pid = os.getpid()
         if clients := self._clients_by_pid.get(pid):
             return clients
-        made = _Clients(self._servers, self._delivery_timeout, self._key)
+        made = TaskClients(self._servers, self._delivery_timeout, self._key)
         return self._clients_by_pid.setdefault(pid, made)
 
     @contextlib.contextmanager
@@ -270,13 +242,8 @@ class ZBroker(dramatiq.Broker):
             yield admin
 
     def _make(self, name: str) -> None:
-        """Makes topic and queue unless the topic is there, so that a sender then needs only the right to write."""
         with self._admin() as admin:
-            try:
-                admin.describe_topic(name)
-            except UnknownTopic:
-                admin.create_topics([name], exist_ok=True)
-                admin.declare_queue(name, name, **self._settings)
+            make_queue(admin, name, [name], self._settings)
 
 
 @contextlib.contextmanager
@@ -284,10 +251,8 @@ def _connection_errors() -> Iterator[None]:
     """Raises Dramatiq's `ConnectionFailed` for every error that may pass by itself."""
     try:
         yield
-    except (UnknownTopic, UnknownQueue):
-        raise  # these count as retriable only because a node's metadata may be behind
     except ZBrokerError as error:
-        if not (error.retriable or isinstance(error, ServersUnreachable | DeliveryTimeout)):
+        if not may_pass(error):
             raise
         raise dramatiq.ConnectionFailed(error) from error  # type: ignore[no-untyped-call]
 

@@ -41,6 +41,7 @@ _EXTRAS = {
     "plot": r"\bzbroker query\b.* --plot\b",
     "arrow": r"""\bzbroker consume\b.* --parquet\b|\bframes=["']arrow""",
     "polars": r"""\bframes=["']polars|@\w+\.batches\((?![^)]*frames=)""",
+    "celery": r"\bzbroker\.celery\b",
     "dramatiq": r"\bzbroker\.dramatiq\b",
 }
 """What reveals the need for each extra, in a service's command or files."""

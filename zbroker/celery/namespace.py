@@ -1,0 +1,222 @@
+"""`Namespace`: what all of a program's connections to one namespace share, and the names of its topics.
+
+Celery opens a dozen connections in a process. They all use the clients of one `Process`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import re
+import socket
+import threading
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any
+
+from kombu.transport import virtual
+
+from zbroker.celery.failures import connection_errors
+from zbroker.celery.mailboxes import Binding, Mailbox, Mailboxes
+from zbroker.celery.options import Options
+from zbroker.celery.shared_topics import Reader, make_shared_topic
+from zbroker.client.admin.admin import Admin
+from zbroker.client.producer.producer import Producer
+from zbroker.client.task_clients import TaskClients, make_queue, may_pass
+from zbroker.client.worker.worker import QueueWorker
+from zbroker.errors import BufferFull, TopicChanged, UnknownQueue, UnknownTopic, ZBrokerError
+
+PRIORITY_MAX = 9
+_NEW_QUEUE = {"attempts": 20}
+"""A killed worker uses an attempt of each task that it had prefetched, and so does a requeue."""
+_FLUSH_SECONDS = 3.0
+_ESCAPED = re.compile(r"[^A-Za-z0-9._-]|\.(?=p[1-9]\Z)")
+"""What a topic's name cannot have, and the dot that would give a queue the topic of another queue's priority."""
+
+log = logging.getLogger("zbroker.celery")
+
+
+class Namespace:
+    """See the module. A forked child keeps the declarations, since Kombu does not repeat them there."""
+
+    def __init__(self, options: Options) -> None:
+        self.options = options
+        self.state = virtual.BrokerState()
+        """The exchanges, and the bindings of durable queues."""
+        self.priorities: dict[str, int] = {}
+        """The durable queues that were declared, each with its highest priority."""
+        self._processes = {os.getpid(): Process(options)}  # refuses wrong options now
+
+    @property
+    def process(self) -> Process:
+        """The clients and mailboxes of the calling process."""
+        pid = os.getpid()
+        return self._processes.get(pid) or self._processes.setdefault(pid, Process(self.options))
+
+    def queue_name(self, queue: str) -> str:
+        """Returns the name of the work queue for one of Celery's queues."""
+        escaped = _ESCAPED.sub(lambda match: f"_{ord(match[0]):x}_", queue)
+        return f"{self.options.namespace}.{escaped}"
+
+    def topics(self, queue: str) -> list[str]:
+        """Returns the topics of one of Celery's queues, by priority from 0 on."""
+        return _topics(self.queue_name(queue), self.priorities.get(queue, 0))
+
+    def shared_topic(self, kind: str) -> str:
+        """Returns the name of a shared topic."""
+        return f"{self.options.namespace}-{kind}"
+
+
+_namespaces: dict[Options, Namespace] = {}
+
+
+def namespace_of(options: Options) -> Namespace:
+    """Returns the program's namespace with these options."""
+    return _namespaces.get(options) or _namespaces.setdefault(options, Namespace(options))
+
+
+def flush_all() -> None:
+    """Waits briefly for the messages that nobody has waited for. A pool's child ends without Python's exit hooks."""
+    for namespace in list(_namespaces.values()):
+        namespace.process.flush()
+
+
+def _topics(queue_name: str, priority_max: int) -> list[str]:
+    return [queue_name, *[f"{queue_name}.p{priority}" for priority in range(1, priority_max + 1)]]
+
+
+class Process:
+    """The clients and mailboxes of one process. Thread-safe."""
+
+    def __init__(self, options: Options) -> None:
+        self.mailboxes = Mailboxes()
+        self._options = options
+        self._clients = TaskClients(options.servers, options.delivery_timeout, options.key)
+        # With a buffer of its own, so that the events of an outage do not take the room of tasks.
+        self._hasty_producer = Producer(
+            options.servers, delivery_timeout=options.delivery_timeout, block_on_full=False, key=options.key
+        )
+        self._is_dropping = False
+        self._made: set[str] = set()
+        """Topics that are thought to exist."""
+        self._readers: dict[str, Reader] = {}
+        self._readers_lock = threading.Lock()
+
+    @contextlib.contextmanager
+    def admin(self) -> Iterator[Admin]:
+        """Lends an `Admin`, whose errors become those for Celery."""
+        with connection_errors(), self._clients.admin() as admin:
+            yield admin
+
+    # Work queues ---
+
+    def make_queue(self, topics: list[str]) -> None:
+        """Makes a work queue with its topics, unless they are known to exist. The first topic has the queue's name."""
+        if not self._made.issuperset(topics):
+            with self.admin() as admin:
+                make_queue(admin, topics[0], topics, dict(self._options.settings), _NEW_QUEUE)
+            self._made.update(topics)
+
+    def open_worker(self, topics: list[str]) -> QueueWorker[bytes]:
+        """Returns a worker for a queue, which is made if necessary. `topics` are as for `make_queue`."""
+        name, settings = topics[0], dict(self._options.settings)
+        self._made.difference_update(topics)
+        with self.admin() as admin:
+            self.make_queue(topics)
+            try:
+                existing = admin.describe_queue(name).topics
+            except UnknownQueue:
+                existing = admin.declare_queue(name, *topics, **{**_NEW_QUEUE, **settings}).topics
+        # Also priorities that only a sender has declared, or their tasks would wait for ever.
+        urgent_first = [topic for topic in _topics(name, PRIORITY_MAX)[::-1] if topic in {*topics, *existing}]
+        return self._clients.workers.worker(
+            self._options.servers, *urgent_first, queue=name, settings=settings, wait_for_cluster=True,
+            key=self._options.key, client_id=f"celery-{socket.gethostname()}-{os.getpid()}",
+        )  # fmt: skip
+
+    # Sending ---
+
+    def send(self, topic: str, value: bytes, make: Callable[[], None], **fields: Any) -> None:
+        """Sends a record, and waits until it is committed. `make` makes the topic unless it is known to exist."""
+        make()
+        with connection_errors():
+            try:
+                self._clients.producer.send(topic, value, **fields).result()
+            except (UnknownTopic, TopicChanged):
+                # Even if the record was stored, it was deleted with its topic. So it cannot be doubled.
+                self._made.discard(topic)
+                make()
+                self._clients.producer.send(topic, value, **fields).result()
+
+    def send_hastily(self, topic: str, value: bytes, key: bytes) -> None:
+        """Sends a record to a shared topic without waiting. The producer logs what it cannot deliver."""
+        if topic not in self._made:
+            self._made.add(topic)  # also if this fails, so that an outage stalls the caller only once
+            try:
+                self._remake_shared_topic(topic)
+            except ZBrokerError as error:
+                log.log(logging.WARNING if may_pass(error) else logging.ERROR, "cannot use %s: %s", topic, error)
+        try:
+            self._hasty_producer.send(topic, value, key=key, on_delivery=partial(self._on_delivery, topic))
+        except BufferFull:
+            if not self._is_dropping:
+                log.warning("events and answers to commands are dropped, since the cluster does not take them in time")
+            self._is_dropping = True
+
+    def _on_delivery(self, topic: str, _metadata: object, error: ZBrokerError | None) -> None:
+        if isinstance(error, UnknownTopic):
+            self._made.discard(topic)
+        if error is not None and not self._is_dropping:
+            log.warning("events and answers to commands are dropped, since %s does not take them: %s", topic, error)
+        self._is_dropping = error is not None
+
+    def flush(self) -> None:
+        """Waits briefly for the records of `send_hastily`."""
+        with contextlib.suppress(ZBrokerError):
+            self._hasty_producer.flush(_FLUSH_SECONDS)
+
+    # Shared topics ---
+
+    def make_shared_topic(self, topic: str) -> None:
+        """Makes a shared topic, unless it is known to exist."""
+        if topic not in self._made:
+            with connection_errors():
+                self._remake_shared_topic(topic)
+
+    def _remake_shared_topic(self, topic: str) -> None:
+        with self._clients.admin() as admin:
+            make_shared_topic(admin, topic)
+        self._made.add(topic)
+
+    def bind(self, mailbox: Mailbox, binding: Binding) -> None:
+        """Gives a mailbox the matching messages that are sent from now on."""
+        topic = binding.topic
+        with self._readers_lock:
+            if topic in self._readers:
+                self.mailboxes.bind(mailbox, binding)
+                return
+        with self.admin() as admin:  # without the lock, or threads would wait out an outage one after the other
+            make_shared_topic(admin, topic)
+            offset = admin.offsets(topic)[0]
+        with self._readers_lock:
+            self.mailboxes.bind(mailbox, binding)
+            if topic not in self._readers:
+                remake = partial(self._remake_shared_topic, topic)
+                self._readers[topic] = Reader(self._options, topic, offset, self.mailboxes.sort, remake)
+
+    def unbind(self, mailbox: Mailbox, binding: Binding) -> None:
+        """Takes a binding from a mailbox."""
+        self.mailboxes.unbind(mailbox, binding)
+        self._stop_idle_readers()
+
+    def delete(self, mailbox: Mailbox) -> None:
+        """Deletes a mailbox."""
+        self.mailboxes.delete(mailbox)
+        self._stop_idle_readers()
+
+    def _stop_idle_readers(self) -> None:
+        """Stops reading what no mailbox wants. A worker reads replies at its start, and not all results ever after."""
+        with self._readers_lock:
+            for topic in sorted(self._readers.keys() - self.mailboxes.topics()):
+                self._readers.pop(topic).stop()

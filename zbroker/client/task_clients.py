@@ -1,0 +1,81 @@
+"""What the adapters for Celery and Dramatiq share: the clients of one process, and which errors may pass.
+
+It imports neither library.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
+from typing import Any
+
+from zbroker.client.admin.admin import Admin
+from zbroker.client.producer.producer import Producer
+from zbroker.client.worker.shared_connection import SharedConnection
+from zbroker.errors import DeliveryTimeout, ServersUnreachable, UnknownQueue, UnknownTopic, ZBrokerError
+from zbroker.shared.security.keys import KeyOption
+
+
+class TaskClients:
+    """The clients of one process: workers and locks are of no use after a fork. Each connects on first use."""
+
+    def __init__(self, servers: str | list[str] | None, timeout: float, key: KeyOption) -> None:
+        self.producer = Producer(servers, linger_ms=0, delivery_timeout=timeout, key=key)
+        self.workers = SharedConnection()
+        self._open_admin = partial(Admin, servers, timeout, key=key)
+        self._lock = threading.Lock()
+        self._admin: Admin | None = None
+        self._admin_users = 0
+
+    @contextlib.contextmanager
+    def admin(self) -> Iterator[Admin]:
+        """Lends the `Admin` that all threads share, and closes it after the last of them."""
+        with self._lock:
+            admin = self._admin = self._admin or self._open_admin()
+            self._admin_users += 1
+        try:
+            yield admin
+        finally:
+            with self._lock:
+                self._admin_users -= 1
+                if not self._admin_users:
+                    self._admin = None
+                    admin.close()
+
+
+def make_queue(
+    admin: Admin,
+    name: str,
+    topics: Sequence[str],
+    settings: Mapping[str, Any],
+    defaults: Mapping[str, Any] | None = None,
+) -> None:
+    """Makes topics and queue unless the topics are there, so that a sender then needs only the right to write.
+
+    `defaults` are further settings for a queue that does not exist yet.
+    """
+    try:
+        for topic in topics:
+            admin.describe_topic(topic)
+    except UnknownTopic:
+        admin.create_topics(topics, exist_ok=True)
+        if defaults and _lacks_queue(admin, name):
+            settings = {**defaults, **settings}
+        admin.declare_queue(name, *topics, **settings)
+
+
+def _lacks_queue(admin: Admin, name: str) -> bool:
+    try:
+        admin.describe_queue(name)
+    except UnknownQueue:
+        return True
+    return False
+
+
+def may_pass(error: ZBrokerError) -> bool:
+    """Returns whether an error may pass by itself."""
+    if isinstance(error, UnknownTopic | UnknownQueue):
+        return False  # these count as retriable only because a node's metadata may be behind
+    return error.retriable or isinstance(error, ServersUnreachable | DeliveryTimeout)
