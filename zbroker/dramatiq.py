@@ -27,7 +27,14 @@ from zbroker.client.producer.producer import Producer
 from zbroker.client.worker.job import Job, error_text, job_headers
 from zbroker.client.worker.shared_connection import SharedConnection
 from zbroker.client.worker.worker import QueueWorker
-from zbroker.errors import DeliveryTimeout, ServersUnreachable, UnknownQueue, UnknownTopic, ZBrokerError
+from zbroker.errors import (
+    DeliveryTimeout,
+    ServersUnreachable,
+    UnknownQueue,
+    UnknownTopic,
+    UnsupportedVersion,
+    ZBrokerError,
+)
 
 try:
     import dramatiq
@@ -216,6 +223,9 @@ class ZBroker(dramatiq.Broker):
         """Drops the queue's waiting, delayed and dead messages."""
         name = self._name(queue_name)
         with self._admin() as admin, contextlib.suppress(UnknownTopic, UnknownQueue):
+            # Deleting alone would count the jobs as lost. It has to do below the feature level of purges.
+            with contextlib.suppress(UnsupportedVersion, UnknownQueue):
+                admin.purge_queue(name)
             for partition, end in admin.offsets(name).items():
                 admin.delete_records(name, partition, end)
             admin.describe_queue(name)  # makes the coordinator ask the leaders, and drop what it has read ahead

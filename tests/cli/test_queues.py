@@ -103,6 +103,20 @@ def test_jobs_are_listed_with_their_records_as_text(run, name):
     assert json.loads(run("jobs", name, "--state", "leased", "--json").stdout)["worker"]
 
 
+def test_a_purge_leaves_leased_and_dead_jobs_and_loses_none(run, admin, servers, name):
+    assert "2 jobs dropped" in run("purge", name, "--yes").stderr
+    send(servers, name, b"after")
+    found = admin.describe_queue(name)
+    assert (found.waiting, found.delayed, found.leased, found.dead, found.lost) == (1, 0, 1, 2, 0)
+    assert "zbroker queue list" in run("purge", "nothing", "--yes", status=1).stderr
+
+    async def purge():
+        async with AsyncAdmin(servers, PATIENCE) as client:
+            return await client.purge_queue(name)
+
+    assert asyncio.run(purge()) == 1
+
+
 def test_redrive_and_discard_take_only_what_is_named(run, admin, name):
     for wrong in ([], [f"{name}/0/0", "--all"], [f"{name}/0"]):
         run("redrive", name, *wrong, status=2)

@@ -140,6 +140,7 @@ def test_queues(cli: CommandLine) -> None:
     cli("queue describe resize --max-dead 0", status=1)
     assert "1 job" in cli("queue redrive resize --all")
     assert "1 job" in cli("queue discard resize photos/0/1")
+    assert "dropped" in cli("queue purge resize")
     assert "now has photos" in cli("queue remove-topic resize scans")
     cli("queue delete resize")
     assert "resize" not in cli("queue list").split()

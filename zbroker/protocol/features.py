@@ -44,6 +44,8 @@ BACKUP_CUTS_LEVEL = 13
 """From this level on, coordinators pause commits for a backup. Only `FinishUpgrade` raises a cluster to this level."""
 PACKS_LEVEL = 14
 """From this level on, nodes pack their sealed segments. Only `FinishUpgrade` raises a cluster to this level."""
+PURGE_LEVEL = 15
+"""From this level on, a queue can be purged. Only `FinishUpgrade` raises a cluster to this level."""
 
 ADDED: dict[str, int] = {
     "User.rate": 3,
@@ -145,6 +147,7 @@ ADDED: dict[str, int] = {
     "ChangeIsr.ineligible": LINKS_LEVEL,
     "PauseCommits": BACKUP_CUTS_LEVEL,
     "AppendEntriesReply.is_packing": PACKS_LEVEL,
+    "PurgeQueue": PURGE_LEVEL,
 }
 """The level of everything that was added since: of a struct by its name, and of a field as `Struct.field`."""
 

@@ -18,7 +18,7 @@ from zbroker.protocol.features import BASE_LEVEL, FLEET_USERS_LEVEL
 from zbroker.protocol.mqtt_patterns import has_pattern
 
 PROTOCOL_VERSION = 1
-FEATURES = ("queues", "produce_if", "transactions", "queue_changes", "schemas", "mqtt", "protobuf")
+FEATURES = ("queues", "produce_if", "transactions", "queue_changes", "schemas", "mqtt", "protobuf", "purge_queue")
 """What a node names in `hello`, and nodes of older releases do not."""
 NO_TOPICS = "(none)"
 """Stands for an empty subscription, since an empty list means "as before". No topic can have this name."""
@@ -1215,6 +1215,24 @@ class AlterJobsReply(Message, tag_field="op", tag="alter_jobs"):
     count: Annotated[int, Meta(description="how many jobs it has changed")] = 0
 
 
+class PurgeQueue(Message, tag_field="op", tag="purge_queue"):
+    """Drops a queue's waiting and delayed jobs; only the coordinator takes it.
+
+    Send it without a ticket, and then with the ticket of each reply, until a reply has none. A ticket stands for the
+    partitions' ends at the time when it was issued, and works once. So each request may be repeated.
+    """
+
+    queue: QueueName = ""
+    ticket: Annotated[Uint, Meta(description="of the last reply; 0 or an unknown ticket drops nothing")] = 0
+
+
+class PurgeQueueReply(Message, tag_field="op", tag="purge_queue"):
+    """What was dropped so far is committed."""
+
+    ticket: Annotated[int, Meta(description="to send next; 0: the purge is complete")] = 0
+    count: Annotated[int, Meta(description="how many jobs the purge has dropped at this coordinator")] = 0
+
+
 # Administration ---
 
 
@@ -1866,7 +1884,7 @@ Request = (
     | ValidateTopic | DeleteRecords | Stats | Status
     | FindCoordinator | GroupHeartbeat | CommitOffsets | FetchOffsets
     | DescribeGroup | ListGroups | DeleteGroup | DescribeUsers | AlterUsers
-    | ProduceIf | DeclareQueue | DeleteQueue | Work | DescribeQueue | ListJobs | AlterJobs
+    | ProduceIf | DeclareQueue | DeleteQueue | Work | DescribeQueue | ListJobs | AlterJobs | PurgeQueue
     | AddToTransaction | EndTransaction | ListTransactions | DescribeTransaction | AbortTransaction | DescribeProducers
     | DescribeServices | RestartService | StopService | StartService | ReportOutcomes | ReserveProducerId | PauseCommits
 )  # fmt: skip
@@ -1883,5 +1901,6 @@ Reply = (
     | AlterJobsReply | AddToTransactionReply | EndTransactionReply | ListTransactionsReply | DescribeTransactionReply
     | AbortTransactionReply | DescribeProducersReply | DescribeServicesReply | RestartServiceReply
     | StopServiceReply | StartServiceReply | ReportOutcomesReply | ReserveProducerIdReply | PauseCommitsReply
+    | PurgeQueueReply
     | ErrorReply
 )  # fmt: skip

@@ -1,4 +1,4 @@
-"""`zbroker queue`: declares, lists, describes and deletes work queues, and lists, redrives and discards their jobs."""
+"""`zbroker queue`: declares, lists, describes, purges and deletes queues, and lists, redrives and discards jobs."""
 
 from __future__ import annotations
 
@@ -330,6 +330,20 @@ def _report(name: str, count: int, chosen: list[JobLocation] | None, done: str, 
             f"{'was' if len(chosen) - count == 1 else 'were'} {why_not}"
         )
     print_info(f"queue {name}: {format_count(count, 'job')} {done}")
+
+
+@queue.command(epilog=epilog("zbroker queue purge resize --yes"))
+@_queue_argument
+@yes_option
+@with_admin
+def purge(admin: Admin, name: str, yes: bool) -> None:
+    """Drop all waiting and delayed jobs without running them.
+
+    Leased and dead jobs stay, and so do jobs that are sent after the purge or lie behind an open transaction. The
+    records stay in their topics. On a terminal, the command asks first.
+    """
+    confirm(lambda: f"drop all waiting and delayed jobs of queue {name}? This cannot be undone", yes=yes)
+    print_info(f"queue {name}: {format_count(admin.purge_queue(name), 'job')} dropped")
 
 
 @queue.command(epilog=epilog("zbroker queue remove-topic resize scans --yes"))

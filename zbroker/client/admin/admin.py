@@ -636,6 +636,18 @@ class Admin(BaseAdmin):
         """
         return self._run(queue_operations.alter_jobs(name, "discard", jobs), timeout_each_step=True)
 
+    def purge_queue(self, name: str) -> int:
+        """Drops all waiting and delayed jobs without running them. Returns the number of dropped jobs.
+
+        Leased and dead jobs stay, and so do jobs that are sent after the call or lie behind an open transaction. The
+        records stay in their topics.
+
+        Raises:
+            UnknownQueue: the queue does not exist.
+            UnsupportedVersion: the cluster's feature level is below 15.
+        """
+        return self._run(queue_operations.purge_queue(name))
+
     def remove_from_queue(self, name: str, *topics: str) -> QueueDescription:
         """Removes topics and their jobs from a queue. The topics and their records are not deleted.
 

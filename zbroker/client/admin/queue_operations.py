@@ -123,6 +123,19 @@ def alter_jobs(name: str, action: Literal["redrive", "discard"], places: Iterabl
     return count
 
 
+def purge_queue(name: str) -> Operation[int]:
+    """See `Admin.purge_queue`."""
+    check_queue_name(name)
+    reply = yield from ask(messages.PurgeQueue(queue=name), messages.PurgeQueueReply, QueueCoordinator(name))
+    while reply.ticket:
+        message = messages.PurgeQueue(queue=name, ticket=reply.ticket)
+        try:
+            reply = yield from ask(message, messages.PurgeQueueReply, QueueCoordinator(name))
+        except ZBrokerError as error:
+            raise with_unknown_outcome(error, "jobs may have been dropped") from None
+    return reply.count
+
+
 def _check_partitions(jobs: list[messages.JobId]) -> Operation[None]:
     """Refuses a partition that does not exist. A coordinator's refusal would be retried until the timeout."""
     highest: dict[str, int] = {}

@@ -54,7 +54,13 @@ _FOR_LEADERS = (
     messages.Produce, messages.ProduceIf, messages.Fetch, messages.ListOffsets, messages.DeleteRecords,
     messages.RestoreRecords, messages.DescribeProducers,
 )  # fmt: skip
-_FOR_QUEUE_COORDINATORS = (messages.Work, messages.DescribeQueue, messages.ListJobs, messages.AlterJobs)
+_FOR_QUEUE_COORDINATORS = (
+    messages.Work,
+    messages.DescribeQueue,
+    messages.ListJobs,
+    messages.AlterJobs,
+    messages.PurgeQueue,
+)
 
 
 def target_of(message: messages.Request) -> Target:

@@ -68,6 +68,7 @@ class AsyncAdmin(BaseAdmin):
     jobs = _awaited(Admin.jobs)
     redrive = _awaited(Admin.redrive)
     discard = _awaited(Admin.discard)
+    purge_queue = _awaited(Admin.purge_queue)
     remove_from_queue = _awaited(Admin.remove_from_queue)
     delete_queue = _awaited(Admin.delete_queue)
     transactions = _awaited(Admin.transactions)

@@ -33,6 +33,8 @@ def feature_of(message: messages.Request) -> str:
         return "protobuf"
     if isinstance(message, messages.AlterTopic) and (message.schema or message.remove_schema):
         return "schemas"
+    if isinstance(message, messages.PurgeQueue):
+        return "purge_queue"
     return "queues" if getattr(message, "queue", "") else _BY_OPERATION.get(type(message), "")
 
 

@@ -14,5 +14,6 @@ were looked at. A job before the cursor is leased to a worker, or is set aside i
 `workers`     leases and outcomes
 `coordinator` one queue: loads it, and lets the parts above act in turn
 `operations`  describes a queue, and lists, redrives, discards and restores jobs
+`purges`      drops all waiting and delayed jobs
 ============= ========================================================================================================
 """

@@ -14,6 +14,8 @@ from collections.abc import Callable, Iterator
 from heapq import heapify, heappop
 from typing import NamedTuple
 
+import msgspec
+
 from zbroker.core.queues.dispatch import Demand, Dispatcher
 from zbroker.core.queues.ledger import SLICE_US, Ledger, Requester
 from zbroker.core.queues.reader import AWAIT_MS, RETRY_MS, EndCheck, Reader, Source, Topic
@@ -21,7 +23,7 @@ from zbroker.core.queues.records import StoredQueue
 from zbroker.core.queues.workers import Worker, Workers
 from zbroker.errors import NotReady, UnknownQueue, UnknownTopic
 from zbroker.protocol.batch import EncodedRecord
-from zbroker.protocol.messages import QueueCursor, Work, WorkReply
+from zbroker.protocol.messages import ListOffsetsReply, QueueCursor, Work, WorkReply
 from zbroker.shared.queue_settings import QueueSettings
 
 UPKEEP_MS = 1000
@@ -57,6 +59,20 @@ class QueueView(NamedTuple):
     topics: tuple[TopicView, ...]
 
 
+class Purge(msgspec.Struct):
+    """What a ticket stands for; see `purges`.
+
+    Attributes:
+        ends: where the partitions ended that are still to be purged.
+        count: the number of jobs dropped so far.
+        is_incomplete: a partition was left out, because its leader has changed.
+    """
+
+    ends: dict[Source, ListOffsetsReply]
+    count: int
+    is_incomplete: bool = False
+
+
 class QueueCoordinator:
     """The coordinator of one queue.
 
@@ -66,6 +82,7 @@ class QueueCoordinator:
         named: the same topics by name.
         sources: the partitions, by tag.
         held: requests that wait for a check of the end offsets (with the check and its callback), or for a task.
+        purges: the most recent purges, by ticket.
     """
 
     def __init__(self, queue_id: str, view: QueueView | None, stored: StoredQueue, random: Callable[[], float]) -> None:
@@ -76,6 +93,7 @@ class QueueCoordinator:
         self.named: dict[str, Topic] = {}
         self.sources: dict[int, Source] = {}
         self.held: dict[Requester, tuple[EndCheck, Callable[[], None]] | None] = {}
+        self.purges: dict[int, Purge] = {}
         self.tasks: deque[Iterator[None]] = deque([self._load(stored)])
         self.workers = Workers(self.ledger, self.sources)
         self.reader = Reader(self.ledger, self.tasks.append, self.workers.drop_leases)

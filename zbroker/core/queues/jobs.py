@@ -126,6 +126,16 @@ class PartitionJobs:
         cursor.epoch = epoch
         self.set_cursor(cursor)
 
+    def jump(self, cursor: CursorValue, offset: int, epoch: int) -> None:
+        """Moves the cursor over records that were not read. `epoch` is the leader epoch of the last of them.
+
+        It is unknown where that epoch began. If it counted from the old cursor, its loss would bring all these records
+        back as jobs.
+        """
+        if epoch > (cursor.epochs[-1][0] if cursor.epochs else -1):
+            cursor.epochs = (*cursor.epochs[2 - EPOCHS_KEPT :], (-1, cursor.offset), (epoch, offset))
+        self.advance(cursor, offset, epoch)
+
     def first_aside(self, first: int = 0) -> int:
         """Returns the lowest offset from `first` on whose job is in a page and not leased, or `NEVER`."""
         for at in range(bisect_left(self.numbers, first >> 6), len(self.numbers)):

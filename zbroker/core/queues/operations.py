@@ -263,7 +263,7 @@ def _discard_waiting(
     if ledger.discards + len(waiting) > DISCARDS_MAX:
         raise LimitReached(
             f"queue {ledger.name!r} takes at most {DISCARDS_MAX:,} discarded jobs that no worker has reached; run a "
-            "worker, or drop a whole backlog with `zbroker topic delete-records`"
+            "worker, or drop a whole backlog with `zbroker queue purge`"
         )
     check = queue.reader.check_ends(list(dict.fromkeys(waiting)))
 

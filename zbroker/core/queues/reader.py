@@ -45,9 +45,9 @@ AWAIT_MS = 1000
 HELD_BACK_MS = 5000
 """How long a partition waits at an open transaction before workers are told."""
 
-Kind = Literal["begin", "ahead", "again", "peek", "confirm", "audit"]
+Kind = Literal["begin", "ahead", "again", "peek", "confirm", "audit", "stable"]
 """What a read is for: the first cursor, new records, a job that was set aside, the log's start and end, the same from a
-confirmed leader, or to find the jobs whose records compaction has removed."""
+confirmed leader, to find the jobs whose records compaction has removed, or the last stable offset with its epoch."""
 
 
 class Topic:
@@ -78,7 +78,7 @@ class Source(PartitionJobs):
         leader: the node and its leader epoch, as the metadata have them.
         generation: increases whenever earlier reads become invalid.
         is_checked: the current leader has confirmed the cursor.
-        repairs: the number of pending tasks that remove lost jobs. The partition is not read until they are done.
+        repairs: the number of pending tasks that remove jobs. The partition is not read until they are done.
         end: the highest end offset that the leader has reported, at the time `heard_at`.
         held_back_at: where an open transaction begins, or -1. It was first heard of at `held_back_since`.
         heard_for: the number of the last request of a worker that came before the leader was asked for that end.
@@ -159,12 +159,14 @@ class EndCheck(msgspec.Struct, eq=False):
         has_failed: whether a leader failed to report its end.
         is_held_back: whether a partition has an open transaction.
         ends: each partition's end offset and leader epoch.
+        stable_ends: each partition's last stable offset, if `find_stable_ends` has made the check.
     """
 
     pending: int = 0
     has_failed: bool = False
     is_held_back: bool = False
     ends: dict[Source, tuple[int, int]] = {}
+    stable_ends: dict[Source, ListOffsetsReply] = {}
 
 
 class Read(msgspec.Struct, eq=False):
@@ -300,6 +302,15 @@ class Reader:
                 check.pending += 1
         return check
 
+    def find_stable_ends(self, sources: list[Source]) -> EndCheck:
+        """Does what `check_ends` does, and also asks for what a cursor needs in order to jump to each end."""
+        check = self.check_ends(sources)
+        for source in sources:
+            if source.cursor is not None and (read := self._send(source, "stable")) is not None:
+                read.check = check
+                check.pending += 1
+        return check
+
     def look_after(self, source: Source) -> None:
         """Sends a partition's periodic reads: for its first cursor, for fresh offsets, and for the audit."""
         now = self._ledger.moment.now
@@ -327,6 +338,8 @@ class Reader:
             at: Literal["earliest", "latest"] = "latest" if source.number < source.topic.latest else "earliest"
             request = ListOffsets(topic_id=source.topic_id, partition=source.number, at=at)
             request.isolation = "committed" if at == "latest" else None
+        elif kind == "stable":
+            request = ListOffsets(topic_id=source.topic_id, partition=source.number, isolation="committed")
         else:
             request = Fetch(
                 topic_id=source.topic_id,
@@ -356,6 +369,9 @@ class Reader:
             return
         if is_good and isinstance(answer, FetchReply) and isinstance(request, Fetch):
             self._on_fetched(read, request, answer, data)
+        elif is_good and isinstance(answer, ListOffsetsReply) and read.kind == "stable":
+            assert read.check is not None
+            read.check.stable_ends[source] = answer
         elif moment.refusal is not None:
             source.retry_at = moment.now + RETRY_MS
         elif is_good and isinstance(answer, ListOffsetsReply):
@@ -464,7 +480,9 @@ class Reader:
             self._evict(chunk)
         source.topic.turns[source] = None
 
-    def _repair(self, source: Source, steps: Iterator[None]) -> None:
+    def pause_during(self, source: Source, steps: Iterator[None]) -> Iterator[None]:
+        """Takes steps that remove jobs. From this call until their end, the partition is neither read nor leased."""
+
         def task() -> Iterator[None]:
             yield from steps
             source.repairs -= 1
@@ -472,7 +490,10 @@ class Reader:
 
         source.repairs += 1
         self.invalidate(source)
-        self._start_task(task())
+        return task()
+
+    def _repair(self, source: Source, steps: Iterator[None]) -> None:
+        self._start_task(self.pause_during(source, steps))
 
     def _cut_before(self, source: Source, start: int, *, are_lost: bool) -> None:
         """Removes the jobs before `start`, whose records were deleted. Leased jobs stay with their workers."""
@@ -503,7 +524,7 @@ class Reader:
         epochs = tuple(each for each in cursor.epochs if each[1] < end)
         if epoch is None:
             before = -1
-        elif epochs:
+        elif epochs and epochs[-1][0] >= 0:
             before = epochs[-1][0]
         else:
             before = epoch

@@ -74,7 +74,8 @@ class CursorValue(msgspec.Struct, omit_defaults=True, gc=False):
     Attributes:
         offset: the first offset that has not been examined.
         epoch: the leader epoch of the record before `offset`, or -1 if unknown.
-        epochs: the most recent leader epochs, each with its first offset.
+        epochs: the most recent leader epochs, each with its first offset. -1 stands for records that were purged
+            without being read.
         valid_from: a receipt with a lower serial is from before the cursor was last rewound.
         lost: the number of jobs whose records were deleted or unreadable.
         pace: in one cursor of a queue: since when jobs are unattended, the longest job, and its day; see `pace`.

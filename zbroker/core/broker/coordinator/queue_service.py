@@ -18,12 +18,12 @@ from zbroker.core.metadata.health.queue_report import QueueReport
 from zbroker.core.metadata.quorum import MetadataQuorum
 from zbroker.core.metadata.records import QueueState
 from zbroker.errors import UnknownQueue
-from zbroker.protocol.messages import AlterJobs, DescribeQueue, FindCoordinator, ListJobs, Work
+from zbroker.protocol.messages import FindCoordinator
 from zbroker.shared.queue_settings import check_queue_name
 from zbroker.shared.topics import QUEUES_TOPIC
 
 if TYPE_CHECKING:
-    from zbroker.core.broker.coordinator.queue_shard import AskLeader, QueueShard
+    from zbroker.core.broker.coordinator.queue_shard import AskLeader, QueueRequest, QueueShard
 
 
 class QueueService(CoordinatorService["QueueShard"]):
@@ -67,9 +67,7 @@ class QueueService(CoordinatorService["QueueShard"]):
         """Answers with the coordinator of a queue, once there is one."""
         self._add_lookup(to, self._find_queue(request.queue).name, now)
 
-    def handle(
-        self, to: RequestContext, request: Work | DescribeQueue | ListJobs | AlterJobs, now: int, wall: int
-    ) -> None:
+    def handle(self, to: RequestContext, request: QueueRequest, now: int, wall: int) -> None:
         """Takes a request to the coordinator of its queue, which answers it now or later."""
         self._wall_offset = wall - now
         self._refresh(now)

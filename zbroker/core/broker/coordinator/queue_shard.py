@@ -18,7 +18,7 @@ from zbroker.core.groups.records import partition_of
 from zbroker.core.metadata.health.queue_report import QueueReport
 from zbroker.core.metadata.records import QueueState
 from zbroker.core.metadata.state import ClusterState
-from zbroker.core.queues import operations, records
+from zbroker.core.queues import operations, purges, records
 from zbroker.core.queues.coordinator import QueueCoordinator, QueueView, TopicView
 from zbroker.core.queues.ledger import Moment
 from zbroker.core.queues.reader import Read
@@ -26,9 +26,10 @@ from zbroker.core.queues.records import StoredQueue
 from zbroker.core.queues.workers import STALL_MS
 from zbroker.errors import ZBrokerError
 from zbroker.protocol.batch import Buffer, EncodedRecord
-from zbroker.protocol.messages import AlterJobs, DescribeQueue, Fetch, ListJobs, ListOffsets, Work
+from zbroker.protocol.messages import AlterJobs, DescribeQueue, Fetch, ListJobs, ListOffsets, PurgeQueue, Work
 
 AskLeader = Callable[[str, Fetch | ListOffsets, bool, Callable[[Response, Buffer, int], None], int], None]
+QueueRequest = Work | DescribeQueue | ListJobs | AlterJobs | PurgeQueue
 Floors = dict[tuple[str, int], tuple[int, int]]
 FIRST_SERIALS = 2**62
 
@@ -80,9 +81,7 @@ class QueueShard:
 
     # Decisions ---
 
-    def handle(
-        self, requester: Requester, queue_id: str, request: Work | DescribeQueue | ListJobs | AlterJobs, now: int
-    ) -> None:
+    def handle(self, requester: Requester, queue_id: str, request: QueueRequest, now: int) -> None:
         """Lets a request be decided; it is answered now or later.
 
         Raises:
@@ -99,6 +98,8 @@ class QueueShard:
             operations.describe(queue, requester, request, self._node)
         elif isinstance(request, ListJobs):
             queue.ledger.answers.append((requester, operations.list_jobs(queue, request)))
+        elif isinstance(request, PurgeQueue):
+            purges.purge(queue, requester, request)
         else:
             operations.alter_jobs(queue, requester, request)
         queue.advance()

@@ -62,7 +62,7 @@ REFUSED_OFFSETS_MAX = 10_000
 _AUDITED_FIELDS = ("name", "topic", "group", "queue", "transactional_id", "node")
 _ALWAYS_SENT = (
     ZBrokerError, messages.DeleteGroupReply, messages.DeclareQueueReply, messages.DeleteQueueReply,
-    messages.AlterJobsReply, messages.EndTransactionReply, messages.AbortTransactionReply,
+    messages.AlterJobsReply, messages.EndTransactionReply, messages.AbortTransactionReply, messages.PurgeQueueReply,
 )  # fmt: skip
 
 
@@ -384,6 +384,8 @@ def _is_management(request: Any, need: Need) -> bool:
         changes = messages.DeleteGroup | messages.DeclareQueue | messages.DeleteQueue | messages.AlterJobs
         if isinstance(request, messages.CommitOffsets):
             return not (request.member_id or request.transaction)
+        if isinstance(request, messages.PurgeQueue):
+            return bool(request.ticket)
         return isinstance(request, changes | messages.AbortTransaction)
     questions = messages.DescribeUsers | messages.ValidateTopic | messages.ValidateMoves | messages.DescribeServices
     is_change = need in ("manage", "admin") and not isinstance(request, questions | messages.PauseCommits)

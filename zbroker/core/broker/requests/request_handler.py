@@ -83,8 +83,8 @@ from zbroker.shared.kafka.configs import unpacked_limit
 from zbroker.shared.topics import check_not_internal
 
 RAISE_LEVEL_MS = 1000
-CHECK_OWN_LEVEL = (messages.DeclareQueue, messages.DeleteQueue, messages.PauseCommits)
-"""Requests whose handler checks the feature level. Queues raise it only for a change, and a backup never raises it."""
+CHECK_OWN_LEVEL = (messages.DeclareQueue, messages.DeleteQueue, messages.PauseCommits, messages.PurgeQueue)
+"""Requests whose handler checks the feature level. Queues raise it only for a change; backups and purges never do."""
 VALIDATION_US = 5000
 """About what it costs to place the partitions of a large topic."""
 METADATA_ERRORS = (UnknownTopic, UnknownQueue, UnknownPartition, TopicChanged, MessageTooLarge, InvalidRecord)
@@ -212,6 +212,7 @@ class RequestHandler:
             messages.DescribeQueue: Api("group", queues.handle),
             messages.ListJobs: Api("group", queues.handle),
             messages.AlterJobs: Api("group", alter_jobs),
+            messages.PurgeQueue: Api("group", queues.handle),
             # The node and the cluster as they are ---
             messages.Hello: Api("known", admin.hello),
             messages.Status: Api("known", admin.status),
