@@ -223,9 +223,10 @@ class ZBroker(dramatiq.Broker):
         """Drops the queue's waiting, delayed and dead messages."""
         name = self._name(queue_name)
         with self._admin() as admin, contextlib.suppress(UnknownTopic, UnknownQueue):
-            # Deleting alone would count the jobs as lost. It has to do below the feature level of purges.
+            # Jobs whose records are deleted count as lost, so they are dropped first if the feature level allows it.
             with contextlib.suppress(UnsupportedVersion, UnknownQueue):
                 admin.purge_queue(name)
+                admin.discard(name)
             for partition, end in admin.offsets(name).items():
                 admin.delete_records(name, partition, end)
             admin.describe_queue(name)  # makes the coordinator ask the leaders, and drop what it has read ahead

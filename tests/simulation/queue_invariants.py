@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import TYPE_CHECKING, Any
 
+from simulation.queue_purges import Purges
 from simulation.worker_silence import WorkerSilence
 
 from zbroker.core.broker.partitions.partition import partition_folder
@@ -55,6 +56,7 @@ class SentJob:
         outcomes: what workers have said of it, whether or not that was taken.
         is_confirmed: a coordinator has answered that its ack is committed.
         is_discarded: a coordinator has answered that it has discarded it.
+        was_granted: a coordinator has answered with a lease of it.
         removals: how often its topic had left the queue when it was sent.
     """
 
@@ -76,6 +78,7 @@ class SentJob:
     outcomes: Counter[str] = field(default_factory=Counter)
     is_confirmed: bool = False
     is_discarded: bool = False
+    was_granted: bool = False
     removals: int = 0
 
     @property
@@ -102,11 +105,15 @@ class QueueObserver(Observer):
         self.jobs: dict[bytes, SentJob] = {}
         self.redriven: set[Place | None] = set()
         self.discarded: set[Place] = set()
+        self.purges = Purges()
         self.aging: set[str] = set()
         self.checks: Counter[str] = Counter()
         self.silence = WorkerSilence(cluster, invariants, name, settings.lease)
         self._cluster, self._invariants = cluster, invariants
         self._requests: dict[tuple[Process, bytes, int], tuple[Work, int, Any]] = {}
+        self._refused: list[tuple[int, int]] = []
+        """When each request for jobs came that was refused, and when it was refused. It may have leased jobs."""
+        self._active_at: dict[Process, int] = {}
         self._numbers: Counter[str] = Counter()
         """Of each worker's newest request that has reached a node."""
         self._left_with: dict[tuple[str, bytes], float] = {}
@@ -190,11 +197,45 @@ class QueueObserver(Observer):
     def _may_be_finished(self, job: SentJob) -> bool:
         """Whether the queue may have forgotten it, although its record is there."""
         has_expired = self.settings.keep_dead < RUN_MAX and self._may_have_died(job)
-        return job.outcomes["ack"] > 0 or job.place in self.discarded or has_expired
+        is_dropped = job.place in self.discarded or self.purges.may_have_taken(job)
+        return job.outcomes["ack"] > 0 or is_dropped or has_expired
+
+    @property
+    def _rule_of_missing(self) -> str:
+        """The rule that a missing job breaks."""
+        return "queue-complete or queue-purge" if self.purges.has_begun else "queue-complete"
 
     def _age(self, since: int) -> float:
         """Milliseconds since a moment, by the fastest of the machines' clocks."""
         return max(machine.elapsed(since) for machine in self._cluster.machines.values()) / MS + ROUNDING
+
+    # Purges ---
+
+    def on_purged(self, began_at: int, dead: set[Place]) -> None:
+        """A purge returns. `dead` are the jobs that were dead before it began."""
+        jobs = self.jobs.values()
+        exposed = [job for job in jobs if self._is_uncertain(job) or not self._is_spared(job, dead)]
+        due = [job for job in jobs if 0 <= job.stored_at < began_at and job.is_declared and not job.is_malformed]
+        self.checks["queue-purge jobs"] += len(exposed)
+        self.purges.on_returned(self._cluster.timeline.now, exposed, due)
+
+    def _is_spared(self, job: SentJob, dead: set[Place]) -> bool:
+        """Whether a job is leased now, or was dead throughout a purge."""
+        if job.place in dead and not self._may_be_redriven(job):
+            return True
+        return job.last is not None and self._is_valid(job.last) and not self._has_failed(job.last)
+
+    def _check_not_purged(self, job: SentJob, asked_at: int) -> None:
+        """Checks a lease that a coordinator grants. Only a job's first lease is known to follow a time of waiting."""
+        self.purges.on_leased(job, asked_at)
+        returned_at = self.purges.due.get(job, asked_at)
+        is_first = not job.was_granted
+        job.was_granted = True
+        if not is_first or returned_at >= asked_at or self._is_uncertain(job):
+            return
+        unanswered = [(came_at, self._active_at[key[0]]) for key, (_, came_at, _) in self._requests.items()]
+        if not any(came <= returned_at and job.sent_at <= ended for came, ended in (*self._refused, *unanswered)):
+            raise InvariantViolated(f"queue-purge: {job} is leased, although it has waited throughout a purge")
 
     # Workers ---
 
@@ -300,6 +341,7 @@ class QueueObserver(Observer):
         """See `Observer`."""
         if b"worker_id" in head and isinstance(request := wire.decode_request(head), Work):
             worker = request.worker_id
+            self._active_at[process] = self._cluster.timeline.now
             self._numbers[worker] = max(self._numbers[worker], request.number)
             for receipt in request.holding if request.leave else ():
                 self._left_with[worker, receipt] = min(self._left_with.get((worker, receipt), inf), request.number)
@@ -312,9 +354,12 @@ class QueueObserver(Observer):
     def on_reply(self, process: Process, to: Any, message: Any, body: Any) -> None:
         """See `Observer`."""
         asked = self._requests.pop((process, to.client, to.id), None)
-        if asked is None or not isinstance(message, WorkReply):
+        if asked is None:
             return
         request, came_at, mark = asked
+        if not isinstance(message, WorkReply):
+            self._refused.append((came_at, self._cluster.timeline.now))
+            return
         worker = request.worker_id
         self._note_wall_clock(process)
         for receipt in (*request.ack, *request.holding):
@@ -328,6 +373,7 @@ class QueueObserver(Observer):
         for leased in message.jobs:
             if leased.value in self.jobs:
                 self._leases[worker, leased.receipt] = self.jobs[leased.value], came_at
+                self._check_not_purged(self.jobs[leased.value], came_at)
         self.silence.on_answered(worker, mark, has_left=request.leave)
         if message.empty:
             self._check_empty(process, came_at)
@@ -342,7 +388,9 @@ class QueueObserver(Observer):
         for job in [job for job in self._open if job.stored_at < asked_at]:
             is_gone = self._is_uncertain(job) or self._is_deleted(job) or self._may_be_compacted(job)
             if not (is_gone or self._may_be_finished(job) or self._may_have_died(job)):
-                raise InvariantViolated(f"queue-complete: {process.name} says that the queue is empty, without {job}")
+                raise InvariantViolated(
+                    f"{self._rule_of_missing}: {process.name} says that the queue is empty, without {job}"
+                )
             del self._open[job]
 
     def _note_wall_clock(self, process: Process) -> None:
@@ -350,6 +398,7 @@ class QueueObserver(Observer):
 
     def on_broker_call(self, process: Process) -> None:
         """See `Observer`."""
+        self._active_at[process] = self._cluster.timeline.now
         if self.silence.on_broker_call(process):
             self._note_wall_clock(process)
         kept = process.broker.partitions
@@ -405,7 +454,7 @@ class QueueObserver(Observer):
             elif self._is_compacted_somewhere(job, present) if job.value in present else self._may_be_compacted(job):
                 self.checks["queue-complete compacted"] += 1
             else:
-                found.append(f"queue-complete: {job} is neither acknowledged nor dead, after {job.last}")
+                found.append(f"{self._rule_of_missing}: {job} is neither acknowledged nor dead, after {job.last}")
         self.checks["queue-complete lost"] += lost
         if not lost <= queue.lost <= self._deleted_unconfirmed:
             found.append(f"queue-complete: {queue.lost} jobs count as lost, not {lost} to {self._deleted_unconfirmed}")

@@ -12,9 +12,11 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from simulation.queue_invariants import Place, QueueObserver, SentJob
+from simulation.queue_purges import Purger
 
 from zbroker.errors import ZBrokerError
 from zbroker.protocol import messages
+from zbroker.protocol.features import PURGE_LEVEL
 from zbroker.shared.queue_settings import QueueSettings
 from zbroker.testing.simulator.clients import SimulatedAdmin, SimulatedConsumer, SimulatedProducer
 from zbroker.testing.simulator.cluster import WALL_START_MS
@@ -30,6 +32,8 @@ if TYPE_CHECKING:
 
 QUEUE_SHARE = 0.5
 """The share of seeds with a queue."""
+PURGE_SHARE = 0.4
+"""The share of queues that are purged. A purge excuses missing jobs, so the other queues are checked more strictly."""
 QUEUE = "work"
 URGENT, JOBS = QUEUE_TOPICS = ("urgent", "jobs")
 WORKERS_MAX = 4
@@ -129,6 +133,10 @@ class QueueWorkload:
         repeat(self._operate, (200 * MS, 2500 * MS))
         if wild:
             repeat(self._change_workers, (100 * MS, 2500 * MS))
+        purge_rng = random.Random(f"{cluster.seed} purge")
+        if purge_rng.random() < PURGE_SHARE and invariants.metadata.feature_level >= PURGE_LEVEL:
+            purger = Purger(cluster, self.observer, purge_rng)
+            cluster.timeline.repeat(purge_rng, lambda: self._active, purger.purge, (500 * MS, 6000 * MS))
 
     # Jobs ---
 

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import random
+
 import pytest
+from simulation.queue_purges import Purger
 from simulation.queue_scenario import QUEUE, QueueScenario
 
 from zbroker.core.broker.partitions.partition import partition_folder
@@ -45,6 +48,22 @@ def test_a_request_that_comes_late_releases_nothing() -> None:
     scenario.done([job])
     assert isinstance(late[0], InvalidRequest)
     assert not other.attempts
+
+
+@pytest.mark.slow
+def test_a_purge_holds_through_a_fail_over_and_its_copies_take_nothing() -> None:
+    scenario = QueueScenario()
+    scenario.put(3)
+    purger = Purger(scenario.cluster, scenario.observer, random.Random(0))
+    purger.purge()
+    scenario.cluster.run_until(lambda: not purger.is_busy, 5, "the purge returns")
+    later = scenario.put()
+    scenario.coordinator.lose_power()
+    scenario.cluster.run(4)
+    assert scenario.describe().lost == 0
+    worker = scenario.worker()
+    scenario.done(later)
+    assert [attempt.job.offset for attempt in worker.attempts] == [3]
 
 
 @pytest.mark.slow

@@ -16,13 +16,14 @@ from simulation.run import simulate
 from zbroker.client.worker.worker_loop import WorkerLoop
 from zbroker.core.broker.coordinator.queue_shard import QueueShard
 from zbroker.core.broker.coordinator.replicated_state import ReplicatedState
-from zbroker.core.queues import dispatch, operations
+from zbroker.core.queues import dispatch, operations, purges
 from zbroker.core.queues.coordinator import QueueCoordinator
 from zbroker.core.queues.discards import Discards
 from zbroker.core.queues.jobs import PartitionJobs
 from zbroker.core.queues.reader import Reader, Source
 from zbroker.core.queues.records import BY_RUN_TIME
 from zbroker.core.queues.workers import Workers
+from zbroker.protocol.messages import ListOffsetsReply
 from zbroker.testing.simulator.errors import InvariantViolated
 
 Patch = pytest.MonkeyPatch
@@ -194,6 +195,24 @@ def overlook_delayed_jobs(patch: Patch) -> None:
     patch.setattr(QueueCoordinator, "_look_for_empty", look_for_empty)
 
 
+def purge_again_for_a_late_copy(patch: Patch) -> None:
+    """A purge goes to where the partitions end when a request arrives."""
+    real = purges._redeem
+
+    def redeem(queue: QueueCoordinator, requester: Any, begun: Any) -> Any:
+        for source in queue.sources.values():
+            if source.cursor is not None:
+                begun.ends[source] = ListOffsetsReply(offset=source.end, leader_epoch=source.leader[1])
+        yield from real(queue, requester, begun)
+
+    patch.setattr(purges, "_redeem", redeem)
+
+
+def purge_only_pages(patch: Patch) -> None:
+    """A purge leaves the jobs that the cursor has not reached."""
+    patch.setattr(PartitionJobs, "jump", lambda *_: None)
+
+
 MISTAKES: list[tuple[Callable[[Patch], None], str, str, int, int]] = [
     (store_no_acks, "queue-once", "process", 1, 0),
     (renew_only_with_new_jobs, "queue-(once|exclusive)", "calm", 1, 1),
@@ -206,12 +225,15 @@ MISTAKES: list[tuple[Callable[[Patch], None], str, str, int, int]] = [
     (lose_jobs_in_silence, "queue-complete", "calm", 1, 2),
     (keep_the_cursor_after_a_divergence, "queue-complete", "dark", 1, 1),
     (overlook_delayed_jobs, "queue-complete", "calm", 1, 0),
+    (purge_again_for_a_late_copy, "queue-purge", "calm", 1, 0),
+    (purge_only_pages, "queue-purge", "calm", 1, 0),
 ]
 """Each with the rule that it breaks, a profile and the nodes that meet it, and the seed to begin with."""
 RARE: list[tuple[Callable[[Patch], None], str, Callable[[], None]]] = [
     (forget_leases_at_a_fail_over, "queue-(once|exclusive)", faults.test_a_long_job_runs_once_through_fail_overs),
     (store_no_leases, "queue-once", faults.test_a_long_job_runs_once_through_fail_overs),
     (answer_before_the_commit, "queue-once", faults.test_a_coordinator_that_is_cut_off_confirms_no_ack),
+    (purge_only_pages, "queue-purge", faults.test_a_purge_holds_through_a_fail_over_and_its_copies_take_nothing),
     (take_late_requests, "queue-exclusive", faults.test_a_request_that_comes_late_releases_nothing),
     (
         trust_a_lease_for_ever,

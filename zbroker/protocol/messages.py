@@ -109,8 +109,8 @@ class HelloReply(Message, tag_field="op", tag="hello"):
     features: Annotated[
         list[str],
         Meta(
-            description="`queues`, `produce_if`, `transactions`, `queue_changes`, `schemas`, `mqtt`, `protobuf`; "
-            "those the client named, if any"
+            description="`queues`, `produce_if`, `transactions`, `queue_changes`, `schemas`, `mqtt`, `protobuf`, "
+            "`purge_queue`; those the client named, if any"
         ),
     ] = []
     max_frame_bytes: Annotated[int, Meta(description="largest frame the node takes, bytes")] = 0

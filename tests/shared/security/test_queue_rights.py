@@ -62,6 +62,7 @@ def test_a_user_works_on_the_topics_that_it_may_read_and_learns_of_no_other(site
         m.DescribeQueue(queue="q"),
         m.ListJobs(queue="q"),
         m.AlterJobs(queue="q", action="discard"),
+        m.PurgeQueue(queue="q"),
     ):
         assert site.refusal(request) == ("read", "")
     assert site.refusal(work(topics=["other"])) == ("read", "other")
@@ -71,6 +72,13 @@ def test_a_user_works_on_the_topics_that_it_may_read_and_learns_of_no_other(site
     (listed,) = site.user.call(m.Metadata(include_queues=True)).queues
     assert (listed.name, listed.topics) == ("q", ["t"])
     assert site.user.call(m.DeclareQueue(queue="q", topics=["t"], settings={"attempts": 5})).queue == listed
+
+
+def test_a_purge_takes_the_rights_of_a_discard(site):
+    site.grant(read=("t", "other"))
+    site.send()
+    ticket = site.user.call(m.PurgeQueue(queue="q")).ticket
+    assert site.user.call(m.PurgeQueue(queue="q", ticket=ticket)).count == 1
 
 
 def test_whatever_begins_changes_or_ends_a_hold_takes_manage(site):

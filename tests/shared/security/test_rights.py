@@ -46,6 +46,7 @@ NEEDS: dict[str, list[type[Any]]] = {
         m.DescribeQueue,
         m.ListJobs,
         m.AlterJobs,
+        m.PurgeQueue,
         m.AddToTransaction,
         m.EndTransaction,
         m.DescribeTransaction,
