@@ -1898,9 +1898,9 @@ Reply = (
     | FindCoordinatorReply | GroupHeartbeatReply | CommitOffsetsReply | FetchOffsetsReply
     | DescribeGroupReply | ListGroupsReply | DeleteGroupReply | DescribeUsersReply | AlterUsersReply
     | ProduceIfReply | DeclareQueueReply | DeleteQueueReply | WorkReply | DescribeQueueReply | ListJobsReply
-    | AlterJobsReply | AddToTransactionReply | EndTransactionReply | ListTransactionsReply | DescribeTransactionReply
+    | AlterJobsReply | PurgeQueueReply
+    | AddToTransactionReply | EndTransactionReply | ListTransactionsReply | DescribeTransactionReply
     | AbortTransactionReply | DescribeProducersReply | DescribeServicesReply | RestartServiceReply
     | StopServiceReply | StartServiceReply | ReportOutcomesReply | ReserveProducerIdReply | PauseCommitsReply
-    | PurgeQueueReply
     | ErrorReply
 )  # fmt: skip

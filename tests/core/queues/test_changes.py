@@ -85,7 +85,7 @@ def test_a_discard_of_a_waiting_job_that_is_refused_changes_nothing(monkeypatch)
         world.alter("discard", 0)
     world.feature_level = 6
     monkeypatch.setattr(operations, "DISCARDS_MAX", 1)
-    with pytest.raises(LimitReached, match="delete-records"):
+    with pytest.raises(LimitReached, match="queue purge"):
         world.alter("discard", 0, 1)
     world.log.is_silent = True
     request = AlterJobs(action="discard", jobs=[JobId(topic="t")])
