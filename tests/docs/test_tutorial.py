@@ -40,6 +40,7 @@ READY = {
     "zbroker console": "#token=",
     "zbroker kafka": "is ready",
     "zbroker sql": "serving SQL",
+    "celery": "[queues]",
     "uvicorn": "Uvicorn running",
     "": "",
 }

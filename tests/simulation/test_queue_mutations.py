@@ -106,7 +106,9 @@ def _renumbered(workers: Workers, request: Any) -> Any:
 
 def count_a_release(patch: Patch) -> None:
     """A job that is given back has used an attempt."""
-    patch.setattr(Workers, "_release", lambda self, lease, delay=0: self._fail(lease, "release", delay, ""))
+    patch.setattr(
+        Workers, "_release", lambda self, lease, delay=0: self._fail(lease, "release", delay, "", is_suspect=False)
+    )
 
 
 def release_at_once(patch: Patch) -> None:
@@ -124,7 +126,9 @@ def retry_at_once(patch: Patch) -> None:
     """There is no back-off."""
     real = Workers._fail
     patch.setattr(
-        Workers, "_fail", lambda self, lease, outcome, delay, error: real(self, lease, outcome, delay or 0, error)
+        Workers,
+        "_fail",
+        lambda self, lease, outcome, delay, error, **more: real(self, lease, outcome, delay or 0, error, **more),
     )
 
 
