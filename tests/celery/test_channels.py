@@ -1,0 +1,140 @@
+"""The transport as Kombu uses it, in this process. One node serves all tests."""
+
+from __future__ import annotations
+
+import threading
+import uuid
+
+import pytest
+from kombu import Connection, Exchange, Queue
+from support.celery_shop import Shop
+from support.patience import PATIENCE
+
+from zbroker import Admin, Producer
+from zbroker.celery.failures import NoRoute
+from zbroker.testing.nodes import running_node, wait_for
+
+
+@pytest.fixture(scope="module")
+def servers(tmp_path_factory):
+    with running_node(tmp_path_factory.mktemp("celery") / "node", topics={"fsync": "never"}) as node:
+        yield node.servers
+
+
+@pytest.fixture(scope="module")
+def admin(servers):
+    with Admin(servers, PATIENCE) as admin:
+        yield admin
+
+
+@pytest.fixture
+def namespace():
+    return f"shop{uuid.uuid4().hex[:8]}"
+
+
+@pytest.fixture
+def connection(servers, namespace):
+    with Connection(f"zbroker://{servers}/{namespace}") as connection:
+        yield connection
+
+
+def send(connection, queue, body, **options):
+    connection.Producer().publish(body, routing_key=queue.name, declare=[queue], **options)
+
+
+def receive(connection, queues, count, prefetch=1):
+    """Returns so many messages. All but the last are acknowledged."""
+    found = []
+    with connection.Consumer(queues, on_message=found.append, prefetch_count=prefetch):
+        while len(found) < count:
+            if found:
+                found[-1].ack()
+            connection.drain_events(timeout=PATIENCE)
+    return found
+
+
+def test_higher_priorities_run_first_even_if_only_the_sender_declares_them(servers, namespace, connection):
+    for priority in (0, 2, 9, 1):
+        send(connection, Queue("work", max_priority=3), priority, priority=priority)
+    send(connection, Queue("work.p3"), "another queue's")
+    with Connection(f"zbroker://{servers}/{namespace}", transport_options={"delivery_timeout": 60}) as other:
+        assert [message.payload for message in receive(other, [Queue("work")], 4)] == [9, 2, 1, 0]
+
+
+def test_a_new_queue_gets_20_attempts_and_an_existing_one_keeps_its_own(admin, namespace, connection):
+    send(connection, Queue("work"), 1)
+    assert admin.describe_queue(f"{namespace}.work").settings["attempts"] == "20"
+    admin.declare_queue(f"{namespace}.work", attempts=3)
+    send(connection, Queue("work", max_priority=1), 2)
+    receive(connection, [Queue("work")], 2)
+    assert admin.describe_queue(f"{namespace}.work").settings["attempts"] == "3"
+
+
+def test_a_surplus_goes_back_and_closing_releases_the_rest_without_an_attempt(admin, namespace, connection):
+    def leased():
+        return sum(admin.describe_queue(f"{namespace}.{queue.name}").leased for queue in queues)
+
+    def has_leased(count):
+        with pytest.raises(TimeoutError):
+            connection.drain_events(timeout=0.01)
+        return leased() == count
+
+    queues, found = [Queue("a"), Queue("b")], []
+    for queue in queues:
+        send(connection, queue, queue.name)
+    with connection.channel() as channel:
+        with connection.Consumer(queues, channel, on_message=found.append, prefetch_count=1):
+            connection.drain_events(timeout=PATIENCE)
+            wait_for(lambda: leased() == 2, PATIENCE)
+            wait_for(lambda: has_leased(1), PATIENCE)
+        assert leased() == 1
+    assert leased() == 0
+    assert [message.delivery_info["redelivered"] for message in receive(connection, queues, 2)] == [False, False]
+
+
+@pytest.mark.parametrize("value", [b"\xff", b"[]", b'{"properties": 1}', None])
+def test_a_foreign_record_is_dead_and_stops_nothing(servers, admin, namespace, connection, value):
+    Queue("work")(connection.default_channel).declare()
+    with Producer(servers) as producer:
+        producer.send(f"{namespace}.work", value).result()
+    send(connection, Queue("work"), "fine")
+    assert receive(connection, [Queue("work")], 1, prefetch=2)[0].payload == "fine"
+    (dead,) = wait_for(lambda: admin.jobs(f"{namespace}.work", "dead"), PATIENCE)
+    assert "not a Celery message" in dead.error
+
+
+def test_a_purge_drops_waiting_and_delayed_tasks_without_a_finding(servers, admin, tmp_path):
+    with Shop(servers, tmp_path) as shop:
+        shop.press.delay("now")
+        shop.press.apply_async(("later",), countdown=3600)
+        assert shop.app.control.purge() == 2
+        queue = admin.describe_queue(shop.queue)
+        assert (queue.waiting, queue.delayed, queue.lost) == (0, 0, 0)
+
+
+def test_a_task_without_a_route_raises(servers, tmp_path):
+    with Shop(servers, tmp_path) as shop, pytest.raises(NoRoute, match="pass `queue=`"):
+        shop.app.send_task("press", exchange="nowhere", routing_key="lost")
+
+
+def test_a_temporary_queue_gets_what_matches_and_then_its_reader_ends(namespace, connection):
+    def readers():
+        return [thread for thread in threading.enumerate() if thread.name.startswith(f"zbroker-{namespace}")]
+
+    exchange = Exchange("news", "topic")
+    queue = Queue("mine", exchange, "task.*", exclusive=True)
+    connection.Producer().publish("early", exchange=exchange, routing_key="task.sent", declare=[exchange])
+    connection.transport.namespace.process.flush()
+    queue(connection.default_channel).declare()
+    for routing_key in ("worker.online", "task.sent"):
+        connection.Producer().publish(routing_key, exchange=exchange, routing_key=routing_key)
+    assert readers()
+    assert receive(connection, [queue], 1)[0].payload == "task.sent"
+    wait_for(lambda: not readers(), PATIENCE)
+
+
+def test_a_requeued_result_comes_again(connection):
+    queue = Queue("results", auto_delete=True)(connection.default_channel)
+    send(connection, queue, "started")
+    wait_for(queue.get, PATIENCE).requeue()
+    assert queue.get().payload == "started"

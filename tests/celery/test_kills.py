@@ -1,0 +1,60 @@
+"""Three nodes with keys and four workers, through kills of both."""
+
+from __future__ import annotations
+
+import itertools
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from shared.security.lab import Lab
+from support.celery_shop import Shop, kill
+from support.patience import PATIENCE
+
+from zbroker.testing.nodes import wait_for
+
+POOLS = ["prefork", "prefork", "threads", "solo"]
+
+
+@pytest.mark.long
+def test_no_task_is_lost_through_kills_of_nodes_and_workers(tmp_path):
+    sent, stop = [], threading.Event()
+
+    def send():
+        for number in itertools.count():
+            if stop.wait(0.02):
+                return
+            shop.press.apply_async((f"task{number}", 0.05), countdown=number % 3)
+            sent.append(f"task{number}")
+
+    def start(number, life):
+        return shop.worker(f"worker{number}-{life}", f"--pool={POOLS[number]}", "--concurrency=2", "-E")
+
+    def wait_for_progress():
+        count = len(shop.diary())
+        wait_for(lambda: len(shop.diary()) > count + 20 or sending.done(), PATIENCE)
+
+    with Lab(tmp_path, 3) as lab:
+        key = lab.user(read="shop*", write="shop*", manage="shop*", group="shop*")
+        options = {"key": str(key), "settings": {"lease": "5s"}, "delivery_timeout": PATIENCE}
+        with Shop(lab.servers, tmp_path, options) as shop, ThreadPoolExecutor(1) as pool:
+            workers = [start(number, 0) for number in range(4)]
+            sending = pool.submit(send)
+            try:
+                for number, name in enumerate(lab.cluster.nodes):
+                    wait_for_progress()
+                    lab.cluster.kill(name)
+                    kill(workers[number])
+                    wait_for_progress()
+                    start(number, 1)
+                    lab.cluster.restart(name, PATIENCE)
+                    lab.cluster.wait_until_healed(PATIENCE)
+            finally:
+                stop.set()
+            sending.result()
+            shop.wait_until_done(lab.admin)
+            ran = [name for name, _ in shop.diary()]
+            print("RAN", len(sent), len(ran))
+            assert set(ran) == set(sent)
+            assert not lab.admin.jobs(shop.queue, "dead")
+            assert workers[3].poll() is None

@@ -1,0 +1,91 @@
+"""Links that are frozen or cut for longer than a lease, or than `delivery_timeout`. One node serves all tests."""
+
+from __future__ import annotations
+
+import time
+
+import pytest
+from kombu.exceptions import OperationalError
+from support.celery_shop import Shop
+from support.patience import PATIENCE
+from support.slow_link import SlowLink
+
+from zbroker import Admin, Consumer
+from zbroker.testing.nodes import free_ports, running_node, wait_for
+
+ONE_AT_A_TIME = ("--pool=threads", "--concurrency=1", "--prefetch-multiplier=1", "--without-mingle")
+
+
+@pytest.fixture(scope="module")
+def distant(tmp_path_factory):
+    """A node, and the link through which all clients reach it."""
+    port, near_port = free_ports(), free_ports(1)
+    addresses = {"address": f"127.0.0.1:{port}", "advertised": f"127.0.0.1:{near_port}"}
+    cluster = {"name": "test", "nodes": {"node1": addresses}}
+    folder = tmp_path_factory.mktemp("celery") / "node"
+    with SlowLink(port, 10**9, near_port) as link, running_node(folder, port=port, cluster=cluster) as node:
+        yield addresses["advertised"], link, node
+
+
+@pytest.fixture
+def servers(distant):
+    return distant[0]
+
+
+@pytest.fixture
+def link(distant):
+    yield distant[1]
+    distant[1].flowing.set()
+
+
+@pytest.mark.parametrize("fault", ["frozen", "cut"])
+def test_a_worker_goes_on_after_an_outage_beyond_its_lease(distant, servers, link, tmp_path, fault):
+    with Shop(servers, tmp_path) as shop, Admin(servers, PATIENCE) as admin:
+        shop.worker("first", *ONE_AT_A_TIME, "-E")
+        shop.press.delay("across", until="finish")
+        shop.press.delay("waiting")
+        shop.wait_for_runs("across")
+        if fault == "frozen":
+            link.flowing.clear()
+        else:
+            distant[2].kill()
+        time.sleep(3)  # the outage
+        (tmp_path / "finish").touch()
+        wait_for(lambda: "succeeded" in shop.said("first"), PATIENCE)
+        if fault == "frozen":
+            link.flowing.set()
+        else:
+            distant[2].start(PATIENCE)
+        shop.wait_until_done(admin)
+        assert shop.app.control.ping(limit=1, timeout=PATIENCE)
+        assert len(shop.runs("waiting")) == 1
+        print("RUNS", fault, len(shop.runs("across")), shop.said("first")[-1500:])
+        assert len(shop.runs("across")) == 1 or "may run" in shop.said("first")
+        assert "Connection to broker lost" not in shop.said("first")
+
+
+def test_celery_does_not_repeat_a_send_whose_outcome_is_unknown(servers, link, tmp_path, caplog):
+    with Shop(servers, tmp_path, {"delivery_timeout": 2}) as shop:
+        shop.press.delay("first")
+        link.flowing.clear()
+        with pytest.raises(OperationalError, match="delivery_timeout"):
+            shop.press.apply_async(("unsure",), task_id="unsure-id", retry_policy={"max_retries": None})
+        link.flowing.set()
+        assert "press[unsure-id] may be stored" in caplog.text
+        shop.press.delay("last")
+        with Consumer(servers, shop.queue, start="earliest", until_end=True) as consumer:
+            assert sum(b"unsure-id" in record.value for record in consumer) <= 1
+
+
+@pytest.mark.timed
+@pytest.mark.parametrize("has_sent", [False, True])
+def test_a_send_fails_within_delivery_timeout(servers, link, tmp_path, has_sent):
+    with Shop(f"{servers},{servers}", tmp_path, {"delivery_timeout": 1.5}, result_backend="rpc://") as shop:
+        if has_sent:
+            shop.press.delay("first")
+        link.flowing.clear()
+        for _ in range(2):
+            began = time.monotonic()
+            with pytest.raises(OperationalError):
+                shop.press.delay("lost")
+            assert time.monotonic() - began < 2.5
