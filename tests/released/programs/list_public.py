@@ -24,6 +24,7 @@ MODULES = {
     "zbroker": None,
     "zbroker.streams": None,
     "zbroker.backup": None,
+    "zbroker.celery": "Transport",
     "zbroker.dramatiq": "ZBroker",
     "zbroker.errors": "from_wire error_from_code",
     "zbroker.testing.nodes": "running_node NodeProcess ClusterProcesses free_ports wait_for",
