@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 import uuid
 
+import celery.exceptions
 import pytest
 from kombu import Connection, Exchange, Queue
 from support.celery_shop import Shop
@@ -12,6 +13,7 @@ from support.patience import PATIENCE
 
 from zbroker import Admin, Producer
 from zbroker.celery.failures import NoRoute
+from zbroker.celery.shared_topics import SETTINGS
 from zbroker.testing.nodes import running_node, wait_for
 
 
@@ -63,11 +65,11 @@ def test_higher_priorities_run_first_even_if_only_the_sender_declares_them(serve
 
 def test_a_new_queue_gets_20_attempts_and_an_existing_one_keeps_its_own(admin, namespace, connection):
     send(connection, Queue("work"), 1)
-    assert admin.describe_queue(f"{namespace}.work").settings["attempts"] == "20"
+    assert admin.describe_queue(f"{namespace}.work").settings["attempts"] == 20
     admin.declare_queue(f"{namespace}.work", attempts=3)
     send(connection, Queue("work", max_priority=1), 2)
     receive(connection, [Queue("work")], 2)
-    assert admin.describe_queue(f"{namespace}.work").settings["attempts"] == "3"
+    assert admin.describe_queue(f"{namespace}.work").settings["attempts"] == 3
 
 
 def test_a_surplus_goes_back_and_closing_releases_the_rest_without_an_attempt(admin, namespace, connection):
@@ -138,3 +140,19 @@ def test_a_requeued_result_comes_again(connection):
     send(connection, queue, "started")
     wait_for(queue.get, PATIENCE).requeue()
     assert queue.get().payload == "started"
+
+
+def test_a_sender_makes_a_deleted_topic_again(admin, namespace, connection):
+    send(connection, Queue("work"), "deleted")
+    admin.delete_topic(f"{namespace}.work")
+    send(connection, Queue("work"), "kept")
+    assert admin.describe_queue(f"{namespace}.work").waiting == 1
+
+
+def test_waiting_for_a_result_that_was_not_asked_for_makes_no_queue(servers, admin, tmp_path):
+    with Shop(servers, tmp_path, result_backend="rpc://") as shop:
+        with pytest.raises(celery.exceptions.TimeoutError):
+            shop.app.AsyncResult("foreign").get(0.01)
+        (topic,) = [topic for topic in admin.topics() if topic.name.startswith(shop.namespace)]
+        assert topic.name == f"{shop.namespace}-replies"
+        assert {name: topic.settings[name] for name in SETTINGS} == SETTINGS

@@ -54,7 +54,6 @@ def test_no_task_is_lost_through_kills_of_nodes_and_workers(tmp_path):
             sending.result()
             shop.wait_until_done(lab.admin)
             ran = [name for name, _ in shop.diary()]
-            print("RAN", len(sent), len(ran))
             assert set(ran) == set(sent)
             assert not lab.admin.jobs(shop.queue, "dead")
             assert workers[3].poll() is None

@@ -11,6 +11,7 @@ from support.patience import PATIENCE
 from support.slow_link import SlowLink
 
 from zbroker import Admin, Consumer
+from zbroker.client.producer.producer import BUFFER_BYTES
 from zbroker.testing.nodes import free_ports, running_node, wait_for
 
 ONE_AT_A_TIME = ("--pool=threads", "--concurrency=1", "--prefetch-multiplier=1", "--without-mingle")
@@ -59,7 +60,6 @@ def test_a_worker_goes_on_after_an_outage_beyond_its_lease(distant, servers, lin
         shop.wait_until_done(admin)
         assert shop.app.control.ping(limit=1, timeout=PATIENCE)
         assert len(shop.runs("waiting")) == 1
-        print("RUNS", fault, len(shop.runs("across")), shop.said("first")[-1500:])
         assert len(shop.runs("across")) == 1 or "may run" in shop.said("first")
         assert "Connection to broker lost" not in shop.said("first")
 
@@ -75,6 +75,32 @@ def test_celery_does_not_repeat_a_send_whose_outcome_is_unknown(servers, link, t
         shop.press.delay("last")
         with Consumer(servers, shop.queue, start="earliest", until_end=True) as consumer:
             assert sum(b"unsure-id" in record.value for record in consumer) <= 1
+
+
+def test_a_chain_goes_on_after_an_outage_and_its_worker_warns_of_the_repeated_send(servers, link, tmp_path):
+    with Shop(servers, tmp_path, {"delivery_timeout": 3}) as shop:
+        shop.worker("first", *ONE_AT_A_TIME)
+        (shop.press.si("warm") | shop.press.si("fold", until="finish") | shop.press.si("next")).delay()
+        shop.wait_for_runs("fold")
+        link.flowing.clear()
+        (tmp_path / "finish").touch()
+        wait_for(lambda: "sent again, it may run twice" in shop.said("first"), PATIENCE)
+        link.flowing.set()
+        shop.wait_for_runs("next")
+
+
+def test_events_in_an_outage_neither_wait_nor_pile_up(servers, link, tmp_path, caplog):
+    with Shop(servers, tmp_path, {"delivery_timeout": PATIENCE}) as shop, shop.app.connection() as connection:
+        dispatcher = shop.app.events.Dispatcher(connection)
+        dispatcher.send("worker-online")
+        connection.transport.namespace.process.flush()
+        link.flowing.clear()
+        for _ in range(BUFFER_BYTES // 2**20 + 2):
+            dispatcher.send("task-received", args="x" * 2**20)
+        assert caplog.text.count("-events are dropped") == 1
+        assert not dispatcher._outbound_buffer
+        link.flowing.set()
+        connection.transport.namespace.process._hasty_producer.close(0)
 
 
 @pytest.mark.timed

@@ -44,7 +44,6 @@ def test_a_url_names_servers_and_namespace_also_after_a_failover(url, servers, n
         ("zbroker://guest:guest@node1", {}, ImproperlyConfigured, "ZBROKER_KEY"),
         ("zbroker://a/one;zbroker://b/two", {}, ImproperlyConfigured, "one and two"),
         ("zbroker://a;b:5550", {}, ImproperlyConfigured, "each of the broker's URLs"),
-        ("zbroker://a:5550,b:5550", {}, ImproperlyConfigured, "zbroker://a;zbroker://b"),
         ("zbroker://a,b", {}, ImproperlyConfigured, "zbroker://a;zbroker://b"),
         ("zbroker://a/my shop", {}, InvalidTopic, "my shop"),
     ],

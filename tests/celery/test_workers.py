@@ -6,6 +6,7 @@ import subprocess
 import sys
 import time
 
+import psutil
 import pytest
 from celery.exceptions import TimeLimitExceeded
 from support.celery_shop import Shop, kill
@@ -68,7 +69,12 @@ def test_a_killed_workers_tasks_run_again_and_its_revokes_stay(admin, shop):
     shop.press.delay("poster", until="never")
     shop.wait_for_runs("poster")
     shop.app.control.revoke("cancelled-id", reply=True, limit=1, timeout=PATIENCE)
-    shop.worker("second", *THREADS)
+
+    def has_mingled():  # Celery waits only a second for the others, which a busy machine can miss
+        second = shop.worker("second", *THREADS)
+        return "sync with 1 nodes" in shop.said("second") or kill(second)
+
+    wait_for(has_mingled, PATIENCE)
     due = time.time() + 2
     shop.press.apply_async(("reminder",), countdown=2)
     shop.press.apply_async(("cancelled",), countdown=2, task_id="cancelled-id")
@@ -107,12 +113,26 @@ def test_a_worker_outlives_the_deletion_of_all_its_topics_but_not_of_its_queue(a
     shop.wait_until_done(admin)
     for end in (".celery", "-control", "-replies", "-events"):
         admin.delete_topic(shop.namespace + end)
+    wait_for(lambda: "was deleted with its tasks" in shop.said("first"), PATIENCE)
     assert shop.press.delay("after").get(PATIENCE) == "after!"
-    assert shop.app.control.ping(limit=1, timeout=PATIENCE)
+    wait_for(lambda: shop.app.control.ping(limit=1), PATIENCE)
     wait_for(lambda: f"{shop.namespace}-events" in [topic.name for topic in admin.topics()], PATIENCE)
     assert [name for name, _ in shop.diary()] == ["before", "after"]
-    assert "was deleted with its tasks" in shop.said("first")
 
     admin.delete_queue(shop.queue)
     assert worker.wait(PATIENCE) != 0
     assert "delete the topics first" in shop.said("first")
+
+
+def test_a_frozen_workers_task_goes_to_another_and_the_first_says_so(admin, shop):
+    first = psutil.Process(shop.worker("first", "--pool=solo", ALONE).pid)
+    shop.press.delay("poster", until="finish")
+    shop.wait_for_runs("poster")
+    first.suspend()
+    shop.worker("second", "--pool=solo", ALONE)
+    shop.wait_for_runs("poster", 2)
+    first.resume()
+    wait_for(lambda: "may run twice" in shop.said("first"), PATIENCE)
+    (shop.folder / "finish").touch()
+    shop.wait_until_done(admin)
+    assert len(shop.runs("poster")) == 2

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
+import re
 from collections.abc import Callable
 from functools import partial
 from math import inf
@@ -30,6 +31,9 @@ from zbroker.client.worker.job import Job, error_text
 from zbroker.errors import UnknownQueue
 
 _MALFORMED = (ValueError, TypeError, KeyError, AttributeError, RecursionError)
+_RESULTS_QUEUE = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+_RESULTS_EXPIRE_MS = 86_400_000
+"""The default of Celery's `result_expires`."""
 
 log = logging.getLogger("zbroker.celery")
 
@@ -72,7 +76,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         """Returns a queue's arguments with its options, such as `max_priority`."""
         return base.to_rabbitmq_queue_arguments(arguments, **options)
 
-    def exchange_declare(self, exchange: str | None = None, type: str = "direct", *more: Any, **options: Any) -> None:
+    def exchange_declare(self, exchange: str | None = None, type: str = "direct", *more: Any, **options: Any) -> None:  # noqa: A002
         """Declares an exchange in this process."""
         check_exchange(exchange or "", type or "direct")
         super().exchange_declare(exchange, type, *more, **options)
@@ -123,7 +127,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]
             return Binding(topic, exchange, routing_key)
         return Binding(topic, exchange, pattern=kind.key_to_pattern(routing_key) if kind.type == "topic" else "")
 
-    def queue_delete(self, queue: str, if_unused: bool = False, if_empty: bool = False, **_options: Any) -> None:
+    def queue_delete(self, queue: str, if_unused: bool = False, if_empty: bool = False, **_options: Any) -> None:  # noqa: ARG002
         """Deletes a mailbox, or purges a work queue. A work queue that was made anew would repeat its old tasks."""
         if if_empty and self._size(queue):
             return
@@ -175,6 +179,10 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         self, queue: str, no_ack: bool, callback: Callable[[Any], object], consumer_tag: str, **_options: Any
     ) -> None:
         """Starts a consumer."""
+        is_declared = queue in self._namespace.priorities or self._mailbox(queue) is not None
+        if not is_declared and _RESULTS_QUEUE.fullmatch(queue):
+            # Inside a task, `rpc://` does not declare its queue, which must not become a topic.
+            self.queue_declare(queue, auto_delete=True, arguments={"x-expires": _RESULTS_EXPIRE_MS})
         mailbox = self._mailbox(queue)
         if mailbox is None:
             self._source(queue)
@@ -232,6 +240,11 @@ class Channel(virtual.Channel):  # type: ignore[misc]
                 return True
         return False
 
+    def has_messages(self) -> bool:
+        """Returns whether messages have arrived that Celery has not got yet."""
+        mailboxes = [each.mailbox for each in list(self._turns.values()) if each.mailbox is not None]
+        return any(map(len, self._sources.values())) or any(map(len, mailboxes))
+
     def ask(self) -> float:
         """Asks each work queue for as many jobs as Celery has room for; returns when to call again at the latest."""
         sources = [self._sources[each.queue] for each in list(self._turns.values()) if each.mailbox is None]
@@ -284,14 +297,16 @@ class Channel(virtual.Channel):  # type: ignore[misc]
 
     def basic_ack(self, delivery_tag: str, multiple: bool = False) -> None:
         """Acknowledges a message, and with `multiple` all before it."""
+        was_full = not self._room()
         tags = list(self._held) if multiple and delivery_tag in self._held else [delivery_tag]
         for tag in tags[: tags.index(delivery_tag) + 1]:
             if isinstance(job := self._held.pop(tag, None), Job):
                 job.ack()
-        self._wake()
+        if was_full:  # otherwise jobs are being asked for already
+            self._wake()
 
     def basic_reject(self, delivery_tag: str, requeue: bool = False) -> None:
-        """Rejects a message. A requeue uses an attempt, so the task is marked as redelivered, and cannot loop for ever."""
+        """Rejects a message. A requeue uses an attempt: the task is marked as redelivered, and cannot loop."""
         taken = self._held.pop(delivery_tag, None)
         reason = "Celery has rejected it; the worker's log says why"
         if isinstance(taken, Job) and requeue:
@@ -302,7 +317,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]
             taken.mailbox.put(taken.value, first=True)
         self._wake()
 
-    def basic_recover(self, requeue: bool = False) -> None:
+    def basic_recover(self, requeue: bool = False) -> None:  # noqa: ARG002
         """Gives all unsettled messages back to their queues."""
         while self._held:
             _, taken = self._held.popitem()

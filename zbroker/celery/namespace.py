@@ -23,9 +23,9 @@ from zbroker.celery.options import Options
 from zbroker.celery.shared_topics import Reader, make_shared_topic
 from zbroker.client.admin.admin import Admin
 from zbroker.client.producer.producer import Producer
-from zbroker.client.task_clients import TaskClients, make_queue, may_pass
+from zbroker.client.task_clients import TaskClients, make_queue
 from zbroker.client.worker.worker import QueueWorker
-from zbroker.errors import BufferFull, TopicChanged, UnknownQueue, UnknownTopic, ZBrokerError
+from zbroker.errors import TopicChanged, UnknownQueue, UnknownTopic, ZBrokerError
 
 PRIORITY_MAX = 9
 _NEW_QUEUE = {"attempts": 20}
@@ -97,7 +97,8 @@ class Process:
         self._hasty_producer = Producer(
             options.servers, delivery_timeout=options.delivery_timeout, block_on_full=False, key=options.key
         )
-        self._is_dropping = False
+        self._failing: set[str] = set()
+        """Shared topics whose last record was dropped, which has been logged."""
         self._made: set[str] = set()
         """Topics that are thought to exist."""
         self._readers: dict[str, Reader] = {}
@@ -150,26 +151,24 @@ class Process:
                 self._clients.producer.send(topic, value, **fields).result()
 
     def send_hastily(self, topic: str, value: bytes, key: bytes) -> None:
-        """Sends a record to a shared topic without waiting. The producer logs what it cannot deliver."""
-        if topic not in self._made:
-            self._made.add(topic)  # also if this fails, so that an outage stalls the caller only once
-            try:
-                self._remake_shared_topic(topic)
-            except ZBrokerError as error:
-                log.log(logging.WARNING if may_pass(error) else logging.ERROR, "cannot use %s: %s", topic, error)
+        """Sends a record to a shared topic without waiting. Raises nothing, since Celery would pile up the events."""
         try:
+            if topic not in self._made:
+                self._made.add(topic)  # also if this fails, so that an outage stalls the caller only once
+                self._remake_shared_topic(topic)
             self._hasty_producer.send(topic, value, key=key, on_delivery=partial(self._on_delivery, topic))
-        except BufferFull:
-            if not self._is_dropping:
-                log.warning("events and answers to commands are dropped, since the cluster does not take them in time")
-            self._is_dropping = True
+        except ZBrokerError as error:
+            self._on_delivery(topic, None, error)
 
     def _on_delivery(self, topic: str, _metadata: object, error: ZBrokerError | None) -> None:
+        if error is None:
+            self._failing.discard(topic)
+            return
         if isinstance(error, UnknownTopic):
             self._made.discard(topic)
-        if error is not None and not self._is_dropping:
-            log.warning("events and answers to commands are dropped, since %s does not take them: %s", topic, error)
-        self._is_dropping = error is not None
+        if topic not in self._failing:
+            self._failing.add(topic)
+            log.warning("messages for %s are dropped: %s", topic, error)
 
     def flush(self) -> None:
         """Waits briefly for the records of `send_hastily`."""

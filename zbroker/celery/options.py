@@ -68,6 +68,8 @@ def _read_urls(connection: Any) -> tuple[str | None, str]:
                 "each of the broker's URLs begins with zbroker://, as in zbroker://a;zbroker://b"
             )
         places = [(url.hostname, url.port, unquote(url.path)) for url in urls]
+    if any("," in (host or "") for host, _, _ in places):
+        raise ImproperlyConfigured("give each node a URL of its own, as in zbroker://a;zbroker://b")
     namespaces = sorted({path.strip("/") for _, _, path in places} - {""})
     if len(namespaces) > 1:
         raise ImproperlyConfigured(f"the broker's URLs name the namespaces {' and '.join(namespaces)}; choose one")

@@ -6,7 +6,6 @@ message's exchange and routing key, so that a reader need not decode the message
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import threading
 from collections.abc import Callable
@@ -14,7 +13,6 @@ from collections.abc import Callable
 from zbroker.celery.options import Options
 from zbroker.client.admin.admin import Admin
 from zbroker.client.consumer.consumer import Consumer
-from zbroker.client.task_clients import may_pass
 from zbroker.errors import ClientClosed, DataDamaged, InvalidRecord, TopicChanged, UnknownTopic, ZBrokerError
 
 CONTROL, REPLIES, EVENTS = "control", "replies", "events"
@@ -72,12 +70,12 @@ class Reader:
         self._consumer.wakeup()
 
     def _run(self) -> None:
-        with self._consumer, contextlib.suppress(ClientClosed):  # the program ends
+        with self._consumer:
             while not self._stopped.is_set():
                 try:
                     self._read()
-                except ClientClosed:
-                    raise
+                except ClientClosed:  # the program ends
+                    return
                 except ZBrokerError as error:
                     self._recover(error)
 
@@ -95,13 +93,14 @@ class Reader:
             log.error("skipping messages of %s: %s", self._topic, error)
             self._consumer.skip_damaged()
             return
+        problem = f"cannot read {self._topic} ({error}); trying on"
         if isinstance(error, UnknownTopic):
             try:
                 self._make_topic()
+                problem = f"{self._topic} was deleted with its messages, and is made again"
             except ZBrokerError as refusal:
-                error = refusal
-        if error.code != self._logged:
-            self._logged = error.code
-            level = logging.WARNING if may_pass(error) or isinstance(error, UnknownTopic) else logging.ERROR
-            log.log(level, "cannot read %s (%s); trying on", self._topic, error)
+                problem = f"{self._topic} was deleted, and cannot be made again ({refusal}); trying on"
+        if problem != self._logged:
+            self._logged = problem
+            log.warning("%s", problem)
         self._stopped.wait(_PAUSE_SECONDS)

@@ -80,7 +80,7 @@ class Transport(virtual.Transport):  # type: ignore[misc]
         if self._waker is not None:
             self._waker.wake()
 
-    def drain_events(self, connection: Any, timeout: float | None = None) -> None:
+    def drain_events(self, _connection: Any, timeout: float | None = None) -> None:
         """Gives one message to its consumer, or raises `TimeoutError` after `timeout` seconds."""
         waker = self._get_waker()
         deadline = inf if timeout is None else monotonic() + timeout
@@ -91,7 +91,7 @@ class Transport(virtual.Transport):  # type: ignore[misc]
                 raise TimeoutError("timed out")
             waker.wait(min(deadline - now, ask_at - now, WAIT_MAX))
 
-    def register_with_event_loop(self, connection: Any, hub: Any) -> None:
+    def register_with_event_loop(self, _connection: Any, hub: Any) -> None:
         """Has a worker's loop deliver the messages."""
         self._hub = hub
         hub.add_reader(self._get_waker().reader, self._on_readable)
@@ -118,7 +118,7 @@ class Transport(virtual.Transport):  # type: ignore[misc]
 
     def _on_readable(self) -> None:
         self._get_waker().clear()
-        if self._deliver_one():
+        if self._deliver_one() and any(channel.has_messages() for channel in self.channels):
             self.wake()  # one at a time, so that the loop gets to the acknowledgements between them
 
     def _on_tick(self) -> None:
