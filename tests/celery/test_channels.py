@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 import uuid
+from datetime import UTC, datetime
 
 import celery.exceptions
 import pytest
@@ -108,7 +109,7 @@ def test_a_foreign_record_is_dead_and_stops_nothing(servers, admin, namespace, c
 def test_a_purge_drops_waiting_and_delayed_tasks_without_a_finding(servers, admin, tmp_path):
     with Shop(servers, tmp_path) as shop:
         shop.press.delay("now")
-        shop.press.apply_async(("later",), countdown=3600)
+        shop.press.apply_async(("later",), eta=datetime(9999, 1, 1, tzinfo=UTC))
         assert shop.app.control.purge() == 2
         queue = admin.describe_queue(shop.queue)
         assert (queue.waiting, queue.delayed, queue.lost) == (0, 0, 0)
@@ -126,7 +127,7 @@ def test_a_temporary_queue_gets_what_matches_and_then_its_reader_ends(namespace,
     exchange = Exchange("news", "topic")
     queue = Queue("mine", exchange, "task.*", exclusive=True)
     connection.Producer().publish("early", exchange=exchange, routing_key="task.sent", declare=[exchange])
-    connection.transport.namespace.process.flush()
+    connection.transport._namespace.process.flush()
     queue(connection.default_channel).declare()
     for routing_key in ("worker.online", "task.sent"):
         connection.Producer().publish(routing_key, exchange=exchange, routing_key=routing_key)

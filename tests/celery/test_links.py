@@ -93,14 +93,14 @@ def test_events_in_an_outage_neither_wait_nor_pile_up(servers, link, tmp_path, c
     with Shop(servers, tmp_path, {"delivery_timeout": PATIENCE}) as shop, shop.app.connection() as connection:
         dispatcher = shop.app.events.Dispatcher(connection)
         dispatcher.send("worker-online")
-        connection.transport.namespace.process.flush()
+        connection.transport._namespace.process.flush()
         link.flowing.clear()
         for _ in range(BUFFER_BYTES // 2**20 + 2):
             dispatcher.send("task-received", args="x" * 2**20)
         assert caplog.text.count("-events are dropped") == 1
         assert not dispatcher._outbound_buffer
         link.flowing.set()
-        connection.transport.namespace.process._hasty_producer.close(0)
+        connection.transport._namespace.process._hasty_producer.close(0)
 
 
 @pytest.mark.timed

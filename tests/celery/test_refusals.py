@@ -29,7 +29,7 @@ URL = "zbroker://node1"
 def test_a_url_names_servers_and_namespace_also_after_a_failover(url, servers, namespace):
     connection = Connection(url)
     for _ in range(2):
-        options = connection.clone().transport.namespace.options
+        options = connection.clone().transport._namespace.options
         assert (options.servers, options.namespace) == (servers, namespace)
         connection.maybe_switch_next()
 

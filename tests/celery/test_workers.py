@@ -9,6 +9,7 @@ import time
 import psutil
 import pytest
 from celery.exceptions import TimeLimitExceeded
+from celery.utils import worker_direct
 from support.celery_shop import Shop, kill
 from support.patience import PATIENCE
 
@@ -136,3 +137,17 @@ def test_a_frozen_workers_task_goes_to_another_and_the_first_says_so(admin, shop
     (shop.folder / "finish").touch()
     shop.wait_until_done(admin)
     assert len(shop.runs("poster")) == 2
+
+
+def test_a_worker_that_starts_before_the_node_gets_its_direct_tasks(node, tmp_path):
+    with Shop(node.servers, tmp_path, worker_direct=True, broker_connection_timeout=0.5) as shop:
+        node.kill()
+        try:
+            shop.spawn_worker("first", "--pool=solo", ALONE)
+            wait_for(lambda: "Cannot connect" in shop.said("first"), PATIENCE)
+        finally:
+            node.start(PATIENCE)
+        wait_for(lambda: "ready." in shop.said("first"), PATIENCE)
+        shop.app.conf.broker_connection_timeout = PATIENCE
+        shop.press.apply_async(("direct",), queue=worker_direct("first@shop"))
+        shop.wait_for_runs("direct")

@@ -59,8 +59,8 @@ class Channel(virtual.Channel):  # type: ignore[misc]
 
     def __init__(self, connection: Any, **options: Any) -> None:
         super().__init__(connection, **options)
-        self._namespace: Namespace = connection.namespace
-        self._wake: Callable[[], None] = connection.wake
+        self._namespace: Namespace = connection._namespace
+        self._wake: Callable[[], None] = connection._wake
         self._pid = os.getpid()
         self._turns: dict[str, _Consumer] = {}
         """The consumers by their tags, with the one that was served last at the end."""

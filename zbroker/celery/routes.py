@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import time
-from datetime import datetime
+from datetime import UTC, datetime
 from functools import partial
 from typing import Any
 
@@ -16,6 +16,9 @@ from zbroker.celery.namespace import Namespace
 from zbroker.celery.shared_topics import CONTROL, KINDS, record_key
 from zbroker.client.worker.job import job_headers
 from zbroker.errors import ZBrokerError
+
+_LAST_DUE = datetime(2300, 1, 1, tzinfo=UTC)
+"""Instead of an `eta` that means "never", such as the year 9999, which would be taken for microseconds."""
 
 log = logging.getLogger("zbroker.celery")
 
@@ -89,7 +92,7 @@ def _delay_headers(eta: object) -> list[tuple[str, bytes]]:
         return []
     if due is None or due.tzinfo is None or due.timestamp() <= time.time():
         return []
-    return job_headers(not_before=due)
+    return job_headers(not_before=min(due, _LAST_DUE))
 
 
 def _send_shared(namespace: Namespace, kind: str, value: bytes, exchange: str, routing_key: str) -> None:

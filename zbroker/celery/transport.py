@@ -39,10 +39,10 @@ class Transport(virtual.Transport):  # type: ignore[misc]
 
     def __init__(self, client: Any, **options: Any) -> None:
         super().__init__(client, **options)
-        self.namespace = namespace_of(read_options(client))
-        self.state = self.namespace.state
+        self._namespace = namespace_of(read_options(client))
+        self.state = self._namespace.state
         # A task's first step is to connect, and Kombu tries that for so long.
-        client.connect_timeout = min(client.connect_timeout or inf, self.namespace.options.delivery_timeout)
+        client.connect_timeout = min(client.connect_timeout or inf, self._namespace.options.delivery_timeout)
         self._waker: Waker | None = None
         """Made when it is needed, since most connections only send."""
         self._hub: Any = None
@@ -59,7 +59,7 @@ class Transport(virtual.Transport):  # type: ignore[misc]
 
     def establish_connection(self) -> Any:
         """Checks that a node answers, and returns the transport."""
-        options = self.namespace.options
+        options = self._namespace.options
         with (
             connection_errors(Unreachable),
             Admin(options.servers, self.client.connect_timeout, key=options.key) as admin,
@@ -75,7 +75,7 @@ class Transport(virtual.Transport):  # type: ignore[misc]
             hub.remove(self._get_waker().reader)
         super().close_connection(connection)
 
-    def wake(self) -> None:
+    def _wake(self) -> None:
         """Has the loop look at the channels. Any thread may call it."""
         if self._waker is not None:
             self._waker.wake()
@@ -96,7 +96,7 @@ class Transport(virtual.Transport):  # type: ignore[misc]
         self._hub = hub
         hub.add_reader(self._get_waker().reader, self._on_readable)
         hub.on_tick.add(self._on_tick)
-        self.wake()
+        self._wake()
 
     def _get_waker(self) -> Waker:
         self._waker = self._waker or Waker()
@@ -105,9 +105,8 @@ class Transport(virtual.Transport):  # type: ignore[misc]
     def _deliver_one(self) -> bool:
         for channel in list(self.channels):
             if channel.deliver():
-                if (
-                    channel in self.channels
-                ):  # the channels take turns, so that many tasks do not keep a command waiting
+                # The channels take turns, so that many tasks do not keep a command waiting.
+                if channel in self.channels:
                     self.channels.remove(channel)
                     self.channels.append(channel)
                 return True
@@ -119,14 +118,14 @@ class Transport(virtual.Transport):  # type: ignore[misc]
     def _on_readable(self) -> None:
         self._get_waker().clear()
         if self._deliver_one() and any(channel.has_messages() for channel in self.channels):
-            self.wake()  # one at a time, so that the loop gets to the acknowledgements between them
+            self._wake()  # one at a time, so that the loop gets to the acknowledgements between them
 
     def _on_tick(self) -> None:
         ask_at, now = self._ask(), monotonic()
         if ask_at < inf and self._timer_at <= now:
             self._timer_at = ask_at
-            self._hub.call_later(max(0.0, ask_at - now), self.wake)
-            self.wake()  # the loop has already chosen how long to wait
+            self._hub.call_later(max(0.0, ask_at - now), self._wake)
+            self._wake()  # the loop has already chosen how long to wait
 
 
 def _on_worker_init(sender: Any, **_details: Any) -> None:
