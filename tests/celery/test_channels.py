@@ -8,7 +8,8 @@ from datetime import UTC, datetime
 
 import celery.exceptions
 import pytest
-from kombu import Connection, Exchange, Queue
+from celery import Celery
+from kombu import Connection, Exchange, Queue, binding
 from support.celery_shop import Shop
 from support.patience import PATIENCE
 
@@ -118,6 +119,29 @@ def test_a_purge_drops_waiting_and_delayed_tasks_without_a_finding(servers, admi
 def test_a_task_without_a_route_raises(servers, tmp_path):
     with Shop(servers, tmp_path) as shop, pytest.raises(NoRoute, match="pass `queue=`"):
         shop.app.send_task("press", exchange="nowhere", routing_key="lost")
+
+
+@pytest.mark.parametrize("kind", ["topic", "fanout"])
+@pytest.mark.parametrize("route", [{"queue": "a"}, {"exchange": "feeds"}], ids=["by its queue", "as a retry"])
+def test_a_task_reaches_each_of_the_apps_queues_that_is_bound(servers, admin, namespace, kind, route):
+    exchange = Exchange("feeds", kind)
+    queues = [Queue("a", exchange, "feed.#"), Queue("b", bindings=[binding(exchange, "#")]), Queue("c")]
+    with (
+        Celery(broker=f"zbroker://{servers}/{namespace}", task_queues=queues, set_as_current=False) as app,
+        Celery(broker="memory://", task_queues=[Queue("foreign", exchange, "#")], set_as_current=False) as other,
+    ):
+        assert other.amqp.queues
+        app.send_task("import", routing_key="feed.import", **route)
+    names = [topic.name for topic in admin.topics() if topic.name.startswith(namespace)]
+    filled = [name.removeprefix(namespace) for name in names if any(admin.offsets(name).values())]
+    assert filled == [".a", ".b"]
+
+
+def test_a_task_for_a_temporary_queue_is_refused_since_every_worker_would_run_it(servers, namespace):
+    queues = [Queue("work", auto_delete=True)]
+    app = Celery(broker=f"zbroker://{servers}/{namespace}", task_queues=queues, set_as_current=False)
+    with app, pytest.raises(NoRoute, match="auto_delete"):
+        app.send_task("press", queue="work")
 
 
 def test_a_temporary_queue_gets_what_matches_and_then_its_reader_ends(namespace, connection):

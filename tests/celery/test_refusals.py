@@ -77,6 +77,12 @@ def test_green_pools_are_refused_only_with_zbroker(pool):
         signals.worker_init.send(sender=Worker(app, pool))
 
 
+def test_the_first_task_protocol_is_refused():
+    assert zbroker.celery.Transport
+    with Celery(broker=URL, set_as_current=False, task_protocol=1) as app, pytest.raises(SystemExit, match="protocol"):
+        signals.worker_init.send(sender=Worker(app, "solo"))
+
+
 class Worker:
     def __init__(self, app, pool):
         self.app, self.pool_cls = app, pool

@@ -139,6 +139,13 @@ def test_a_frozen_workers_task_goes_to_another_and_the_first_says_so(admin, shop
     assert len(shop.runs("poster")) == 2
 
 
+def test_beat_sends_its_tasks(node, tmp_path):
+    schedule = {"often": {"task": "press", "schedule": 0.2, "args": ["tick"]}}
+    with Shop(node.servers, tmp_path, beat_schedule=schedule) as shop:
+        shop.worker("first", "--concurrency=1", "--beat", ALONE)
+        wait_for(lambda: len(shop.runs("tick")) >= 2, PATIENCE)
+
+
 def test_a_worker_that_starts_before_the_node_gets_its_direct_tasks(node, tmp_path):
     with Shop(node.servers, tmp_path, worker_direct=True, broker_connection_timeout=0.5) as shop:
         node.kill()

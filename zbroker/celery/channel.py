@@ -9,6 +9,7 @@ import contextlib
 import logging
 import os
 import re
+import threading
 from collections.abc import Callable
 from functools import partial
 from math import inf
@@ -22,7 +23,7 @@ from kombu.utils.uuid import uuid
 from zbroker.base.lease_limit import LEASES_MAX
 from zbroker.celery.failures import connection_errors
 from zbroker.celery.mailboxes import Binding, Mailbox
-from zbroker.celery.namespace import PRIORITY_MAX, Namespace
+from zbroker.celery.namespace import Namespace
 from zbroker.celery.refusals import check_durable_queue, check_exchange
 from zbroker.celery.routes import publish
 from zbroker.celery.shared_topics import KINDS, REPLIES
@@ -93,8 +94,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]
                 namespace.process.bind(mailbox, self._binding("", queue))  # `rpc://` addresses it by its name
         else:
             check_durable_queue(queue, arguments)
-            priority_max = min(PRIORITY_MAX, int(arguments.get("x-max-priority") or 0))
-            namespace.priorities[queue] = max(priority_max, namespace.priorities.get(queue, 0))
+            namespace.add_queue(queue, arguments.get("x-max-priority"))
             namespace.process.make_queue(namespace.topics(queue))
         return virtual.base.queue_declare_ok_t(queue, 0, 0)
 
@@ -302,7 +302,8 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         for tag in tags[: tags.index(delivery_tag) + 1]:
             if isinstance(job := self._held.pop(tag, None), Job):
                 job.ack()
-        if was_full:  # otherwise jobs are being asked for already
+        # Otherwise jobs are being asked for already. Beside another thread, the loop may have filled up meanwhile.
+        if was_full or threading.current_thread() is not threading.main_thread():
             self._wake()
 
     def basic_reject(self, delivery_tag: str, requeue: bool = False) -> None:

@@ -46,6 +46,8 @@ class Namespace:
         """The exchanges, and the bindings of durable queues."""
         self.priorities: dict[str, int] = {}
         """The durable queues that were declared, each with its highest priority."""
+        self.has_broadcasts: dict[str, bool] = {}
+        """The exchanges to which the apps' queues were bound, and whether one of these is a `Broadcast` queue."""
         self._processes = {os.getpid(): Process(options)}  # refuses wrong options now
 
     @property
@@ -53,6 +55,10 @@ class Namespace:
         """The clients and mailboxes of the calling process."""
         pid = os.getpid()
         return self._processes.get(pid) or self._processes.setdefault(pid, Process(self.options))
+
+    def add_queue(self, queue: str, priority_max: int | None) -> None:
+        """Notes a durable queue. Its highest priority never falls."""
+        self.priorities[queue] = max(min(PRIORITY_MAX, int(priority_max or 0)), self.priorities.get(queue, 0))
 
     def queue_name(self, queue: str) -> str:
         """Returns the name of the work queue for one of Celery's queues."""

@@ -55,10 +55,12 @@ def check_libraries() -> None:
 
 
 def check_worker(worker: Any) -> None:
-    """Ends a worker whose pool does not work with the transport. Celery would only log an `Exception` of a signal."""
+    """Ends a worker with a pool or protocol that is not served. Celery would only log an `Exception` of a signal."""
     pool = worker.pool_cls
     if getattr(pool, "is_green", False) or pool in ("gevent", "eventlet"):
         raise SystemExit("zbroker does not serve the gevent and eventlet pools; start the worker with `-P threads`")
+    if worker.app.conf.task_protocol == 1:  # its messages do not show that they are tasks, or when they are due
+        raise SystemExit("zbroker does not serve task_protocol = 1; remove that setting from workers and senders")
 
 
 def check_exchange(name: str, kind: str) -> None:

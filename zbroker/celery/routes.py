@@ -8,9 +8,9 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import Any
 
-from celery._state import _get_active_apps
 from kombu.utils.json import dumps
 
+from zbroker.celery.app_queues import bind_app_queues
 from zbroker.celery.failures import NoRoute, Unavailable
 from zbroker.celery.namespace import Namespace
 from zbroker.celery.shared_topics import CONTROL, KINDS, record_key
@@ -31,20 +31,19 @@ def publish(channel: Any, namespace: Namespace, message: dict[str, Any], exchang
         Unavailable: the cluster has not acknowledged the message in time.
     """
     is_task = "task" in message["headers"]
-    kind = _exchange_type(namespace, exchange)
+    is_broadcast = is_task and bool(exchange) and bind_app_queues(channel, namespace, exchange)
     queues = _work_queues(channel, namespace, exchange, routing_key, is_task)
+    if is_task and not (queues or is_broadcast):
+        raise NoRoute(
+            f"no durable queue that this process knows is bound to {routing_key!r} at exchange {exchange!r}; pass "
+            "`queue=` too, or add the queue to task_queues. Only a `Broadcast` queue may be exclusive or auto_delete"
+        )
     value = dumps(message).encode()
     try:
         for queue in queues:
             _send_job(namespace, queue, value, channel._get_message_priority(message), message["headers"].get("eta"))
-        if queues and (not exchange or (is_task and kind != "fanout")):
-            return
-        if is_task and exchange and kind != "fanout":
-            raise NoRoute(
-                f"no durable queue that this process has declared is bound to {routing_key!r} at exchange "
-                f"{exchange!r}; pass `queue=` too, or give the task's route a `queue`"
-            )
-        _send_shared(namespace, KINDS[kind], value, exchange, routing_key)
+        if is_broadcast or not (is_task or (queues and not exchange)):
+            _send_shared(namespace, KINDS[channel.typeof(exchange).type], value, exchange, routing_key)
     except Unavailable as error:
         if is_task and isinstance(error.__cause__, ZBrokerError) and error.__cause__.outcome_unknown:
             # Celery itself sends the next task of a chain again, and so may the caller.
@@ -53,20 +52,6 @@ def publish(channel: Any, namespace: Namespace, message: dict[str, Any], exchang
                 "task %s[%s] may be stored although sending it failed; sent again, it may run twice", name, task_id
             )
         raise
-
-
-def _exchange_type(namespace: Namespace, exchange: str) -> str:
-    if not exchange:
-        return "direct"
-    if declared := namespace.state.exchanges.get(exchange):
-        return str(declared["type"])
-    # Celery does not declare a `Broadcast` queue when it sends to it.
-    for app in list(_get_active_apps()):
-        queues = app.amqp.queues.values() if app.configured else ()
-        for queue in queues:
-            if queue.exchange is not None and queue.exchange.name == exchange:
-                return str(queue.exchange.type)
-    return "direct"
 
 
 def _work_queues(channel: Any, namespace: Namespace, exchange: str, routing_key: str, is_task: bool) -> list[str]:
