@@ -11,10 +11,13 @@ from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any
 
+from zbroker.base.text import command_line
+from zbroker.client.admin import operations
 from zbroker.client.admin.admin import Admin
+from zbroker.client.admin.partition_history import run_operation
 from zbroker.client.producer.producer import Producer
 from zbroker.client.worker.shared_connection import SharedConnection
-from zbroker.errors import DeliveryTimeout, ServersUnreachable, UnknownQueue, UnknownTopic, ZBrokerError
+from zbroker.errors import DeliveryTimeout, Forbidden, ServersUnreachable, UnknownQueue, UnknownTopic, ZBrokerError
 from zbroker.shared.security.keys import KeyOption
 
 
@@ -58,12 +61,32 @@ def make_queue(
     """
     try:
         for topic in topics:
-            admin.describe_topic(topic)
+            check_topic(admin, topic)
     except UnknownTopic:
-        admin.create_topics(topics, exist_ok=True)
-        if defaults and _lacks_queue(admin, name):
-            settings = {**defaults, **settings}
-        admin.declare_queue(name, *topics, **settings)
+        with advising_to_prepare(name, topics):
+            admin.create_topics(topics, exist_ok=True)
+            if defaults and _lacks_queue(admin, name):
+                settings = {**defaults, **settings}
+            admin.declare_queue(name, *topics, **settings)
+
+
+def check_topic(admin: Admin, topic: str) -> None:
+    """Raises `UnknownTopic` unless a topic exists. Unlike `describe_topic`, it asks nothing that a writer may not."""
+    run_operation(admin, partial(operations.find_topic, topic, "write"))
+
+
+@contextlib.contextmanager
+def advising_to_prepare(name: str, topics: Sequence[str]) -> Iterator[None]:
+    """Adds to a `Forbidden` how an administrator makes a queue, so that no program needs the right to manage."""
+    try:
+        yield
+    except Forbidden as error:
+        commands = [
+            *(command_line("topic create", one) for one in topics),
+            command_line("queue declare", name, *topics),
+        ]
+        steps = " and ".join(f"`{command}`" for command in commands)
+        raise Forbidden(f"the queue {name!r} is not set up; run {steps}. Otherwise: {error}", **error.details) from None
 
 
 def _lacks_queue(admin: Admin, name: str) -> bool:
