@@ -1,0 +1,35 @@
+"""A plugin for the pytest that runs Celery's tests: it selects one shard's tests, and notes their outcomes.
+
+Each outcome is written at once, so that a process which hangs later loses none.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Generator
+from pathlib import Path
+
+import pytest
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--shard", type=Path, required=True, help="the JSON file with the ids of the tests to run")
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    wanted = set(json.loads(config.getoption("shard").read_text()))
+    items[:] = [item for item in items if item.nodeid in wanted]
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    report = yield
+    if report.when == "call" or not report.passed:
+        with item.config.getoption("shard").with_suffix(".jsonl").open("a") as outcomes:
+            print(json.dumps([item.nodeid, report.outcome, round(report.duration, 1)]), file=outcomes)
+        if report.failed:
+            with item.config.getoption("shard").with_suffix(".failures").open("a") as failures:
+                print(f"==== {item.nodeid}", report.longreprtext, report.caplog[-5000:], sep="\n", file=failures)
+            if "from pytest-timeout" in report.longreprtext:
+                item.session.shouldstop = "an interrupted test can leave the shared worker unusable for the others"
+    return report
