@@ -8,6 +8,7 @@ medians, spread, and how many times better zbroker's best client is. Whoever los
 The usual jobs with default settings: `python -m bench usual --help`.
 Stream processing has other peers and options: `python -m bench streams --help`.
 Work queues beside nats-py and Dramatiq: `python -m bench queues --help`.
+Celery on zbroker and on Redis: `python -m bench queues celery --help`.
 The MQTT server beside Mosquitto and NATS: `python -m bench mqtt --help`.
 Clusters behind slow links, beside Kafka and NATS: `python -m bench lan --help`.
 Kafka's clients at zbroker and at Kafka: `python -m bench gateway`, or `--peers kafka,gateway` for any scenario.

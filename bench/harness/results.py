@@ -137,7 +137,7 @@ class Results:
 
 def better(metric: str) -> int:
     """1 where more is better, which is true of rates and shares; -1 for all that is spent: time, memory, cores."""
-    return 1 if metric.endswith(("/s", "%")) else -1
+    return 1 if metric.endswith(("/s", "%", "for each CPU second")) else -1
 
 
 def best(rows: Sequence[Row]) -> Row:

@@ -1,7 +1,7 @@
 """Installs the systems that zbroker is measured beside, each from its own packages by the ordinary clients.
 
-    bench/peers/install [kafka] [nats] [rabbitmq] [redis] [mosquitto] [dramatiq] [quix] [bytewax] [faust]
-                        [kafka-streams]
+    bench/peers/install [kafka] [nats] [rabbitmq] [redis] [mosquitto] [dramatiq] [celery] [quix] [bytewax]
+                        [faust] [kafka-streams]
 
 Everything goes into `bench/peers/.installed` (or `$ZBROKER_BENCH_PEERS`), but for Debian's packages of RabbitMQ,
 Redis and Mosquitto, which take root. What cannot be installed is said in a sentence and is skipped later; how long it
@@ -31,6 +31,7 @@ CLIENTS = {
     "rabbitmq": "rstream==1.1.1 msgspec",
     "redis": "redis[hiredis]==8.1.0 msgspec",
     "dramatiq": "dramatiq[redis]==2.2.1 hiredis",
+    "celery": "celery[redis]==5.7.0 hiredis",
     "quix": "quixstreams==3.28.1",
     "bytewax": "bytewax[kafka]==0.21.1 orjson",
     "faust": "faust-streaming[orjson,uvloop]==0.15.3 aiokafka<0.15",  # Faust cannot import a newer one
@@ -155,7 +156,7 @@ INSTALLERS: dict[str, Callable[[], None]] = {
     "rabbitmq": rabbitmq,
     "redis": redis,
     "mosquitto": partial(debian, "mosquitto"),
-    **{name: partial(client, name) for name in ("dramatiq", "quix", "bytewax", "faust")},
+    **{name: partial(client, name) for name in ("dramatiq", "celery", "quix", "bytewax", "faust")},
     "kafka-streams": kafka_streams,
 }
 

@@ -2,6 +2,7 @@
 
 Each run measures every worker once, in turn. The table gives medians; CPU µs are those of server and worker together
 for each job. The exit status is 1 if a job was lost or repeated, or if zbroker misses a target.
+For Celery on zbroker and on Redis, see `python -m bench queues celery --help`.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from bench.peers.base import Client, Deployment, RunningServers, wait_until_quie
 from bench.peers.facts import debian_version, missing, package
 from bench.peers.installer import python_of
 from bench.queues import bounds
+from bench.queues.celery import command as celery
 from bench.report import table
 from zbroker import ZBrokerError
 
@@ -83,6 +85,8 @@ AT_MOST = {
 
 def main(argv: Sequence[str]) -> int:
     """Measures what it is told to; 1 if anything failed or missed its target."""
+    if argv and argv[0] == "celery":
+        return celery.main(argv[1:])
     args, found = arguments(argv), results.Results()
     keys.choose(False)
     versions = {"zbroker": peers.known()["zbroker"].version()}

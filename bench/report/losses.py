@@ -10,6 +10,7 @@ from bench.lan import cases as lan_cases
 from bench.lan import page as lan_page
 from bench.mqtt import page as mqtt_page
 from bench.mqtt.servers import SYSTEMS as MQTT_SYSTEMS
+from bench.queues.celery import goals as celery_goals
 from bench.queues.command import CPU
 from bench.report import further
 from bench.report.figures import ranked
@@ -52,6 +53,10 @@ def rows(folder: Path) -> Iterator[tuple[str, str]]:
             if own.metric in metrics:
                 client = f", `{own.client}`" if name == "gateway" else ""
                 yield f"{TITLES.get(name, name.capitalize())}{client}, {own.case}, {own.metric}", leaders
+    if (folder / "celery.json").exists():
+        for own, leaders in losses_in(Results.read(folder / "celery.json"), celery_goals.SYSTEMS):
+            if own.metric in (celery_goals.EFFICIENCY, celery_goals.RATE, celery_goals.LATENCY):
+                yield f"Celery, {own.case}: {own.metric}", leaders
     titles = {name: system.title.replace(", durable", " durable") for name, system in MQTT_SYSTEMS.items()}
     for own, leaders in losses_in(Results.read(folder / "mqtt.json"), titles):
         if title := mqtt_page.TITLES.get((own.case, own.metric)):

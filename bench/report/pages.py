@@ -16,6 +16,7 @@ from bench.harness.worker import ROOT
 from bench.lan import page as lan_page
 from bench.mqtt import page as mqtt_page
 from bench.queues import page as queue_page
+from bench.queues.celery import page as celery_page
 from bench.report import chart, figures, further, losses
 from bench.report.figures import TITLES, Figure, mine, peers
 from bench.scenarios import fleet
@@ -183,6 +184,7 @@ def _with_goals(page: ModuleType, goal_title: str, path: Path) -> str:
 
 
 mqtt = partial(_with_goals, mqtt_page, "zbroker's goal")
+celery = partial(_with_goals, celery_page, "zbroker's goal")
 views = partial(_with_goals, views_page, "a view's goal")
 sql = partial(_with_goals, sql_page, "the port's goal")
 
@@ -212,6 +214,7 @@ WRITERS: dict[str, Callable[[Results], str]] = {
     **{writer.__name__: writer for writer in (slower, conditions, medians, clients, lan, growth, sizing)},
     "losses": lambda _: table(LOSS_HEADER, losses.rows(RESULTS)),
     "queues": lambda _: queues(RESULTS / "queues.json"),
+    "celery": lambda _: celery(RESULTS / "celery.json"),
     "mqtt": lambda _: mqtt(RESULTS / "mqtt.json"),
     "views": lambda _: views(RESULTS / "views.json"),
     "sql": lambda _: sql(RESULTS / "sql.json"),

@@ -1,0 +1,1 @@
+"""Celery on zbroker beside Celery on Redis: `python -m bench queues celery`."""
