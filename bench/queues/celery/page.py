@@ -26,7 +26,7 @@ def conditions(results: Results) -> str:
     head, machine, versions = results.head, results.head["machine"], results.head["versions"]
     return (
         f"`python -m bench queues celery` measured commit `{head['commit']}` on {head['date'].split()[0]}: "
-        f"{machine['cores']} cores ({machine['cpu']}) with a load average of {machine['load_before']:g} before the run, "
+        f"{machine['cores']} cores ({machine['cpu']}) with a load of {machine['load_before']:g} before the run, "
         f"Python {machine['python']}, {versions[OWN]}. The peer: Redis {versions[FLUSHED]}.\n"
     )
 
