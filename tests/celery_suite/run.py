@@ -113,7 +113,6 @@ def brokers(kind: str, logs: Path) -> Iterator[Callable[[str, int], str]]:
         return
     with tempfile.TemporaryDirectory() as folder, ClusterProcesses(Path(folder), 1, key="") as cluster:
         (node,) = cluster.nodes.values()
-        wait_for(lambda: "is ready" in node.said(), 120)
         yield lambda name, _: f"zbroker://{node.servers}/{name}"
         (logs / "node.log").write_text(said := node.said())
         if "Traceback" in said:
