@@ -35,7 +35,7 @@ PYTEST = (
     f"--ignore={FOLDER}test_backend.py",  # it tests Azure's storage, and cannot be imported without that library
 )  # fmt: skip
 TEST_TIMEOUT_S, ROUND_TIMEOUT_S = 300, 900
-ROUNDS = 3
+ROUNDS = 5
 """Celery's CI repeats most tests five times, in the same worker. Here a repetition gets a new worker and new queues."""
 GOOD = {"passed", "passed when repeated", "skipped", "failed as listed"}
 
