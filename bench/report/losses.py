@@ -55,7 +55,7 @@ def rows(folder: Path) -> Iterator[tuple[str, str]]:
                 yield f"{TITLES.get(name, name.capitalize())}{client}, {own.case}, {own.metric}", leaders
     if (folder / "celery.json").exists():
         for own, leaders in losses_in(Results.read(folder / "celery.json"), celery_goals.SYSTEMS):
-            if own.metric in (celery_goals.EFFICIENCY, celery_goals.RATE, celery_goals.LATENCY):
+            if own.metric in (celery_goals.EFFICIENCY, celery_goals.BACKLOG, celery_goals.RATE, celery_goals.LATENCY):
                 yield f"Celery, {own.case}: {own.metric}", leaders
     titles = {name: system.title.replace(", durable", " durable") for name, system in MQTT_SYSTEMS.items()}
     for own, leaders in losses_in(Results.read(folder / "mqtt.json"), titles):

@@ -46,11 +46,10 @@ def test_a_smaller_run_is_not_published(tmp_path, spoil, reason):
 @pytest.mark.processes
 @pytest.mark.keyless("the benchmark has no keys")
 def test_a_repeated_task_is_noticed():
-    pytest.importorskip("celery")
     with site.Site(goals.OWN, goals.DEFAULTS) as place:
         place.start()
         place.run_tasks(2)
-        place._sender.go("1 1")
+        place._sender.go("1 1 0")
         with pytest.raises(BenchError, match="1 were not done"):
             place.run_tasks(1)
 
@@ -59,7 +58,6 @@ def test_a_repeated_task_is_noticed():
 @pytest.mark.processes
 @pytest.mark.keyless("the benchmark has no keys")
 def test_the_quick_form_gives_zbrokers_figures(tmp_path, monkeypatch):
-    pytest.importorskip("celery")
     monkeypatch.setattr(command.keys, "choose", lambda _keys: None)
     status = queues.main(["celery", "--quick", "--peers", "none", "--json", str(tmp_path / "found.json")])
     found = Results.read(tmp_path / "found.json")

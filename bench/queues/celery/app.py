@@ -63,12 +63,20 @@ def work(args: LoadArgs) -> dict[str, Any]:
 
 
 def send(args: LoadArgs) -> dict[str, Any]:
-    """For each line `FIRST COUNT` of input, calls `delay` for so many tasks, one after the other."""
-    _, task = build(args)
+    """For each line `FIRST COUNT BACKLOG` of input, calls `delay` for so many tasks, one after the other.
+
+    If `BACKLOG` is 1, the worker takes no task until all are sent.
+    """
+    app, task = build(args)
+    queue = app.conf.task_default_queue
     for line in sys.stdin:
-        first, count = map(int, line.split())
+        first, count, is_backlog = map(int, line.split())
+        if is_backlog and not app.control.cancel_consumer(queue, reply=True, limit=1, timeout=30):
+            raise SystemExit("the worker has not answered `cancel_consumer`")
         for number in range(first, first + count):
             task.delay(number, time.monotonic(), PADDING)
+        if is_backlog:
+            app.control.add_consumer(queue)
     return {}
 
 

@@ -29,17 +29,17 @@ CLIENT = Client("Celery", (), frozenset(), python=True)
 
 
 class Size(NamedTuple):
-    """How much is measured. `warm_up`, `stream` and `lone` are numbers of tasks."""
+    """How much is measured. `warm_up`, `tasks` and `lone` are numbers of tasks."""
 
     runs: int
     warm_up: int
-    stream: int
+    tasks: int
     lone: int
     idle_s: float
 
 
-FULL = Size(runs=5, warm_up=300, stream=1000, lone=60, idle_s=goals.IDLE_S)
-QUICK = Size(runs=1, warm_up=20, stream=100, lone=10, idle_s=5)
+FULL = Size(runs=3, warm_up=300, tasks=1000, lone=100, idle_s=goals.IDLE_S)
+QUICK = Size(runs=1, warm_up=20, tasks=100, lone=10, idle_s=5)
 
 
 def main(argv: Sequence[str]) -> int:
@@ -62,7 +62,7 @@ def main(argv: Sequence[str]) -> int:
     print()
     for case, metric in dict.fromkeys((row.case, row.metric) for row in found.rows):
         cells = (f"{row.system} {number(row.median):<8}" for row in found.of(goals.SCENARIO, case, metric))
-        print(f"{case:17} {metric:34}", *cells)
+        print(f"{case:17} {metric:37}", *cells)
     print(*table.omissions(found), sep="\n")
     judged = list(goals.measured(found))
     for goal, value in judged:
@@ -109,7 +109,7 @@ def measure(sites: Sequence[Site], size: Size, found: Results) -> None:
         began = time.monotonic()
         for site in sites:
             with named(site):
-                add(site, site.stream(size.stream) | site.lone(size.lone))
+                add(site, site.stream(size.tasks) | site.backlog(size.tasks) | site.lone(size.lone))
         print(f"run {run + 1} of {size.runs}: took {time.monotonic() - began:.0f} s", flush=True)
     for site, figures in zip(sites, idle(sites, size.idle_s), strict=True):
         add(site, figures)

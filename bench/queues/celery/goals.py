@@ -12,7 +12,8 @@ OWN, FLUSHED, UNFLUSHED = "zbroker", "redis", "redis-unflushed"
 SYSTEMS = {OWN: "zbroker", FLUSHED: "Redis, `appendfsync always`", UNFLUSHED: "Redis, `appendfsync no`"}
 DEFAULTS, ACKS_LATE = SETTINGS = "default settings", "`task_acks_late`"
 
-EFFICIENCY, RATE, LATENCY = "tasks for each CPU second", "tasks/s", "a lone task, median ms"
+EFFICIENCY, BACKLOG = "a stream, tasks for each CPU second", "a backlog, tasks for each CPU second"
+RATE, LATENCY = "a stream, tasks/s", "a lone task, median ms"
 IDLE_S = 20
 POLLS, IDLE_CPU = f"idle, requests for tasks in {IDLE_S} s", "idle, CPU ms a second"
 POLLS_MAX = 3
@@ -22,7 +23,8 @@ GOALS = tuple(
     goal
     for case in SETTINGS
     for goal in (
-        Goal(f"{case}: tasks for each CPU second, the flushing Redis's as 1", case, EFFICIENCY, 1, FLUSHED),
+        Goal(f"{case}: {EFFICIENCY}, the flushing Redis's as 1", case, EFFICIENCY, 1, FLUSHED),
+        Goal(f"{case}: {BACKLOG}, the flushing Redis's as 1", case, BACKLOG, 1, FLUSHED),
         Goal(f"{case}: median latency, the flushing Redis's as 1", case, LATENCY, 1.5, FLUSHED),
         Goal(f"{case}: an idle worker's requests for tasks in {IDLE_S} s", case, POLLS, POLLS_MAX),
     )

@@ -55,14 +55,14 @@ class Site(contextlib.ExitStack):
         parts = {"broker": self._server.pids, "sender": [self._sender.process.pid], "worker": [main, *pool]}
         return {part: sum(map(cpu_seconds, pids)) for part, pids in parts.items()}
 
-    def run_tasks(self, count: int) -> list[float]:
+    def run_tasks(self, count: int, *, backlog: bool = False) -> list[float]:
         """Sends so many tasks, and returns their latencies in seconds once each has run.
 
         Raises:
             BenchError: a task was lost or repeated.
         """
         first, self._sent = self._sent, self._sent + count
-        self._sender.go(f"{first} {count}")
+        self._sender.go(f"{first} {count} {int(backlog)}")
         done = [self._next_task() for _ in range(count)]
         check([number - first for number, _ in done], count)
         return [seconds for _, seconds in done]
@@ -81,10 +81,19 @@ class Site(contextlib.ExitStack):
         before, start = self.cpu_seconds(), time.monotonic()
         self.run_tasks(count)
         took = time.monotonic() - start
-        time.sleep(0.1)  # the last acknowledgements are part of the work
-        used = {part: seconds - before[part] for part, seconds in self.cpu_seconds().items()}
-        parts = {f"{part}'s CPU µs": 1e6 * seconds / count for part, seconds in used.items()}
+        used = self._used_since(before)
+        parts = {f"a stream, {part}'s CPU µs": 1e6 * seconds / count for part, seconds in used.items()}
         return {goals.EFFICIENCY: count / sum(used.values()), goals.RATE: count / took, **parts}
+
+    def backlog(self, count: int) -> dict[str, float]:
+        """Returns the figure of tasks that are all sent before the worker takes the first."""
+        before = self.cpu_seconds()
+        self.run_tasks(count, backlog=True)
+        return {goals.BACKLOG: count / sum(self._used_since(before).values())}
+
+    def _used_since(self, before: dict[str, float]) -> dict[str, float]:
+        time.sleep(0.1)  # the last acknowledgements are part of the work
+        return {part: seconds - before[part] for part, seconds in self.cpu_seconds().items()}
 
     def lone(self, count: int) -> dict[str, float]:
         """Returns the median time from the call of `delay` to the start of the task, for one task at a time."""
