@@ -33,3 +33,8 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
             if "from pytest-timeout" in report.longreprtext:
                 item.session.shouldstop = "an interrupted test can leave the shared worker unusable for the others"
     return report
+
+
+@pytest.fixture(autouse=True)
+def _worker(celery_session_worker: object) -> None:
+    """Starts the worker. Some tests count on an earlier one for that, which may be in another shard."""
