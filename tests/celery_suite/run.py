@@ -34,7 +34,7 @@ PYTEST = (
     sys.executable, "-m", "pytest", "-p", "celery.contrib.pytest", "-p", "pytest_timeout", "-p", "no:cacheprovider",
     f"--ignore={FOLDER}test_backend.py",  # it tests Azure's storage, and cannot be imported without that library
 )  # fmt: skip
-TEST_TIMEOUT_S, ROUND_TIMEOUT_S = 300, 900
+ROUND_TIMEOUT_S = 900
 ROUNDS = 5
 """Celery's CI repeats most tests five times, in the same worker. Here a repetition gets a new worker and new queues."""
 GOOD = {"passed", "passed when repeated", "skipped", "failed as listed"}
@@ -129,7 +129,7 @@ def run_shards(
             (logs / f"{name}.json").write_text(json.dumps([FOLDER + test for test in tests]))
             port = stack.enter_context(redis(logs / f"{name}-redis.log"))
             url = broker_url(name, port)
-            command = [*PYTEST, "-v", "-p", "shard", f"--shard={logs / name}.json", f"--timeout={TEST_TIMEOUT_S}"]
+            command = [*PYTEST, "-v", "-p", "shard", f"--shard={logs / name}.json"]
             if url.startswith("zbroker"):
                 command += ["-p", "zbroker.celery"]  # the import that an app has at its top
             variables = {

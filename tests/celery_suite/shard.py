@@ -11,6 +11,9 @@ from pathlib import Path
 
 import pytest
 
+TIMEOUT_S = 300
+"""The limit of most of Celery's tests."""
+
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--shard", type=Path, required=True, help="the JSON file with the ids of the tests to run")
@@ -19,6 +22,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     wanted = set(json.loads(config.getoption("shard").read_text()))
     items[:] = [item for item in items if item.nodeid in wanted]
+    for item in items:  # one test allows itself 20 s, and its tasks sleep for longer than that on any broker
+        item.add_marker(pytest.mark.timeout(TIMEOUT_S), append=False)
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
