@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import threading
 import uuid
+from datetime import UTC, datetime
 
+import celery.exceptions
 import pytest
 from kombu import Connection, Exchange, Queue
 from support.celery_shop import Shop
@@ -12,6 +14,7 @@ from support.patience import PATIENCE
 
 from zbroker import Admin, Producer
 from zbroker.celery.failures import NoRoute
+from zbroker.celery.shared_topics import SETTINGS
 from zbroker.testing.nodes import running_node, wait_for
 
 
@@ -63,11 +66,11 @@ def test_higher_priorities_run_first_even_if_only_the_sender_declares_them(serve
 
 def test_a_new_queue_gets_20_attempts_and_an_existing_one_keeps_its_own(admin, namespace, connection):
     send(connection, Queue("work"), 1)
-    assert admin.describe_queue(f"{namespace}.work").settings["attempts"] == "20"
+    assert admin.describe_queue(f"{namespace}.work").settings["attempts"] == 20
     admin.declare_queue(f"{namespace}.work", attempts=3)
     send(connection, Queue("work", max_priority=1), 2)
     receive(connection, [Queue("work")], 2)
-    assert admin.describe_queue(f"{namespace}.work").settings["attempts"] == "3"
+    assert admin.describe_queue(f"{namespace}.work").settings["attempts"] == 3
 
 
 def test_a_surplus_goes_back_and_closing_releases_the_rest_without_an_attempt(admin, namespace, connection):
@@ -106,7 +109,7 @@ def test_a_foreign_record_is_dead_and_stops_nothing(servers, admin, namespace, c
 def test_a_purge_drops_waiting_and_delayed_tasks_without_a_finding(servers, admin, tmp_path):
     with Shop(servers, tmp_path) as shop:
         shop.press.delay("now")
-        shop.press.apply_async(("later",), countdown=3600)
+        shop.press.apply_async(("later",), eta=datetime(9999, 1, 1, tzinfo=UTC))
         assert shop.app.control.purge() == 2
         queue = admin.describe_queue(shop.queue)
         assert (queue.waiting, queue.delayed, queue.lost) == (0, 0, 0)
@@ -124,7 +127,7 @@ def test_a_temporary_queue_gets_what_matches_and_then_its_reader_ends(namespace,
     exchange = Exchange("news", "topic")
     queue = Queue("mine", exchange, "task.*", exclusive=True)
     connection.Producer().publish("early", exchange=exchange, routing_key="task.sent", declare=[exchange])
-    connection.transport.namespace.process.flush()
+    connection.transport._namespace.process.flush()
     queue(connection.default_channel).declare()
     for routing_key in ("worker.online", "task.sent"):
         connection.Producer().publish(routing_key, exchange=exchange, routing_key=routing_key)
@@ -138,3 +141,19 @@ def test_a_requeued_result_comes_again(connection):
     send(connection, queue, "started")
     wait_for(queue.get, PATIENCE).requeue()
     assert queue.get().payload == "started"
+
+
+def test_a_sender_makes_a_deleted_topic_again(admin, namespace, connection):
+    send(connection, Queue("work"), "deleted")
+    admin.delete_topic(f"{namespace}.work")
+    send(connection, Queue("work"), "kept")
+    assert admin.describe_queue(f"{namespace}.work").waiting == 1
+
+
+def test_waiting_for_a_result_that_was_not_asked_for_makes_no_queue(servers, admin, tmp_path):
+    with Shop(servers, tmp_path, result_backend="rpc://") as shop:
+        with pytest.raises(celery.exceptions.TimeoutError):
+            shop.app.AsyncResult("foreign").get(0.01)
+        (topic,) = [topic for topic in admin.topics() if topic.name.startswith(shop.namespace)]
+        assert topic.name == f"{shop.namespace}-replies"
+        assert {name: topic.settings[name] for name in SETTINGS} == SETTINGS

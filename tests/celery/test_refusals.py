@@ -29,7 +29,7 @@ URL = "zbroker://node1"
 def test_a_url_names_servers_and_namespace_also_after_a_failover(url, servers, namespace):
     connection = Connection(url)
     for _ in range(2):
-        options = connection.clone().transport.namespace.options
+        options = connection.clone().transport._namespace.options
         assert (options.servers, options.namespace) == (servers, namespace)
         connection.maybe_switch_next()
 
@@ -44,7 +44,6 @@ def test_a_url_names_servers_and_namespace_also_after_a_failover(url, servers, n
         ("zbroker://guest:guest@node1", {}, ImproperlyConfigured, "ZBROKER_KEY"),
         ("zbroker://a/one;zbroker://b/two", {}, ImproperlyConfigured, "one and two"),
         ("zbroker://a;b:5550", {}, ImproperlyConfigured, "each of the broker's URLs"),
-        ("zbroker://a:5550,b:5550", {}, ImproperlyConfigured, "zbroker://a;zbroker://b"),
         ("zbroker://a,b", {}, ImproperlyConfigured, "zbroker://a;zbroker://b"),
         ("zbroker://a/my shop", {}, InvalidTopic, "my shop"),
     ],

@@ -39,10 +39,10 @@ class Transport(virtual.Transport):  # type: ignore[misc]
 
     def __init__(self, client: Any, **options: Any) -> None:
         super().__init__(client, **options)
-        self.namespace = namespace_of(read_options(client))
-        self.state = self.namespace.state
+        self._namespace = namespace_of(read_options(client))
+        self.state = self._namespace.state
         # A task's first step is to connect, and Kombu tries that for so long.
-        client.connect_timeout = min(client.connect_timeout or inf, self.namespace.options.delivery_timeout)
+        client.connect_timeout = min(client.connect_timeout or inf, self._namespace.options.delivery_timeout)
         self._waker: Waker | None = None
         """Made when it is needed, since most connections only send."""
         self._hub: Any = None
@@ -59,7 +59,7 @@ class Transport(virtual.Transport):  # type: ignore[misc]
 
     def establish_connection(self) -> Any:
         """Checks that a node answers, and returns the transport."""
-        options = self.namespace.options
+        options = self._namespace.options
         with (
             connection_errors(Unreachable),
             Admin(options.servers, self.client.connect_timeout, key=options.key) as admin,
@@ -75,12 +75,12 @@ class Transport(virtual.Transport):  # type: ignore[misc]
             hub.remove(self._get_waker().reader)
         super().close_connection(connection)
 
-    def wake(self) -> None:
+    def _wake(self) -> None:
         """Has the loop look at the channels. Any thread may call it."""
         if self._waker is not None:
             self._waker.wake()
 
-    def drain_events(self, connection: Any, timeout: float | None = None) -> None:
+    def drain_events(self, _connection: Any, timeout: float | None = None) -> None:
         """Gives one message to its consumer, or raises `TimeoutError` after `timeout` seconds."""
         waker = self._get_waker()
         deadline = inf if timeout is None else monotonic() + timeout
@@ -91,12 +91,12 @@ class Transport(virtual.Transport):  # type: ignore[misc]
                 raise TimeoutError("timed out")
             waker.wait(min(deadline - now, ask_at - now, WAIT_MAX))
 
-    def register_with_event_loop(self, connection: Any, hub: Any) -> None:
+    def register_with_event_loop(self, _connection: Any, hub: Any) -> None:
         """Has a worker's loop deliver the messages."""
         self._hub = hub
         hub.add_reader(self._get_waker().reader, self._on_readable)
         hub.on_tick.add(self._on_tick)
-        self.wake()
+        self._wake()
 
     def _get_waker(self) -> Waker:
         self._waker = self._waker or Waker()
@@ -105,9 +105,8 @@ class Transport(virtual.Transport):  # type: ignore[misc]
     def _deliver_one(self) -> bool:
         for channel in list(self.channels):
             if channel.deliver():
-                if (
-                    channel in self.channels
-                ):  # the channels take turns, so that many tasks do not keep a command waiting
+                # The channels take turns, so that many tasks do not keep a command waiting.
+                if channel in self.channels:
                     self.channels.remove(channel)
                     self.channels.append(channel)
                 return True
@@ -118,15 +117,15 @@ class Transport(virtual.Transport):  # type: ignore[misc]
 
     def _on_readable(self) -> None:
         self._get_waker().clear()
-        if self._deliver_one():
-            self.wake()  # one at a time, so that the loop gets to the acknowledgements between them
+        if self._deliver_one() and any(channel.has_messages() for channel in self.channels):
+            self._wake()  # one at a time, so that the loop gets to the acknowledgements between them
 
     def _on_tick(self) -> None:
         ask_at, now = self._ask(), monotonic()
         if ask_at < inf and self._timer_at <= now:
             self._timer_at = ask_at
-            self._hub.call_later(max(0.0, ask_at - now), self.wake)
-            self.wake()  # the loop has already chosen how long to wait
+            self._hub.call_later(max(0.0, ask_at - now), self._wake)
+            self._wake()  # the loop has already chosen how long to wait
 
 
 def _on_worker_init(sender: Any, **_details: Any) -> None:
