@@ -146,13 +146,16 @@ def run_shards(
 
 
 def read_outcomes(path: Path) -> dict[str, str]:
-    """Returns what `shard.py` has noted. A test has failed if any of its subtests or its teardown has."""
+    """Returns what `shard.py` has noted of the tests that have ended. One fails with any subtest, or its teardown."""
     outcomes: dict[str, str] = {}
+    ended: dict[str, str] = {}
     for line in path.read_text().splitlines() if path.exists() else ():
         test, outcome, _seconds = json.loads(line)
-        if outcomes.get(test := test.removeprefix(FOLDER)) != "failed":
+        if outcome == "ended":
+            ended[test.removeprefix(FOLDER)] = outcomes[test]
+        elif outcomes.get(test) != "failed":
             outcomes[test] = outcome
-    return outcomes
+    return ended
 
 
 def judge(outcome: str, *, listed: bool, repeated: bool) -> str:

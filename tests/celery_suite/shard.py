@@ -30,14 +30,20 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
     report = yield
     if report.when == "call" or not report.passed:
-        with item.config.getoption("shard").with_suffix(".jsonl").open("a") as outcomes:
-            print(json.dumps([item.nodeid, report.outcome, round(report.duration, 1)]), file=outcomes)
+        _note(item, report.outcome, report.duration)
         if report.failed:
             with item.config.getoption("shard").with_suffix(".failures").open("a") as failures:
                 print(f"==== {item.nodeid}", report.longreprtext, report.caplog[-5000:], sep="\n", file=failures)
             if "from pytest-timeout" in report.longreprtext:
                 item.session.shouldstop = "an interrupted test can leave the shared worker unusable for the others"
+    if report.when == "teardown":  # until then, "passed" may be only a subtest's outcome
+        _note(item, "ended", report.duration)
     return report
+
+
+def _note(item: pytest.Item, outcome: str, seconds: float) -> None:
+    with item.config.getoption("shard").with_suffix(".jsonl").open("a") as outcomes:
+        print(json.dumps([item.nodeid, outcome, round(seconds, 1)]), file=outcomes)
 
 
 @pytest.fixture(autouse=True)
