@@ -37,6 +37,7 @@ def namespace(lab, tmp_path):
 
 def test_the_least_rights_suffice(lab, tmp_path, namespace):
     results = {"result_backend": "rpc://"}
+    refusals = lab.node.said().count("forbidden")
     with (
         shop_of(lab, tmp_path, namespace, write=[".celery"]) as sender,
         shop_of(lab, tmp_path, namespace, results, write=[".celery"], read=["-replies"]) as asker,
@@ -60,12 +61,13 @@ def test_the_least_rights_suffice(lab, tmp_path, namespace):
         assert len(worker.runs("sent")) == 1
         assert "WARNING" not in worker.said("first")
         assert "ERROR" not in worker.said("first")
+        assert lab.node.said().count("forbidden") == refusals
 
 
 def test_a_sender_is_told_which_right_it_lacks(lab, tmp_path, namespace):
     with shop_of(lab, tmp_path, namespace, read=[".celery"]) as shop, pytest.raises(Forbidden, match="--write"):
         shop.press.delay("sent")
-    with shop_of(lab, tmp_path, "unprepared", write=["*"]) as shop, pytest.raises(Forbidden, match="--manage"):
+    with shop_of(lab, tmp_path, "unprepared", write=["*"]) as shop, pytest.raises(Forbidden, match="declare"):
         shop.press.delay("sent")
     results = {"result_backend": "rpc://"}
     with shop_of(lab, tmp_path, namespace, results, write=["*"]) as shop, pytest.raises(Forbidden, match="--read"):

@@ -23,7 +23,7 @@ from zbroker.celery.options import Options
 from zbroker.celery.shared_topics import Reader, make_shared_topic
 from zbroker.client.admin.admin import Admin
 from zbroker.client.producer.producer import Producer
-from zbroker.client.task_clients import TaskClients, make_queue
+from zbroker.client.task_clients import TaskClients, advising_to_prepare, make_queue
 from zbroker.client.worker.worker import QueueWorker
 from zbroker.errors import TopicChanged, UnknownQueue, UnknownTopic, ZBrokerError
 
@@ -134,7 +134,8 @@ class Process:
             try:
                 existing = admin.describe_queue(name).topics
             except UnknownQueue:
-                existing = admin.declare_queue(name, *topics, **{**_NEW_QUEUE, **settings}).topics
+                with advising_to_prepare(name, topics):
+                    existing = admin.declare_queue(name, *topics, **{**_NEW_QUEUE, **settings}).topics
         # Also priorities that only a sender has declared, or their tasks would wait for ever.
         urgent_first = [topic for topic in _topics(name, PRIORITY_MAX)[::-1] if topic in {*topics, *existing}]
         return self._clients.workers.worker(

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from zbroker.celery.options import Options
 from zbroker.client.admin.admin import Admin
 from zbroker.client.consumer.consumer import Consumer
+from zbroker.client.task_clients import check_topic
 from zbroker.errors import ClientClosed, DataDamaged, InvalidRecord, TopicChanged, UnknownTopic, ZBrokerError
 
 CONTROL, REPLIES, EVENTS = "control", "replies", "events"
@@ -32,7 +33,7 @@ def record_key(exchange: str, routing_key: str) -> bytes:
 def make_shared_topic(admin: Admin, topic: str) -> None:
     """Makes a shared topic unless it is there, so that its users then need no right to manage it."""
     try:
-        admin.describe_topic(topic)
+        check_topic(admin, topic)
     except UnknownTopic:
         admin.create_topics([topic], partitions=1, replicas=None, exist_ok=True, **SETTINGS)
 
