@@ -56,7 +56,7 @@ def test_deallocate_frees_prepared_statements(client):
 
 
 def test_a_large_result_arrives_whole_and_in_order(client):
-    client.ask(query("select range::text || repeat('x', 100) from range(30000) order by range desc"))
+    client.ask(query("select range::text || repeat('x', 300) from range(30000) order by range desc"))
     assert [value.rstrip("x") for value in client.values] == [str(number) for number in reversed(range(30000))]
 
 

@@ -19,8 +19,8 @@ from zbroker.gateways.sql import channel, wire
 from zbroker.gateways.sql.channel import Answer, Question
 from zbroker.gateways.sql.sql_error import SqlError, State
 
-RESULT_MEMORY_BYTES = 1 << 20
-"""A larger result waits for its client in a temporary file."""
+RESULT_MEMORY_BYTES = 8 << 20
+"""A larger result waits for its client in a temporary file. A dashboard's results should not wear the disk."""
 CHUNK_BYTES = 64 << 10
 STOP_S = 3.0
 """For how long a database may take to remove its files."""

@@ -100,6 +100,8 @@ class Copies:
     """
 
     def __init__(self, cache: Cache, client: StreamsClient, archive: str, end: Callable[[str], NoReturn]) -> None:
+        # A checkpoint that lacks memory ruins the database. So only `_keep_up` makes one, while no query runs.
+        cache.connection.execute("set checkpoint_threshold = '1TB'")
         self._feeds = Feeds(cache, client, self._note)
         self._archive = archive
         self._end = end
