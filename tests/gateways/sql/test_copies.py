@@ -161,3 +161,23 @@ def test_a_job_stops_at_its_time_limit(monkeypatch):
     monkeypatch.setattr(job, "RUN_MAX_S", 0.01)
     with pytest.raises(SqlError, match="was stopped after"), Job().holding(threading.Semaphore(0)):
         pass
+
+
+def test_a_write_has_more_memory_than_the_queries_and_gives_it_back(database, monkeypatch):
+    def limit():
+        with database.cache.connect() as connection:
+            [(text,)] = connection.execute("select current_setting('memory_limit')").fetchall()
+            return connection.execute("select parse_formatted_bytes(?)", [text]).fetchall()[0][0]
+
+    during = []
+    add = topic_copy.TopicCopy.add
+
+    def noting(self, records, generation):
+        during.append(limit())
+        add(self, records, generation)
+
+    monkeypatch.setattr(topic_copy.TopicCopy, "add", noting)
+    before = limit()
+    assert database.count(1) == 1
+    assert min(during) > before
+    assert database.in_keeper(limit) == before

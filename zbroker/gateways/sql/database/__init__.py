@@ -7,6 +7,7 @@
 | `guard` | the check that a statement only reads topics |
 | `topic_query` | a query over the copies, bound by the code of `zbroker query` |
 | `copies`, `keeper` | how far each copy reaches, and the one thread that changes the copies |
+| `headroom` | the memory for those changes |
 | `rights` | the topics that the user may read |
 | `catalog`, `topic_columns` | the answers about tables and columns |
 | `parameters`, `rows` | PostgreSQL's values as constants, and a result's values as PostgreSQL's |

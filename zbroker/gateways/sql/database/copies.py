@@ -24,6 +24,7 @@ from zbroker.data.views.cache import Cache, CacheFailed
 from zbroker.data.views.feed import Feed, Need
 from zbroker.data.views.feeds import Feeds
 from zbroker.errors import ZBrokerError
+from zbroker.gateways.sql.database.headroom import Headroom
 from zbroker.gateways.sql.database.job import POLL_S, Job
 from zbroker.gateways.sql.database.keeper import Keeper
 from zbroker.gateways.sql.sql_error import SqlError, State
@@ -103,6 +104,7 @@ class Copies:
         # A checkpoint that lacks memory ruins the database. So only `_keep_up` makes one, while no query runs.
         cache.connection.execute("set checkpoint_threshold = '1TB'")
         self._feeds = Feeds(cache, client, self._note)
+        self._headroom = Headroom(cache)
         self._archive = archive
         self._end = end
         self._copies: dict[str, Copy] = {}
@@ -191,7 +193,8 @@ class Copies:
         """Reads once. It raises only errors that no further attempt would mend."""
         self._reading = copy
         try:
-            copy.read()
+            with self._headroom.raised():
+                copy.read()
             copy.trouble = ""
         except duckdb.OutOfMemoryException as error:  # a query may hold the memory for now
             copy.trouble = f"{first_line(error)}; give the port more with --memory"

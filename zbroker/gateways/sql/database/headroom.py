@@ -1,0 +1,41 @@
+"""Gives the writes to the copies memory that no query has taken.
+
+DuckDB has one limit for a database, and gives the database up for good if a commit lacks memory. So the limit is
+higher for the moment of a write.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+
+import duckdb
+
+from zbroker.data.views.cache import Cache
+
+HEADROOM_BYTES = 64 << 20
+_STEP_BYTES = 16 << 20
+
+
+class Headroom:
+    """The memory limit of a cache. Only the thread that writes may use it."""
+
+    def __init__(self, cache: Cache) -> None:
+        self._cache = cache
+        self._limit = cache.memory
+
+    @contextlib.contextmanager
+    def raised(self) -> Iterator[None]:
+        """Raises the limit during a block, and then lowers it as far as the running queries allow."""
+        self._set(self._limit + HEADROOM_BYTES)
+        try:
+            yield
+        finally:
+            for limit in range(self._cache.memory, self._limit, _STEP_BYTES):
+                with contextlib.suppress(duckdb.OutOfMemoryException):
+                    self._set(limit)
+                    break
+
+    def _set(self, limit: int) -> None:
+        self._cache.connection.execute(f"set memory_limit = '{limit}B'")
+        self._limit = limit
