@@ -6,8 +6,7 @@ import contextlib
 import selectors
 import socket
 
-# `select` fails on a descriptor beyond 1,023, except on Windows, which has no `poll`.
-_Selector = getattr(selectors, "PollSelector", selectors.SelectSelector)
+from zbroker.base.system.waiting import BriefSelector
 
 
 class Waker:
@@ -30,7 +29,7 @@ class Waker:
 
     def wait(self, seconds: float) -> None:
         """Waits for `wake`, and clears it."""
-        with _Selector() as selector:
+        with BriefSelector() as selector:
             selector.register(self.reader, selectors.EVENT_READ)
             selector.select(seconds)
         self.clear()

@@ -109,6 +109,13 @@ class SelectDescriptors:
         self._registered.clear()
 
 
+# For a single wait, since it needs no descriptor of its own. `select` fails on a descriptor beyond 1,023, except on
+# Windows, which has no `poll`.
+if sys.platform == "win32":
+    BriefSelector = selectors.SelectSelector
+else:
+    BriefSelector = selectors.PollSelector
+
 if sys.platform == "linux":
     Descriptors = select.epoll  # without the Python code of `selectors`, which each turn of a loop would pay for
     InnerSelector = selectors.EpollSelector
