@@ -9,7 +9,7 @@ kept=$TOX_ENV_DIR/platform
 mkdir -p "$kept"
 
 # The extras that users install, and those of them that need no compiled package.
-user_extras=arrow,dramatiq,kafka,mqtt,notify,parquet,plot,polars,protobuf,query,s3,sql,web
+user_extras=arrow,celery,dramatiq,kafka,mqtt,notify,parquet,plot,polars,protobuf,query,s3,sql,web
 pure_extras=dramatiq,mqtt,notify,protobuf,web
 
 refuse() {
