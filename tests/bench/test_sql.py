@@ -37,7 +37,10 @@ def test_a_first_answer_counts_the_cpu_time_of_the_database(tmp_path):
         before = port.cpu_seconds(), port.highest_mib()
         assert connection.execute(sql).rowcount > 0
         assert port.cpu_seconds() > before[0] + 0.05
-        assert port.highest_mib() > before[1] + 30
+        assert port.highest_mib() > before[1]
+        with open(f"/proc/{port.process.pid}/status") as status:
+            [server_kib] = [int(line.split()[1]) for line in status if line.startswith("VmHWM")]
+        assert port.highest_mib() > server_kib / 1024 + 30
 
 
 @pytest.mark.soak
