@@ -15,7 +15,7 @@ import pytest
 
 from zbroker.backup import backup_folder, backup_job, partition_copier
 from zbroker.backup.backup_job import BackupJob
-from zbroker.backup.manifest import Manifest, SavedTopic
+from zbroker.backup.manifest import OUTSIDE_CUT, Manifest, SavedTopic
 from zbroker.backup.partition_copier import BackupReport
 from zbroker.backup.topic_choice import choose_topics
 from zbroker.client.admin.batch_client import BatchClient, FetchedBatches
@@ -159,6 +159,14 @@ def test_pruning_removes_an_old_copy_together_with_its_deleted_topic(cluster: Cl
     run(cluster, saved, prune=True)
     assert manifest(saved).replaced == []
     assert list(files(saved)) == []
+
+
+def test_a_node_that_cannot_tell_whether_there_are_transactions_is_a_problem(cluster: Cluster, saved: Path) -> None:
+    cluster.transactions_topic = lambda: Topic(name="__transactions", error="not_ready")
+    (problem,) = run(cluster, saved).problems
+    assert problem.startswith("transactions may be saved in part")
+    assert len(values(saved)) == 5
+    assert manifest(saved).topics[0].partitions[0].cut == OUTSIDE_CUT
 
 
 def test_a_log_that_ends_before_its_backup_is_another_history(cluster: Cluster, saved: Path) -> None:

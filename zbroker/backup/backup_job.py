@@ -344,6 +344,7 @@ class BackupJob:
         except (BackupError, ClientClosed):
             raise
         except (CutSpoiled, ZBrokerError) as error:
+            self._mark_copies(OUTSIDE_CUT)
             self.report.problems.append(f"transactions may be saved in part until you run the backup again: {error}")
         return None
 

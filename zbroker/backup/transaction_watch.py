@@ -6,10 +6,12 @@ which one of the saved partitions ended when the backup began.
 
 from __future__ import annotations
 
+import contextlib
+
 from zbroker.backup.partition_copier import CHUNK
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.log_ends import take_ends
-from zbroker.errors import Forbidden, TopicChanged, UnknownTopic, ZBrokerError
+from zbroker.errors import Forbidden, NotReady, TopicChanged, UnknownTopic, ZBrokerError
 from zbroker.protocol import messages
 from zbroker.protocol.batch import NO_PRODUCER, iter_batches
 from zbroker.protocol.features import BACKUP_CUTS_LEVEL
@@ -23,12 +25,25 @@ class TransactionWatch:
         self._client = client
         self._lacks_right = cluster.is_admin is False
         self._topics = {topic.name: topic for topic in topics}
-        self._ends = take_ends(client, topics) if self.find_coordinators() and self.advice() else None
+        self._ends = None
+        with contextlib.suppress(NotReady):  # a cluster without a quorum still gets its last backup
+            if self.find_coordinators() and self.advice():
+                self._ends = take_ends(client, topics)
 
     def find_coordinators(self) -> messages.Topic | None:
-        """Returns the topic `__transactions`, or None if there is none. For some users, it has only an error."""
+        """Returns the topic `__transactions`, or None if there is none. For some users, it has only an error.
+
+        Raises:
+            NotReady: no node that answers knows whether the topic exists.
+        """
         topic = self._client.transactions_topic()
-        return topic if topic.error in (None, Forbidden.code) else None
+        if topic.error == NotReady.code:
+            topic = self._client.transactions_topic()  # other nodes are known by now, and are asked as well
+        if topic.error == UnknownTopic.code:
+            return None
+        if topic.error not in (None, Forbidden.code):
+            raise NotReady("the nodes cannot tell whether the cluster has transactions")
+        return topic
 
     def advice(self) -> str:
         """Returns what the user has to do before backups can take a cut, or an empty string."""
@@ -42,7 +57,7 @@ class TransactionWatch:
     def has_met_transaction(self) -> bool:
         """Returns whether a transaction may have ended in the topics since the backup began."""
         if self._ends is None:
-            return True  # the cluster's first transactional producer has started meanwhile
+            return True  # the cluster was not known to have transactions when the backup began
         for partition, now in take_ends(self._client, list(self._topics.values())).items():
             before = self._ends[partition]
             if isinstance(now, UnknownTopic | TopicChanged):
