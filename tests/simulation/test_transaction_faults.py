@@ -186,6 +186,26 @@ def test_a_decision_that_dies_with_its_coordinator_was_told_to_nobody() -> None:
 
 
 @pytest.mark.slow
+def test_a_coordinator_knows_of_an_unclean_election_in_an_earlier_epoch() -> None:
+    scene = TransactionScenario()
+    app = scene.app(timeout=3.0)
+    scene.write(app)
+    app.crash()
+    for machine in scene.cluster.up:
+        metadata = machine.broker.metadata
+        for partition in metadata.topics[metadata.topic_ids[TRANSACTIONS_TOPIC]].partitions:
+            partition.lost_from = 0  # all that a later epoch leaves of that election
+
+    def producer_ids() -> set[int]:
+        shards = [shard for machine in scene.cluster.up for shard in machine.broker.transactions.shards()]
+        return {shard.transactions[scene.id].producer[0] for shard in shards if scene.id in shard.transactions}
+
+    before = producer_ids()
+    scene.coordinator.kill()
+    scene.cluster.run_until(lambda: producer_ids() - before, 20, "the abort takes an id that no partition has fenced")
+
+
+@pytest.mark.slow
 def test_a_new_coordinator_sends_the_markers_that_are_missing() -> None:
     scene = TransactionScenario()
     app = scene.app()

@@ -88,7 +88,7 @@ class TransactionCoordinator:
     ) -> None:
         """
         Args:
-            may_lack_records: this leader's election was unclean.
+            may_lack_records: this election or an earlier one was unclean. The earlier leader may never have loaded.
             new_producer_id: may raise an error after which a retry helps.
         """
         self.transactions = transactions

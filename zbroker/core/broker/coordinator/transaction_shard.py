@@ -177,12 +177,10 @@ class TransactionShard:
     def on_loaded(self) -> None:
         """This node coordinates from now on, and sends the markers that are not known to have arrived."""
         partition, now = self.partition, self.partition.now
-        leadership = partition.replica.leader_and_isr
-        assert leadership is not None
         self._loaded_offset = partition.log.end_offset
         self.coordinator = TransactionCoordinator(
             self.transactions, leader_epoch=partition.replica.epoch, run_time=partition.cluster_clock.stamp_at(now),
-            may_lack_records=leadership.unclean, new_producer_id=lambda: self._new_producer_id(partition.now),
+            may_lack_records=partition.lost_from >= 0, new_producer_id=lambda: self._new_producer_id(partition.now),
             report=self._report,
         )  # fmt: skip
         if follows_crash_of_all(partition, had_clean_shutdown=self._had_clean_shutdown()):
