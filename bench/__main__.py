@@ -53,6 +53,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     argv = sys.argv[1:] if argv is None else list(argv)
     # Nodes that compile themselves at each start are not what users have.
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+    # No figure depends on the five minutes for which a packed file rests.
+    os.environ["_ZBROKER_PACK_REST_MS"] = "0"
     if argv[:1] == ["usual"]:
         return usual.main(argv[1:])
     if argv[:1] == ["streams"]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import logging
+import os
 import re
 import signal
 import tempfile
@@ -65,6 +66,7 @@ def pytest_configure(config: pytest.Config) -> None:
     folder = tempfile.TemporaryDirectory(prefix="zbroker-keys-")
     config.add_cleanup(folder.cleanup)
     set_test_key(Path(folder.name, "cluster.key") if config.getoption("keys") else None)
+    os.environ["_ZBROKER_PACK_REST_MS"] = "0"
     config.pluginmanager.register(Watchdog(grace=PATIENCE))
     if collection_order.is_due(config):
         config.pluginmanager.register(collection_order.Backwards())

@@ -7,7 +7,7 @@ from support.patience import PATIENCE
 from zbroker import Consumer, Producer
 from zbroker.cli.root import cli
 from zbroker.core.log.packs.encoder import PACK_TARGET_BYTES
-from zbroker.errors import DataDamaged
+from zbroker.errors import DataDamaged, InvalidRequest
 from zbroker.protocol.batch import HEADER_SIZE
 from zbroker.testing.nodes import ClusterProcesses, wait_for
 
@@ -45,6 +45,21 @@ def test_a_damaged_pack_is_repaired_from_another_replica(tmp_path):
     verified = CliRunner().invoke(cli, ["log", "verify", *folders])
     assert (verified.exit_code, verified.stdout.count("equal: offsets 0 to 3999")) == (0, 3), verified.output
     assert not (damaged.data / "set-aside").exists()
+
+
+def test_fewer_replicas_are_refused_while_the_only_intact_one_may_be_down(tmp_path):
+    with ClusterProcesses(tmp_path) as cluster:
+        damaged = damage_a_pack(cluster)
+        other, away = (node for node in cluster.nodes.values() if node is not damaged)
+        pack = min(damaged.data.glob("topics/*/0/*.pack"))
+        (other.data / pack.relative_to(damaged.data)).write_bytes(pack.read_bytes())
+        away.stop()
+        with Consumer(cluster.servers, "t", start="earliest", until_end=True) as consumer, pytest.raises(DataDamaged):
+            list(consumer)
+        with Producer(cluster.servers) as producer:
+            producer.send("t", b"more").result(PATIENCE)
+        with pytest.raises(InvalidRequest, match=f"{away.name} may have the only copy"):
+            cluster.admin.alter_topic("t", replicas=2)
 
 
 def test_without_another_replica_only_the_damaged_pack_is_lost(tmp_path):

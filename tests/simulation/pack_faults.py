@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 from simulation.fault_schedule import FaultSchedule
 
 from zbroker.core.log import file_names
+from zbroker.core.log.packs.requests import ExchangePacked, WritePacked
 from zbroker.testing.simulator.cluster import Machine
 from zbroker.testing.simulator.timeline import MS
 
 PACKING = file_names.PACK + file_names.TEMPORARY
+CARD_DELAY = 1000 * MS
 
 
 class PackFaults:
@@ -89,6 +92,50 @@ class PackFaults:
                 disk.flip_bits(path, self._rng.randrange(disk.size(path)), self._rng.randint(1, 255))
 
         disk.hook = hook
+
+    def late_cards(self) -> None:
+        """All cards do the flushes of packing a second after they confirm them, until the whole site goes dark.
+
+        Other flushes stay honest, since losing the newest records is no fault of packing. So does a packer in a hurry.
+        """
+        schedule = self._schedule
+        machines = list(schedule.cluster.machines.values())
+        if any(machine.disk.puts_off for machine in machines):
+            return
+        owed: list[Callable[[], None]] = []
+
+        def cut_power() -> None:
+            if machines[0].disk.puts_off is first:
+                schedule.done["power lost with late cards"] += 1
+                owed.clear()
+                for machine in machines:
+                    machine.disk.puts_off = None
+                    machine.lose_power()
+                    schedule.start_later(machine, most=1.0)
+
+        def flush_now(flush: Callable[[], None]) -> None:
+            if flush in owed:
+                owed.remove(flush)
+                flush()
+
+        def put_off(machine: Machine, _path: str, flush: Callable[[], None]) -> bool:
+            request = machine.process.storage.running
+            if not isinstance(request, WritePacked | ExchangePacked):
+                return False
+            logs = [each.log for each in machine.broker.replica_manager if each.log.folder == request.owner]
+            if not schedule.active or any(log.packer.hurries for log in logs):
+                while owed:
+                    owed.pop()()
+                return False
+            owed.append(flush)
+            schedule.cluster.timeline.after(CARD_DELAY, lambda: flush_now(flush))
+            if isinstance(request, ExchangePacked) and self._rng.random() < 0.2:
+                schedule.later(self._rng.randrange(CARD_DELAY // 4), cut_power)
+            return True
+
+        for machine in machines:
+            machine.disk.puts_off = partial(put_off, machine)
+        first = machines[0].disk.puts_off
 
     def slow_encoder(self) -> None:
         """A node's encoder takes so long that the segment may be truncated, deleted or moved meanwhile."""

@@ -50,6 +50,6 @@ class PackObserver:
             raise InvariantViolated(f"{packs}, and only the offsets below {ledger.end} are committed")
         packed = file_names.packed_path(path)
         after_power_loss = (disk.after_power_loss(path), disk.after_power_loss(packed))
-        if after_power_loss != (None, disk._file(packed).cached) and not disk.lies:
+        if after_power_loss != (None, disk._file(packed).cached) and not (disk.lies or disk.puts_off):
             raise InvariantViolated(f"{packs}, and a power failure would undo a part of that")
         return True

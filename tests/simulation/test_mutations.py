@@ -436,6 +436,11 @@ def trust_a_packed_file(patch: Patch) -> None:
     patch.setattr(forms, "PackedFile", type("Trusted", (forms.PackedFile,), {"blocks": lambda *_: []}))
 
 
+def exchange_without_a_rest(patch: Patch) -> None:
+    """A packed file replaces its segment as soon as the card has confirmed its flush."""
+    patch.setattr("simulation.run.PACK_RESTS", (0,))
+
+
 CRASHES_IN_PACKING = Profile(about="nodes crash as they pack", weights={"crash_in_packing": 1}, segment_sizes=("2KiB",))
 SLOW_ENCODERS = Profile(about="segments expire while they are packed", weights={"slow_encoder": 1}, ages=True)
 DEPOSED = Profile(about="leaders die and hang", weights={"kill_leader": 5, "freeze": 6, "restart": 3})
@@ -478,6 +483,7 @@ MISTAKES: list[tuple[Callable[[Patch], None], str | Profile, int]] = [
     (pack_a_deleted_segment, SLOW_ENCODERS, 0),
     (pack_what_is_not_committed, "network", 3),
     (trust_a_packed_file, "packs", 0),
+    (exchange_without_a_rest, "cards", 0),
 ]
 """Each with a profile that meets it, and the seed to begin with: one that noticed when it was looked for."""
 SEEDS = 40

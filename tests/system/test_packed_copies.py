@@ -51,7 +51,8 @@ class Plant:
     def limit(self, machine):
         def watch(_kind, _path):
             plain = file_names.offsets(machine.disk.list(self.folder), file_names.LOG)
-            self.backlog = max(self.backlog, len(plain) - 1)
+            # The few batches of the last segment are a small copy, which may pass the two copies on their way.
+            self.backlog = max(self.backlog, len(set(plain) - {10 * BATCHES_OF_SEGMENT}) - 1)
             self.was_full |= machine.disk.used >= self.room
 
         machine.disk.free_bytes = self.room

@@ -147,6 +147,11 @@ ADDED: dict[str, int] = {
     "ChangeIsr.ineligible": LINKS_LEVEL,
     "PauseCommits": BACKUP_CUTS_LEVEL,
     "AppendEntriesReply.is_packing": PACKS_LEVEL,
+    # These need no level. Older nodes ignore them, and an older follower is never in sync with known damage.
+    "AppendEntries.damaged": BASE_LEVEL,
+    "AppendEntries.may_skip": BASE_LEVEL,
+    "AppendEntriesReply.damaged": BASE_LEVEL,
+    "ReplaceLeader.successor": BASE_LEVEL,
     "PurgeQueue": PURGE_LEVEL,
 }
 """The level of everything that was added since: of a struct by its name, and of a field as `Struct.field`."""

@@ -325,6 +325,9 @@ class AppendEntries(PeerMessage, tag="append_entries", kw_only=True):
         read_round: a growing number, which the answer returns: it shows that the answer is later than this message.
         run_time: how long the cluster has been running, ms. The controller sends it with the metadata log.
         removed_until: the newest timestamp among the records below `log_start`, if the leader knows it.
+        damaged: in a probe, the ranges of offsets [first, next) that are damaged at the leader. The follower need not
+            have them either.
+        may_skip: a follower whose log ends in such a range may continue behind it.
     """
 
     topic_id: str = METADATA_TOPIC_ID
@@ -346,6 +349,8 @@ class AppendEntries(PeerMessage, tag="append_entries", kw_only=True):
     read_round: Offset = 0
     run_time: Offset = 0
     removed_until: Offset | None = None
+    damaged: list[tuple[Offset, Offset]] = []
+    may_skip: bool = False
 
 
 class AppendEntriesReply(PeerMessage, tag="append_entries_reply", kw_only=True):
@@ -374,6 +379,7 @@ class AppendEntriesReply(PeerMessage, tag="append_entries_reply", kw_only=True):
         high_watermark, log_start: the leader's, as the follower knows them.
         read_round: that of the message that is answered.
         is_packing: a copy or a restore has sealed a segment here, and should wait until that segment is packed.
+        damaged: the ranges of offsets that are known to be damaged here.
     """
 
     topic_id: str = METADATA_TOPIC_ID
@@ -391,6 +397,7 @@ class AppendEntriesReply(PeerMessage, tag="append_entries_reply", kw_only=True):
     log_end: Offset = 0
     read_round: Offset = 0
     is_packing: bool = False
+    damaged: list[tuple[Offset, Offset]] = []
 
 
 BUNDLE_MAX = 64
@@ -489,11 +496,16 @@ class ChangeIsr(PeerMessage, tag="change_isr"):
 
 
 class ReplaceLeader(PeerMessage, tag="replace_leader"):
-    """A leader asks for a new leader epoch, because it cannot go on in its own."""
+    """A leader asks for a new leader epoch, because it cannot go on in its own.
+
+    Attributes:
+        successor: an in-sync replica that has records which are damaged at the leader.
+    """
 
     topic_id: str
     partition: Number
     epoch: Epoch
+    successor: str | None = None
 
 
 class LogEnd(NamedTuple):

@@ -77,5 +77,6 @@ def test_progress_names_a_dead_voter_that_holds_up_the_last_step():
 
 def test_progress_names_a_leader_whose_damage_stops_the_copy():
     logs = {"t": [messages.PartitionStats(partition=1, damaged=[(3, 5)])]}
-    found = survey(RESTING, MOVING, a={"logs": logs})
+    assert move_plans.describe_progress(survey(RESTING, MOVING, a={"logs": logs})).waiting_for == {}
+    found = survey(RESTING, replace(MOVING, isr=["a"]), a={"logs": logs})
     assert move_plans.describe_progress(found).waiting_for == {"a": "has damaged records"}

@@ -146,8 +146,8 @@ def _check_undamaged(survey: Survey, dead: str) -> None:
             if dead in part.replicas and log is not None and log.damaged:
                 raise InvalidRequest(
                     f"{dead} cannot be removed: it may have the only copy of records of {topic.name}/{part.partition} "
-                    f"that are damaged on {part.leader}. Start {dead}, or give the records up with "
-                    "`zbroker topic delete-records`"
+                    f"that are damaged on {part.leader}. Start {dead}, with an empty data folder if its disk is "
+                    "lost, and try again once it is in sync"
                 )
 
 
@@ -212,7 +212,8 @@ def describe_progress(survey: Survey) -> MoveProgress:
     troubles = {name: "has a full disk" for name, status in survey.statuses.items() if status.disk_full}
     troubles |= {name: "is down" for name, node in survey.nodes.items() if not node.alive}
     for key, part in survey.partitions():
-        if part.target and part.leader and key in survey.logs and survey.logs[key].damaged:
+        may_lose = part.target and not set(part.replicas) <= {*part.target, *part.isr}
+        if may_lose and part.leader and key in survey.logs and survey.logs[key].damaged:
             needed.add(part.leader)
             troubles[part.leader] = "has damaged records"
     return MoveProgress(

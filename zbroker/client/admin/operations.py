@@ -179,10 +179,23 @@ def alter_topic(name: str, settings: dict[str, Any]) -> Operation[TopicDescripti
     )
     if "replicas" in settings:
         message.disk_usage = yield from _measure_disks(topic)
+        if any(len(part.isr) < len(part.replicas) for part in topic.partitions):
+            _check_fewer_replicas((yield from describe_topic(name)), message.settings["replicas"])
     reply = yield from ask(message, messages.AlterTopicReply)
     for sentence in reply.warnings:
         log.warning("%s", sentence)
     return describe(reply.topic, {})
+
+
+def _check_fewer_replicas(topic: TopicDescription, replicas: object) -> None:
+    """Raises `InvalidRequest` if a change could delete the only intact copy of damaged records."""
+    for part in topic.partitions:
+        away = [node for node in part.replicas if node not in part.isr]
+        if part.damaged and away and str(replicas).isdecimal() and int(str(replicas)) < len(part.replicas):
+            raise InvalidRequest(
+                f"{away[0]} may have the only copy of records of {topic.name}/{part.partition} that are damaged on "
+                f"{part.leader}. Lower `replicas` once {away[0]} is in sync again"
+            )
 
 
 def delete_topic(name: str) -> Operation[None]:

@@ -9,6 +9,7 @@ checkpoints), `retention`, `reader` and `cleaner`. The work on files is in `writ
 `file_names` below them. `outcomes` tells committed batches from aborted ones. `verifier` and `comparison` check logs
 offline. `checkpoint_scheduler`, its file `flushed_ends`, and the `inventory` are for all logs of a node together.
 `read_retries` and `healed_damage` deal with read errors. `set_aside` and `cut_off` keep what is truncated.
+`skipped_damage` continues a follower's log behind records that its leader cannot read.
 `resent_batches` finds out which set-aside batches are not lost.
 `removed_times` and `past_end` read from the batch headers what the log had at earlier times. `time_map` and
 `time_maps` know which parts hold which times, so that the read of a period passes over the others.

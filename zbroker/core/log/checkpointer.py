@@ -24,6 +24,7 @@ from zbroker.core.log.lost_offsets import LostOffsets, with_loss
 from zbroker.core.log.producer_state import ProducerSnapshot
 from zbroker.core.log.recovery import RecoveredLog
 from zbroker.core.log.segment import Segment
+from zbroker.core.log.skipped_damage import SkipDamage
 from zbroker.core.log.tail import PendingWrite
 from zbroker.core.log.write_requests import Maintenance, Purpose, Truncate, TruncationResult
 
@@ -371,13 +372,27 @@ class Checkpointer:
         return Truncate(
             owner=log.folder, lane="write", token=token, offset=min(offset, log.written_offset),
             flush=list(self._unflushed), flush_folder=self.has_unflushed_names,
-            checkpoint=Checkpoint(
-                False, log.start_offset, log.written_offset, log.written_run_time, -1,
-                describe_segments(log.segments), list(log.damaged), removed_until=log.removed_until,
-            ),
-            checkpointed=self._recorded_offset if self.is_marked_in_use else -1,
+            checkpoint=self._describe_log(), checkpointed=self._recorded_offset if self.is_marked_in_use else -1,
             segments=segments, snapshots=list(self.snapshots), entries=list(epochs.entries), epochs_saved=epochs_saved,
             exact_from=log.producers.rollback_floor, settings=log.settings, has_files=self.has_files,
+        )  # fmt: skip
+
+    def make_skip(self, token: object, offset: int, epochs: LeaderEpochs) -> SkipDamage:
+        """Makes a request that continues the log at an offset beyond its end."""
+        log = self._log
+        return SkipDamage(
+            owner=log.folder, lane="write", token=token, offset=offset, checkpoint=self._describe_log(),
+            segments=[msgspec.structs.replace(segment, index=None) for segment in log.segments],
+            flush=list(self._unflushed), epochs=epochs, snapshots=list(self.snapshots),
+            index_interval=log.settings.index_interval,
+        )  # fmt: skip
+
+    def _describe_log(self) -> Checkpoint:
+        """Returns a checkpoint of all that is written, as if it were flushed."""
+        log = self._log
+        return Checkpoint(
+            False, log.start_offset, log.written_offset, log.written_run_time, -1,
+            describe_segments(log.segments), list(log.damaged), removed_until=log.removed_until,
         )  # fmt: skip
 
     def on_truncated(self, result: TruncationResult) -> None:
@@ -388,7 +403,7 @@ class Checkpointer:
         self.checkpoint_id = 0
         self.sealed_below = -1
         self._on_all_flushed()
-        self.has_files = self.has_files or result.cleaner_state is not None
+        self.has_files = self.has_files or result.cleaner_state is not None or bool(result.segments)
         self._list_before_next_write()
 
 

@@ -12,6 +12,7 @@ from typing import Any, ClassVar
 
 from zbroker.core.log import file_names, os_errors, set_aside
 from zbroker.core.log.cleaner.state import CleanerState
+from zbroker.core.log.damage import merge_ranges
 from zbroker.core.log.files import Files
 from zbroker.core.log.leader_epochs import LeaderEpochs
 from zbroker.core.log.lost_offsets import LostOffsets
@@ -67,24 +68,30 @@ class ReadTails(StorageRequest):
 
     disk_evidence: ClassVar[DiskEvidence] = "work"
 
-    def run(self, files: Files) -> list[tuple[Buffer, BatchHeader]]:
-        """Returns the batches with their headers."""
+    def run(self, files: Files) -> tuple[list[tuple[Buffer, BatchHeader]], int]:
+        """Returns the batches with their headers. If there are none, also the next offset at which there are some."""
         batches: list[tuple[Buffer, BatchHeader]] = []
         offset = self.offset
+        next_intact = self.limit
         size = 0
         with os_errors.raising_limits(self.owner):
             for end in self.ends:
                 for path, position, gap_start, header in _iter_headers(files, self.owner, end, self._first_block):
                     if offset >= self.limit or size >= READ_BYTES:
-                        return batches
-                    if offset < gap_start or not self._is_next(header, offset):
+                        return batches, next_intact
+                    begin = max(offset, gap_start)
+                    if (begin > offset and (batches or begin >= next_intact)) or not self._is_next(header, begin):
                         continue
                     data = read_leniently(files, path, position, header.size)
-                    if payload_intact(data, 0, header):
-                        batches.append((data, header))
-                        offset = header.next_offset
-                        size += header.size
-        return batches
+                    if not payload_intact(data, 0, header):
+                        continue
+                    if begin > offset:
+                        next_intact = begin
+                        continue
+                    batches.append((data, header))
+                    offset = header.next_offset
+                    size += header.size
+        return batches, next_intact
 
     def _first_block(self, packed: PackedFile) -> Block | None:
         return next(packed.blocks(offset=self.offset), None)
@@ -103,6 +110,7 @@ class ReleaseTails(StorageRequest):
         epochs: the log's epoch table.
         lost: the offsets before the log's start that were not deleted.
         below_epoch: a missing batch of this or a later epoch is known not to have been committed.
+        damaged: the offsets that the log has skipped, or cannot read.
     """
 
     ends: list[int]
@@ -110,6 +118,7 @@ class ReleaseTails(StorageRequest):
     epochs: LeaderEpochs
     lost: LostOffsets | None
     below_epoch: int
+    damaged: list[tuple[int, int]]
 
     disk_evidence: ClassVar[DiskEvidence] = "work"
 
@@ -118,8 +127,8 @@ class ReleaseTails(StorageRequest):
         with os_errors.raising_limits(self.owner):
             for end in self.ends:
                 folder = file_names.path(self.owner, end, file_names.KEPT_TAIL)
-                headers = _iter_headers(files, self.owner, end, self._first_block)
-                if any(self._is_missing(header) for *_, header in headers):
+                batches = _iter_headers(files, self.owner, end, self._first_block)
+                if any(self._is_needed(files, path, position, header) for path, position, _, header in batches):
                     target = set_aside.new_folder(files, self.owner, "damaged")
                     files.make_folder(set_aside.FOLDER)
                     files.flush_folder("")
@@ -144,8 +153,19 @@ class ReleaseTails(StorageRequest):
         """Returns whether all offsets of a batch or pack are in the log with their epoch, or all were deleted."""
         if header.next_offset <= self.offsets.start:
             return self.lost is None
+        if self._is_damaged(header):
+            return False
         ends = (header.base_offset, header.next_offset - 1)
         return all(offset in self.offsets and self.epochs.epoch_at(offset) == header.leader_epoch for offset in ends)
+
+    def _is_damaged(self, header: BatchHeader) -> bool:
+        return bool(merge_ranges(self.damaged, header.base_offset, header.next_offset))
+
+    def _is_needed(self, files: Files, path: str, position: int, header: BatchHeader) -> bool:
+        """Returns whether the log lacks a kept batch, or has it damaged while it is intact here."""
+        if self._is_damaged(header):
+            return payload_intact(read_leniently(files, path, position, header.size), 0, header)
+        return self._is_missing(header)
 
     def _is_missing(self, header: BatchHeader) -> bool:
         last = header.next_offset - 1
@@ -191,11 +211,13 @@ class KeptTails:
     Attributes:
         ends: the end offset of each tail, in order.
         batches: the result of the last `ReadTails`, until the follower takes it.
+        next_intact: if that request has found no batches, the next offset at which it would find some, or its limit.
     """
 
     def __init__(self) -> None:
         self.ends: list[int] = []
         self.batches: list[tuple[Buffer, BatchHeader]] = []
+        self.next_intact = 0
         self._compaction: dict[int, tuple[int, int]] = {}
         """`compacted_below` and `tombstones_removed_below` of the tails that were made since the start, by end."""
 

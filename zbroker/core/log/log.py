@@ -68,6 +68,7 @@ from zbroker.core.log.retention import Retention
 from zbroker.core.log.segment import Segment
 from zbroker.core.log.set_aside import SetAside
 from zbroker.core.log.settings import LogSettings
+from zbroker.core.log.skipped_damage import SkipDamage
 from zbroker.core.log.storage import Completion, Storage, StorageRequest
 from zbroker.core.log.tail import LogTail, PendingWrite
 from zbroker.core.log.time_map import MapTimes, SaveTimeMap
@@ -87,7 +88,7 @@ from zbroker.core.log.write_requests import (
 from zbroker.errors import DiskFull, StorageFailed, ZBrokerError
 from zbroker.protocol.batch import HEADER_SIZE, TRANSACTIONAL, BatchHeader, Buffer
 
-Truncation = Truncate | TruncateFully | SaveCleanerState | SetAside | KeepTail | ReadTails
+Truncation = Truncate | TruncateFully | SkipDamage | SaveCleanerState | SetAside | KeepTail | ReadTails
 """The requests that run while nothing is appended, and end in `LogTruncated`."""
 _READS = (Read, Search, MapTimes, SaveTimeMap)
 
@@ -719,6 +720,23 @@ class Log:
 
         self._truncate_once_still(make_request)
 
+    def skip_damage(self, token: Any, offset: int, epochs: list[tuple[int, int]]) -> None:
+        """Moves the log's end to an offset, and counts the records in between as damaged.
+
+        Ends in `LogTruncated` once that is on disk. Nothing may be appended before.
+
+        Args:
+            epochs: the leader's epochs with their start offsets, at least those that begin in between.
+        """
+        assert offset > self.end_offset, (offset, self.end_offset)
+
+        def make_request() -> SkipDamage:
+            begun = [(epoch, start) for epoch, start in epochs if epoch > self.last_epoch and start < offset]
+            self._epochs_unsaved = True  # a request that is refused may have saved the longer table
+            return self.checkpointer.make_skip(token, offset, LeaderEpochs([*self.epochs.entries, *begun]))
+
+        self._truncate_once_still(make_request)
+
     def record_compacted_below(self, token: Any, offset: int) -> None:
         """Records that the batches to come are copied from a log that is compacted below an offset.
 
@@ -788,7 +806,7 @@ class Log:
         self._maintenance = self._truncation = None
         if isinstance(request, SetAside) or self.resend_search is not None:
             self.resend_search = ResendSearch()
-        if isinstance(request, Truncate | TruncateFully):
+        if isinstance(request, Truncate | TruncateFully | SkipDamage):
             self._marked_flushed_offset = -1
             self.reader.invalidate()
         if error is not None and not isinstance(error, LIMIT_ERRORS):
@@ -800,7 +818,7 @@ class Log:
         elif error is None and isinstance(request, KeepTail):
             self.kept_tails.add(request.end, self.cleaner.state)
         elif error is None and isinstance(request, ReadTails):
-            self.kept_tails.batches = completion.result
+            self.kept_tails.batches, self.kept_tails.next_intact = completion.result
         elif error is None and not isinstance(request, SetAside):
             result: TruncationResult = completion.result
             waiting = list(self.tail.writes)
@@ -808,7 +826,9 @@ class Log:
             if isinstance(request, TruncateFully) and request.lost is not None:
                 self.lost = request.lost
             self._epochs_unsaved = not result.epochs_saved
-            if result.producers is None:
+            if isinstance(request, SkipDamage):
+                self.producers.skip_to(result.end_offset)
+            elif result.producers is None:
                 self.producers.rollback(result.end_offset, result.last_run_time)
             else:
                 self.producers = result.producers
@@ -861,6 +881,7 @@ class Log:
             ReleaseTails(
                 owner=self.folder, lane="flush", ends=self.kept_tails.ends, lost=self.lost, below_epoch=below_epoch,
                 offsets=range(self.start_offset, self.end_offset), epochs=LeaderEpochs(list(self.epochs.entries)),
+                damaged=list(self.damaged),
             )
         )  # fmt: skip
 

@@ -17,7 +17,9 @@ idle        the log knows a newer epoch              idle        `stale`
 idle        it would discard what the leader may     truncating  a copy is set aside, fsynced; the probe is looked at
             have lost                                            again
 idle        it would discard records behind damage   truncating  they become a kept tail; the probe is looked at again
-idle        the last session delivered nothing       truncating  the log is continued from its kept tails
+idle        the same, and the disk lacks the room    idle        `full`
+idle        the last session delivered nothing       truncating  the log is continued from its kept tails, or else
+                                                                 behind the leader's damage
 idle        it would discard what is committed       idle        `full_resync`, unless that is allowed
 idle        tombstones are gone that it never had,   truncating  the log is begun anew where the leader's begins, if
             or what is compacted would be cut                    that is allowed; else `full_resync`
@@ -33,7 +35,7 @@ following   the session's probe again                following   acknowledged ag
 following   an append behind a hole                  idle        `gap`
 following   the leader compacted what is to come     idle        `gap`: the next probe tells
 following   log AppendFailed                         idle        `full`
-following   records of the log are found damaged     idle        `gap`: the next probe has them copied again
+following   damage is found that the leader lacks    idle        `gap`: the next probe has the records copied again
 any         a probe of a newer session               idle        the older session is over; the probe is looked at
 any         an append of an older session            same        dropped: its leader has moved on
 =========== ======================================== =========== ======================================================
@@ -45,9 +47,11 @@ from collections.abc import Callable, Sequence
 from typing import Literal
 
 from zbroker.core.log.cleaner.state import CleanerState
+from zbroker.core.log.damage import merge_ranges, subtract_ranges
 from zbroker.core.log.events import AppendFailed, EpochBegun, LogStartMoved, LogTruncated
 from zbroker.core.log.log import Log
 from zbroker.core.log.lost_offsets import LostOffsets, with_loss
+from zbroker.core.replication import repairs
 from zbroker.core.replication.follower_link import SendAppendEntriesReply
 from zbroker.errors import ZBrokerError
 from zbroker.protocol.batch import BatchHeader, Buffer, are_as_stamped, split_batches
@@ -70,7 +74,7 @@ class Follower:
     Attributes:
         epoch: the leader's epoch.
         high_watermark: all below it is committed, as far as this follower was told.
-        damaged_from: first offset that is known to be damaged here, -1 where none is.
+        lacking_bytes: the disk space for which a repair waits.
     """
 
     def __init__(
@@ -86,6 +90,7 @@ class Follower:
         may_be_acknowledged: Callable[[int], bool] = lambda _: False,
         keeps_tail: Callable[[int], bool] = lambda _: False,
         run_time: Callable[[], int] = lambda: 0,
+        room_for_repair: Callable[[], int | None] = lambda: None,
     ) -> None:
         """A follower of the leader of an epoch.
 
@@ -96,6 +101,7 @@ class Follower:
             may_be_acknowledged: tells whether records from an offset on must be set aside before they are discarded.
             keeps_tail: tells whether records from an offset on are copied to `cut_off` when they are discarded.
             run_time: returns the cluster's run time in ms, which is saved with offsets that the leader has lost.
+            room_for_repair: returns the bytes of disk space that a repair may take, or None if that is not known.
         """
         self.log = log
         self.state: State = "idle"
@@ -108,6 +114,9 @@ class Follower:
         self._may_be_acknowledged = may_be_acknowledged
         self._keeps_tail = keeps_tail
         self._run_time = run_time
+        self._room_for_repair = room_for_repair
+        self._repair_bytes = self.lacking_bytes = 0
+        self._leader_damage: list[tuple[int, int]] = []
         self._may_discard = False
         """What the leader lacks is set aside, or is known to need no copy."""
         self._missing_from: int | None = None
@@ -175,6 +184,8 @@ class Follower:
     def _on_probe(self, message: AppendEntries) -> None:
         log, base = self.log, message.base_offset
         end, first = log.end_offset, log.first_offset
+        self._leader_damage = message.damaged
+        self.lacking_bytes = 0
         damaged_at = self._first_damaged()
         if log.last_epoch > self.epoch:
             # The metadata here are behind the log, as after a power failure: no leader of an older epoch may cut it.
@@ -184,7 +195,7 @@ class Follower:
             self._answer("full")
         elif damaged_at >= 0:
             self._discard_damage(message, damaged_at)
-        elif log.kept_tails.ends and self._has_agreed and base == end == self._accepted_at:
+        elif self._has_agreed and base == end == self._accepted_at:
             self._on_stall(message)
         elif self._has_agreed and not (message.at_log_start and base > end):
             # A log that agreed in this epoch is the leader's, only shorter: nothing of it is discarded again.
@@ -207,32 +218,58 @@ class Follower:
     def _discard_damage(self, message: AppendEntries, damaged_at: int) -> None:
         """Takes the next step to a log that ends before its damage."""
         log = self.log
+        is_cut = damaged_at >= max(log.start_offset, log.cleaner.state.compacted_below)
+        is_cut = is_cut and damaged_at >= message.tombstones_removed_below
+        keep_from = max(damaged_at if is_cut else log.first_offset, message.log_start)
         if not message.full_resync:
             self._answer("full_resync", end=damaged_at)
         elif self._must_set_aside(message):
             self._set_aside(message)
+        elif log.settings.lane != "metadata" and not self._reserve_room(keep_from):
+            self._answer("full")
         elif not self._has_kept_tail and log.settings.lane != "metadata":
-            is_cut = damaged_at >= max(log.start_offset, log.cleaner.state.compacted_below)
-            is_cut = is_cut and damaged_at >= message.tombstones_removed_below
             self._wait_for_log(message, "keeping")
-            log.keep_tail(self, damaged_at if is_cut else log.first_offset, min(log.end_offset, self._set_aside_from))
-        elif damaged_at < max(log.first_offset, log.start_offset):
+            log.keep_tail(self, keep_from, self._tail_end)
+        elif damaged_at < max(log.first_offset, log.start_offset, message.log_start):
             # There is nothing whole to cut it down to: all of it is copied, from where the leader's log begins.
             self._request_full_resync(message)
         else:
             self._discard(message, damaged_at)
 
+    @property
+    def _tail_end(self) -> int:
+        return min(self.log.end_offset, self._set_aside_from)
+
+    def _reserve_room(self, keep_from: int) -> bool:
+        """Returns whether the disk has room for the rest of a repair, which would otherwise fill it."""
+        log = self.log
+        needed = repairs.bytes_for_repair(log, keep_from, has_kept_tail=self._tail_end in log.kept_tails.ends)
+        self._repair_bytes = 0
+        room = self._room_for_repair()
+        if room is not None and needed > max(room, 0):
+            self.lacking_bytes = needed - room
+            return False
+        self._repair_bytes = needed
+        return True
+
+    @property
+    def repair_bytes(self) -> int:
+        """The disk space that a running repair has reserved."""
+        return self._repair_bytes if self.state == "truncating" or self.log.kept_tails.ends else 0
+
     def _on_stall(self, message: AppendEntries) -> None:
-        """Looks in the kept tails for the batches that the last session has not delivered.
+        """Looks in the kept tails for the batches that the last session has not delivered, or else skips them.
 
         Batches with the same offset and epoch are equal, so the leader's epoch table tells which batches it has.
         """
         log = self.log
         end = log.end_offset
-        self._stalls += 1
+        self._stalls += bool(log.kept_tails.ends)
         self._accepted_at = -1
-        if end < message.tombstones_removed_below:  # a kept batch could bring back a deleted key
-            self._agree(message)
+        # A kept batch could bring back a key whose tombstone is gone.
+        if not log.kept_tails.ends or end < message.tombstones_removed_below:
+            if not self._skip_damage(message):
+                self._agree(message)
             return
         compacted_below = log.kept_tails.usable_compacted_below(end)
         if compacted_below > max(end, log.cleaner.state.compacted_below):
@@ -244,6 +281,23 @@ class Follower:
         limit = min((start for _, start in message.epoch_starts if start > end), default=limit)
         self._wait_for_log(message, "reading")
         log.read_tails(self, limit)
+
+    def _skip_damage(self, message: AppendEntries, limit: int = 1 << 62) -> bool:
+        """Continues the log behind the leader's damage, at `limit` at most. Returns False if it does not end there."""
+        end = self.log.end_offset
+        ahead = merge_ranges(message.damaged, end, limit)
+        if not (message.may_skip and ahead and ahead[0][0] == end):
+            return False
+        self._stalls = 0
+        self._wait_for_log(message)
+        self.log.skip_damage(self, ahead[0][1], message.epoch_starts)
+        return True
+
+    def _on_tails_read(self, probe: AppendEntries, later: AppendEntries | None) -> None:
+        tails = self.log.kept_tails
+        if later is not None or tails.batches or not self._skip_damage(probe, tails.next_intact):
+            self._append_kept_batches()
+            self._on_probe(later or probe)
 
     def _append_kept_batches(self) -> None:
         log = self.log
@@ -310,9 +364,11 @@ class Follower:
         self.log.set_aside(self, self._first_missing(message), self.epoch)
 
     def _first_damaged(self) -> int:
-        """The first offset in the log that cannot be read, -1 where all can."""
-        kept = min(self.log.first_offset, self.log.start_offset)
-        return min((start for start, behind in self.log.damaged if behind > kept), default=-1)
+        """Returns the first offset that is damaged here and not at the leader, or -1 if there is none."""
+        log = self.log
+        kept = min(log.first_offset, log.start_offset)
+        own = subtract_ranges(log.damaged, merge_ranges(self._leader_damage, log.first_offset))
+        return min((start for start, behind in own if behind > kept), default=-1)
 
     def check_for_damage(self) -> None:
         """A read or a compaction may have found damage that recovery had no reason to look for.
@@ -571,8 +627,7 @@ class Follower:
             self._has_kept_tail = True
             self._on_probe(later or probe)
         elif self._work == "reading":
-            self._append_kept_batches()
-            self._on_probe(later or probe)
+            self._on_tails_read(probe, later)
         elif self._work == "setting_aside":
             self._may_discard = True
             self._set_aside_from = self._first_missing(probe)
@@ -628,16 +683,17 @@ class Follower:
         agreed = self.state == "following"
         is_packing = agreed and self._is_packing()
         log.packer.is_urgent = is_packing
-        self._send(
-            AppendEntriesReply(
-                topic_id=self._topic_id, partition=self._partition, epoch=self.epoch,
-                session=self._session, status=status, log_epoch=log_epoch, log_end=end,
-                written=log.written_offset if agreed else 0,
-                flushed=log.flushed_offset if agreed else 0,
-                durable_epoch=self._durable_epoch if agreed else -1,
-                # A large batch of an earlier session may still be pending, and a negative limit does not decode.
-                send_limit=max(0, self._received - log.pending_bytes + MAX_IN_FLIGHT_BYTES),
-                high_watermark=self.high_watermark, log_start=self._log_start, read_round=self._read_round,
-                is_packing=is_packing,
-            )
+        answer = AppendEntriesReply(
+            topic_id=self._topic_id, partition=self._partition, epoch=self.epoch,
+            session=self._session, status=status, log_epoch=log_epoch, log_end=end,
+            written=log.written_offset if agreed else 0,
+            flushed=log.flushed_offset if agreed else 0,
+            durable_epoch=self._durable_epoch if agreed else -1,
+            # A large batch of an earlier session may still be pending, and a negative limit does not decode.
+            send_limit=max(0, self._received - log.pending_bytes + MAX_IN_FLIGHT_BYTES),
+            high_watermark=self.high_watermark, log_start=self._log_start, read_round=self._read_round,
+            is_packing=is_packing,
         )  # fmt: skip
+        if log.damaged:
+            answer.damaged = list(log.damaged)
+        self._send(answer)

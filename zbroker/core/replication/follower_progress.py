@@ -52,6 +52,8 @@ class FollowerProgress(msgspec.Struct):
         disk_full: its disk is full.
         is_packing: its last answer asked for no further copies until it has packed its segments.
         needs_resync: it has to discard what counts as committed, once it is out of the ISR.
+        checked_offset: where it has last reported damage that the leader has looked for in its own log.
+        damaged: the ranges of offsets that it knows to be damaged, and that are damaged at the leader too.
         needs_snapshot: its log ends before the leader's begins: it needs what only a snapshot has.
         caught_up_at: when it last had all that the leader had.
         has_caught_up: it did so in this session.
@@ -92,6 +94,8 @@ class FollowerProgress(msgspec.Struct):
     disk_full: bool = False
     is_packing: bool = False
     needs_resync: bool = False
+    checked_offset: int = -1
+    damaged: list[tuple[int, int]] = []
     needs_snapshot: bool = False
     caught_up_at: int = 0
     has_caught_up: bool = False

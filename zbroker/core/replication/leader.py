@@ -23,6 +23,7 @@ streaming  no answer for much longer       probing    a new session, at what was
 any        `not_ready`                     waiting    probes again after `reply_timeout`
 waiting    `ready`                         probing    the follower has taken up the leader epoch
 any        `full`                          waiting    probes again after `FULL_MS`
+any        `full_resync` for new damage    waiting    reads there, so that the next probe names the leader's damage
 any        `full_resync`                   waiting    out of the ISR with it; then a probe that allows the resync
 any        `full_resync` by an observer    waiting    `needs_snapshot` is set: applied metadata are never cut
 any        `stale`                         waiting    `newer_epoch` is set: the owner waits for the metadata that say so
@@ -54,8 +55,10 @@ from operator import attrgetter, itemgetter
 
 import msgspec
 
+from zbroker.core.log.damage import merge_ranges
 from zbroker.core.log.events import ReadDone
 from zbroker.core.log.log import Log
+from zbroker.core.replication import repairs
 from zbroker.core.replication.follower_link import SMALL_COPY_MAX, FollowerLink, Queue, SendAppendEntries
 from zbroker.core.replication.follower_progress import FollowerProgress
 from zbroker.core.replication.high_watermark import in_sync_offset, is_majority, majority_offset
@@ -117,6 +120,7 @@ class Leader:
         joining: those whose joining of the ISR was proposed and counts already.
         awaited: followers outside the ISR that keep up; the high watermark waits for them, so that they can join.
         elr: others that may lead next.
+        leaving: the replicas that a running move will remove.
         proposed: the ISR that is proposed, None where none is.
         sent_beyond: the offset below which something was sent to a follower in this epoch.
         newer_epoch: an epoch that is newer than this one, of which a follower knew; -1 otherwise.
@@ -153,6 +157,7 @@ class Leader:
         self.joining: set[str] = set()
         self.awaited: Collection[str] = ()
         self.elr: Collection[str] = ()
+        self.leaving: Collection[str] = ()
         self.proposed: list[str] | None = None
         self.followers: dict[str, FollowerProgress] = {}
         self.uncommitted: deque[tuple[int, int, Buffer]] = deque()
@@ -271,6 +276,8 @@ class Leader:
             case "full":
                 follower.wait_until(self._now + FULL_MS)
                 follower.disk_full = True
+            case "full_resync" if self._is_unchecked_damage(follower, answer):
+                self._check_own_log(follower, answer.log_end)
             case "full_resync":
                 follower.wait_until(self._now + RETRY_MS)
                 # What a node has applied of the metadata is not cut off: it takes a snapshot.
@@ -279,6 +286,21 @@ class Leader:
             case "stale":
                 follower.wait_until(self._now + RETRY_MS)
         follower.heard_at = self._now
+
+    def _is_unchecked_damage(self, follower: FollowerProgress, answer: AppendEntriesReply) -> bool:
+        return bool(answer.damaged) and answer.log_end != follower.checked_offset and not self.settings.by_majority
+
+    def _check_own_log(self, follower: FollowerProgress, offset: int) -> None:
+        """Reads where a follower wants to cut its log, and probes again when the read has ended.
+
+        A checkpoint hides damage until a read finds it. If it is here too, the follower would cut its log in vain.
+        """
+        follower.checked_offset = offset
+        follower.wait_until(self._now + FULL_MS)
+        if self.log.first_offset <= offset < self.log.written_offset:
+            self.log.reader.read_for_replica(CatchUpRead(follower.node, self.epoch, follower.session), offset, 1)
+        else:
+            self._begin_session(follower, follower.next_offset)
 
     def _on_ok(self, follower: FollowerProgress, answer: AppendEntriesReply) -> None:
         if follower.state == "waiting":
@@ -292,6 +314,7 @@ class Leader:
             # have the follower discard committed records after its next restart.
             follower.next_offset = max(answer.log_end, min(answer.written, self.log.end_offset))
             follower.disk_full = follower.needs_resync = False
+            follower.checked_offset = -1
         self._update_progress(follower, answer)
         if follower.next_offset < self.log.end_offset:
             self._send_pending(follower)
@@ -326,6 +349,7 @@ class Leader:
             follower.send_limit = answer.send_limit
         follower.acked_log_start = answer.log_start
         follower.is_packing = answer.is_packing
+        follower.damaged = answer.damaged
         follower.release_arrived(self._now)
         caught_up = self._caught_up_offset(follower)
         follower.update_caught_up(self._now, caught_up, self.log.end_offset)
@@ -644,7 +668,9 @@ class Leader:
         follower = self.followers.get(token.node)
         if follower is None or (token.epoch, token.session) != (self.epoch, follower.session):
             return
-        if event.error is not None:
+        if follower.state == "waiting":  # for `_check_own_log`
+            self._begin_session(follower, follower.next_offset)
+        elif event.error is not None:
             follower.wait_until(self._now + FULL_MS)
         elif event.chunk:
             if event.base_offset != follower.next_offset:
@@ -680,6 +706,10 @@ class Leader:
             message.probe = True
             message.at_log_start = base == (0 if settings.by_majority else log.first_offset)
             message.full_resync = follower.needs_resync and not self._may_lead_next(follower.node)
+            if log.damaged and not settings.by_majority:
+                in_memory_from = self.uncommitted[0][0] if self.uncommitted else log.end_offset
+                message.damaged = merge_ranges(repairs.proven_damage(log), end=in_memory_from)
+                message.may_skip = not self._move_may_lose_records
         follower.next_offset = following
         if following > self.sent_beyond:
             self.sent_beyond = following
@@ -687,6 +717,12 @@ class Leader:
         if follower.asked_at <= follower.heard_at:
             follower.asked_at = self._now
         self._send(follower.node, message, batches, follower.uses_bulk_lane)
+
+    @property
+    def _move_may_lose_records(self) -> bool:
+        """Whether a move will remove a replica that may have records which are damaged here."""
+        others = (self.followers.get(node) for node in self.leaving if node != self.settings.node)
+        return not all(repairs.has_no_more(follower, self.log) for follower in others)
 
     # Committing ---
 

@@ -19,6 +19,7 @@ leading   the same                                 idle      the owner answers f
 following the same                                 idle      not before a truncation under way is done
 leading   `AppendFailed` of batches that were sent idle      `has_resigned`: this epoch may not use those offsets again
 leading   damage is found                          idle      `has_resigned`, if another in-sync replica is up
+leading   an in-sync replica has less damage       idle      `has_resigned`, with that replica as the `successor`
 any       `close`                                  closing   the log is flushed and closed
 closing   `LogClosed`                              closed
 any       `LogFailed`                              failed    the node stops
@@ -47,6 +48,7 @@ from zbroker.core.log.events import (
 from zbroker.core.log.kept_tails import ALL_EPOCHS
 from zbroker.core.log.log import Log
 from zbroker.core.log.storage import Completion
+from zbroker.core.replication import repairs
 from zbroker.core.replication.follower import Follower
 from zbroker.core.replication.follower_link import FollowerLink, SendAppendEntries
 from zbroker.core.replication.leader import CatchUpRead, Leader, LeaderSettings
@@ -73,6 +75,7 @@ class LeaderAndIsr(msgspec.Struct, frozen=True, kw_only=True):
         unclean: the leader may lack what was committed.
         unverified: in-sync replicas that have restarted, and cannot lead before they have caught up.
         unverified_epoch: the last epoch whose leader may have lost records of earlier epochs; -1 if there was none.
+        leaving: the replicas that a running move will remove.
     """
 
     epoch: int
@@ -84,6 +87,7 @@ class LeaderAndIsr(msgspec.Struct, frozen=True, kw_only=True):
     unclean: bool = False
     unverified: Collection[str] = ()
     unverified_epoch: int = -1
+    leaving: Collection[str] = ()
 
 
 class Replica:
@@ -92,11 +96,13 @@ class Replica:
     Attributes:
         high_watermark: all below it is committed, as far as is known here in any role.
         has_resigned: this leader must not go on under its epoch; the owner asks for another.
+        successor: the replica that should lead then, if that matters.
         may_be_acknowledged: tells whether the records from an offset on must be set aside before they are truncated.
             None: the rule for partitions. A method of this object would make a reference cycle here.
         is_overruled: the metadata have lost a change of this partition's ISR or leader, so a leader may have been
             elected from replicas that were no longer in sync. It ends when this log has agreed with a leader's.
         run_time_at: converts a monotonic time to the cluster's run time, both in ms.
+        room_for_repair: see `Follower`.
     """
 
     def __init__(
@@ -115,9 +121,11 @@ class Replica:
         self.follower: Follower | None = None
         self.leader_and_isr: LeaderAndIsr | None = None
         self.has_resigned = False
+        self.successor: str | None = None
         self.may_be_acknowledged: Callable[[int], bool] | None = None
         self.is_overruled = False
         self.run_time_at: Callable[[int], int] = lambda now: now
+        self.room_for_repair: Callable[[], int | None] = lambda: None
         self._resigned_for: list[tuple[int, int]] = []
         self._rejoin_deadline: int | None = None
         self._high_watermark = 0
@@ -182,14 +190,13 @@ class Replica:
         if before is not None and leader_and_isr.epoch < before.epoch:
             return
         self.leader_and_isr = leader_and_isr
-        if before is not None and _members(before) != _members(leader_and_isr):
-            # The next election may choose a replica that has not led yet, or is repaired. And the epoch that a
-            # replica's removal begins is no answer to a resignation.
-            self._resigned_for = []
+        if self.has_resigned and before is not None and _members(before) != _members(leader_and_isr):
+            self._resigned_for = []  # the epoch that a replica's removal begins is no answer to a resignation
         same = before is not None and leader_and_isr.epoch == before.epoch
         if same and before is not None and leader_and_isr.leader == before.leader:
             if self.leader is not None:
                 self.leader.elr = leader_and_isr.elr
+                self.leader.leaving = leader_and_isr.leaving
                 if sorted(leader_and_isr.isr) != self.leader.isr:
                     self.leader.on_isr_committed(leader_and_isr.isr)
                 self._set_followers()
@@ -198,6 +205,7 @@ class Replica:
                 self._take_role()  # this node is up again, under the leader that there was
             return
         self.has_resigned = False
+        self.successor = None
         self._take_role()
 
     def _take_role(self, *, has_just_opened: bool = False) -> None:
@@ -228,6 +236,7 @@ class Replica:
                 known_high_watermark=min(self._high_watermark, self.log.end_offset), unclean=leader_and_isr.unclean,
                 may_be_acknowledged=self.may_be_acknowledged or self._may_be_lost_by_leader,
                 keeps_tail=self._keeps_tail, run_time=lambda: self.run_time_at(self._now),
+                room_for_repair=self.room_for_repair,
             )  # fmt: skip
             settings = self.settings
             ready = AppendEntriesReply(
@@ -258,18 +267,21 @@ class Replica:
         return any(behind > self.log.start_offset for _, behind in self.log.damaged)
 
     def should_resign(self) -> bool:
-        """Whether records are damaged here that another in-sync replica has: that one is to lead, and to mend this.
+        """Returns whether records are damaged here that another in-sync replica may have, which should lead then.
 
-        Only once for the same damage and replicas. A replica that is elected again leads, as others may be damaged too.
+        A replica that is elected again with the same damage leads, since the others may be damaged too. It resigns
+        again only for a follower that has more.
         """
-        leader_and_isr, log = self.leader_and_isr, self.log
-        return (
-            not self.settings.by_majority
-            and leader_and_isr is not None
-            and log.damaged != self._resigned_for
-            and self.is_damaged
-            and bool(self._others_in_sync())
-        )
+        if self.settings.by_majority or not self.is_damaged or not self._others_in_sync():
+            return False
+        return self.log.damaged != self._resigned_for or self._find_successor() is not None
+
+    def _find_successor(self) -> str | None:
+        """Returns a follower that can lead, and has records which are damaged here."""
+        if self.leader is None or self.leader_and_isr is None:
+            return None
+        verified = sorted(self._others_in_sync().difference(self.leader_and_isr.unverified))
+        return next((node for node in verified if repairs.has_more(self.leader.followers[node], self.log)), None)
 
     def _others_in_sync(self) -> set[str]:
         """Returns the other in-sync replicas that are up. Those that are unverified lead only after a comparison."""
@@ -279,14 +291,16 @@ class Replica:
         return {node for node in leader_and_isr.isr if node != self.settings.node and node in leader_and_isr.replicas}
 
     def _delay_damage(self, event: ReadDone) -> None:
-        """Lets a reader try again, and not skip records, while a replica that may have them is catching up."""
+        """Lets a reader try again, and not skip records, while a replica that may have them is up."""
         leader = self.leader
-        if leader is None or self.settings.by_majority or leader.followers.keys() <= set(leader.isr):
+        if leader is None or self.settings.by_majority:
+            return
+        if all(repairs.has_no_more(follower, self.log) for follower in leader.followers.values()):
             return
         if self._rejoin_deadline is None:
             self._rejoin_deadline = self._now + REJOIN_WAIT_MS
         if self._now < self._rejoin_deadline:
-            event.error = NotReady("the records are damaged here, and another replica is catching up; try again")
+            event.error = NotReady("the records are damaged here, and another replica may have them; try again")
 
     @property
     def _has_all_committed(self) -> bool:
@@ -296,7 +310,8 @@ class Replica:
         """Releases the kept tails once the log has everything that it will get."""
         appointed = self.leader_and_isr
         follower = self.follower
-        if appointed is None or self.is_damaged:
+        # A follower that has agreed with its leader has no damage that a kept tail could mend.
+        if appointed is None or (self.is_damaged and (follower is None or follower.state != "following")):
             return
         if self._has_all_committed:
             may_lack_any = appointed.unclean or self.is_overruled
@@ -332,6 +347,7 @@ class Replica:
             links=self._links, now=self._now,
         )  # fmt: skip
         self.leader.elr = leader_and_isr.elr
+        self.leader.leaving = leader_and_isr.leaving
         self._set_followers()
         self.leader.advance()
 
@@ -451,6 +467,7 @@ class Replica:
         if self.log.resend_search is not None and self._has_all_committed:
             self.log.release_resent(self.high_watermark)
         if self.leader is not None and self.log.damaged and self.should_resign():
+            self.successor = self._find_successor()
             self._end_role()
             self.state = "idle"
             self._resign()

@@ -33,6 +33,7 @@ from zbroker.core.broker.interfaces import BrokerSettings, PeerLane, RequestCont
 from zbroker.core.log.flushed_ends import SaveFlushedEnds
 from zbroker.core.log.journal.requests import JournalRequest, RemoveJournal, WriteFrame
 from zbroker.core.log.packs.packer import PackTools
+from zbroker.core.log.skipped_damage import SkipDamage
 from zbroker.core.log.storage import Completion, StorageRequest
 from zbroker.core.log.write_requests import Truncate, TruncateFully, Write
 from zbroker.errors import ZBrokerError
@@ -454,8 +455,8 @@ class Process:
     def on_interrupted_request(self, request: StorageRequest | None) -> None:
         """The machine lost its power, or the process was killed, in the middle of a disk request."""
         copies, machine = self.machine.disk_logs, self.machine
-        if isinstance(request, Truncate | TruncateFully):
-            copies.of(request.owner).is_suspect = True  # it may have cut the log all the same
+        if isinstance(request, Truncate | TruncateFully | SkipDamage):
+            copies.of(request.owner).is_suspect = True  # it may have changed the log's end all the same
         if self.power_at_crash:
             machine.lose_power()
         else:
@@ -718,7 +719,7 @@ class SimulatedCluster:
         self.observer = observer if observer is not None else Observer()
         self.push_loss = 0.0
         self.busy = 0
-        self.pack_tools = PackTools()
+        self.pack_tools = PackTools(rest_ms=0)
         self.names = [f"n{number + 1}" for number in range(nodes)]
         self.voters = tuple(voters if voters is not None else self.names[:3])
         self.keys = bool(os.environ.get("ZBROKER_TEST_KEY")) if keys is None else keys

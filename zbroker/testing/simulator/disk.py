@@ -185,6 +185,8 @@ class SimulatedDisk:
         fails_read: tells by a file's path whether a request's read fails now. A test's own reads never do.
         is_in_request: a storage request is running.
         lies: it confirms flushes without doing them, until its power goes or `stop_lying` is called.
+        puts_off: takes each flush with its path. If it returns True, the flush is only confirmed, and it may do the
+            flush later.
         flushes: how many flushes of files and folders there were.
     """
 
@@ -195,6 +197,7 @@ class SimulatedDisk:
         self.crash_at: int | None = None
         self.fail_flushes = 0
         self.lies = False
+        self.puts_off: Callable[[str, Callable[[], None]], bool] | None = None
         self.fails_read: Callable[[str], bool] | None = None
         self.is_in_request = False
         self.flushes = 0
@@ -334,7 +337,7 @@ class SimulatedDisk:
             self.fail_flushes -= 1
             file.changes.clear()
             raise OSError(errno.EIO, "input/output error", path)
-        self._flush_or_lie(file)
+        self._flush_or_lie(path, file)
 
     def flush_folder(self, folder: str) -> None:
         """Flushes a folder's names."""
@@ -346,7 +349,7 @@ class SimulatedDisk:
             self.fail_flushes -= 1
             found.changes.clear()
             raise OSError(errno.EIO, "input/output error", folder)
-        self._flush_or_lie(found)
+        self._flush_or_lie(folder, found)
 
     def truncate(self, path: str, length: int) -> None:
         """Truncates a file, or extends it with zeros."""
@@ -369,8 +372,8 @@ class SimulatedDisk:
             target.change((new_name, node))
             source.change((name, None))
             # A journal makes the move atomic, while folders here lose their changes one by one.
-            self._flush_or_lie(target)
-            self._flush_or_lie(source)
+            self._flush_or_lie(new, target)
+            self._flush_or_lie(old, source)
 
     def remove(self, path: str) -> None:
         """Removes a file."""
@@ -410,10 +413,10 @@ class SimulatedDisk:
 
     # Within ---
 
-    def _flush_or_lie(self, flushed: SimulatedFile | SimulatedFolder) -> None:
+    def _flush_or_lie(self, path: str, flushed: SimulatedFile | SimulatedFolder) -> None:
         if self.lies:
             self._owed_flushes.append(flushed)
-        else:
+        elif self.puts_off is None or not self.puts_off(path, flushed.flush):
             flushed.flush()
 
     def _count(self, kind: str, path: str) -> bool:

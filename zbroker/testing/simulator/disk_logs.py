@@ -17,6 +17,7 @@ from zbroker.core.log.packs.requests import ExchangePacked
 from zbroker.core.log.packs.view import PackedFiles
 from zbroker.core.log.recovery import RecoveredLog
 from zbroker.core.log.segment import ScanCursor, scan_file
+from zbroker.core.log.skipped_damage import SkipDamage
 from zbroker.core.log.storage import Completion
 from zbroker.core.log.write_requests import (
     DeleteFolder,
@@ -173,12 +174,14 @@ class DiskLogs:
             if done.error is None:
                 added = self._recovered(copy, done.result)
         elif done.error is not None:
-            if isinstance(request, Write | Truncate | TruncateFully | Maintenance | ExchangePacked):
+            if isinstance(request, Write | Truncate | TruncateFully | SkipDamage | Maintenance | ExchangePacked):
                 self._failed(copy, done)
         elif isinstance(request, Write):
             added = self._write(copy, request)
         elif isinstance(request, Truncate | TruncateFully):
             cut = self._cut(copy, done.result)
+        elif isinstance(request, SkipDamage):
+            self._skipped(copy, done.result)
         elif isinstance(request, Maintenance):
             self._upkeep(copy, request)
         elif isinstance(request, SaveCleanerState):
@@ -217,6 +220,12 @@ class DiskLogs:
                 copy.flushed = copy.written
         copy.changes += 1
         return added
+
+    def _skipped(self, copy: DiskLog, result: TruncationResult) -> None:
+        copy.written = copy.flushed = result.end_offset
+        copy.epoch = result.epochs.last_epoch
+        copy.has_files = copy.is_damaged_on_purpose = True  # at the leader
+        copy.changes += 1
 
     def _cut(self, copy: DiskLog, result: TruncationResult) -> int:
         copy.last_cut = [batch for batch in copy.batches if batch.next > result.end_offset]

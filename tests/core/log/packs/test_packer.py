@@ -2,6 +2,7 @@
 
 import errno
 import itertools
+import re
 from types import SimpleNamespace
 
 import pytest
@@ -19,7 +20,7 @@ from zbroker.testing.simulator.disk import PowerLost
 BATCHES = 39
 """So many batches with a value of one byte fill a segment."""
 SETTINGS = replace(SMALL, segment_size=BATCHES * len(World(None).make(size=1)[0]))
-TOOLS = PackTools(pack_bytes=2000)
+TOOLS = PackTools(pack_bytes=2000, rest_ms=0)
 
 
 @pytest.fixture(autouse=True)
@@ -62,12 +63,17 @@ def check(world):
     assert log.stored_size == sum(world.disk.size(world.path(name)) for name in sealed) + log.segments[-1].size
 
 
+def step(world):
+    """Takes one step with the present segment. Returns False if it is packed."""
+    return world.storage.step() or (bool(world.names(".pack.tmp")) and start(world))
+
+
 def at_each_step():
     """Yields logs whose newest sealed segment is being packed, each one step further."""
     for steps in itertools.count():
         world = with_sealed(2, seed=steps)
         assert start(world)
-        if not all(world.storage.step() for _ in range(steps)):
+        if not all(step(world) for _ in range(steps)):
             assert steps > 10
             return
         yield world
@@ -79,7 +85,8 @@ def test_only_sealed_committed_segments_are_packed_and_the_newest_first():
     assert log.packer.backlog(0, 3 * BATCHES - 1) == 2
     assert log.packer.backlog(2 * BATCHES, log.end_offset) == 1
     assert log.packer.start(3 * BATCHES - 1, 0)
-    world.run()
+    while step(world):
+        pass
     assert packed(world) == [1]
     assert pack_all(world) == []
     assert packed(world) == [0, 1, 2]
@@ -165,7 +172,8 @@ def test_a_truncation_at_any_step_never_brings_the_old_batches_back():
 def test_retention_at_any_step_stops_only_the_packing_of_a_deleted_segment(deleted, left):
     for world in at_each_step():
         world.log.retention.delete_before(None, deleted * BATCHES)
-        world.run()
+        while step(world):
+            world.run()
         assert packed(world) == left
         check(world)
 
@@ -236,7 +244,12 @@ def test_a_full_log_packs_after_a_restart():
 def test_a_segment_is_tried_again_after_an_error(kind, name, error):
     world = with_sealed(1)
     world.crash()
+    world.log.packer.tools = TOOLS
     fail_at(world, kind, name, error)
+    assert start(world)
+    world.run()
+    if name == "checkpoint.tmp":  # the checkpoint for the exchange fails, like the one for the rest
+        fail_at(world, kind, name, error)
     pack_all(world)
     assert world.log.stored_size == world.log.size
     assert world.names(".pack.tmp") == []
@@ -280,6 +293,83 @@ def test_the_exchange_waits_until_the_journal_has_no_entry_of_the_log():
     assert list(node.requests)[-3:] == ["FlushSegments", "WriteFrame", "ExchangePacked"]
 
 
+# The rest ---
+
+
+def with_resting(count, seed=0):
+    world = with_sealed(count, seed)
+    world.log.packer.tools = replace(TOOLS, rest_ms=packer.REST_MS)
+    pack_all(world)
+    assert len(world.names(".pack.tmp")) == count
+    return world
+
+
+def test_all_files_rest_at_the_same_time_for_five_minutes():
+    world = with_resting(3)
+    world.tick(299_999)
+    pack_all(world)
+    assert packed(world) == []
+    assert world.log.packer.backlog(0, world.log.end_offset) == 3
+    world.tick(1)
+    pack_all(world)
+    assert packed(world) == [0, 1, 2]
+    check(world)
+
+
+def test_a_hurry_ends_the_rest():
+    world = with_resting(2)
+    world.log.packer.hurries = True
+    pack_all(world)
+    assert packed(world) == [0, 1]
+
+
+def test_a_segment_without_room_ends_the_rest_of_the_others():
+    world = with_resting(1)
+    world.fill(BATCHES, size=1)
+    fail_at(world, "write", ".pack.tmp", errno.ENOSPC)
+    pack_all(world)
+    assert packed(world) == [0]
+
+
+@pytest.mark.parametrize(
+    ("change", "left"),
+    [
+        (lambda log: log.truncate(None, 2 * BATCHES), 0),
+        (lambda log: log.update_settings(replace(SETTINGS, compact=True)), 0),
+        (lambda log: log.retention.delete_before(None, BATCHES), 1),
+    ],
+)
+def test_a_resting_file_goes_if_its_segment_may_change(change, left):
+    world = with_resting(2)
+    change(world.log)
+    world.run()
+    assert len(world.names(".pack.tmp")) == left
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_a_log_closes_only_when_its_resting_files_are_gone(seed):
+    world = with_resting(3, seed)
+    world.storage._rng = world.rng
+    world.log.close()
+    while not any(isinstance(event, LogClosed) for event in world.events):
+        assert world.storage.step()
+    assert world.names(".pack.tmp") == []
+
+
+def test_a_card_that_loses_any_part_of_an_exchange_loses_no_record():
+    left = set()
+    for seed in range(40):
+        world = with_resting(1, seed)
+        world.tick(packer.REST_MS)
+        world.disk.lies = True
+        pack_all(world)
+        world.disk.lose_power()
+        left.add(tuple(name.partition(".")[2] for name in world.names("") if re.match(r"0+\.(log|pack)", name)))
+        world.open()
+        check(world)
+    assert ("pack.tmp",) in left
+
+
 # The node's scheduler ---
 
 
@@ -316,3 +406,15 @@ def test_logs_take_turns_unless_a_copy_waits_and_hurry_if_the_disk_is_short():
     assert schedule() == schedule(free=2 * SETTINGS.segment_size) == "abab"
     assert schedule(urgent="b") == "BBaa"
     assert schedule(free=SETTINGS.segment_size) == "ABAB"
+
+
+def test_only_the_urgent_log_skips_the_rest():
+    calm, urgent = with_resting(1), with_resting(1)
+    urgent.log.packer.is_urgent = True
+    partitions = [FakePartition(log=each.log, state="open", high_watermark=BATCHES) for each in (calm, urgent)]
+    scheduler = PackScheduler(lambda: None)
+    for _ in range(3):
+        scheduler.offer(partitions, 0)
+        calm.run()
+        urgent.run()
+    assert (packed(calm), packed(urgent)) == ([], [0])

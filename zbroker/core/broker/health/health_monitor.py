@@ -247,7 +247,7 @@ class HealthMonitor:
         has_free_space = disk_space.free is not None and disk_space.free >= ENOUGH_FREE
         facts.disk_full = not has_free_space and any(isinstance(refusal, DiskFull) for refusal in refusals)
         limits = [str(refusal) for refusal in refusals if has_free_space or isinstance(refusal, LimitReached)]
-        facts.limit_reached = limits[0] if limits else ""
+        facts.limit_reached = limits[0] if limits else next(self._replica_manager.waiting_repairs(), "")
         facts.disk_stalled = self._disk_stalls.seconds > 0
         facts.disk_free, facts.disk_full_in = disk_space.free, disk_space.full_in
         # That takes a look at every log, and matters only while the disk fills.
@@ -265,8 +265,8 @@ class HealthMonitor:
                 if topic is not None:
                     # A log that has lost only segments still knows their epochs.
                     is_folder_lost = ranges[0][1] <= log.first_offset and log.epoch_at(log.first_offset - 1) < 0
-                    replicas = topic.partitions[partition.number].replicas
-                    others = tuple(node for node in replicas if node != self.facts.node)
+                    state = topic.partitions[partition.number]
+                    others = tuple(node for node in state.replicas if node not in state.isr)
                     yield DamagedPartition(
                         topic.name, partition.number, ranges[0][0], ranges[-1][1], is_folder_lost, other_replicas=others
                     )

@@ -48,7 +48,10 @@ class IsrManager:
                 self._confirm_isr(partition, leader, leadership, now)
         if partition.replica.has_resigned and leadership not in self._resigning:
             self._resigning.add(leadership)
-            request = ReplaceLeader(topic_id=partition.topic_id, partition=partition.number, epoch=epoch)
+            request = ReplaceLeader(
+                topic_id=partition.topic_id, partition=partition.number, epoch=epoch,
+                successor=partition.replica.successor,
+            )  # fmt: skip
             self._controller_channel.ask(request, lambda _: self._resigning.discard(leadership), now)
 
     def _confirm_isr(self, partition: Partition, leader: Leader, leadership: Leadership, now: int) -> None:

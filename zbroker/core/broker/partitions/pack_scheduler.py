@@ -1,7 +1,8 @@
 """Which of a node's logs packs a segment next. One segment is packed at a time, and the logs take turns.
 
 Packing is urgent for a log whose copy waits for it, and for a log whose disk is nearly full. Such a log goes first, and
-meanwhile the encoder does not yield the processor. Packing removes no record, so it never waits for the controller.
+its packed files do not rest. Meanwhile the encoder does not yield the processor. Packing removes no record, so it never
+waits for the controller.
 """
 
 from __future__ import annotations

@@ -6,6 +6,7 @@ they show this incarnation as up; before that they describe an earlier one. The 
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 
@@ -32,6 +33,7 @@ from zbroker.core.log.storage import Completion, Storage
 from zbroker.core.log.write_requests import DeleteFolder, delete_folder
 from zbroker.core.metadata.changed_partitions import ChangedPartitions
 from zbroker.core.metadata.controller import unclean_recovery
+from zbroker.core.metadata.health.node_checks import ENOUGH_FREE
 from zbroker.core.metadata.quorum import MetadataQuorum
 from zbroker.core.metadata.state import ClusterState, PartitionState, TopicState
 from zbroker.core.replication.follower_link import FollowerLink
@@ -126,6 +128,7 @@ class ReplicaManager:
         self._cleanup = CleanupScheduler(quorum, controller_channel, self.floors)
         self._packs = PackScheduler(free_bytes)
         self._pack_tools = pack_tools
+        self._free_bytes = free_bytes
         self._settings = settings
         self._quorum = quorum
         self._peers = peers
@@ -256,12 +259,31 @@ class ReplicaManager:
         )  # fmt: skip
         if topic.name in (GROUPS_TOPIC, QUEUES_TOPIC, TRANSACTIONS_TOPIC):
             self._attach(partition)
+        partition.replica.room_for_repair = self._room_for_repair
         self._by_folder[partition.log.folder] = partition
         self._scheduler.wake(partition)
         self.checkpoints.add(partition.log)
         self._apply_feature_level(partition.log)
         partition.open(now)
         return partition
+
+    def _room_for_repair(self) -> int | None:
+        """Returns the bytes that another repair may take, without those of running repairs and of other topics."""
+        free = self._free_bytes()
+        if free is None:
+            return None
+        followers = (partition.replica.follower for partition in self)
+        return free - ENOUGH_FREE - sum(follower.repair_bytes for follower in followers if follower is not None)
+
+    def waiting_repairs(self) -> Iterator[str]:
+        """Yields a sentence for each damaged replica that has no room for its repair."""
+        for partition in self:
+            follower = partition.replica.follower
+            if follower is not None and follower.lacking_bytes:
+                yield (
+                    f"its damaged replica of {partition.name} stays out of sync, because the repair would fill the "
+                    f"disk; free another {math.ceil(follower.lacking_bytes / (1 << 20))} MiB"
+                )
 
     def _apply_feature_level(self, log: Log) -> None:
         if self._feature_level >= LAZY_FILES_LEVEL:
@@ -529,6 +551,7 @@ def _leader_and_isr(metadata: ClusterState, state: PartitionState, applied: int)
         unclean=state.unclean,
         unverified=state.unverified,
         unverified_epoch=state.unverified_epoch,
+        leaving=[node for node in state.replicas if node not in state.target] if state.target else (),
     )
 
 

@@ -158,16 +158,18 @@ def _move_aside(files: Files, path: str, aside: str) -> None:
 def settle(files: Files, folder: str, checkpoint: Checkpoint | None) -> set[int]:
     """Leaves one form of each segment, and no unfinished file. Returns the base offsets of the packed segments."""
     listing = watch_lookups(view_of(files).stored, optional=None).list(folder)
+    sealed = {} if checkpoint is None else {each.base_offset: each for each in checkpoint.restore_segments()[:-1]}
+    plain = set(file_names.offsets(listing, LOG))
+    packed = set(file_names.offsets(listing, PACK))
+    for base in file_names.offsets(listing, PACK + file_names.TEMPORARY):
+        if base in sealed and base not in plain | packed and _adopt(files, folder, sealed[base]):
+            packed.add(base)
     for suffix in (PACK + file_names.TEMPORARY, file_names.UNPACKING):
         for base in file_names.offsets(listing, suffix):
             durable_file.remove(files, file_names.path(folder, base, suffix))
-    plain = set(file_names.offsets(listing, LOG))
-    packed = set(file_names.offsets(listing, PACK))
     for base in sorted(plain & packed):
-        sealed = [] if checkpoint is None else checkpoint.restore_segments()[:-1]
-        known = next((segment for segment in sealed if segment.base_offset == base), None)
         next_base = min((other for other in plain | packed if other > base), default=None)
-        kept, other, is_redundant = _choose_form(files, folder, base, known, next_base)
+        kept, other, is_redundant = _choose_form(files, folder, base, sealed.get(base), next_base)
         if file_names.FSYNC_FAILED in listing:
             set_aside.rewrite(files, kept, files.size(kept))  # its name may be only in the cache
         else:
@@ -179,6 +181,22 @@ def settle(files: Files, folder: str, checkpoint: Checkpoint | None) -> set[int]
         if kept.endswith(LOG):
             packed.remove(base)
     return packed
+
+
+def _adopt(files: Files, folder: str, segment: Segment) -> bool:
+    """Lets a temporary packed file take the place of its missing segment, if it is whole. Returns whether it did.
+
+    A card that stores its writes in any order may keep an exchange's removal, and lose its renaming.
+    """
+    view = view_of(files)
+    path = file_names.path(folder, segment.base_offset, PACK)
+    temporary = path + file_names.TEMPORARY
+    form = _Form(cast("Files", _OnlyPacked(view.stored, temporary)), temporary, segment.base_offset)
+    if not (form.matches(segment) or form.errors):  # a file that fails to read may be whole
+        return False
+    view.rename(temporary, path)
+    durable_file.flush_folder(files, folder)
+    return True
 
 
 def _choose_form(

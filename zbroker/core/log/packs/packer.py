@@ -7,7 +7,8 @@ idle       `start`                                          encoding
 encoding   enough slices for a write, or the last slice     writing
 encoding   damage, or the bytes do not shrink by half       discarding
 writing    more slices follow                               encoding
-writing    the file is finished                             ready
+writing    the file is finished                             resting
+resting    `start`, after the rest or in a hurry            ready
 ready      a checkpoint names the segment as sealed         exchanging
 exchanging the files are exchanged                          idle
 any        an error, or `abort`; a write or exchange ends   discarding
@@ -17,6 +18,9 @@ discarding no temporary file is left                        idle
 
 Packs have no flush marks, by which recovery tells damage from a torn write. So the exchange waits for a checkpoint,
 behind which recovery begins.
+
+A cheap SD card confirms flushes that it has not done yet, and all replicas pack a segment at about the same time. So a
+finished file rests before it replaces the only other form of its records. Other segments are packed meanwhile.
 """
 
 from __future__ import annotations
@@ -44,6 +48,7 @@ segment of large batches costs one read and no write."""
 RETRY_MS = 1000
 """The pause after a first error. It doubles with each further error, because every try wears the disk."""
 FULL_DISK_RETRY_MAX_MS = 60_000
+REST_MS = 300_000
 
 
 class PackTools(msgspec.Struct, frozen=True):
@@ -54,12 +59,14 @@ class PackTools(msgspec.Struct, frozen=True):
         encode_urgently: encodes a slice that something waits for.
         raise_format: see `WritePacked`.
         pack_bytes: see `encoder.PACK_TARGET_BYTES`. Simulations lower it.
+        rest_ms: how long a finished file waits for its exchange. Tests and benchmarks lower it.
     """
 
     encode: Encode = encode_slice
     encode_urgently: Encode = encode_slice
     raise_format: Callable[[], None] = lambda: None
     pack_bytes: int = PACK_TARGET_BYTES
+    rest_ms: int = REST_MS
 
 
 class _Retry(NamedTuple):
@@ -74,7 +81,7 @@ class _Job(msgspec.Struct):
 
     Attributes:
         slices: those that are not written yet.
-        request: the outstanding request; None while the file is ready for the exchange.
+        request: the outstanding request; None while the file rests, or is ready for the exchange.
         packed_size: the size of the finished file; 0 before.
     """
 
@@ -85,6 +92,7 @@ class _Job(msgspec.Struct):
     request: StorageRequest | None = None
     has_file: bool = False
     packed_size: int = 0
+    rests_until: int = 0
     is_aborted: bool = False
 
 
@@ -94,7 +102,8 @@ class Packer:
     Attributes:
         tools: None until the cluster's feature level allows packs.
         is_urgent: a copy or a restore waits until this log's backlog is packed.
-        hurries: something on this node waits for packing, so the next slices are encoded urgently.
+        hurries: something on this node waits for packing, so the next slices are encoded urgently. At `start`, it
+            is this log that cannot wait, so no file rests.
         is_ready: a finished file waits for `make_exchange`. The log asks after every write, so this is no property.
         saved_bytes: by how much the packed segments are smaller than their plain forms.
     """
@@ -110,6 +119,10 @@ class Packer:
         self._job: _Job | None = None
         self._waiting: list[Segment] = []
         """The sealed segments that are neither packed nor known to stay plain, in order."""
+        self._resting: dict[int, _Job] = {}
+        """The finished jobs by base offset, the oldest first. Their segments are still waiting."""
+        self._discards = 0
+        """How many requests to discard a resting file are outstanding."""
         self._staying_plain: set[int] = set()
         self._retries: dict[int, _Retry] = {}
         """By base offset, so that a bad block in one segment does not hold up the others."""
@@ -174,24 +187,40 @@ class Packer:
 
     @property
     def is_writing(self) -> bool:
-        """Whether a request that changes the temporary file is outstanding."""
-        return self._job is not None and isinstance(self._job.request, WritePacked | DiscardPacked)
+        """Whether a request that changes a temporary file is outstanding."""
+        job = self._job
+        return self._discards > 0 or (job is not None and isinstance(job.request, WritePacked | DiscardPacked))
 
     def start(self, high_watermark: int, now: int) -> bool:
-        """Begins to pack a segment. Returns False if no segment can be packed now.
+        """Begins to exchange a rested file, or else to pack a segment. Returns False if neither is possible now.
 
         The newest segment goes first, because it stays longest. If the disk is full, the smallest does.
         """
         log = self._log
-        if self.is_running or log.state != "open" or log.is_truncating or now < self._full_disk_retry.at:
+        if self.is_running or log.state != "open" or log.is_truncating:
+            return False
+        if self._end_rest(now):
+            return True
+        if now < self._full_disk_retry.at:
             return False
         packable = self._iter_packable(log.start_offset, high_watermark)
-        due = (each for each in packable if now >= self._retries.get(each.base_offset, _Retry()).at)
+        unbegun = (each for each in packable if each.base_offset not in self._resting)
+        due = (each for each in unbegun if now >= self._retries.get(each.base_offset, _Retry()).at)
         segment = min(due, key=lambda each: each.size, default=None) if self._full_disk_retry.at else next(due, None)
         if segment is None or self.tools is None:
             return False
         self._job = _Job(segment, PackWriter(log.folder, segment), self.tools)
         self._encode(self._job)
+        return True
+
+    def _end_rest(self, now: int) -> bool:
+        """Makes the oldest resting file ready, if its rest is over or its room is needed. Returns whether it did."""
+        job = next(iter(self._resting.values()), None)
+        if job is None or not (now >= job.rests_until or self.hurries or self._full_disk_retry.at):
+            return False
+        self._job = self._resting.pop(job.segment.base_offset)
+        self.is_ready = True
+        self._log.proceed()
         return True
 
     def make_exchange(self) -> ExchangePacked | None:
@@ -212,20 +241,26 @@ class Packer:
             self._discard(job)
 
     def abort(self) -> None:
-        """Stops packing the present segment, because it may change or go. An exchange that is under way ends first."""
+        """Stops packing all segments, because they may change or go. An exchange that is under way ends first."""
+        self._abort_segments(lambda _: True)
+
+    def on_deleting(self, bases: list[int]) -> None:
+        """Stops packing the segments that retention deletes."""
+        self._abort_segments(bases.__contains__)
+
+    def _abort_segments(self, is_chosen: Callable[[int], bool]) -> None:
+        for base in list(filter(is_chosen, self._resting)):
+            self._discards += 1
+            self._log.submit(self._make_discard(self._resting.pop(base)))
         job = self._job
-        if job is not None:
+        if job is not None and is_chosen(job.segment.base_offset):
             job.is_aborted = True
             if job.request is None or isinstance(job.request, EncodeSlice):
                 self._discard(job)
 
-    def on_deleting(self, bases: list[int]) -> None:
-        """Stops packing the present segment if it is among those that retention deletes."""
-        if self._job is not None and self._job.segment.base_offset in bases:
-            self.abort()
-
     def on_log_failed(self) -> None:
-        """Forgets the present segment. The next start removes its temporary file."""
+        """Forgets all jobs. The next start removes their temporary files."""
+        self._resting.clear()
         self._job = None
         self.is_ready = False
 
@@ -233,7 +268,8 @@ class Packer:
         """Takes the result of one of `PACK_REQUESTS`, and submits the next request."""
         job, request, error = self._job, completion.request, completion.error
         if job is None or request is not job.request:
-            return None  # the slice of an aborted job
+            self._discards -= isinstance(request, DiscardPacked)
+            return None  # or it is the slice of an aborted job
         job.request = None
         if isinstance(request, DiscardPacked):
             self._job = None
@@ -248,8 +284,7 @@ class Packer:
         elif isinstance(request, EncodeSlice):
             self._on_encoded(job, completion.result)
         elif completion.result:
-            job.packed_size = completion.result
-            self.is_ready = True
+            self._begin_rest(job, completion.result, now)
         else:
             self._encode(job)
         return None
@@ -286,6 +321,13 @@ class Packer:
         job.has_file = True
         self._log.submit(job.request)
 
+    def _begin_rest(self, job: _Job, packed_size: int, now: int) -> None:
+        job.packed_size = packed_size
+        job.rests_until = now + job.tools.rest_ms
+        self._resting[job.segment.base_offset] = job
+        self._job = None
+        self._checkpointer.is_due = True  # it flushes the file's name, and gives `settle` the segment's size
+
     def _on_exchanged(self, job: _Job) -> None:
         job.segment.packed_size = job.packed_size
         self.saved_bytes += job.segment.size - job.packed_size
@@ -317,7 +359,10 @@ class Packer:
     def _discard(self, job: _Job) -> None:
         self.is_ready = False
         if job.has_file:
-            job.request = DiscardPacked(owner=self._log.folder, lane="compaction", writer=job.writer)
+            job.request = self._make_discard(job)
             self._log.submit(job.request)
         else:
             self._job = None
+
+    def _make_discard(self, job: _Job) -> DiscardPacked:
+        return DiscardPacked(owner=self._log.folder, lane="compaction", writer=job.writer)

@@ -341,6 +341,8 @@ def replace_leader(state: ClusterState, node: str, request: ReplaceLeader) -> li
     if up == [node] and any(map(state.is_up, partition.unverified)):
         # The leader may have found damage that its report did not show. `log_comparison` decides again.
         return [_change_leader(ref, None, partition.isr, elr=list(partition.elr))]
+    if request.successor in up:
+        return [_hand_over(state, ref, request.successor)]
     leader = choose_leader(state, partition, up, avoid=partition.leader)
     return [_hand_over(state, ref, leader)]
 
