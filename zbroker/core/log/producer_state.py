@@ -9,49 +9,30 @@ back with the log, down to `rollback_floor`: batches that newer ones pushed out 
 An outbox may repeat its last batch after months. So the newest producer id of each outbox stays for a year, and its
 earlier ids expire like all others (see `protocol.outbox_epochs`).
 
+Each run of a short program is a new producer, so idle producers are stored compactly (see `idle_producers`). That
+changes no answer: whatever concerns such a producer wakes it first.
+
 A transactional producer also has an open transaction or a last marker. From those follows the last stable offset. Pure.
 """
 
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Mapping
 from heapq import nlargest
 from operator import itemgetter
 
 import msgspec
 
 from zbroker.core.log import durable_file
+from zbroker.core.log.batch_metadata import BatchMetadata
+from zbroker.core.log.idle_producers import IdleBlock, IdleProducers, SavedProducers
 from zbroker.errors import OutOfOrderSequence, ProducerFenced, UnknownProducer
 from zbroker.protocol.batch import TRANSACTIONAL, BatchHeader
 from zbroker.protocol.markers import encode_marker, is_blank
 from zbroker.protocol.outbox_epochs import FIRST_EPOCHS
 
 MAGIC = b"ZBPR"
-
-
-class BatchMetadata(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A producer's batch, from its header.
-
-    Attributes:
-        is_first: the producer was unknown before it, or had expired.
-        first_epoch: the epoch with which an outbox's producer has begun. It is 0 for other producers, and in the
-            snapshots of older versions, which ignore this field.
-    """
-
-    epoch: int
-    base_sequence: int
-    last_sequence: int
-    base_offset: int
-    append_time: int
-    run_time: int
-    leader_epoch: int
-    is_first: bool = False
-    first_epoch: int = 0
-
-    @property
-    def outbox(self) -> int:
-        """The number that the producer ids of one outbox share, or 0 if the batch is not an outbox's."""
-        return (self.first_epoch or self.epoch) if self.epoch >= FIRST_EPOCHS.start else 0
 
 
 class DuplicateBatch(msgspec.Struct, frozen=True, gc=False):
@@ -92,7 +73,7 @@ class ProducerSnapshot(msgspec.Struct, array_like=True):
 
     offset: int
     last_run_time: int
-    producers: dict[int, list[BatchMetadata]]
+    producers: Mapping[int, list[BatchMetadata]]
     transactions: dict[int, TransactionState] = {}
 
     @property
@@ -103,7 +84,8 @@ class ProducerSnapshot(msgspec.Struct, array_like=True):
     def encode(self) -> bytes:
         """The snapshot file's bytes."""
         fields = msgspec.structs.astuple(self)
-        return durable_file.encode(MAGIC, msgspec.msgpack.encode(fields if self.transactions else fields[:-1]))
+        body = msgspec.msgpack.encode(fields if self.transactions else fields[:-1], enc_hook=SavedProducers.encoded)
+        return durable_file.encode(MAGIC, body)
 
 
 decode = msgspec.msgpack.Decoder(ProducerSnapshot).decode
@@ -134,10 +116,12 @@ class ProducerStates:
     come any more. Flink has a new producer for each checkpoint, and every snapshot lists them all."""
     OUTBOXES_KEPT, OUTBOX_EXPIRY = 10_000, 366 * 86_400_000
     """So many outboxes are remembered for so many ms. Beyond that number, those that are idle for longest expire."""
+    IDLE_MS, BLOCK_SIZE = 600_000, 512
+    """Producers that have not written for so many ms are stored compactly, so many together."""
 
     __slots__ = (
-        "_earlier", "_forgotten", "_holds", "_producers", "changes", "expiry", "fence_end", "last_run_time",
-        "rollback_floor", "transactional_end", "transactions", "written_offset",
+        "_earlier", "_forgotten", "_holds", "_idle", "_next_sweep", "_producers", "changes", "expiry", "fence_end",
+        "last_run_time", "rollback_floor", "transactional_end", "transactions", "written_offset",
     )  # fmt: skip
 
     def __init__(self, expiry: int) -> None:
@@ -147,6 +131,10 @@ class ProducerStates:
         self.changes = 0
         self.rollback_floor = 0
         self._producers: dict[int, list[BatchMetadata]] = {}
+        """The producers that are not in `_idle`."""
+        self._idle = IdleProducers()
+        self._next_sweep = 0
+        """The run time from which `_producers` is searched for idle producers again."""
         self._forgotten: deque[tuple[int, int, BatchMetadata]] = deque()
         """Batches kept aside, oldest first: offset of the batch that pushed it out, producer id, batch."""
         self.transactions: dict[int, TransactionState] = {}
@@ -158,7 +146,7 @@ class ProducerStates:
         """The last changes of `transactions`, oldest first: offset, producer id, and its state and hold before."""
 
     def __len__(self) -> int:
-        return len(self._producers)
+        return len(self._producers) + len(self._idle)
 
     def check(self, header: BatchHeader, any_sequence: bool = False) -> DuplicateBatch | None:
         """Checks a batch before it is appended. Returns None for a new batch.
@@ -174,7 +162,7 @@ class ProducerStates:
         state = self.transactions.get(header.producer_id) if self.transactions else None
         if state is not None and header.producer_epoch < state.epoch:
             raise _fenced(header, state.epoch)
-        entries = self._producers.get(header.producer_id)
+        entries = self._producers.get(header.producer_id) or self._batches_of(header.producer_id)
         if entries is None or (
             self.last_run_time - entries[-1].run_time > self.expiry and self._has_expired(header.producer_id)
         ):
@@ -206,10 +194,13 @@ class ProducerStates:
 
     def last_written(self, producer_id: int) -> tuple[int, int] | None:
         """Returns the epoch and the sequence of a producer's last record, or None if the producer is not known."""
-        entries = self._producers.get(producer_id)
-        if not entries:
-            return None
-        return entries[-1].epoch, entries[-1].last_sequence
+        last = self.last_batch(producer_id)
+        return None if last is None else (last.epoch, last.last_sequence)
+
+    def last_batch(self, producer_id: int) -> BatchMetadata | None:
+        """Returns a producer's newest batch, or None if the producer is not known."""
+        entries = self._batches_of(producer_id)
+        return entries[-1] if entries else None
 
     def _has_expired(self, producer: int) -> bool:
         """Returns whether a producer that has been idle for longer than `expiry` counts as unknown.
@@ -275,13 +266,13 @@ class ProducerStates:
 
     def last_batches(self) -> dict[int, BatchMetadata]:
         """Each producer's newest batch."""
-        return {producer: entries[-1] for producer, entries in self._producers.items()}
+        return {producer: entries[-1] for producer, entries in self._idle.beside(self._producers).items()}
 
     def _remember(self, header: BatchHeader) -> None:
         if header.stamp_attributes & TRANSACTIONAL and header.is_control:
             self._end_transaction(header)
             return
-        entries = self._producers.setdefault(header.producer_id, [])
+        entries = self._producers.get(header.producer_id) or self._activate(header.producer_id)
         fresh = not entries or (
             self.last_run_time - entries[-1].run_time > self.expiry and self._has_expired(header.producer_id)
         )
@@ -315,6 +306,7 @@ class ProducerStates:
         self.last_run_time = time
         self.written_offset = min(self.written_offset, offset)
         self.changes += 1
+        self._wake_beyond(offset)
         while self._forgotten and self._forgotten[-1][0] >= offset:
             _, producer, entry = self._forgotten.pop()
             self._producers.setdefault(producer, []).insert(0, entry)
@@ -333,6 +325,10 @@ class ProducerStates:
     def snapshot(self, offset: int, time: int) -> ProducerSnapshot:
         """The state below an offset, the same on every replica. Forgets expired producers."""
         transactions, forgotten = self._transactions_below(offset), {}
+        self._wake_beyond(offset)
+        for producer in transactions:  # a marker may have followed an idle producer's batches
+            self._batches_of(producer)
+        self._expire_idle(offset, time)
         newest = nlargest(self.TRANSACTIONS_KEPT, (each.run_time for each in transactions.values()))
         kept_from = max(time - self.expiry, min([time - self.ENDED_MS, *newest]))
         for producer, last in list(transactions.items()):
@@ -348,11 +344,17 @@ class ProducerStates:
             is_open = transactions.get(producer, _NO_TRANSACTION).is_open
             is_kept = known and known[-1].base_offset > forgotten.get(producer, -1)
             if is_kept and (is_open or producer in outboxes or time - known[-1].run_time <= self.expiry):
-                state[producer] = _since_first(known)[-self.BATCHES_RETAINED :]
+                state[producer] = self._batches_to_save(known)
             elif len(known) == len(entries):
                 del self._producers[producer]  # expired, and nothing in flight
                 self.rollback_floor = max(self.rollback_floor, offset)
-        return ProducerSnapshot(offset, time, state, transactions)
+        snapshot = ProducerSnapshot(offset, time, self._idle.beside(state), transactions)
+        self._sweep()
+        return snapshot
+
+    def _batches_to_save(self, entries: list[BatchMetadata]) -> list[BatchMetadata]:
+        """Returns the last of a producer's batches, which a snapshot has."""
+        return _since_first(entries)[-self.BATCHES_RETAINED :]
 
     def _newest_of_outboxes(self, offset: int, time: int) -> set[int]:
         """Returns the producer id with which each remembered outbox has last written below an offset."""
@@ -374,6 +376,62 @@ class ProducerStates:
         self._earlier.clear()
         self._set_transactions(dict(snapshot.transactions))
         self.changes += 1
+        self._idle = IdleProducers()
+        self._next_sweep = 0
+        self._sweep()
+
+    # Idle producers ---
+
+    def _batches_of(self, producer: int) -> list[BatchMetadata] | None:
+        """Returns a producer's batches, and wakes it if it is idle."""
+        if (block := self._idle.block_of(producer)) is not None:
+            self._wake(block)
+        return self._producers.get(producer)
+
+    def _activate(self, producer: int) -> list[BatchMetadata]:
+        """Returns the list for the next batch of a producer that is new or idle."""
+        self._sweep()
+        return self._batches_of(producer) or self._producers.setdefault(producer, [])
+
+    def _wake(self, block: IdleBlock) -> None:
+        self._idle.remove(block)
+        self._producers |= block.all_batches()
+
+    def _wake_beyond(self, offset: int) -> None:
+        """Wakes the producers that may not have been idle when the log ended at an offset."""
+        for block in self._idle.blocks:
+            if block.written_offset > offset:
+                self._wake(block)
+
+    def _expire_idle(self, offset: int, time: int) -> None:
+        """Forgets the blocks whose producers have all expired, and wakes those of which some have."""
+        for block in self._idle.blocks:
+            if time - block.newest_run_time > self.expiry:
+                self._idle.remove(block)
+                self.rollback_floor = max(self.rollback_floor, offset)
+            elif time - block.oldest_run_time > self.expiry:
+                self._wake(block)
+
+    def _sweep(self) -> None:
+        """Moves idle producers into blocks, at most once in `IDLE_MS`.
+
+        A transactional producer and the newest of an outbox stay, since their age alone does not tell when they expire.
+        """
+        now, size = self.last_run_time, self.BLOCK_SIZE
+        if now < self._next_sweep or len(self._producers) < size:
+            return
+        self._next_sweep = now + self.IDLE_MS
+        staying = self._newest_of_outboxes(self.written_offset, now) | self.transactions.keys()
+        idle = [producer for producer, entries in self._producers.items() if self._is_idle(entries[-1])]
+        idle = [producer for producer in idle if producer not in staying]
+        idle.sort(key=lambda producer: self._producers[producer][-1].run_time)  # so a block expires at about one time
+        for end in range(size, len(idle) + 1, size):
+            batches = {producer: self._producers.pop(producer) for producer in idle[end - size : end]}
+            self._idle.add(IdleBlock(batches, self._batches_to_save, self.written_offset))
+        self._producers = dict(self._producers)  # a dict does not shrink by itself
+
+    def _is_idle(self, last: BatchMetadata) -> bool:
+        return last.base_offset < self.written_offset and self.last_run_time - last.run_time >= self.IDLE_MS
 
     # Transactions ---
 
@@ -413,7 +471,7 @@ class ProducerStates:
 
     def first_remembered(self, producer: int, offset: int) -> int | None:
         """The first offset, from the given one on, in a producer's remembered batches."""
-        for entry in self._producers.get(producer, []):
+        for entry in self._batches_of(producer) or []:
             if entry.base_offset + entry.last_sequence - entry.base_sequence >= offset:
                 return max(entry.base_offset, offset)
         return None

@@ -129,13 +129,14 @@ def describe_producers(partition: Partition, only_open: bool, respond: Respond) 
 
     def reply() -> None:
         producers, found = partition.log.producers, []
-        batches = producers.last_batches()
-        for producer in sorted(producers.open_transactions() if only_open else {*batches, *producers.transactions}):
+        states = producers.open_transactions() if only_open else producers.transactions
+        batches = {each: producers.last_batch(each) for each in states} if only_open else producers.last_batches()
+        for producer in sorted({*batches, *states}):
             found.append(info := ProducerInfo(producer_id=producer))
             if last := batches.get(producer):
                 info.producer_epoch, info.last_sequence = last.epoch, last.last_sequence
                 info.last_append_time = last.append_time
-            if state := producers.transactions.get(producer):
+            if state := states.get(producer):
                 info.open_from = state.first_offset
                 if state.epoch > info.producer_epoch:  # a marker has raised it
                     info.producer_epoch, info.last_sequence = state.epoch, -1
