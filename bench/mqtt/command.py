@@ -50,10 +50,7 @@ def main(argv: Sequence[str]) -> int:
     if args.json:
         found.write(args.json)
     print("", *table.lines(found), "", sep="\n")
-    judged = list(goals.measured(found))
-    for goal, value in judged:
-        print(f"{goal.title}: {value:.4g}, {goal.bound}{'' if goal.is_met(value) else ': MISSED'}")
-    return 1 if found.failed or not all(goal.is_met(value) for goal, value in judged) else 0
+    return goals.GOALS.judge(found)
 
 
 def arguments(argv: Sequence[str]) -> argparse.Namespace:

@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 from bench.harness.results import Results, Row
 from bench.mqtt import cases
 from bench.mqtt.command import SECONDS
-from bench.mqtt.goals import GOALS, measured
 from bench.mqtt.servers import SYSTEMS
-from bench.report import further
 from bench.report.figures import is_lower_bound, with_spread
 
 TITLES = {
@@ -28,16 +24,12 @@ TITLES = {
 """The figures that are published, by case and metric."""
 
 
-def publishable(path: Path) -> Results:
-    """Returns a file's results; ends the program unless they were measured by the method."""
-    results = further.read(path)
-    faults = {
+def faults(results: Results) -> dict[str, bool]:
+    """Returns the ways in which a run can depart from the method, and whether this run does."""
+    return {
         f"it has a shorter --seconds than {SECONDS:g}": results.head["seconds"] < SECONDS,
         "a system is missing": not SYSTEMS.keys() <= results.head["versions"].keys(),
-        "a figure is missing": len(list(measured(results))) < len(GOALS),
     }
-    further.refuse_faults(path, faults)
-    return results
 
 
 def conditions(results: Results) -> str:

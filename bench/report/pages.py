@@ -11,19 +11,24 @@ from functools import partial
 from pathlib import Path
 from types import ModuleType
 
+from bench.harness.goals import Goals
 from bench.harness.results import Results, Row
 from bench.harness.worker import ROOT
 from bench.lan import page as lan_page
+from bench.mqtt import goals as mqtt_goals
 from bench.mqtt import page as mqtt_page
 from bench.queues import page as queue_page
+from bench.queues.celery import goals as celery_goals
 from bench.queues.celery import page as celery_page
 from bench.report import chart, figures, further, losses
 from bench.report.figures import TITLES, Figure, mine, peers
 from bench.scenarios import fleet
+from bench.sql import goals as sql_goals
 from bench.sql import page as sql_page
 from bench.usual import cases as usual_cases
 from bench.usual import page as usual_page
 from bench.usual import sealed as sealed_cases
+from bench.views import goals as views_goals
 from bench.views import page as views_page
 
 RESULTS = ROOT / "bench" / "results"
@@ -169,24 +174,26 @@ def queues(path: Path) -> str:
     return "\n".join((said, table(header, races), table(("zbroker alone", "measured"), alone)))
 
 
-def _with_goals(page: ModuleType, goal_title: str, path: Path) -> str:
+def _with_goals(page: ModuleType, all_goals: Goals, goal_title: str, path: Path) -> str:
     """Returns the figures and the goals of a command that has a file of its own. `page` is its module `page`."""
     if not path.exists():
         return "No run has been published.\n"
-    results = page.publishable(path)
+    results = further.read(path)
+    is_whole = all_goals.are_all_measured(results)
+    further.refuse_faults(path, page.faults(results) | {"a figure is missing": not is_whole})
     header, *rows = page.medians(results)
     goals = [
         (goal.title, goal.bound, figures.number(value), "yes" if goal.is_met(value) else "**no**")
-        for goal, value in page.measured(results)
+        for goal, value in all_goals.measured(results)
     ]
     goal_header = (goal_title, "limit", "measured", "met")
     return "\n".join((page.conditions(results), table(header, rows), table(goal_header, goals)))
 
 
-mqtt = partial(_with_goals, mqtt_page, "zbroker's goal")
-celery = partial(_with_goals, celery_page, "zbroker's goal")
-views = partial(_with_goals, views_page, "a view's goal")
-sql = partial(_with_goals, sql_page, "the port's goal")
+mqtt = partial(_with_goals, mqtt_page, mqtt_goals.GOALS, "zbroker's goal")
+celery = partial(_with_goals, celery_page, celery_goals.GOALS, "zbroker's goal")
+views = partial(_with_goals, views_page, views_goals.GOALS, "a view's goal")
+sql = partial(_with_goals, sql_page, sql_goals.GOALS, "the port's goal")
 
 
 def lan(_published: Results) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from bench.harness.results import Results, Row, best, ratio
+from bench.report.figures import number
 
 
 def lines(results: Results) -> Iterator[str]:
@@ -19,6 +20,13 @@ def lines(results: Results) -> Iterator[str]:
                 f"{row.median:>12,.5g} {f'{low:,.5g} to {high:,.5g}':>25} {_against(results, row):>11}"
             )
     yield from omissions(results)
+
+
+def medians(results: Results) -> Iterator[str]:
+    """Yields a line for each figure, with its median and its spread."""
+    for row in results.rows:
+        spread = " to ".join(map(number, row.spread))
+        yield f"{row.case:24} {row.client:31} {row.metric:40} {number(row.median):>8}   ({spread})"
 
 
 def omissions(results: Results) -> Iterator[str]:

@@ -24,7 +24,6 @@ from bench.harness.results import Results, head
 from bench.harness.worker import BenchError
 from bench.peers.base import Client, Unsupported
 from bench.report import table
-from bench.report.figures import number
 from bench.sql import dashboard, goals, speed, workload
 from bench.sql.site import FULL, QUICK, Site
 
@@ -59,15 +58,8 @@ def main(argv: Sequence[str]) -> int:
         found.fail("", "", "", "interrupted")
     if args.json:
         found.write(args.json)
-    print()
-    for row in found.rows:
-        spread = " to ".join(map(number, row.spread))
-        print(f"{row.case:22} {row.client:31} {row.metric:40} {number(row.median):>8}   ({spread})")
-    print(*table.omissions(found), sep="\n")
-    judged = list(goals.measured(found))
-    for goal, value in judged:
-        print(f"{goal.title}: {value:.4g}, {goal.bound}{'' if goal.is_met(value) else ': MISSED'}")
-    return 1 if found.failed or not all(goal.is_met(value) for goal, value in judged) else 0
+    print("", *table.medians(found), *table.omissions(found), sep="\n")
+    return goals.GOALS.judge(found)
 
 
 def measure(site: Site, name: str, found: Results) -> None:

@@ -1,11 +1,8 @@
-"""The names of the figures, the goals of the SQL port, and whether results meet them."""
+"""The names of the figures, and the goals of the SQL port."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
-from bench.harness.results import Results
-from bench.mqtt.goals import Goal
+from bench.harness.goals import Goal, Goals
 
 SCENARIO = "sql"
 PORT, POSTGRES, INDEXED = "zbroker", "postgres", "indexed"
@@ -22,7 +19,8 @@ REFRESH, SLOWEST = "ms of a refresh", "ms of the slowest refresh"
 OPEN, IDLE = "GB a day with a dashboard", "bytes while idle"
 WHERE_CPU, FROM_CPU, WHERE_RATIO = "CPU s with `where`", "CPU s with `--from`", "ratio of these"
 
-GOALS = (
+GOALS = Goals(
+    SCENARIO,
     Goal("one sensor's day: time, PostgreSQL's as 1", DAY, TIME, 0.5, POSTGRES),
     Goal("a week's hourly means: time, PostgreSQL's as 1", WEEK, TIME, 0.1, POSTGRES),
     Goal("the first answer for a day: CPU s", FIRST, CPU, 2),
@@ -36,12 +34,3 @@ GOALS = (
     Goal("idle: bytes written", WRITES, IDLE, 0),
     Goal("`zbroker query` with `where`: CPU time, that with `--from` as 1", WHERE, WHERE_RATIO, 1.3),
 )
-
-
-def measured(results: Results) -> Iterator[tuple[Goal, float]]:
-    """Yields each goal whose figures the results have, with the value that its limit applies to."""
-    for goal in GOALS:
-        medians = {row.system: row.median for row in results.of(SCENARIO, goal.case, goal.metric)}
-        divisor = medians.get(goal.peer) if goal.peer else 1
-        if PORT in medians and divisor:
-            yield goal, medians[PORT] / divisor

@@ -1,11 +1,8 @@
-"""The names of the figures, the goals of views, and whether results meet them."""
+"""The names of the figures, and the goals of views."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
-from bench.harness.results import Results
-from bench.mqtt.goals import Goal
+from bench.harness.goals import Goal, Goals
 
 SCENARIO = "views"
 SECONDS = 3.0
@@ -23,7 +20,8 @@ PEAK, COPY = "highest resident MiB", "MiB of the copy"
 MEMORY_GROWTH, COPY_GROWTH = "memory, last third over middle third", "copy, last third over middle third"
 BUSY, WRITTEN = "% of a core", "records written"
 
-GOALS = (
+GOALS = Goals(
+    SCENARIO,
     *(Goal(f"{case}: median, ms", case, MEDIAN, 500) for case in LATENCIES),
     *(Goal(f"{case}: median, PostgreSQL's as 1", case, MEDIAN, 0.5, POSTGRES) for case in LATENCIES),
     Goal("ten times the history: a refresh's CPU time, the short history's as 1", HISTORY, SLOWDOWN, 1.25),
@@ -34,12 +32,3 @@ GOALS = (
     Goal("idle: % of a core", IDLE, BUSY, 1),
     Goal("idle: records written", IDLE, WRITTEN, 0),
 )
-
-
-def measured(results: Results) -> Iterator[tuple[Goal, float]]:
-    """Yields each goal whose figures the results have, with the value that its limit applies to."""
-    for goal in GOALS:
-        medians = {row.system: row.median for row in results.of(SCENARIO, goal.case, goal.metric)}
-        divisor = medians.get(goal.peer) if goal.peer else 1
-        if VIEW in medians and divisor:
-            yield goal, medians[VIEW] / divisor

@@ -3,24 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from pathlib import Path
 
 from bench.harness.results import Results
-from bench.report import further
 from bench.report.figures import number, with_spread
-from bench.views.goals import GOALS, POSTGRES, SECONDS, SYSTEMS, VIEW, measured
+from bench.views.goals import POSTGRES, SECONDS, SYSTEMS, VIEW
 
 
-def publishable(path: Path) -> Results:
-    """Returns a file's results; ends the program unless they were measured by the method."""
-    results = further.read(path)
-    faults = {
+def faults(results: Results) -> dict[str, bool]:
+    """Returns the ways in which a run can depart from the method, and whether this run does."""
+    return {
         "it has another --scale than 1": results.head["scale"] != 1,
         f"it has a shorter --seconds than {SECONDS:g}": results.head["seconds"] < SECONDS,
-        "a figure is missing": len(list(measured(results))) < len(GOALS),
     }
-    further.refuse_faults(path, faults)
-    return results
 
 
 def conditions(results: Results, command: str = "views") -> str:

@@ -36,14 +36,14 @@ def published(found, tmp_path):
 
 
 def test_goals_are_judged():
-    judged = [(value, goal.is_met(value)) for goal, value in goals.measured(invented())]
+    judged = [(value, goal.is_met(value)) for goal, value in goals.GOALS.measured(invented())]
     assert judged == [(1.6, True), (2, False), (4, False), (4, False), (2, False), (4, False), (4, True), (4, True)]
 
 
 def test_a_goal_is_not_judged_without_its_peer():
     found = invented()
     found.rows = [row for row in found.rows if row.system == "zbroker"]
-    assert [goal for goal, _ in goals.measured(found)] == [goal for goal in goals.GOALS if not goal.peer]
+    assert [goal for goal, _ in goals.GOALS.measured(found)] == [goal for goal in goals.GOALS if not goal.peer]
 
 
 def test_the_page_has_medians_and_owns_up_to_missed_goals_and_a_busy_generator(tmp_path):

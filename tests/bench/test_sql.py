@@ -48,7 +48,7 @@ def test_a_first_answer_counts_the_cpu_time_of_the_database(tmp_path):
 @pytest.mark.timeout(900)
 def test_every_goal_gets_a_figure(tmp_path, capsys):
     results = run(tmp_path, capsys)
-    assert [goal for goal, _ in goals.measured(results)] == list(goals.GOALS)
+    assert [goal for goal, _ in goals.GOALS.measured(results)] == list(goals.GOALS)
     assert {row.system for row in results.rows} == set(goals.SYSTEMS)
 
 

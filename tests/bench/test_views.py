@@ -33,7 +33,7 @@ def _keep_the_keys_of_the_tests(monkeypatch):
 @pytest.mark.slow
 @pytest.mark.keyless("the benchmark has no keys")
 def test_a_restart_is_measured_on_a_view_with_final_rows(tmp_path, capsys):
-    ((goal, seconds),) = goals.measured(run(tmp_path, capsys, "--case", "restart"))
+    ((goal, seconds),) = goals.GOALS.measured(run(tmp_path, capsys, "--case", "restart"))
     assert goal.case == goals.RESTART
     assert seconds > 0
 
@@ -43,7 +43,7 @@ def test_a_restart_is_measured_on_a_view_with_final_rows(tmp_path, capsys):
 @pytest.mark.timeout(900)
 def test_every_goal_gets_a_figure(tmp_path, capsys):
     results = run(tmp_path, capsys)
-    assert [goal for goal, _ in goals.measured(results)] == list(goals.GOALS)
+    assert [goal for goal, _ in goals.GOALS.measured(results)] == list(goals.GOALS)
     assert {row.system for row in results.rows} == set(goals.SYSTEMS)
 
 

@@ -64,10 +64,7 @@ def main(argv: Sequence[str]) -> int:
         cells = (f"{row.system} {number(row.median):<8}" for row in found.of(goals.SCENARIO, case, metric))
         print(f"{case:17} {metric:37}", *cells)
     print(*table.omissions(found), sep="\n")
-    judged = list(goals.measured(found))
-    for goal, value in judged:
-        print(f"{goal.title}: {value:.3g}, {goal.bound}{'' if goal.is_met(value) else ': MISSED'}")
-    return 1 if found.failed or not all(goal.is_met(value) for goal, value in judged) else 0
+    return goals.GOALS.judge(found)
 
 
 def arguments(argv: Sequence[str]) -> argparse.Namespace:

@@ -1,11 +1,8 @@
-"""The names of the figures, the goals of Celery on zbroker, and whether results meet them."""
+"""The names of the figures, and the goals of Celery on zbroker."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
-from bench.harness.results import Results
-from bench.mqtt.goals import Goal
+from bench.harness.goals import Goal, Goals
 
 SCENARIO = "celery"
 OWN, FLUSHED, UNFLUSHED = "zbroker", "redis", "redis-unflushed"
@@ -19,22 +16,16 @@ POLLS, IDLE_CPU = f"idle, requests for tasks in {IDLE_S} s", "idle, CPU ms a sec
 POLLS_MAX = 3
 """A request waits in the node for a third of the lease, which is 10 s. So many of these can begin in `IDLE_S`."""
 
-GOALS = tuple(
-    goal
-    for case in SETTINGS
-    for goal in (
-        Goal(f"{case}: {EFFICIENCY}, the flushing Redis's as 1", case, EFFICIENCY, 1, FLUSHED),
-        Goal(f"{case}: {BACKLOG}, the flushing Redis's as 1", case, BACKLOG, 1, FLUSHED),
-        Goal(f"{case}: median latency, the flushing Redis's as 1", case, LATENCY, 1.5, FLUSHED),
-        Goal(f"{case}: an idle worker's requests for tasks in {IDLE_S} s", case, POLLS, POLLS_MAX),
-    )
+GOALS = Goals(
+    SCENARIO,
+    *(
+        goal
+        for case in SETTINGS
+        for goal in (
+            Goal(f"{case}: {EFFICIENCY}, the flushing Redis's as 1", case, EFFICIENCY, 1, FLUSHED),
+            Goal(f"{case}: {BACKLOG}, the flushing Redis's as 1", case, BACKLOG, 1, FLUSHED),
+            Goal(f"{case}: median latency, the flushing Redis's as 1", case, LATENCY, 1.5, FLUSHED),
+            Goal(f"{case}: an idle worker's requests for tasks in {IDLE_S} s", case, POLLS, POLLS_MAX),
+        )
+    ),
 )
-
-
-def measured(results: Results) -> Iterator[tuple[Goal, float]]:
-    """Yields each goal whose figures the results have, with the value that its limit applies to."""
-    for goal in GOALS:
-        medians = {row.system: row.median for row in results.of(SCENARIO, goal.case, goal.metric)}
-        divisor = medians.get(goal.peer) if goal.peer else 1
-        if OWN in medians and divisor:
-            yield goal, medians[OWN] / divisor

@@ -2,23 +2,14 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 from bench.harness.results import Results
-from bench.queues.celery.goals import FLUSHED, GOALS, OWN, SYSTEMS, measured
-from bench.report import further
+from bench.queues.celery.goals import FLUSHED, OWN, SYSTEMS
 from bench.views import page as views_page
 
 
-def publishable(path: Path) -> Results:
-    """Returns a file's results; ends the program unless they were measured by the method."""
-    results = further.read(path)
-    faults = {
-        "it is of --quick": results.head["quick"],
-        "a figure is missing": len(list(measured(results))) < len(GOALS),
-    }
-    further.refuse_faults(path, faults)
-    return results
+def faults(results: Results) -> dict[str, bool]:
+    """Returns the ways in which a run can depart from the method, and whether this run does."""
+    return {"it is of --quick": results.head["quick"]}
 
 
 def conditions(results: Results) -> str:
