@@ -47,7 +47,8 @@ class IdleBlock:
     ) -> None:
         saved = {producer: to_save(entries) for producer, entries in batches.items()}
         earlier = {producer: entries[: -len(saved[producer])] for producer, entries in batches.items()}
-        run_times = [entries[-1].run_time for entries in batches.values()]
+        # Copies: each of the batches' own numbers would keep Python from freeing the MiB of memory around it.
+        run_times = array("q", (entries[-1].run_time for entries in batches.values()))
         self.ids = array("q", sorted(batches))
         self.pairs = _encode_pairs(saved)
         self.oldest_run_time, self.newest_run_time = min(run_times), max(run_times)
