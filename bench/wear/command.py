@@ -4,8 +4,8 @@
                          [--sync-every N]
 
 Each load runs on a new ext4 file system in a loop device, all at the same time. The figures are the device's, so they
-include the file system's journal. Records have 100 bytes, except for those of the views, whose copies are on the device
-too. The status is 1 if zbroker misses a goal. It needs root.
+include the file system's journal. Records have 100 bytes, except for the readings of the views and the bridge, whose
+files are on the device too. The status is 1 if zbroker misses a goal. It needs root.
 """
 
 from __future__ import annotations
@@ -92,7 +92,7 @@ def _arguments(argv: Sequence[str]) -> argparse.Namespace:
 
 def _measure(system: str, load: Load, args: argparse.Namespace) -> float | None:
     """Returns the GB a day that a system writes to its device under a load; None if it cannot do that work."""
-    if system != "zbroker" and load.reader in ("app", "views"):
+    if system != "zbroker" and load.reader in ("app", "views", "bridge"):
         return None
     running = loads.zbroker if system == "zbroker" else partial(peers.running, system)
     with device.mounted(args.mount) as disk, running(disk.folder, load) as send:

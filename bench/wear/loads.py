@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Literal, NamedTuple
 
 from bench.harness.worker import BenchError
-from bench.wear import views
+from bench.wear import bridge, views
 from zbroker import Admin, Consumer, Producer, QueueWorker
 from zbroker.streams import App, count, tumbling
 from zbroker.testing.nodes import NodeProcess
@@ -33,7 +33,7 @@ class Load(NamedTuple):
     topics: int
     rate: int
     goal_gb: float
-    reader: Literal["group", "app", "queue", "views"] | None = None
+    reader: Literal["group", "app", "queue", "views", "bridge"] | None = None
     fsync_interval: Literal["1s", "1m"] | None = None
     every: str = ""
 
@@ -63,6 +63,9 @@ LOADS = [
     Load("10 readings/s, 3 views each 10 s", 1, 10, 6, "views", every="10s"),
     Load("10 readings/s, one topic, fsync each minute", 1, 10, 0.6, fsync_interval="1m"),
     Load("10 readings/s, 3 views each 10 s, fsync each minute", 1, 10, 2.2, "views", "1m", "10s"),
+    # A bridge may add 2 GB to what the node writes alone.
+    Load("10 readings/s, bridge to SQLite", 1, 10, 6, "bridge"),
+    Load("10 readings/s, bridge to SQLite, fsync each minute", 1, 10, 2.4, "bridge", "1m"),
 ]
 
 
@@ -78,14 +81,11 @@ def zbroker(folder: Path, load: Load) -> Iterator[Send]:
             if load.reader == "app":
                 admin.create_topic("counts")
         producer = stack.enter_context(Producer(node.servers, key=""))
-        if load.reader == "views":
-            topic = load.topic_names[0]
-            views.send_history(producer, topic)
-            read = stack.enter_context(views.running(folder, node.servers, topic, load.every, load.settings))
+        records: Iterator[tuple[str | bytes, str | None]] = itertools.repeat((VALUE, None))
+        if load.reader in ("views", "bridge"):
+            views.send_history(producer, load.topic_names[0])
             records = views.readings()
-        else:
-            read = _start_reader(stack, node.servers, load)
-            records = itertools.repeat((VALUE, None))
+        read = _start_reader(stack, folder, node.servers, load)
 
         def send(topic: str) -> None:
             producer.send(topic, *next(records)).result(PATIENCE_S)
@@ -94,7 +94,7 @@ def zbroker(folder: Path, load: Load) -> Iterator[Send]:
         yield send
 
 
-def _start_reader(stack: contextlib.ExitStack, servers: str, load: Load) -> Callable[[], None]:
+def _start_reader(stack: contextlib.ExitStack, folder: Path, servers: str, load: Load) -> Callable[[], None]:
     """Starts the load's reader. Returns a function that reads the next record, unless the reader runs by itself."""
     topic = load.topic_names[0]
     if load.reader == "group":
@@ -103,6 +103,10 @@ def _start_reader(stack: contextlib.ExitStack, servers: str, load: Load) -> Call
     if load.reader == "queue":
         worker = stack.enter_context(QueueWorker(servers, topic, queue="jobs", key=""))
         return lambda: _work(worker)
+    if load.reader == "views":
+        return stack.enter_context(views.running(folder, servers, topic, load.every, load.settings))
+    if load.reader == "bridge":
+        return stack.enter_context(bridge.running(folder, servers, topic))
     if load.reader == "app":
         state_dir = stack.enter_context(tempfile.TemporaryDirectory(prefix="bench-"))
         app = App("counter", servers, key="", state_dir=state_dir)

@@ -262,6 +262,8 @@ class Sink(ABC):
     """How many of the first records of the last `write` are sent and not confirmed. The next one begins with them."""
     keeps_positions = False
     """Whether the sink itself knows which records it has: see `starts`."""
+    write_interval_s = 0.0
+    """How far apart the writes of a steady stream are to be: see `outbound.gathering`."""
 
     @abstractmethod
     def open(self, topics: Sequence[str]) -> None:

@@ -2,7 +2,8 @@
 
 Records that were polled and are not done with are the *backlog*. There is no poll while there is one, except that a
 group's member whose backlog lasts pauses its partitions and polls on, so that the group can rebalance. With
-`--speed`, records wait in a `Replay` until they are due. It pauses partitions itself, so polls go on.
+`--speed`, records wait in a `Replay` until they are due. It pauses partitions itself, so polls go on. Polls also go on
+during a `Gathering`, in which the backlog grows before the sink gets it.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from zbroker.client.records import Record, TopicPartition
 from zbroker.data.bridge.client_links import disconnects, read_positions, unread_partitions
 from zbroker.data.bridge.endpoint import TICK_S, Away, BridgeError, BridgeRun, PositionsMoved, Sink, Stopped
 from zbroker.data.bridge.outbound.delivered_positions import DeliveredPositions
+from zbroker.data.bridge.outbound.gathering import Gathering
 from zbroker.data.bridge.outbound.shared_group import client_id_of
 from zbroker.data.bridge.settings import BridgeSettings
 from zbroker.data.bridge.speed.replay import Replay
@@ -134,6 +136,10 @@ def read_to_end(job: BridgeRun, take: Callable[[Sequence[Record]], None]) -> dic
         return dict(consumer.position())
 
 
+def _partitions_of(records: Sequence[Record]) -> set[TopicPartition]:
+    return {TopicPartition(record.topic, record.partition) for record in records}
+
+
 class TopicReader:
     """Runs a bridge whose source is a topic.
 
@@ -151,6 +157,7 @@ class TopicReader:
         self._read_partitions: set[TopicPartition] = set(start) if isinstance(start, dict) else set()
         self._compare_at = monotonic() + CHECK_AFTER_S  # a new consumer has no positions yet
         self._backlog: list[Record] = []
+        self._gathering = Gathering(sink.write_interval_s if job.pace is None else 0.0)
         self._polled_at = 0.0
         self._catch_up_at = 0.0
         self._paused = False
@@ -201,11 +208,13 @@ class TopicReader:
             while not job.stopping.is_set() and not self._has_ended():
                 with self._handling_errors():
                     self._step()
+            self._write_gathered()
             with contextlib.suppress(Away):
                 self._settle()
             return self._consumer.assignment()
         except Exception:
             job.stop()  # what is queued gets the timeout; at the end of a topic it gets all the time that it needs
+            self._write_gathered()
             raise
         finally:
             if self._replay is not None:
@@ -220,10 +229,13 @@ class TopicReader:
         is_merging = self._replay is not None and self._replay.merge
         return not (self._backlog or is_merging or self._unplaced) and self._consumer.ended
 
+    def _is_gathering(self) -> bool:
+        return self._gathering.goes_on(monotonic()) and not self._consumer.ended
+
     def _step(self) -> None:
         if self._replay is not None:
             self._poll_for_replay(self._replay)
-        elif not self._backlog:
+        elif not self._backlog or self._is_gathering():
             if self._paused:
                 self._set_paused(False)
             self._poll(0 if self._unplaced else TICK_S)
@@ -236,7 +248,7 @@ class TopicReader:
             self._commit_if_due()
         if self._replay is not None:
             self._take_due(self._replay)
-        if self._backlog:
+        if self._backlog and not self._is_gathering():
             self._write(len(self._backlog))
         else:
             self._idle()
@@ -312,11 +324,12 @@ class TopicReader:
         else:
             self._replay.merge.add(records)
         self._polled_at = monotonic()
+        self._gathering.add(records, self._polled_at)
         if self._disconnects != (lost := disconnects(self._consumer)):
             self._disconnects = lost
             self._unverified = set(self._consumer.assignment())
         # Not before their next records: a seek drops the epoch by which the consumer would raise `Diverged`.
-        if records and self._unverified and (doubted := self._unverified & self._backlog_starts().keys()):
+        if self._unverified and (doubted := self._unverified & _partitions_of(records)):
             self._place_again(sorted(doubted))
 
     def _notice_deleted_topics(self) -> None:
@@ -339,10 +352,20 @@ class TopicReader:
             if self._delivered is not None:
                 self._delivered.note(backlog[:done])
             del backlog[:done]
+            if not backlog:
+                self._gathering.on_written(monotonic())
             self._stalled_since = None
             self._job.note_working("away")
         elif monotonic() >= self._stalled_since + TICK_S:
             self._watch_stall(self._stalled_since)
+
+    def _write_gathered(self) -> None:
+        """Gives the sink the records that it would have by now without gathering. Else the next run reads them."""
+        if not self._sink.write_interval_s or self._stalled_since is not None:
+            return
+        with contextlib.suppress(Away, PositionsMoved, ZBrokerError):
+            while self._backlog and monotonic() < self._job.deadline:
+                self._write(len(self._backlog))
 
     def _watch_stall(self, since: float) -> None:
         """Warns of a sink that takes nothing, unless a record is on its way over a slow link."""

@@ -77,6 +77,8 @@ REFUSED_AT_ONCE = 64
 """The most refused records that are collected before they are set aside."""
 VALUE_WARNING_S = 3600.0
 KEY_BYTES_SHOWN = 60
+SQLITE_WRITE_INTERVAL_S = 10.0
+"""A commit of SQLite writes over 80 KB to the disk, however few rows it has. That disk is often an SD card."""
 
 
 @dataclass
@@ -121,6 +123,7 @@ class SqlSink(Sink):
         self._admin = admin
         self._key = job.settings.upsert_key
         self._database = Database(job)
+        self.write_interval_s = SQLITE_WRITE_INTERVAL_S if self._database.dialect.name == "sqlite" else 0.0
         self._table = Table(job.settings.table, self._database.dialect, Ages(admin))
         self._positions = retried or Positions(job, admin)
         self._stale_rows = StaleRows(job, admin, self._positions)
