@@ -9,11 +9,16 @@ from urllib.parse import unquote
 
 import pyarrow as pa
 import pyarrow.dataset as ds
+import pyarrow.parquet as pq
 
 from zbroker.formats.parquet_file import BadParquet, FolderFields
+from zbroker.formats.parquet_tables import data_files
 
 _INTEGER = re.compile(r"0|-?[1-9][0-9]{0,17}")
 """An id such as 007 stays text, as in DuckDB."""
+_NULL = "NULL"
+_OLD_DUCKDB = re.compile(r"DuckDB($| version v(0|1\.[0-4])\.)")
+"""The writers that call a null's folder `NULL`. For all others, that is a text."""
 
 
 class Part(NamedTuple):
@@ -29,17 +34,34 @@ def list_parts(folder: Path) -> list[Part]:
     try:
         # With a schema, pyarrow opens no file. So each file's errors can name that file later.
         found = ds.dataset(root, schema=pa.schema([]), format="parquet").files
-        paths = sorted((Path(path).relative_to(root) for path in found), key=_natural_order)
+        files = data_files(root, list(map(Path, found)))
+        paths = sorted((file.relative_to(root) for file in files), key=_natural_order)
         fields = [_fields_in(path) for path in paths]
     except (pa.ArrowException, OSError) as error:
         raise BadParquet(f"the folder cannot be listed ({error})") from None
     if not paths:
         raise BadParquet("the folder has no Parquet files; names that begin with . or _ do not count")
     texts = {name for own in fields for name, value in own.items() if not _is_integer_or_null(value)}
-    return [
-        Part(folder / path, {name: one if one is None or name in texts else int(one) for name, one in own.items()})
-        for path, own in zip(paths, fields, strict=True)
-    ]
+    numbers = {name for own in fields for name, value in own.items() if value not in (None, _NULL)} - texts
+    return [Part(folder / path, _typed(own, numbers, root / path)) for path, own in zip(paths, fields, strict=True)]
+
+
+def _typed(fields: dict[str, str | None], numbers: set[str], file: Path) -> FolderFields:
+    """Returns a file's fields with their numbers and nulls. Among numbers, every DuckDB reads `NULL` as null."""
+    typed: dict[str, str | int | None] = {}
+    for name, text in fields.items():
+        if text is None or (text == _NULL and (name in numbers or _is_of_old_duckdb(file))):
+            typed[name] = None
+        else:
+            typed[name] = int(text) if name in numbers else text
+    return typed
+
+
+def _is_of_old_duckdb(file: Path) -> bool:
+    try:
+        return bool(_OLD_DUCKDB.match(pq.read_metadata(file).created_by or ""))
+    except (pa.ArrowException, OSError):  # the load names the file and its fault
+        return False
 
 
 def _fields_in(path: Path) -> dict[str, str | None]:
@@ -50,7 +72,7 @@ def _fields_in(path: Path) -> dict[str, str | None]:
 
 
 def _is_integer_or_null(text: str | None) -> bool:
-    return text is None or bool(_INTEGER.fullmatch(text))
+    return text is None or text == _NULL or bool(_INTEGER.fullmatch(text))
 
 
 def _natural_order(path: Path) -> tuple[list[list[str | int]], str]:

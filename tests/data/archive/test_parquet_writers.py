@@ -110,6 +110,33 @@ def test_a_folder_is_loaded_once_while_it_grows_at_its_end(topic, tmp_path):
     assert topic.values() == [{"n": 1, "week": 9}, {"n": 2, "week": 9}, {"m": 3, "week": 10}, {"m": 3, "week": "last"}]
 
 
+@pytest.mark.parametrize(
+    ("writer", "other", "lines"),
+    [
+        ("DuckDB version v1.4.5 (build 0123456789)", "1", [1, None]),
+        ("DuckDB version v1.4.5 (build 0123456789)", "north", ["north", None]),
+        ("DuckDB", "2026-01-31", ["2026-01-31", None]),
+        ("DuckDB version v1.40.0 (build 0123456789)", "north", ["north", "NULL"]),
+        ("Polars", "north", ["north", "NULL"]),
+        ("Polars", "1", [1, None]),
+    ],
+)
+def test_a_folder_called_null_is_null_among_numbers_or_from_an_old_duckdb(topic, tmp_path, writer, other, lines):
+    for number, line in enumerate((other, "NULL")):
+        add_part(part := tmp_path / f"line={line}/data_0.parquet", n=[number])
+        rename_writer(part, writer)
+    load(topic, tmp_path)
+    assert [value["line"] for value in sorted(topic.values(), key=lambda value: value["n"])] == lines
+
+
+def rename_writer(path, writer):
+    """Replaces `created_by` in the footer, where a string follows one byte with its length."""
+    old, new = (bytes([len(name)]) + name.encode() for name in (pq.read_metadata(path).created_by, writer))
+    content = path.read_bytes().replace(old, new)
+    footer_size = int.from_bytes(content[-8:-4], "little") + len(new) - len(old)
+    path.write_bytes(content[:-8] + footer_size.to_bytes(4, "little") + b"PAR1")
+
+
 def test_a_bad_file_or_row_of_a_folder_is_named_before_anything_is_sent(topic, tmp_path):
     add_part(tmp_path / "a", t=[MS])
     add_part(tmp_path / "b", t=[MS, None])
