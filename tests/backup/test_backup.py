@@ -361,7 +361,7 @@ def test_a_cluster_that_has_such_topics_is_left_alone(source: NodeProcess, targe
     assert list(content(target.servers)) == ["B"]
     told = run(target, "restore", str(saved))
     assert told.returncode == 1
-    assert told.stderr.endswith(f"(a) with `zbroker restore {saved} --topic a`\n")
+    assert told.stderr.endswith(f"written to B; run `zbroker topic delete B`, then `zbroker restore {saved}`\n")
     assert len(told.stderr.splitlines()) == 1
     restore(target.servers, saved, ["a"])
     assert set(content(target.servers)) == {"a", "B"}

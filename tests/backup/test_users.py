@@ -15,10 +15,12 @@ from zbroker.testing.nodes import running_node
 
 pytestmark = pytest.mark.slow
 
-LEFT_OUT = (
-    "these saved users may have been removed on purpose, and are not restored: oven; if an interruption has left them "
-    "out, or you want them all back, run the command again with --users"
-)
+
+def left_out(node):
+    return (
+        "these saved users may have been removed on purpose, and are not restored: oven; if an interruption has left "
+        f"them out, or you want them all back, run `zbroker restore saved --users --servers {node.servers}`"
+    )
 
 
 @pytest.fixture
@@ -44,7 +46,7 @@ def test_key_files_work_in_the_new_cluster_and_a_removed_user_stays_so(old, tmp_
         with Producer(node.servers, key="oven.key") as producer:
             assert producer.send("readings", b"21").result(30).offset == 0
         admin.remove_user("oven")
-        assert restore(node.servers, "saved").notes[-1] == LEFT_OUT
+        assert restore(node.servers, "saved").notes[-1] == left_out(node)
     old[1].remove_user("oven")
     old[1].delete_topic("readings")
     assert restore(old[0].servers, "saved").users == 0
@@ -69,7 +71,7 @@ def test_restoring_a_deleted_topic_does_not_bring_back_a_removed_user(old, tmp_p
         report = restore(node.servers, "saved")
         assert [user.name for user in admin.users()] == ["nightly"]
         assert [topic.name for topic in admin.topics()] == ["readings"]
-        assert LEFT_OUT in report.notes
+        assert left_out(node) in report.notes
 
 
 def test_a_removed_user_stays_removed_after_all_saved_keys_were_replaced(old, tmp_path):
@@ -78,7 +80,7 @@ def test_a_removed_user_stays_removed_after_all_saved_keys_were_replaced(old, tm
         admin.remove_user("oven")
         admin.add_key("nightly", "nightly2.key")
         admin.retire_keys("nightly")
-        assert LEFT_OUT in restore(node.servers, "saved").notes
+        assert left_out(node) in restore(node.servers, "saved").notes
         assert [user.name for user in admin.users()] == ["nightly"]
 
 
@@ -96,7 +98,7 @@ def test_the_flag_completes_a_restore_that_was_interrupted_between_two_requests_
         with monkeypatch.context() as patch:
             patch.setattr(BatchClient, "restore_users", lambda client, users: restore_users(client, users[:1]))
             restore(node.servers, "saved")
-        assert LEFT_OUT in restore(node.servers, "saved").notes
+        assert left_out(node) in restore(node.servers, "saved").notes
         result = CliRunner().invoke(cli, ["restore", "saved", "--users", "--servers", node.servers])
         assert result.exit_code == 0, result.output
         assert admin.users() == old[1].users()
@@ -139,8 +141,9 @@ def test_another_cluster_key_and_a_name_that_is_taken_are_named(old, tmp_path, m
         nightly = admin.add_user("nightly", "nightly2.key")
         taken, other = restore(node.servers, "saved").notes
         assert taken == (
-            "these users exist, and do not get their saved keys: nightly; to restore their keys, remove the users and "
-            "run the command again with --users"
+            "these users exist, and do not get their saved keys: nightly; to restore their keys, run "
+            f"`zbroker user remove nightly --servers {node.servers}`, and then "
+            f"`zbroker restore saved --users --servers {node.servers}`"
         )
         assert nightly in admin.users()
         assert "zbroker key refresh" in other

@@ -60,9 +60,9 @@ def test_a_refusal_is_a_finding_from_its_thirtieth_second_until_the_server_serve
 
 
 def test_an_empty_cluster_is_not_advised_to_spoil_its_restore(node):
-    node.facts.topics = 0
+    node.facts.is_unused = True
     ((_, sentence, _),) = node.run(30, NO_TOPIC)
-    assert "run `zbroker restore DIR` and create no topic" in sentence
+    assert "run `zbroker restore DIR` first, and create no topic" in sentence
 
 
 def test_fail_overs_do_not_add_up(node):

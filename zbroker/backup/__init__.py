@@ -5,6 +5,7 @@
 `cut`              reads offsets and ends while commits are paused; `cut_restore` aborts what was open then
 `transaction_watch` tells whether a cut is needed and allowed
 `restore_job`      `restore`: checks a backup, makes its topics and fills them
+`advice`           what a restore advises if topics are in its way
 `app_backup`       saves stream apps so that they can go on; `app_restore` has them go on; `app_logs` serves both
 `queues`           saves and restores queues with their unfinished jobs
 `users`            saves and restores users

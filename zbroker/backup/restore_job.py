@@ -10,7 +10,7 @@ the cluster has, of the same name   what happens
 no topic                            it is made and filled
 this topic, restored in part        it gets what it lacks, and is opened
 this topic, restored as a whole     nothing
-another topic                       nothing is restored at all, and the error names all such topics
+another topic                       nothing is restored at all, and the error says how to go on
 =================================== =================================================================================
 
 A dry run checks the whole folder, also topics that exist. So backups can be checked against the cluster they are of.
@@ -25,6 +25,7 @@ from pathlib import Path
 
 import msgspec
 
+from zbroker.backup.advice import RestoreCall, advise_adding, advise_replacing, find_unwritten
 from zbroker.backup.app_logs import app_of, is_registry
 from zbroker.backup.app_restore import AppRestore
 from zbroker.backup.backup_folder import BackupFolder
@@ -35,7 +36,6 @@ from zbroker.backup.queues import QueueRestore
 from zbroker.backup.service_stops import restore_stops
 from zbroker.backup.topic_choice import NAMED_MAX, choose_topics, join_names, note_earlier_topics
 from zbroker.backup.users import users_to_restore
-from zbroker.base.text import command_line
 from zbroker.base.units import parse_size
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.errors import (
@@ -99,6 +99,7 @@ class RestoreReport(msgspec.Struct):
         users: the number of users that are added.
         apps: the stream apps that can continue without a reset.
         notes: informational messages.
+        warnings: with `users`, why the topics are not restored too.
         damaged: with `dry_run`, a message for each file that is damaged or missing.
         refused: with `dry_run`, the reason why the restore would be refused. Empty if it would succeed.
         is_other_cluster: whether the cluster differs from the cluster that was backed up.
@@ -119,6 +120,7 @@ class RestoreReport(msgspec.Struct):
     queues: int = 0
     is_other_cluster: bool = False
     has_originals: bool = False
+    warnings: list[str] = []
 
 
 class _Plan(msgspec.Struct):
@@ -170,7 +172,8 @@ def restore(
             name, it means the newest topic, and the report's notes give the `NAME@ID` of the earlier topics.
         removed: also restore deleted topics, and records that the cluster had removed before the last backup.
         users: restore all saved users that the cluster lacks, even users that were removed on purpose. In the cluster
-            that was backed up, no topics are restored unless you pass `topics`.
+            that was backed up, no topics are restored unless you pass `topics`. In another cluster, none are
+            restored if topics of the same names are in the way, and the report's warnings say so.
         replicas: how many nodes keep each partition. Defaults to the topic's original number of replicas, or to the
             number of nodes if the cluster has fewer nodes.
         dry_run: only read and check the files of the backup, or the files of the given `topics`. The report lists
@@ -184,19 +187,32 @@ def restore(
         Forbidden: the user lacks a right on a topic, a group or a queue. Nothing was restored.
         ZBrokerError: the cluster cannot accept the topics.
     """
+    connection = {"servers": servers if isinstance(servers, str) else ",".join(servers)} if servers else {}
+    call = RestoreCall(Path(path), list(topics), removed, users, replicas, connection)
+    return run_restore(servers, call, dry_run=dry_run, timeout=timeout, progress=progress)
+
+
+def run_restore(
+    servers: str | Sequence[str], call: RestoreCall, *, dry_run: bool, timeout: float, progress: Progress
+) -> RestoreReport:
+    """Does the work of `restore`, for a caller that knows which options its advice needs."""
     with (
         BatchClient(servers, timeout, client_id="zbroker-restore") as client,
-        BackupFolder(Path(path), create=False) as folder,
+        BackupFolder(call.folder, create=False) as folder,
     ):
-        run = _RestoreJob(client, folder, progress)
-        return run.run(list(topics), replicas, removed=removed, all_users=users, dry_run=dry_run)
+        return _RestoreJob(client, servers, folder, call, progress).run(dry_run=dry_run)
 
 
 class _RestoreJob:
     """One run of `restore`."""
 
-    def __init__(self, client: BatchClient, folder: BackupFolder, progress: Progress) -> None:
+    def __init__(
+        self, client: BatchClient, servers: str | Sequence[str], folder: BackupFolder, call: RestoreCall,
+        progress: Progress,
+    ) -> None:  # fmt: skip
         self._client = client
+        self._servers = servers
+        self._call = call
         self._folder = folder
         self._progress = progress
         self._lock = threading.Lock()
@@ -205,15 +221,16 @@ class _RestoreJob:
         """By topic id."""
         self._stopped = False
 
-    def run(
-        self, patterns: list[str], replicas: int | None, *, removed: bool, all_users: bool, dry_run: bool
-    ) -> RestoreReport:
+    def run(self, *, dry_run: bool) -> RestoreReport:
         """Restores topics, or with `dry_run` only checks them."""
         manifest = self._folder.load()
         assert manifest is not None
+        patterns = list(self._call.topics)
+        removed = self._call.removed
+        wants_users = self._call.users and not patterns
         report = RestoreReport(manifest.cluster_name, manifest.finished)
         chosen = choose_topics(manifest, patterns, removed=removed)
-        if all_users and not patterns and self._client.metadata().cluster_id == manifest.cluster_id:
+        if wants_users and self._client.metadata().cluster_id == manifest.cluster_id:
             chosen = []  # the cluster still has its topics, or has deleted them on purpose
         if not removed:
             for copy in (copy for topic in chosen for copy in topic.partitions):
@@ -228,19 +245,23 @@ class _RestoreJob:
             report.damaged = sorted(each for topic in everything for each in self._checks[topic.topic_id].damaged)
         offered = chosen if patterns else choose_topics(manifest, [], removed=True)
         try:
-            plans = self._prepare(report, chosen, offered, replicas, checked=dry_run)
+            self._client.metadata()
+            cluster = self._client.metadata()  # from the controller, which the first answer named
+            obstacles = self._describe_obstacles(report, cluster, chosen, offered)
+            if obstacles and not wants_users:
+                raise TopicExists(f"the cluster has topics of the same names, and nothing is restored: {obstacles}")
+            if obstacles:
+                report.warnings.append(f"no topic is restored, because these topics are in the way: {obstacles}")
+                chosen = []
+            plans = self._prepare(report, cluster, chosen, checked=dry_run)
             groups = _offsets_in(manifest, {plan.saved.topic_id for plan in plans})
             self._check_rights(plans, groups)
             queues = QueueRestore(
                 self._client, manifest, [one.saved for one in plans], every=bool(plans and not patterns)
             )
             apps = self._prepare_apps(report, manifest, chosen)
-            users = []
-            if all_users or not patterns:
-                is_repeated = not plans or len(plans) < len(chosen)
-                users = users_to_restore(
-                    self._client, manifest, report.notes, is_requested=all_users, is_repeated=is_repeated
-                )
+            is_repeated = not plans or len(plans) < len(chosen)
+            users = users_to_restore(self._client, manifest, self._call, report.notes, is_repeated=is_repeated)
         except ZBrokerError as error:
             if dry_run:
                 report.refused = str(error)
@@ -250,12 +271,11 @@ class _RestoreJob:
             raise
         report.groups, report.queues, report.users = len(groups), len(queues.queues), len(users)
         report.notes += queues.notes
-        cluster = self._client.metadata()
         report.is_other_cluster = cluster.cluster_id != manifest.cluster_id
         if plans and not patterns:
             report.notes += _note_own_topics(cluster, manifest)
         is_complete = bool(chosen) and not plans  # a service may have been started on purpose since
-        if not (patterns or is_complete):
+        if not (patterns or is_complete or obstacles):
             report.notes += restore_stops(self._client, manifest, dry_run=dry_run)
         if not dry_run:
             queues.declare()
@@ -267,23 +287,49 @@ class _RestoreJob:
 
     # Before anything is changed ---
 
-    def _prepare(
+    def _describe_obstacles(
         self,
         report: RestoreReport,
+        cluster: messages.MetadataReply,
         chosen: list[SavedTopic],
         offered: list[SavedTopic],
-        replicas: int | None,
-        *,
-        checked: bool,
+    ) -> str:
+        """Names the cluster's topics that are in the way, and says what to do. Returns "" if there are none.
+
+        Args:
+            offered: the saved topics that the advice may name.
+        """
+        present = {topic.name.lower(): topic for topic in cluster.topics}
+        in_the_way = [
+            there
+            for saved in chosen
+            if (there := present.get(saved.name.lower())) and there.restored_from != saved.topic_id
+        ]
+        if not in_the_way:
+            return ""
+        names = [topic.name for topic in in_the_way]
+        saved_ids = {saved.topic_id for saved in chosen}
+        others = [topic.name for topic in in_the_way if topic.topic_id not in saved_ids]
+        unwritten = find_unwritten(self._client, self._servers, others)
+        report.has_originals = others != names
+        if not report.has_originals:
+            return f"{join_names(names)}; {advise_replacing(self._call, names, unwritten)}"
+        missing = []
+        for saved in offered:
+            there = present.get(saved.name.lower())
+            if there is None or (there.restoring and there.restored_from == saved.topic_id):
+                missing.append(saved.name)
+        return f"{join_names(names)}; {advise_adding(self._call, missing, unwritten)}"
+
+    def _prepare(
+        self, report: RestoreReport, cluster: messages.MetadataReply, chosen: list[SavedTopic], *, checked: bool
     ) -> list[_Plan]:
-        """The topics that are not restored yet. Describes them in the report.
+        """Returns the topics that are not restored yet, and describes them in the report.
 
         Raises:
             BackupError: a file with records to restore is damaged or missing.
-            TopicExists: the cluster has other topics of these names.
         """
-        self._client.metadata()
-        cluster = self._client.metadata()  # from the controller, which the first answer named
+        replicas = self._call.replicas
         nodes = len(cluster.nodes)
         if replicas is not None and replicas > nodes:
             raise InvalidSetting(
@@ -291,18 +337,6 @@ class _RestoreJob:
                 setting="replicas",
             )
         present = {topic.name.lower(): topic for topic in cluster.topics}
-        others = [
-            present[saved.name.lower()].name
-            for saved in chosen
-            if saved.name.lower() in present and present[saved.name.lower()].restored_from != saved.topic_id
-        ]
-        if others:
-            saved_ids = {saved.topic_id for saved in chosen}
-            report.has_originals = any(topic.topic_id in saved_ids for topic in cluster.topics)
-            raise TopicExists(
-                "the cluster has topics of the same names, and nothing is restored: "
-                f"{join_names(others)}; {self._suggest_others(offered, present)}"
-            )
         found = [_plan_topic(saved, present.get(saved.name.lower()), nodes, replicas) for saved in chosen]
         report.topics = [plan.topic for plan in found]
         report.notes += _note_changes(report.topics)
@@ -342,18 +376,6 @@ class _RestoreJob:
         names = {plan.saved.topic_id: plan.saved.name for plan in plans}
         for group, offsets in groups.items():
             self._client.check_commit_right(group, {names[offset.topic_id] for offset in offsets})
-
-    def _suggest_others(self, offered: list[SavedTopic], present: dict[str, messages.Topic]) -> str:
-        """Says which topics can be restored beside those that exist. It never suggests to delete a topic."""
-        missing = []
-        for saved in offered:
-            there = present.get(saved.name.lower())
-            if there is None or (there.restoring and there.restored_from == saved.topic_id):
-                missing.append(saved.name)
-        if not missing:
-            return "name another cluster with --servers: this cluster already has all topics of the backup"
-        command = command_line("restore", self._folder.path, topic=missing)
-        return f"restore only what is missing in the cluster ({join_names(missing)}) with `{command}`"
 
     def _check(self, topics: list[SavedTopic], *, removed: bool) -> None:
         """Reads the files of topics that have something to restore, or with `removed` all their files."""

@@ -7,13 +7,14 @@ import os
 import re
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import click
 
 from zbroker.base.local_paths import remote_path_problem
 from zbroker.base.text import CONTROL
 from zbroker.base.units import UnitError, parse_duration, parse_servers
+from zbroker.cli.new_cluster import advising_restore_first
 from zbroker.errors import InvalidTopic, OffsetOutOfRange, UnknownPartition
 from zbroker.formats.escapes import unescape
 from zbroker.formats.times import now_ms, parse_start
@@ -287,7 +288,13 @@ _timeout = click.option(
 
 def client_options(command: F) -> F:
     """Adds `--servers`, `--key` and `--timeout`, which every command that asks a server has."""
-    return _servers(key_option(_timeout(command)))
+
+    @functools.wraps(command)
+    def run(**arguments: Any) -> Any:
+        with advising_restore_first(arguments["servers"]):
+            return command(**arguments)
+
+    return _servers(key_option(_timeout(cast(F, run))))
 
 
 def with_admin(command: Callable[..., R]) -> Callable[..., R]:
@@ -299,6 +306,14 @@ def with_admin(command: Callable[..., R]) -> Callable[..., R]:
             return command(admin, **arguments)
 
     return client_options(run)
+
+
+def connection_options() -> dict[str, str]:
+    """Returns `--servers` and `--key` as far as they were typed, for advice that has to reach the same cluster."""
+    ctx = click.get_current_context()
+    values = {"servers": ctx.params["servers"], "key": os.environ.get("ZBROKER_KEY", "")}
+    typed = click.core.ParameterSource.COMMANDLINE
+    return {name: value for name, value in values.items() if ctx.get_parameter_source(name) is typed}
 
 
 def open_admin(servers: str, timeout: float) -> Admin:

@@ -140,6 +140,8 @@ def check_name(name: str) -> str:
 NOTIFY_TOPIC_PREFIX = "zbroker.notify."
 APP_TOPIC_PREFIX = "_streams."
 """How the names of stream apps' own topics begin."""
+RESTORE_FIRST = "If a backup is to be restored, run `zbroker restore DIR` first, and create no topic"
+"""Follows advice to create a topic in a new cluster, since that topic would be in a restore's way."""
 
 
 def is_internal(name: str) -> bool:
@@ -150,6 +152,11 @@ def is_internal(name: str) -> bool:
 def is_bookkeeping(name: str) -> bool:
     """Whether the nodes or `zbroker notify` create the topic by themselves, even in a cluster that nobody uses."""
     return is_internal(name) or name.startswith(NOTIFY_TOPIC_PREFIX)
+
+
+def is_unused(names: Iterable[str]) -> bool:
+    """Returns whether a cluster with these topics is as good as new, so that a restore continues the saved cluster."""
+    return all(map(is_bookkeeping, names))
 
 
 def app_registry(app: str) -> str:

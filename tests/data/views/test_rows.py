@@ -415,7 +415,23 @@ def test_deleting_an_input_does_not_take_the_view_for_an_archive(site):
     site.send({"n": 1})
     site.refresh(COUNTS)
     site.send({"n": 2})
-    assert "warning" not in CommandLine()("topic", "delete", site.t, "--yes", "--servers", site.servers)
+    said = CommandLine()("topic", "delete", site.t, "--yes", "--servers", site.servers)
+    assert f"warning: topic {site.t} is read by: view {site.v}\n" in said
+    assert f"warning: these depend on the readers of {site.t}: topic {site.v}\n" in said
+    assert "archive" not in said
+
+
+def test_a_shorter_retention_names_the_views_that_it_stops(site):
+    def alter(retention):
+        return CommandLine()("topic", "alter", site.t, "--set", f"retention={retention}", "--servers", site.servers)
+
+    site.create(retention="forever")
+    site.send({"n": 1})
+    site.refresh(COUNTS)
+    assert f"the view {site.v} stops, unless it has an archive of {site.t}: the records of" in alter("30d")
+    with pytest.raises(InvalidRequest, match="expire"):
+        site.refresh(COUNTS)
+    assert "warning" not in alter("20d")
 
 
 def test_what_belongs_to_others_is_refused(site):

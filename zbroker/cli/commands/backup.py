@@ -11,7 +11,7 @@ import click
 
 from zbroker.cli.formatting import format_count, format_size, format_timestamp
 from zbroker.cli.help import epilog
-from zbroker.cli.parsing import LocalPath, WholeNumber, client_options, json_option, yes_option
+from zbroker.cli.parsing import LocalPath, WholeNumber, client_options, connection_options, json_option, yes_option
 from zbroker.cli.terminal import Interrupted, confirm, print_error, print_info, print_json, progress_bar
 
 if TYPE_CHECKING:
@@ -148,14 +148,13 @@ def restore(
     With --dry-run, the exit status is 1 if a file in DIR is damaged. Run this check regularly against the cluster that
     you back up.
     """
-    from zbroker.backup import restore as fill
+    from zbroker.backup.advice import RestoreCall
+    from zbroker.backup.restore_job import run_restore
 
+    call = RestoreCall(folder, topics, removed, users, replicas, connection_options())
     try:
         with _copy_progress() as progress:
-            report = fill(
-                servers, folder, topics, removed=removed, users=users,
-                replicas=replicas, dry_run=dry_run, timeout=timeout, progress=progress,
-            )  # fmt: skip
+            report = run_restore(servers, call, dry_run=dry_run, timeout=timeout, progress=progress)
     except KeyboardInterrupt:
         raise Interrupted("run the same command again to continue") from None
     if as_json:
@@ -168,15 +167,20 @@ def restore(
 def _print_restore(folder: Path, names: tuple[str, ...], report: RestoreReport, *, dry_run: bool) -> None:
     for sentence in report.notes:
         print_info(sentence)
+    for sentence in report.warnings:
+        print_error(sentence, "warning")
     topics = sum(topic.state != "done" for topic in report.topics)
     what = (
         f"{format_count(topics, 'topic')} with {format_count(report.records, 'record')}{_apps_and_users(report)}, and "
         f"{format_count(report.groups, 'group')}"
     )
     if not dry_run:
-        if report.is_other_cluster and not names:
-            print_info(f"{folder} stays the old cluster's backup; give your regular `zbroker backup` a new folder")
         print_info(f"restored {what}")
+        if report.is_other_cluster:
+            print_info(
+                f"{folder} stays the old cluster's backup, and `zbroker backup` refuses to save this cluster there; "
+                "give your nightly backup a new folder: in its service in cluster.yaml, or wherever you schedule it"
+            )
         return
     for sentence in report.damaged:
         print_error(sentence)

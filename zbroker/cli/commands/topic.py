@@ -21,6 +21,7 @@ from zbroker.cli.commands.cluster import awaited_replicas
 from zbroker.cli.errors import CommandGroup
 from zbroker.cli.formatting import align_facts, format_count, format_known, format_record_rate, format_size
 from zbroker.cli.help import epilog
+from zbroker.cli.new_cluster import with_restore_first
 from zbroker.cli.parsing import (
     START,
     NodeName,
@@ -66,6 +67,12 @@ MOVE_PAUSE_S = 0.5
 """Seconds between two looks at a move."""
 
 _NUMBERS = ("partition", "epoch", "start", "end", "records", "size", "unpacked", "in", "partitions", "replicas")
+
+
+def _connection() -> tuple[str, float]:
+    """Returns the command's servers and timeout, for a further client."""
+    given = click.get_current_context().params
+    return given["servers"], given["timeout"]
 
 
 def _read_setting(text: str) -> tuple[str, str]:
@@ -159,13 +166,15 @@ def list_topics(admin: Admin, sizes: bool, everything: bool, as_json: bool) -> N
     if sizes:
         _print_sizes([one for one in admin.overview().topics if everything or not one.name.startswith("__")], as_json)
         return
+    topics = admin.topics(internal=everything)
+    advice = "there are no topics yet; create one with `zbroker topic create`"
     print_list(
-        admin.topics(internal=everything),
+        topics,
         as_json,
         ["topic", "partitions", "replicas", "kept"],
         lambda one: [one.name, str(len(one.partitions)), str(one.settings.get("replicas", "")), _retention(one)],
         numbers=_NUMBERS,
-        empty="there are no topics yet; create one with `zbroker topic create`",
+        empty=advice if topics else with_restore_first(advice, _connection()[0]),
     )
 
 
@@ -332,18 +341,25 @@ def alter(
 
     If you change the number of replicas, the topic stays in use while new replicas are copied. min_insync changes with
     it, unless you have set it yourself: from one replica to three, it becomes 2 as soon as two replicas are in sync.
+
+    If you shorten the retention, the command says what that deletes and which views it stops. It does not ask.
     """
+    from zbroker.cli.topic_warnings import retention_warnings
+
     settings = _merge_settings(pairs, partitions=partitions, replicas=replicas)
     if not settings:
         raise click.UsageError("nothing to change: give --set KEY=VALUE, --partitions N or --replicas N")
     log_to_stderr()
     for name in dict.fromkeys(names):
+        warnings = retention_warnings(*_connection(), name, settings)
         changed = admin.alter_topic(name, **settings)
         now = {**settings, **_implied_changes(changed, settings)}
         print_info(f"changed topic {name}: {', '.join(f'{key}={now[key]}' for key in now)}")
         if {"partitions", "replicas"} & settings.keys():
             _print_pending_replicas(admin, changed)
         _print_setting_hints(changed, settings)
+        for sentence in warnings:
+            print_error(sentence, "warning")
 
 
 def _implied_changes(changed: TopicDescription, given: Settings) -> Settings:
@@ -423,59 +439,52 @@ def find_ineffective_settings(settings: TopicSettings, given: Iterable[str]) -> 
 # Delete -------------------------------------------------------------------------------------------
 
 
-@topic.command(epilog=epilog("zbroker topic delete sales", "zbroker topic delete sales --yes"))
-@click.argument("name", type=TopicName())
-@click.option("--if-exists", is_flag=True, help="Do nothing if there is no such topic.")
+@topic.command(epilog=epilog("zbroker topic delete sales", "zbroker topic delete oven-1 oven-2 --yes"))
+@click.argument("names", metavar="NAME...", type=TopicName(), nargs=-1, required=True)
+@click.option("--if-exists", is_flag=True, help="Skip topics that do not exist.")
 @yes_option
 @with_admin
-def delete(admin: Admin, name: str, if_exists: bool, yes: bool) -> None:
-    """Delete a topic and all its records.
+def delete(admin: Admin, names: tuple[str, ...], if_exists: bool, yes: bool) -> None:
+    """Delete topics and all their records.
 
-    This cannot be undone. On a terminal, the command asks first.
+    This cannot be undone. The command lists the writers and readers, and all that depends on those readers. On a
+    terminal, it then asks.
     """
+    from zbroker.cli.topic_warnings import deletion_warnings
+
+    # The list needs no partition's leader, and a mistyped name is refused before any topic is deleted.
+    existing = {one.name for one in admin.topics(internal=True)}
+    chosen = []
+    for name in dict.fromkeys(names):
+        with _skipping_unknown(name, if_exists=if_exists):
+            chosen.append(name if name in existing else admin.describe_topic(name).name)
+    if not chosen:
+        return
+    for sentence in deletion_warnings(admin, *_connection(), chosen):
+        print_error(sentence, "warning")
+    confirm(lambda: f"delete {', '.join(_describe_content(admin, name) for name in chosen)} for good?", yes=yes)
+    for name in chosen:
+        with _skipping_unknown(name, if_exists=if_exists):
+            admin.delete_topic(name)
+            print_info(f"deleted topic {name}")
+
+
+@contextlib.contextmanager
+def _skipping_unknown(name: str, *, if_exists: bool) -> Iterator[None]:
     try:
-        _warn_of_unarchived(admin, name)
-        confirm(lambda: f"delete topic {name} with {_describe_content(admin.describe_topic(name))} for good?", yes=yes)
-        admin.delete_topic(name)
+        yield
     except UnknownTopic:
         if not if_exists:
             raise
         print_info(f"there is no topic {name}")
-        return
-    print_info(f"deleted topic {name}")
 
 
-def _warn_of_unarchived(admin: Admin, name: str) -> None:
-    """Warns about the lag of archiving bridges, and of groups without members, which may be stopped bridges."""
-    from zbroker.protocol.view_notes import is_view_note  # it loads msgspec, which would slow down `--help`
-
-    overview = admin.overview(groups=True)
-    if all(one.name != name for one in overview.topics):
-        return
-    is_unknown = overview.groups_missing
-    for group in overview.groups or ():
-        is_of_a_load = group.name.startswith("once:")  # `produce --once` keeps its position there, and reads nothing
-        is_of_a_view = any(is_view_note(one.note) for one in group.offsets)
-        if is_of_a_load or is_of_a_view or any(" to parquet:" not in member.client for member in group.members):
-            continue
-        lags = [one.lag for one in group.offsets if one.topic == name and (one.offset is not None or one.lag)]
-        is_unknown |= None in lags
-        if lag := sum(filter(None, lags)):
-            condition = "" if group.members else "if it belongs to an archive, "
-            print_error(
-                f"the group {group.name!r} has yet to read up to {format_count(lag, 'record')} of {name}; {condition}"
-                "they are not archived, unless you have just run the bridge with --until-end",
-                "warning",
-            )
-    if is_unknown:
-        print_error(f"the lag of some groups is not known, so an archive may still lack records of {name}", "warning")
-
-
-def _describe_content(found: TopicDescription) -> str:
-    """How many records the topic has, if all its leaders answered."""
-    if any(part.high_watermark is None for part in found.partitions):
-        return "all its records"
-    return format_count(_count_records(found.partitions), "record")
+def _describe_content(admin: Admin, name: str) -> str:
+    """Names a topic with the number of its records, if all its leaders answer."""
+    parts = admin.describe_topic(name).partitions
+    if any(part.high_watermark is None for part in parts):
+        return f"topic {name} with all its records"
+    return f"topic {name} with {format_count(_count_records(parts), 'record')}"
 
 
 @topic.command("purge-deleted", epilog=epilog("zbroker topic purge-deleted readings --archive /mnt/nas/plant"))

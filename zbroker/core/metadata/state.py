@@ -58,7 +58,7 @@ from zbroker.errors import UnsupportedVersion
 from zbroker.protocol.features import FEATURE_LEVEL, LINKS_LEVEL
 from zbroker.protocol.messages import Ancestor, ClusterEvent, ProtobufSchema, TopicSchema, User
 from zbroker.shared.placement.machines import group_by_host, share_racks
-from zbroker.shared.topics import TopicSettings, is_bookkeeping
+from zbroker.shared.topics import TopicSettings, is_unused
 
 SOUND, SLOW, DRAINED = range(3)
 """The ranks of nodes as leaders. Of the replicas that can lead, the lowest rank should."""
@@ -404,7 +404,7 @@ class ClusterState:
     def _topic_created(self, record: TopicCreated) -> None:
         assert record.name.lower() not in self.lowercase_names, record.name
         # A cluster that has topics of its own stays itself, whichever backups it takes topics from.
-        if record.ancestors and all(map(is_bookkeeping, self.topic_ids)):
+        if record.ancestors and is_unused(self.topic_ids):
             self.origin = record.ancestors[-1].origin
         self.topics[record.topic_id] = TopicState(
             topic_id=record.topic_id,

@@ -93,11 +93,13 @@ def check_sources(name: str, definition: Definition, sources: Sequence[Source]) 
     if definition.each and all(is_whole(definition, source) for source in sources):
         raise InvalidRequest("--each has nothing to split, since each input is compacted or --whole; drop --each")
     for source in sources:
-        if source.expires:
-            _check_expiry(definition, source)
+        check_expiry(definition, source)
 
 
-def _check_expiry(definition: Definition, source: Source) -> None:
+def check_expiry(definition: Definition, source: Source) -> None:
+    """Raises `InvalidRequest` if a topic deletes records that a view needs."""
+    if not source.expires:
+        return
     topic = source.name
     settings = ["cleanup=compact"] if source.is_compacted else ["retention=forever", "retention_size=unlimited"]
     keep = f"keep all records with `{command_line('topic alter', topic, set=settings)}` or with --archive"

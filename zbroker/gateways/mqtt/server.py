@@ -23,6 +23,7 @@ from zbroker.gateways.mqtt.takeover import TakeOver
 from zbroker.gateways.mqtt.tasks import FailOver, Resignation, Task, Tasks
 from zbroker.shared.mqtt.report import Report
 from zbroker.shared.mqtt.routes import STATE_TOPIC
+from zbroker.shared.topics import RESTORE_FIRST
 
 if TYPE_CHECKING:
     from zbroker.shared.mqtt.settings import MqttSettings
@@ -163,6 +164,8 @@ class Server:
         self._gate.nodes.update(directory.hosts)
         if (problem := directory.problem) is not None:
             advice = f"; run `{problem.command}`" if problem.command else ""
+            if not directory.topics:
+                advice += f". {RESTORE_FIRST}"
             self._events.log("mqtt_problem", problem, f"the MQTT server refuses clients: {problem.clause}{advice}")
         changed = [name for name, known in self._layout.items() if directory.layout.get(name) != known]
         if self._layout and (problem or changed) and not self._is_stopping:

@@ -21,6 +21,7 @@ module        owns
 `dead_jobs`   a queue's dead jobs with their records
 `users`       users and their clients, from what each node remembers; pure
 `flow`        writers, topics and readers, with their arrows and marks; pure
+`dependents`  what depends on a topic in that flow; pure
 `folding`     which parts of the flow share a box; pure
 `progress`    writers' rates, and where topics ended a while ago; pure
 `views`       the cluster as pages get it; pure

@@ -103,6 +103,11 @@ class FlowReader:
             self._details = asyncio.create_task(self._look_at_details())
         await asyncio.wait([self._details], timeout=DETAILS_WAIT_S)
 
+    async def wait_for_details(self, seconds: float) -> None:
+        """Waits for the queues and the apps that the last look has asked for."""
+        if self._details is not None:
+            await asyncio.wait([self._details], timeout=seconds)
+
     async def _look_at_details(self) -> None:
         """Asks for the queues and the apps. These requests wait for a node that is away, so they run in a task."""
         self._queues_missing = True

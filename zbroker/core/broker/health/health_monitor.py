@@ -45,7 +45,7 @@ from zbroker.core.metadata.rollback_protection import FORGOTTEN
 from zbroker.errors import DiskFull, LimitReached
 from zbroker.protocol.messages import Finding
 from zbroker.protocol.peer_messages import Handshake
-from zbroker.shared.topics import is_internal
+from zbroker.shared.topics import is_internal, is_unused
 
 if TYPE_CHECKING:
     from zbroker.core.broker.coordinator.transaction_shard import TransactionShard
@@ -234,6 +234,7 @@ class HealthMonitor:
         )  # fmt: skip
         self._cluster_findings = run_checks(CLUSTER_CHECKS, facts)
         self._peers.topic_count = sum(not is_internal(each.name) for each in quorum.cluster_state.topics.values())
+        self.facts.is_unused = is_unused(quorum.cluster_state.topic_ids)
         self._tolerance = fault_tolerance(quorum.cluster_state)
         self._rack_losses = {} if controller is None else rack_losses(quorum.cluster_state)
         if controller is None:

@@ -18,7 +18,7 @@ from zbroker.core.metadata.health.queue_report import HeldPartition, QueueReport
 from zbroker.core.metadata.health.service_checks import ServiceFacts
 from zbroker.protocol.messages import BridgeFailure
 from zbroker.shared.mqtt.report import Crowding
-from zbroker.shared.topics import is_internal
+from zbroker.shared.topics import RESTORE_FIRST, is_internal
 
 ENOUGH_FREE = 32 << 20
 """Bytes with which no write fails for want of room."""
@@ -137,6 +137,7 @@ class NodeFacts(msgspec.Struct, kw_only=True):
         duplicate_names: nodes that use the name of another running node.
         foreign_nodes: nodes in this node's file that belong to another cluster.
         topics: how many topics this node's cluster has; -1 if that is not known.
+        is_unused: whether the cluster has only the topics that it and `zbroker notify` create by themselves.
         never_joined: nodes in this node's file that never joined the cluster, each with the result of connecting to its
             address.
         misdirected: nodes that other nodes look for at this node's address, each with those other nodes.
@@ -183,6 +184,7 @@ class NodeFacts(msgspec.Struct, kw_only=True):
     duplicate_names: list[DuplicateName] = []
     foreign_nodes: dict[str, OtherClusterNode] = {}
     topics: int = -1
+    is_unused: bool = False
     never_joined: dict[str, str] = {}
     misdirected: dict[str, list[str]] = {}
     first_release: list[str] = []
@@ -282,8 +284,8 @@ def mqtt_not_serving(facts: NodeFacts) -> Iterator[Problem]:
     outage = facts.mqtt_outage
     if outage is not None and outage.is_finding:
         cause = outage.problem or "see that node's log"
-        if outage.command and not facts.topics:  # a restore needs a cluster without the topics
-            cause += ". If a backup is to be restored, run `zbroker restore DIR` and create no topic"
+        if outage.command and facts.is_unused:
+            cause += f". {RESTORE_FIRST}"
         yield Problem(facts.node, f"{facts.node} accepts no MQTT clients: {cause}", outage.command)
 
 

@@ -1,0 +1,102 @@
+"""What `topic delete` and `topic alter` say of the programs and records that they affect."""
+
+import pytest
+from operations.console.test_flow import VIEW_NOTE, group, queue, topics, writer
+from support.command_line import CommandLine
+from support.patience import PATIENCE
+
+from zbroker import Producer
+from zbroker.cli.topic_warnings import stopped_views
+from zbroker.client.records import TopicDescription
+from zbroker.data.views.definition import Definition, encode_note
+from zbroker.operations.console.dependents import dependents_of
+from zbroker.operations.console.flow import AppFacts, Facts, Flow, PipelineFacts
+from zbroker.testing.nodes import running_node
+
+zbroker = CommandLine()
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory):
+    with running_node(tmp_path_factory.mktemp("node")) as node:
+        yield node
+
+
+def test_the_way_through_an_app_stays_within_its_pipelines_and_ends_at_a_circle():
+    pipelines = [
+        PipelineFacts("one", ["raw"], ["clean"]),
+        PipelineFacts("two", ["clean"], ["raw", "alarms"]),
+        PipelineFacts("apart", ["other"], ["unaffected"]),
+    ]
+    flow = Flow(
+        Facts(
+            topics=topics("raw", "clean", "alarms", "wall", "other", "unaffected"),
+            writers=[writer("oven", "raw"), writer("import", "raw", connections=0)],
+            groups=[group("wall", "alarms", "wall", note=VIEW_NOTE)],
+            apps={"tidy": AppFacts(pipelines)},
+            queues=[queue("rework", "raw")],
+        )
+    )
+    found = dependents_of("raw", [*flow.parts.values()], [*flow.arrows.values()])
+    assert [part.name for part in found.writers] == ["tidy", "oven"]
+    assert [part.name for part in found.readers] == ["tidy", "rework"]
+    assert [part.id for part in found.indirect] == ["topic:clean", "topic:alarms", "group:wall", "topic:wall"]
+
+
+@pytest.mark.parametrize(
+    ("changes", "stopped"),
+    [({"retention": "5d"}, []), ({"retention": "2d"}, ["recent"]), ({"retention": "12h"}, ["daily", "recent"])],
+)
+def test_only_the_views_that_need_more_than_the_new_retention_stop(changes, stopped):
+    def view(name, topic, **options):
+        return group(name, topic, name, note=encode_note(Definition("select 1", **options), 1, 0))
+
+    settings = {"retention": "7d", "retention_size": "unlimited", "cleanup": "delete"}
+    views = [
+        view("daily", "sales", each="day"),
+        view("recent", "sales", start="-3d"),
+        view("archived", "sales"),
+        view("apart", "orders", start="-3d"),
+        group("program", "sales"),
+    ]
+    sentences = stopped_views(views, TopicDescription("sales", "id", settings, ()), settings | changes)
+    assert [sentence.split()[2] for sentence in sentences] == stopped
+
+
+def test_delete_lists_writers_and_readers_and_deletes_nothing_if_a_name_is_mistyped(node):
+    node.admin.create_topics(["jobs", "unused"])
+    zbroker("queue declare rework jobs --servers", node.servers)
+    zbroker("topic delete jobs unsued --servers", node.servers, status=1)
+    with Producer(node.servers, client_id="oven-1") as producer:
+        producer.send("jobs", b"1").result(PATIENCE)
+        said = zbroker("topic delete jobs gone unused --if-exists --servers", node.servers)
+    assert said.splitlines() == [
+        "zbroker: there is no topic gone",
+        "zbroker: warning: topic jobs is written by: writer oven-1",
+        "zbroker: warning: topic jobs is read by: queue rework",
+        "zbroker: deleted topic jobs",
+        "zbroker: deleted topic unused",
+    ]
+
+
+def test_alter_says_what_a_shorter_retention_deletes_and_does_not_ask(node, monkeypatch):
+    def alter(topic, setting):
+        return zbroker(f"topic alter {topic} --set {setting} --servers", node.servers).splitlines()[1:]
+
+    monkeypatch.setattr("zbroker.cli.terminal.can_ask", lambda: True)
+    node.admin.create_topics(["by-age", "by-size"])
+    node.admin.create_topic("table", cleanup="compact")
+    with Producer(node.servers) as producer:
+        for topic in ("by-age", "by-size", "table"):
+            for _ in range(3):
+                producer.send(topic, bytes(1 << 20), key="k", timestamp=1).result(PATIENCE)
+    assert alter("by-age", "retention=1d") == []  # the records' own timestamps do not count
+    assert alter("by-age", "retention=1ms")[0].endswith(
+        "3 records of by-age are older than 1ms, and are deleted for good"
+    )
+    assert alter("by-size", "retention_size=1GiB") == []
+    assert alter("by-size", "retention_size=1MiB")[-1].endswith(
+        "up to 2.00 MiB of the 3.00 MiB of by-size are deleted for good"
+    )
+    assert "warning" not in alter("table", "retention_size=1MiB")[-1]
+    assert "of table are deleted for good" in alter("table", "cleanup=delete")[-1]

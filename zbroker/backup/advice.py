@@ -1,0 +1,103 @@
+"""What a restore advises if topics are in its way. Each piece of advice is a command that can be pasted.
+
+It never advises to delete a saved topic itself, and has the records of any other topic saved before it is deleted.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from pathlib import Path
+
+import msgspec
+from msgspec.structs import replace
+
+from zbroker.backup.app_logs import app_of
+from zbroker.backup.topic_choice import join_names
+from zbroker.base.text import command_line
+from zbroker.client.admin.batch_client import BatchClient
+from zbroker.client.table.table import KeyValueTable
+from zbroker.errors import ZBrokerError
+from zbroker.gateways.mqtt.snapshot import POSITIONS_KEY, SERVER_KEY
+from zbroker.shared.mqtt.routes import STATE_TOPIC
+
+
+class RestoreCall(msgspec.Struct, frozen=True):
+    """The arguments of a restore.
+
+    Attributes:
+        connection: the options that lead a command to the same cluster. Without them, a pasted `topic delete` could
+            reach another cluster.
+    """
+
+    folder: Path
+    topics: Sequence[str]
+    removed: bool
+    users: bool
+    replicas: int | None
+    connection: dict[str, str]
+
+    def command(self, name: str, *arguments: object, **options: object) -> str:
+        """Returns any command for the same cluster."""
+        return command_line(name, *arguments, **options, **self.connection)
+
+    def again(self, **changes: object) -> str:
+        """Returns the command of this restore, with some arguments changed."""
+        call = replace(self, **changes)
+        options = {"topic": list(call.topics), "removed": call.removed, "users": call.users, "replicas": call.replicas}
+        return call.command("restore", call.folder, **options)
+
+
+def find_unwritten(client: BatchClient, servers: str | Sequence[str], names: Collection[str]) -> list[str]:
+    """Returns those of some topics that are known to have had no record, apart from the MQTT server's own entries."""
+    if not names:
+        return []
+    try:
+        topics = [topic for topic in client.overview().topics if topic.name in names and not topic.restoring]
+        unwritten = {topic.name for topic in topics if all(part.high_watermark == 0 for part in topic.partitions)}
+        if any(topic.name == STATE_TOPIC for topic in topics):
+            with KeyValueTable(servers, STATE_TOPIC, request_timeout=client.timeout) as table:
+                if all(record.key in (SERVER_KEY, POSITIONS_KEY) for record in table.records()):
+                    unwritten.add(STATE_TOPIC)
+    except ZBrokerError:  # the advice then saves their records first
+        return []
+    return sorted(unwritten)
+
+
+def advise_replacing(call: RestoreCall, in_the_way: Sequence[str], unwritten: Sequence[str]) -> str:
+    """Returns the steps that take some topics out of the way, and end in the restore that was asked for."""
+    written = [name for name in in_the_way if name not in unwritten]
+    facts = [_nobody_wrote(unwritten)] if unwritten else []
+    if written:
+        facts.append(f"{', '.join(written)} may have records that the backup lacks")
+    steps = [f"run `{call.command('topic delete', *in_the_way)}`", f"then `{call.again()}`"]
+    # Sessions and an app's state cannot be appended to those of the backup.
+    if kept := [name for name in written if name != STATE_TOPIC and not app_of(name)]:
+        name = kept[0] if len(kept) == 1 else "TOPIC"
+        which = "its records" if len(kept) == 1 else f"the records of {', '.join(kept)}, each"
+        consume = call.command("consume", name, **{"from": "earliest"}, until_end=True, json=True)
+        produce = call.command("produce", name, json=True)
+        steps.insert(0, f"save {which} with `{consume} > {name}.jsonl`")
+        steps.append(f"and append the saved records with `{produce} < {name}.jsonl`")
+    if written:
+        steps.insert(0, "stop the programs that write there")
+    return f"{', and '.join(facts)}; {', '.join(steps)}"
+
+
+def advise_adding(call: RestoreCall, missing: Sequence[str], unwritten: Sequence[str]) -> str:
+    """Returns the steps for a cluster that still has some of the saved topics themselves.
+
+    Args:
+        missing: the saved topics that the cluster lacks.
+        unwritten: the topics in the way that were created again, and have had no record since.
+    """
+    wanted = sorted({*missing, *unwritten})
+    if not wanted:
+        return "name another cluster with --servers: this cluster already has all topics of the backup"
+    advice = f"restore only what is missing in the cluster ({join_names(wanted)}) with `{call.again(topics=wanted)}`"
+    if not unwritten:
+        return advice
+    return f"{_nobody_wrote(unwritten)}; run `{call.command('topic delete', *unwritten)}`, and then {advice}"
+
+
+def _nobody_wrote(names: Sequence[str]) -> str:
+    return f"nobody has written to {', '.join(names)}"

@@ -1,0 +1,44 @@
+"""Adds to a command's advice to create a topic that a restore comes first, if the cluster is new."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+
+import click
+
+from zbroker.cli.errors import error_sentence
+from zbroker.errors import UnknownTopic, ZBrokerError
+
+LOOK_TIMEOUT_S = 2.0
+_CREATING_COMMANDS = ("`zbroker topic create", "`zbroker mqtt init")
+
+
+def with_restore_first(advice: str, servers: str) -> str:
+    """Returns advice to create a topic, followed by the remark if the cluster has no topics of its users."""
+    # These load the socket library, which would slow down `--help`.
+    from zbroker.client.admin.batch_client import BatchClient
+    from zbroker.shared.security.rights import ADMIN
+    from zbroker.shared.topics import RESTORE_FIRST, is_unused
+
+    try:
+        with BatchClient(servers, LOOK_TIMEOUT_S) as client:
+            cluster = client.metadata()
+    except ZBrokerError:
+        return advice
+    sees_all = cluster.user in ("", ADMIN.name)
+    return f"{advice}. {RESTORE_FIRST}" if sees_all and is_unused(one.name for one in cluster.topics) else advice
+
+
+@contextlib.contextmanager
+def advising_restore_first(servers: str) -> Iterator[None]:
+    """Adds the remark to an error of the block that advises to create a topic."""
+    try:
+        yield
+    except click.UsageError:  # it has its own exit status
+        raise
+    except (UnknownTopic, click.ClickException) as error:
+        sentence = error.format_message() if isinstance(error, click.ClickException) else error_sentence(error)
+        if not any(command in sentence for command in _CREATING_COMMANDS):
+            raise
+        raise click.ClickException(with_restore_first(sentence, servers)) from error
