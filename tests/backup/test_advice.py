@@ -95,7 +95,7 @@ def test_devices_log_in_after_the_loss_of_all_machines(key, monkeypatch):
         wait_for(lambda: values(plant.servers, "_mqtt"), PATIENCE, "the server's own entries")
 
         refusal = zbroker(restore.replace("DIR", "saved"), status=1)
-        assert "nobody has written to _mqtt, mqtt; run" in refusal
+        assert refusal.endswith("to _mqtt, mqtt; run `zbroker topic delete _mqtt mqtt`, then `zbroker restore saved`\n")
         *_, outcome, last = follow(refusal).splitlines()
 
         assert re.search(r"restored 3 topics .* 1 queue, 1 user, and 1 group", outcome)

@@ -91,9 +91,7 @@ def test_alter_says_what_a_shorter_retention_deletes_and_does_not_ask(node, monk
             for _ in range(3):
                 producer.send(topic, bytes(1 << 20), key="k", timestamp=1).result(PATIENCE)
     assert alter("by-age", "retention=1d") == []  # the records' own timestamps do not count
-    assert alter("by-age", "retention=1ms")[0].endswith(
-        "3 records of by-age are older than 1ms, and are deleted for good"
-    )
+    assert alter("by-age", "retention=1ms")[0].endswith(" of the 3 records of by-age for good")
     assert alter("by-size", "retention_size=1GiB") == []
     assert alter("by-size", "retention_size=1MiB")[-1].endswith(
         "up to 2.00 MiB of the 3.00 MiB of by-size are deleted for good"

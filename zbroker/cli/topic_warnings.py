@@ -50,6 +50,8 @@ def deletion_warnings(admin: Admin, servers: str, timeout: float, names: Sequenc
             if parts:
                 yield f"{label}: {', '.join(f'{part.kind} {part.name}' for part in parts)}"
         yield from _unarchived(overview, name)
+    if flow["only_own"]:
+        yield "this key sees only the readers on which it has a right"
     if flow["readers_missing"] or flow["apps_missing"]:
         yield "a node does not answer, so further programs may depend on what is deleted"
 
@@ -125,9 +127,9 @@ def _lower(before: int | None, after: int | None) -> int | None:
 
 
 def _deleted_by_age(client: BatchClient, topic: TopicDescription, age_ms: int) -> Iterator[str]:
-    older = f"are older than {format_duration(age_ms)}"
+    age = format_duration(age_ms)
     if any(part.high_watermark is None for part in topic.partitions):
-        yield f"the records of {topic.name} that {older} are deleted for good"
+        yield f"the records of {topic.name} that are older than {age} are deleted for good"
         return
     old = total = 0
     for part in topic.partitions:
@@ -136,7 +138,7 @@ def _deleted_by_age(client: BatchClient, topic: TopicDescription, age_ms: int) -
             total += kept
             old += max(0, client.past_end(topic.name, part.partition, age_ms / 1000).offset - start)
     if old:
-        yield f"about {old:,} of the {format_count(total, 'record')} of {topic.name} {older}, and are deleted for good"
+        yield f"retention={age} deletes about {old:,} of the {format_count(total, 'record')} of {topic.name} for good"
 
 
 def _deleted_by_size(topic: TopicDescription, limit: int) -> Iterator[str]:

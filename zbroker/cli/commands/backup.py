@@ -13,6 +13,7 @@ from zbroker.cli.formatting import format_count, format_size, format_timestamp
 from zbroker.cli.help import epilog
 from zbroker.cli.parsing import LocalPath, WholeNumber, client_options, connection_options, json_option, yes_option
 from zbroker.cli.terminal import Interrupted, confirm, print_error, print_info, print_json, progress_bar
+from zbroker.errors import TopicExists
 
 if TYPE_CHECKING:
     from zbroker.backup import BackupReport, RestoreReport
@@ -157,6 +158,8 @@ def restore(
             report = run_restore(servers, call, dry_run=dry_run, timeout=timeout, progress=progress)
     except KeyboardInterrupt:
         raise Interrupted("run the same command again to continue") from None
+    except TopicExists as error:  # the usual advice for this error is meant for `topic create`
+        raise click.ClickException(str(error)) from error
     if as_json:
         print_json(report)
     _print_restore(folder, topics, report, dry_run=dry_run)
