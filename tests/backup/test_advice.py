@@ -92,7 +92,7 @@ def test_devices_log_in_after_the_loss_of_all_machines(key, monkeypatch):
         wait_for(lambda: f"run `zbroker mqtt init`. {RESTORE_FIRST}" in node.said(), PATIENCE)
         first, restore = commands_in(zbroker("mqtt status", status=1))
         zbroker(first)  # the owner has not read to the end
-        wait_for(lambda: values(plant.servers, "_mqtt"), PATIENCE, "the server's own entries")
+        wait_for(node.serves_mqtt, PATIENCE, "the server to write its own entries")
 
         refusal = zbroker(restore.replace("DIR", "saved"), status=1)
         assert refusal.endswith("to _mqtt, mqtt; run `zbroker topic delete _mqtt mqtt`, then `zbroker restore saved`\n")

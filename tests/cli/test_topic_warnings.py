@@ -1,7 +1,7 @@
 """What `topic delete` and `topic alter` say of the programs and records that they affect."""
 
 import pytest
-from operations.console.test_flow import VIEW_NOTE, group, queue, topics, writer
+from operations.console.test_flow import VIEW_NOTE, AppFacts, Facts, PipelineFacts, group, queue, topics, writer
 from support.command_line import CommandLine
 from support.patience import PATIENCE
 
@@ -10,7 +10,7 @@ from zbroker.cli.topic_warnings import stopped_views
 from zbroker.client.records import TopicDescription
 from zbroker.data.views.definition import Definition, encode_note
 from zbroker.operations.console.dependents import dependents_of
-from zbroker.operations.console.flow import AppFacts, Facts, Flow, PipelineFacts
+from zbroker.operations.console.flow import Flow
 from zbroker.testing.nodes import running_node
 
 zbroker = CommandLine()

@@ -5,7 +5,8 @@ It never advises to delete a saved topic itself, and has the records of any othe
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+import contextlib
+from collections.abc import Sequence
 from pathlib import Path
 
 import msgspec
@@ -16,9 +17,12 @@ from zbroker.backup.topic_choice import join_names
 from zbroker.base.text import command_line
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.table.table import KeyValueTable
-from zbroker.errors import ZBrokerError
+from zbroker.errors import OffsetOutOfRange, ZBrokerError
 from zbroker.gateways.mqtt.snapshot import POSITIONS_KEY, SERVER_KEY
+from zbroker.protocol import messages
 from zbroker.shared.mqtt.routes import STATE_TOPIC
+
+READ_BYTES = 16 << 10
 
 
 class RestoreCall(msgspec.Struct, frozen=True):
@@ -47,20 +51,40 @@ class RestoreCall(msgspec.Struct, frozen=True):
         return call.command("restore", call.folder, **options)
 
 
-def find_unwritten(client: BatchClient, servers: str | Sequence[str], names: Collection[str]) -> list[str]:
+def find_unwritten(client: BatchClient, servers: str | Sequence[str], topics: Sequence[messages.Topic]) -> list[str]:
     """Returns those of some topics that are known to have had no record, apart from the MQTT server's own entries."""
-    if not names:
-        return []
-    try:
-        topics = [topic for topic in client.overview().topics if topic.name in names and not topic.restoring]
-        unwritten = {topic.name for topic in topics if all(part.high_watermark == 0 for part in topic.partitions)}
-        if any(topic.name == STATE_TOPIC for topic in topics):
-            with KeyValueTable(servers, STATE_TOPIC, request_timeout=client.timeout) as table:
-                if all(record.key in (SERVER_KEY, POSITIONS_KEY) for record in table.records()):
-                    unwritten.add(STATE_TOPIC)
-    except ZBrokerError:  # the advice then saves their records first
-        return []
-    return sorted(unwritten)
+    unwritten = []
+    with contextlib.suppress(ZBrokerError):  # the advice then saves the other topics' records first
+        for topic in topics:
+            if topic.restoring:
+                continue
+            if topic.name == STATE_TOPIC:
+                is_unwritten = _has_no_devices(servers, client.timeout)
+            else:
+                is_unwritten = all(_has_only_fences(client, topic, number) for number in range(len(topic.partitions)))
+            if is_unwritten:
+                unwritten.append(topic.name)
+    return unwritten
+
+
+def _has_no_devices(servers: str | Sequence[str], timeout: float) -> bool:
+    with KeyValueTable(servers, STATE_TOPIC, request_timeout=timeout) as table:
+        return all(record.key in (SERVER_KEY, POSITIONS_KEY) for record in table.records())
+
+
+def _has_only_fences(client: BatchClient, topic: messages.Topic, partition: int) -> bool:
+    """Returns whether a partition has had no record. An MQTT server writes a blank batch to it when it starts."""
+    offset = 0
+    while True:
+        try:
+            found = client.read(topic, partition, offset, size=READ_BYTES)
+        except OffsetOutOfRange:  # its first records are deleted
+            return False
+        if found.records or found.replicated_end > found.high_watermark:
+            return False
+        if found.next_offset >= found.high_watermark:
+            return True
+        offset = found.next_offset
 
 
 def advise_replacing(call: RestoreCall, in_the_way: Sequence[str], unwritten: Sequence[str]) -> str:

@@ -309,9 +309,9 @@ class _RestoreJob:
             return ""
         names = [topic.name for topic in in_the_way]
         saved_ids = {saved.topic_id for saved in chosen}
-        others = [topic.name for topic in in_the_way if topic.topic_id not in saved_ids]
+        others = [topic for topic in in_the_way if topic.topic_id not in saved_ids]
         unwritten = find_unwritten(self._client, self._servers, others)
-        report.has_originals = others != names
+        report.has_originals = len(others) < len(in_the_way)
         if not report.has_originals:
             return f"{join_names(names)}; {advise_replacing(self._call, names, unwritten)}"
         missing = []
