@@ -15,7 +15,6 @@ from zbroker.core.broker.partitions.partition import partition_folder
 from zbroker.core.log import file_names
 from zbroker.core.log.log import Log
 from zbroker.core.log.segment import ScanCursor, scan_file
-from zbroker.core.metadata.health.node_checks import ENOUGH_FREE
 from zbroker.errors import DataDamaged
 from zbroker.protocol import messages
 from zbroker.protocol.batch import encode_batch
@@ -271,8 +270,7 @@ def test_a_leader_that_is_elected_again_resigns_again_for_an_intact_follower():
 def test_a_repair_waits_for_room_and_writes_nothing_meanwhile(is_deleted):
     site = Site(size=1, segment_size=1500)
     machine = site.leader
-    disk_space = machine.broker.disk_space
-    disk_space.free = ENOUGH_FREE + 1500
+    machine.disk.free_bytes = machine.disk.used + 4000
     path = file_names.path(site.folder, 0, file_names.PACK)
     machine.disk_logs.of(site.folder).is_damaged_on_purpose = True
     machine.disk.flip_bits(path, machine.disk.size(path) // 2)
@@ -283,6 +281,7 @@ def test_a_repair_waits_for_room_and_writes_nothing_meanwhile(is_deleted):
     site.write()
     site.cluster.run(10)
     assert [path for path in changed if site.topic_id in path] == []
+    assert machine.disk.free_space() > 0
     assert machine.name not in site.state.isr
     (finding,) = [each for each in machine.broker.health.findings() if each.code == "limit_reached"]
     assert finding.sentence.endswith("the repair would fill the disk; free another 1 MiB")
@@ -290,7 +289,7 @@ def test_a_repair_waits_for_room_and_writes_nothing_meanwhile(is_deleted):
     if is_deleted:
         site.call(messages.DeleteRecords(topic_id=site.topic_id, before_offset=COUNT))
     else:
-        disk_space.free += 1 << 20
+        machine.disk.free_bytes += 20_000
     site.settle()
     assert not site.log(machine).damaged
     assert not any(each.code == "limit_reached" for each in machine.broker.health.findings())

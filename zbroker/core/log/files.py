@@ -22,6 +22,10 @@ class Files(Protocol):
         """A file's size in bytes, -1 if there is no such file."""
         ...
 
+    def free_space(self) -> int:
+        """Returns how many more bytes the disk takes."""
+        ...
+
     def read(self, path: str, position: int, length: int) -> bytes:
         """Up to `length` bytes; fewer only where the file ends."""
         ...

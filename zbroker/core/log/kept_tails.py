@@ -21,6 +21,7 @@ from zbroker.core.log.packs.view import view_of
 from zbroker.core.log.segment import DamagedRange, ScanCursor, Segment, read_leniently, scan_file
 from zbroker.core.log.segment_copies import copy_part, parts_beyond, uncopied_parts
 from zbroker.core.log.storage import DiskEvidence, StorageRequest
+from zbroker.errors import DiskFull
 from zbroker.protocol.batch import BatchHeader, Buffer, iter_batches, payload_intact
 
 READ_BYTES = 4 << 20
@@ -28,19 +29,26 @@ ALL_EPOCHS = 1 << 62
 
 
 class KeepTail(StorageRequest):
-    """Copies the batches from an offset on to the tail with this end, and flushes them. The log does not change."""
+    """Copies the batches from an offset on to the tail with this end, and flushes them. The log does not change.
+
+    Attributes:
+        room: the free disk space without which nothing is written. A repair that runs out of room fills the disk.
+    """
 
     token: Any
     offset: int
     end: int
     segments: list[Segment]
+    room: int
 
     disk_evidence: ClassVar[DiskEvidence] = "work"
 
     def run(self, files: Files) -> None:
-        """Raises `DiskFull` or `LimitReached` if there is no room for the copy."""
+        """Raises `DiskFull` or `LimitReached` if there is no room. The detail `lacking` may say how many bytes."""
         folder = file_names.path(self.owner, self.end, file_names.KEPT_TAIL)
         with os_errors.raising_limits(folder):
+            if (lacking := self.room - files.free_space()) > 0:
+                raise DiskFull(f"the disk has no room for the repair of {self.owner}", lacking=lacking)
             is_new = not files.list(folder)
             try:
                 parts = parts_beyond(files, self.owner, self.segments, self.offset)

@@ -852,12 +852,18 @@ class Log:
 
     # Kept tails ---
 
-    def keep_tail(self, token: Any, offset: int, end: int) -> None:
-        """Makes a kept tail of the batches between two offsets. Ends in `LogTruncated`, as `set_aside` does."""
+    def keep_tail(self, token: Any, offset: int, end: int, room: int = 0) -> None:
+        """Makes a kept tail of the batches between two offsets. Ends in `LogTruncated`, as `set_aside` does.
+
+        Args:
+            room: see `KeepTail`.
+        """
 
         def make_request() -> KeepTail:
             segments = self._segments_beyond(offset)
-            return KeepTail(owner=self.folder, lane="write", token=token, offset=offset, end=end, segments=segments)
+            return KeepTail(
+                owner=self.folder, lane="write", token=token, offset=offset, end=end, segments=segments, room=room
+            )
 
         self._truncate_once_still(make_request, discards=False)
 

@@ -17,7 +17,6 @@ idle        the log knows a newer epoch              idle        `stale`
 idle        it would discard what the leader may     truncating  a copy is set aside, fsynced; the probe is looked at
             have lost                                            again
 idle        it would discard records behind damage   truncating  they become a kept tail; the probe is looked at again
-idle        the same, and the disk lacks the room    idle        `full`
 idle        the last session delivered nothing       truncating  the log is continued from its kept tails, or else
                                                                  behind the leader's damage
 idle        it would discard what is committed       idle        `full_resync`, unless that is allowed
@@ -90,7 +89,7 @@ class Follower:
         may_be_acknowledged: Callable[[int], bool] = lambda _: False,
         keeps_tail: Callable[[int], bool] = lambda _: False,
         run_time: Callable[[], int] = lambda: 0,
-        room_for_repair: Callable[[], int | None] = lambda: None,
+        reserved_for_repairs: Callable[[], int] = lambda: 0,
     ) -> None:
         """A follower of the leader of an epoch.
 
@@ -101,7 +100,7 @@ class Follower:
             may_be_acknowledged: tells whether records from an offset on must be set aside before they are discarded.
             keeps_tail: tells whether records from an offset on are copied to `cut_off` when they are discarded.
             run_time: returns the cluster's run time in ms, which is saved with offsets that the leader has lost.
-            room_for_repair: returns the bytes of disk space that a repair may take, or None if that is not known.
+            reserved_for_repairs: returns the sum of `repair_bytes` on this node.
         """
         self.log = log
         self.state: State = "idle"
@@ -114,7 +113,7 @@ class Follower:
         self._may_be_acknowledged = may_be_acknowledged
         self._keeps_tail = keeps_tail
         self._run_time = run_time
-        self._room_for_repair = room_for_repair
+        self._reserved_for_repairs = reserved_for_repairs
         self._repair_bytes = self.lacking_bytes = 0
         self._leader_damage: list[tuple[int, int]] = []
         self._may_discard = False
@@ -185,7 +184,6 @@ class Follower:
         log, base = self.log, message.base_offset
         end, first = log.end_offset, log.first_offset
         self._leader_damage = message.damaged
-        self.lacking_bytes = 0
         damaged_at = self._first_damaged()
         if log.last_epoch > self.epoch:
             # The metadata here are behind the log, as after a power failure: no leader of an older epoch may cut it.
@@ -218,39 +216,30 @@ class Follower:
     def _discard_damage(self, message: AppendEntries, damaged_at: int) -> None:
         """Takes the next step to a log that ends before its damage."""
         log = self.log
-        is_cut = damaged_at >= max(log.start_offset, log.cleaner.state.compacted_below)
-        is_cut = is_cut and damaged_at >= message.tombstones_removed_below
-        keep_from = max(damaged_at if is_cut else log.first_offset, message.log_start)
         if not message.full_resync:
             self._answer("full_resync", end=damaged_at)
         elif self._must_set_aside(message):
             self._set_aside(message)
-        elif log.settings.lane != "metadata" and not self._reserve_room(keep_from):
-            self._answer("full")
         elif not self._has_kept_tail and log.settings.lane != "metadata":
-            self._wait_for_log(message, "keeping")
-            log.keep_tail(self, keep_from, self._tail_end)
+            self._keep_tail(message, damaged_at)
         elif damaged_at < max(log.first_offset, log.start_offset, message.log_start):
             # There is nothing whole to cut it down to: all of it is copied, from where the leader's log begins.
             self._request_full_resync(message)
         else:
             self._discard(message, damaged_at)
 
-    @property
-    def _tail_end(self) -> int:
-        return min(self.log.end_offset, self._set_aside_from)
-
-    def _reserve_room(self, keep_from: int) -> bool:
-        """Returns whether the disk has room for the rest of a repair, which would otherwise fill it."""
+    def _keep_tail(self, message: AppendEntries, damaged_at: int) -> None:
+        """Copies what the repair will cut off, if the disk has room for the whole repair."""
         log = self.log
-        needed = repairs.bytes_for_repair(log, keep_from, has_kept_tail=self._tail_end in log.kept_tails.ends)
+        is_cut = damaged_at >= max(log.start_offset, log.cleaner.state.compacted_below)
+        is_cut = is_cut and damaged_at >= message.tombstones_removed_below
+        offset = max(damaged_at if is_cut else log.first_offset, message.log_start)
+        end = min(log.end_offset, self._set_aside_from)
         self._repair_bytes = 0
-        room = self._room_for_repair()
-        if room is not None and needed > max(room, 0):
-            self.lacking_bytes = needed - room
-            return False
-        self._repair_bytes = needed
-        return True
+        reserved = self._reserved_for_repairs()
+        self._repair_bytes = repairs.bytes_for_repair(log, offset, has_kept_tail=end in log.kept_tails.ends)
+        self._wait_for_log(message, "keeping")
+        log.keep_tail(self, offset, end, repairs.room_to_begin(self._repair_bytes, reserved))
 
     @property
     def repair_bytes(self) -> int:
@@ -478,6 +467,7 @@ class Follower:
         self.state = "following"
         self._has_agreed = True
         self._has_kept_tail = False
+        self.lacking_bytes = 0
         self._set_aside_from = 1 << 62
         if 0 <= self._accepted_at < self.log.end_offset:
             self._stalls = 0
@@ -621,7 +611,9 @@ class Follower:
         assert probe is not None
         if later is not None:
             self._begin_session(later)
+        self.lacking_bytes = 0 if event.error is None else event.error.details.get("lacking", 0)
         if event.error is not None:
+            self._repair_bytes = 0
             self._answer("full")
         elif self._work == "keeping":
             self._has_kept_tail = True

@@ -11,6 +11,8 @@ from zbroker.core.log.damage import merge_ranges, subtract_ranges
 from zbroker.core.log.log import Log
 from zbroker.core.replication.follower_progress import FollowerProgress
 
+SPARE_BYTES = 32 << 20
+
 
 def proven_damage(log: Log) -> list[tuple[int, int]]:
     """Returns the damaged ranges in a log's segments, without records that the disk merely fails to read."""
@@ -42,3 +44,11 @@ def bytes_for_repair(log: Log, offset: int, *, has_kept_tail: bool) -> int:
     if has_kept_tail or not segments:
         return unpacked
     return unpacked + segments[0].size + sum(each.packed_size or each.size for each in segments[1:])
+
+
+def room_to_begin(needed: int, reserved: int) -> int:
+    """Returns the free space with which a repair may begin, beside the space that other repairs have reserved.
+
+    It leaves as much as it takes, up to `SPARE_BYTES`, for other topics and for its own copy in `cut_off`.
+    """
+    return needed + min(needed, SPARE_BYTES) + reserved if needed else 0

@@ -102,7 +102,7 @@ class Replica:
         is_overruled: the metadata have lost a change of this partition's ISR or leader, so a leader may have been
             elected from replicas that were no longer in sync. It ends when this log has agreed with a leader's.
         run_time_at: converts a monotonic time to the cluster's run time, both in ms.
-        room_for_repair: see `Follower`.
+        reserved_for_repairs: see `Follower`.
     """
 
     def __init__(
@@ -125,7 +125,7 @@ class Replica:
         self.may_be_acknowledged: Callable[[int], bool] | None = None
         self.is_overruled = False
         self.run_time_at: Callable[[int], int] = lambda now: now
-        self.room_for_repair: Callable[[], int | None] = lambda: None
+        self.reserved_for_repairs: Callable[[], int] = lambda: 0
         self._resigned_for: list[tuple[int, int]] = []
         self._rejoin_deadline: int | None = None
         self._high_watermark = 0
@@ -236,7 +236,7 @@ class Replica:
                 known_high_watermark=min(self._high_watermark, self.log.end_offset), unclean=leader_and_isr.unclean,
                 may_be_acknowledged=self.may_be_acknowledged or self._may_be_lost_by_leader,
                 keeps_tail=self._keeps_tail, run_time=lambda: self.run_time_at(self._now),
-                room_for_repair=self.room_for_repair,
+                reserved_for_repairs=self.reserved_for_repairs,
             )  # fmt: skip
             settings = self.settings
             ready = AppendEntriesReply(

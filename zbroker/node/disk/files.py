@@ -110,6 +110,10 @@ class RealFiles:
         except FileNotFoundError:
             return -1
 
+    def free_space(self) -> int:
+        """Returns how many more bytes this user may write to the disk."""
+        return shutil.disk_usage(self._root).free
+
     def read(self, path: str, position: int, length: int) -> bytes:
         """Reads `length` bytes, or fewer at the end of the file."""
         file = self._acquire(path, writable=False)

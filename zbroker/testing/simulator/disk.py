@@ -287,6 +287,10 @@ class SimulatedDisk:
         found = self._find(path)
         return len(found.cached) if isinstance(found, SimulatedFile) else -1
 
+    def free_space(self) -> int:
+        """Returns how many more bytes the disk takes."""
+        return 1 << 62 if self.free_bytes is None else max(0, self.free_bytes - self.used)
+
     def read(self, path: str, position: int, length: int) -> bytes:
         """Reads up to `length` bytes."""
         self._check_power()

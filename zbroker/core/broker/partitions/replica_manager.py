@@ -33,7 +33,6 @@ from zbroker.core.log.storage import Completion, Storage
 from zbroker.core.log.write_requests import DeleteFolder, delete_folder
 from zbroker.core.metadata.changed_partitions import ChangedPartitions
 from zbroker.core.metadata.controller import unclean_recovery
-from zbroker.core.metadata.health.node_checks import ENOUGH_FREE
 from zbroker.core.metadata.quorum import MetadataQuorum
 from zbroker.core.metadata.state import ClusterState, PartitionState, TopicState
 from zbroker.core.replication.follower_link import FollowerLink
@@ -128,7 +127,6 @@ class ReplicaManager:
         self._cleanup = CleanupScheduler(quorum, controller_channel, self.floors)
         self._packs = PackScheduler(free_bytes)
         self._pack_tools = pack_tools
-        self._free_bytes = free_bytes
         self._settings = settings
         self._quorum = quorum
         self._peers = peers
@@ -259,7 +257,7 @@ class ReplicaManager:
         )  # fmt: skip
         if topic.name in (GROUPS_TOPIC, QUEUES_TOPIC, TRANSACTIONS_TOPIC):
             self._attach(partition)
-        partition.replica.room_for_repair = self._room_for_repair
+        partition.replica.reserved_for_repairs = self._reserved_for_repairs
         self._by_folder[partition.log.folder] = partition
         self._scheduler.wake(partition)
         self.checkpoints.add(partition.log)
@@ -267,13 +265,9 @@ class ReplicaManager:
         partition.open(now)
         return partition
 
-    def _room_for_repair(self) -> int | None:
-        """Returns the bytes that another repair may take, without those of running repairs and of other topics."""
-        free = self._free_bytes()
-        if free is None:
-            return None
+    def _reserved_for_repairs(self) -> int:
         followers = (partition.replica.follower for partition in self)
-        return free - ENOUGH_FREE - sum(follower.repair_bytes for follower in followers if follower is not None)
+        return sum(follower.repair_bytes for follower in followers if follower is not None)
 
     def waiting_repairs(self) -> Iterator[str]:
         """Yields a sentence for each damaged replica that has no room for its repair."""
