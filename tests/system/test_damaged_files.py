@@ -14,10 +14,10 @@ from zbroker.core.log.flushed_ends import FlushedEnd, SaveFlushedEnds
 from zbroker.core.log.kept_tails import KeptTails
 from zbroker.core.log.segment import ScanCursor, scan_file
 from zbroker.core.metadata.controller import log_comparison
-from zbroker.core.replication import follower, repairs
-from zbroker.core.replication.leader import Leader
+from zbroker.core.replication import follower
 from zbroker.errors import DataDamaged
 from zbroker.protocol.batch import encode_batch
+from zbroker.protocol.features import SHARED_DAMAGE_LEVEL
 from zbroker.protocol.messages import DeleteRecords, Fetch, FetchReply, Produce
 
 BATCHES = 6
@@ -276,9 +276,7 @@ def test_a_tail_that_may_lack_tombstones_gives_no_compacted_batches():
 @pytest.mark.slow
 def test_a_kept_tail_survives_a_restart_and_is_set_aside_if_the_leader_cannot_deliver(monkeypatch):
     monkeypatch.setattr(follower, "STALLS_MAX", 3)
-    monkeypatch.setattr(repairs, "proven_damage", lambda _: [])  # these two make leaders of an older release
-    monkeypatch.setattr(Leader, "_is_unchecked_damage", lambda *_: False)
-    site = Site(replicas=2, min_insync=1)
+    site = Site(replicas=2, min_insync=1, feature_level=SHARED_DAMAGE_LEVEL - 1)
     damage_batches(site, (1, 1))
     last = used_bytes(site.harmed.disk, site.segments()[-1])
     fetch(site, 1)

@@ -18,6 +18,7 @@ from zbroker.core.log.segment import ScanCursor, scan_file
 from zbroker.errors import DataDamaged
 from zbroker.protocol import messages
 from zbroker.protocol.batch import encode_batch
+from zbroker.protocol.features import SHARED_DAMAGE_LEVEL
 
 pytestmark = pytest.mark.slow
 
@@ -45,12 +46,12 @@ class Site(Scenario):
         self.cluster.run_until(lambda: found, 70, "an answer")
         return found[0]
 
-    def write(self):
-        """Writes a record with a new key, and waits until all in-sync replicas have it."""
+    def write(self, key=None):
+        """Writes a record, by default with a new key, and waits until all in-sync replicas have it."""
         value = self.rng.randbytes(self.size)
         deadline = self.cluster.now + 60
         while self.cluster.now < deadline:
-            batch = encode_batch([(0, self.rng.randbytes(4), value, ())], base_timestamp=1, max_timestamp=1)
+            batch = encode_batch([(0, key or self.rng.randbytes(4), value, ())], base_timestamp=1, max_timestamp=1)
             answer = self.call(messages.Produce(topic_id=self.topic_id, timeout=2000), batch)
             if isinstance(answer, messages.ProduceReply):
                 return
@@ -63,6 +64,7 @@ class Site(Scenario):
         while offset < COUNT:
             answer = self.call(messages.Fetch(topic_id=self.topic_id, offset=offset))
             if isinstance(answer, messages.FetchReply):
+                assert answer.next_offset > offset, "the log has lost its end"
                 offset = answer.next_offset
             elif isinstance(answer, DataDamaged):
                 named.update(range(offset, answer.details["next"]))
@@ -238,23 +240,72 @@ def test_a_move_removes_only_a_replica_that_is_known_to_lack_the_records():
     assert site.unreadable() == {10}
 
 
-def test_a_follower_of_an_older_release_waits_outside_the_isr_and_keeps_the_writers_going():
-    site = Site()
-    old = site.replicas[2]
-    replica_manager = old.broker.replica_manager
-    partition = replica_manager.find(site.topic_id, 0)
-    receive = partition.replica.on_append_entries
+def test_a_move_that_gets_another_target_still_keeps_the_intact_replica():
+    site = Site(nodes=4)
+    first, second, away = site.replicas
+    (new,) = set(site.cluster.names) - set(site.state.replicas)
+    site.stop(away)
+    for machine in (first, second):
+        site.damage(machine, {10})
+    for target in ([first.name, new, away.name], [first.name, second.name, new]):
+        site.move(target)
+        site.cluster.run(15)
+    assert away.name in site.state.replicas
 
-    def ignore_new_fields(sender, message, *more):
-        message.damaged, message.may_skip = [], False
-        receive(sender, message, *more)
 
-    partition.replica.on_append_entries = ignore_new_fields
+def test_a_move_ends_if_the_leaving_replica_returns_with_an_empty_disk():
+    site = Site(nodes=4, voters=1)
+    (new,) = set(site.cluster.names) - set(site.state.replicas)
+    for machine in site.replicas:
+        site.damage(machine, {10})
+    leaving = next(each for each in site.followers if each.name not in site.cluster.voters)
+    site.stop(leaving)
+    site.move([*(name for name in site.state.replicas if name != leaving.name), new])
+    site.replace_disk(leaving)
+    site.cluster.run_until(lambda: leaving.name not in site.state.replicas, 120, "the move ends")
+
+
+@pytest.mark.parametrize("before", [11, 13])
+def test_a_new_disk_passes_damage_that_is_deleted_in_part_or_whole(before):
+    site = Site(nodes=4, voters=1)
+    for machine in site.replicas:
+        site.damage(machine, {10, 11})
+    site.call(messages.DeleteRecords(topic_id=site.topic_id, before_offset=before))
+    site.replace_disk(next(each for each in site.followers if each.name not in site.cluster.voters))
+    site.settle()
+    site.write()
+
+
+def test_a_new_disk_passes_damage_behind_a_gap_that_compaction_has_left():
+    site = Site(nodes=4, voters=1, cleanup="compact", min_dirty=1)
+    for key in [b"same"] * 4 + [None] * 20:
+        site.write(key)
+    logs = list(map(site.log, site.replicas))
+    site.cluster.run_until(lambda: all(log.cleaner.state.compacted_below > COUNT + 4 for log in logs), 90, "compaction")
+    for machine in site.replicas:
+        site.damage(machine, {COUNT + 3})
+    new = next(each for each in site.followers if each.name not in site.cluster.voters)
+    site.replace_disk(new)
+    site.settle()
+    assert site.log(new).damaged[0][1] == COUNT + 4
+
+
+def test_followers_that_have_cut_their_logs_under_an_older_release_return_after_the_upgrade():
+    site = Site(feature_level=SHARED_DAMAGE_LEVEL - 1)
     for machine in site.replicas:
         site.damage(machine, {10})
     assert site.unreadable() == {10}
-    site.settle(*(each.name for each in site.replicas[:2]))
+    site.cluster.run(40)
+    assert len(site.state.isr) == 1
+
+    site.cluster.settings = {**site.cluster.settings, "feature_level": SHARED_DAMAGE_LEVEL}
+    site.stop(*site.replicas)
+    site.cluster.start()
+    site.cluster.run(15)
+    site.admin.call(messages.FinishUpgrade())
+    site.settle()
     site.write()
+    assert site.unreadable() == {10}
 
 
 def test_a_leader_that_is_elected_again_resigns_again_for_an_intact_follower():

@@ -46,6 +46,8 @@ PACKS_LEVEL = 14
 """From this level on, nodes pack their sealed segments. Only `FinishUpgrade` raises a cluster to this level."""
 PURGE_LEVEL = 15
 """From this level on, a queue can be purged. Only `FinishUpgrade` raises a cluster to this level."""
+SHARED_DAMAGE_LEVEL = 16
+"""From this level on, a follower may share its leader's damage. Only `FinishUpgrade` raises a cluster to this level."""
 
 ADDED: dict[str, int] = {
     "User.rate": 3,
@@ -147,11 +149,10 @@ ADDED: dict[str, int] = {
     "ChangeIsr.ineligible": LINKS_LEVEL,
     "PauseCommits": BACKUP_CUTS_LEVEL,
     "AppendEntriesReply.is_packing": PACKS_LEVEL,
-    # These need no level. Older nodes ignore them, and an older follower is never in sync with known damage.
-    "AppendEntries.damaged": BASE_LEVEL,
-    "AppendEntries.may_skip": BASE_LEVEL,
-    "AppendEntriesReply.damaged": BASE_LEVEL,
-    "ReplaceLeader.successor": BASE_LEVEL,
+    "AppendEntries.damaged": SHARED_DAMAGE_LEVEL,
+    "AppendEntries.may_skip": SHARED_DAMAGE_LEVEL,
+    "AppendEntriesReply.damaged": BASE_LEVEL,  # an older leader ignores it
+    "ReplaceLeader.successor": BASE_LEVEL,  # below that level, any in-sync follower will do for an older controller
     "PurgeQueue": PURGE_LEVEL,
 }
 """The level of everything that was added since: of a struct by its name, and of a field as `Struct.field`."""

@@ -207,7 +207,12 @@ class LogReader:
         if self._log.read_retries.unreadable and _has_read_its_offset(completion, request):
             self._log.read_retries.on_read(request.offset)
         if isinstance(error, DataDamaged):
-            error = self._note_damage(request, error, [(error.details["first"], error.details["next"])])
+            # Compaction may have left a gap before the damaged batch, and a follower's log ends before that gap.
+            first = min(error.details["first"], request.offset)
+            error = self._note_damage(request, error, [(first, error.details["next"])])
+        elif isinstance(error, OffsetOutOfRange) and isinstance(completion.error, DataDamaged):
+            # A follower copies the deleted records of the first segment too, and has to get past them.
+            self._note_damage(request, completion.error, [(request.offset, completion.error.details["next"])])
         if error is None and found is not None and found.undecided is not None:
             error = self._interpret_error(found.undecided, request.offset, request.generation)
             if request.segments is not self._log.segments or self._blocked_range[1]:

@@ -91,6 +91,7 @@ class LeaderSettings(msgspec.Struct, frozen=True, kw_only=True):
         flushed: what counts is flushed, not only written.
         min_insync: how many in-sync replicas there must be for the high watermark to move.
         max_lag_ms: ms that an in-sync replica may be behind before it leaves the ISR.
+        shares_damage: followers may lack the records that are damaged here; see `repairs`.
     """
 
     node: str
@@ -100,6 +101,7 @@ class LeaderSettings(msgspec.Struct, frozen=True, kw_only=True):
     flushed: bool = True
     min_insync: int = 1
     max_lag_ms: int = 3000
+    shares_damage: bool = False
 
 
 class CatchUpRead(msgspec.Struct, frozen=True):
@@ -120,7 +122,7 @@ class Leader:
         joining: those whose joining of the ISR was proposed and counts already.
         awaited: followers outside the ISR that keep up; the high watermark waits for them, so that they can join.
         elr: others that may lead next.
-        leaving: the replicas that a running move will remove.
+        former: the replicas from before a running move; empty if there is no move.
         proposed: the ISR that is proposed, None where none is.
         sent_beyond: the offset below which something was sent to a follower in this epoch.
         newer_epoch: an epoch that is newer than this one, of which a follower knew; -1 otherwise.
@@ -157,7 +159,7 @@ class Leader:
         self.joining: set[str] = set()
         self.awaited: Collection[str] = ()
         self.elr: Collection[str] = ()
-        self.leaving: Collection[str] = ()
+        self.former: Collection[str] = ()
         self.proposed: list[str] | None = None
         self.followers: dict[str, FollowerProgress] = {}
         self.uncommitted: deque[tuple[int, int, Buffer]] = deque()
@@ -288,7 +290,7 @@ class Leader:
         follower.heard_at = self._now
 
     def _is_unchecked_damage(self, follower: FollowerProgress, answer: AppendEntriesReply) -> bool:
-        return bool(answer.damaged) and answer.log_end != follower.checked_offset and not self.settings.by_majority
+        return bool(answer.damaged) and answer.log_end != follower.checked_offset and self.settings.shares_damage
 
     def _check_own_log(self, follower: FollowerProgress, offset: int) -> None:
         """Reads where a follower wants to cut its log, and probes again when the read has ended.
@@ -706,10 +708,10 @@ class Leader:
             message.probe = True
             message.at_log_start = base == (0 if settings.by_majority else log.first_offset)
             message.full_resync = follower.needs_resync and not self._may_lead_next(follower.node)
-            if log.damaged and not settings.by_majority:
+            if log.damaged and settings.shares_damage:
                 in_memory_from = self.uncommitted[0][0] if self.uncommitted else log.end_offset
                 message.damaged = merge_ranges(repairs.proven_damage(log), end=in_memory_from)
-                message.may_skip = not self._move_may_lose_records
+                message.may_skip = self._may_skip(follower.node)
         follower.next_offset = following
         if following > self.sent_beyond:
             self.sent_beyond = following
@@ -718,11 +720,10 @@ class Leader:
             follower.asked_at = self._now
         self._send(follower.node, message, batches, follower.uses_bulk_lane)
 
-    @property
-    def _move_may_lose_records(self) -> bool:
-        """Whether a move will remove a replica that may have records which are damaged here."""
-        others = (self.followers.get(node) for node in self.leaving if node != self.settings.node)
-        return not all(repairs.has_no_more(follower, self.log) for follower in others)
+    def _may_skip(self, node: str) -> bool:
+        """Returns whether a follower may skip the damage. A new replica's move must not replace an intact replica."""
+        others = (self.followers.get(each) for each in self.former if each != self.settings.node)
+        return node in self.former or all(repairs.has_no_more(follower, self.log) for follower in others)
 
     # Committing ---
 

@@ -75,7 +75,7 @@ class LeaderAndIsr(msgspec.Struct, frozen=True, kw_only=True):
         unclean: the leader may lack what was committed.
         unverified: in-sync replicas that have restarted, and cannot lead before they have caught up.
         unverified_epoch: the last epoch whose leader may have lost records of earlier epochs; -1 if there was none.
-        leaving: the replicas that a running move will remove.
+        former: the replicas from before a running move; empty if there is no move.
     """
 
     epoch: int
@@ -87,7 +87,7 @@ class LeaderAndIsr(msgspec.Struct, frozen=True, kw_only=True):
     unclean: bool = False
     unverified: Collection[str] = ()
     unverified_epoch: int = -1
-    leaving: Collection[str] = ()
+    former: Collection[str] = ()
 
 
 class Replica:
@@ -164,9 +164,9 @@ class Replica:
 
     # Life ---
 
-    def update_settings(self, *, flushed: bool, min_insync: int) -> None:
-        """The topic's settings changed."""
-        self.settings = msgspec.structs.replace(self.settings, flushed=flushed, min_insync=min_insync)
+    def update_settings(self, **changes: int) -> None:
+        """Changes some fields of the `LeaderSettings`."""
+        self.settings = msgspec.structs.replace(self.settings, **changes)
         if self.leader is not None:
             self.leader.settings = self.settings
 
@@ -196,7 +196,7 @@ class Replica:
         if same and before is not None and leader_and_isr.leader == before.leader:
             if self.leader is not None:
                 self.leader.elr = leader_and_isr.elr
-                self.leader.leaving = leader_and_isr.leaving
+                self.leader.former = leader_and_isr.former
                 if sorted(leader_and_isr.isr) != self.leader.isr:
                     self.leader.on_isr_committed(leader_and_isr.isr)
                 self._set_followers()
@@ -347,7 +347,7 @@ class Replica:
             links=self._links, now=self._now,
         )  # fmt: skip
         self.leader.elr = leader_and_isr.elr
-        self.leader.leaving = leader_and_isr.leaving
+        self.leader.former = leader_and_isr.former
         self._set_followers()
         self.leader.advance()
 

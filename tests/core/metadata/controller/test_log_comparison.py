@@ -104,6 +104,16 @@ def test_a_damaged_log_leads_only_if_no_holder_is_whole(is_b_damaged, leader):
     assert site.elect(WAIT_MS) == leader
 
 
+@pytest.mark.parametrize(("is_holder_damaged", "leader"), [(False, "a"), (True, "b")])
+def test_a_longer_damaged_log_continues_only_a_damaged_holder(is_holder_damaged, leader):
+    site = Site()
+    site.state.apply(LeaderChanged("t", 0, "a", 6, ["a"]))
+    site.restart("abc")
+    site.report("a", 44, damaged=is_holder_damaged)
+    site.report("b", 48, damaged=True)
+    assert site.elect(OPENING_WAIT_MS) == leader
+
+
 @pytest.mark.parametrize(("down", "wait"), [("bc", WAIT_MS), ("c", OPENING_WAIT_MS)])
 def test_a_lone_replica_leads_after_the_wait(down, wait):
     site = Site()

@@ -32,13 +32,13 @@ from zbroker.core.log.packs.packer import PackTools
 from zbroker.core.log.storage import Completion, Storage
 from zbroker.core.log.write_requests import DeleteFolder, delete_folder
 from zbroker.core.metadata.changed_partitions import ChangedPartitions
-from zbroker.core.metadata.controller import unclean_recovery
+from zbroker.core.metadata.controller import reassignment, unclean_recovery
 from zbroker.core.metadata.quorum import MetadataQuorum
 from zbroker.core.metadata.state import ClusterState, PartitionState, TopicState
 from zbroker.core.replication.follower_link import FollowerLink
 from zbroker.core.replication.replica import LeaderAndIsr
 from zbroker.errors import MalformedMessage, ZBrokerError
-from zbroker.protocol.features import LAZY_FILES_LEVEL, PACKS_LEVEL, REMOVED_TIMES_LEVEL
+from zbroker.protocol.features import LAZY_FILES_LEVEL, PACKS_LEVEL, REMOVED_TIMES_LEVEL, SHARED_DAMAGE_LEVEL
 from zbroker.protocol.frames import Frame
 from zbroker.protocol.peer_messages import AppendEntries, AppendEntriesReply, Bundle, BundleReply, unbundle
 from zbroker.shared.topics import GROUPS_TOPIC, QUEUES_TOPIC, TRANSACTIONS_TOPIC
@@ -176,7 +176,7 @@ class ReplicaManager:
             self._feature_level = metadata.feature_level
             for partition in self:
                 partition.resume_ticks()
-                self._apply_feature_level(partition.log)
+                self._apply_feature_level(partition)
         for topic_id, numbers in changed.items():
             topic = metadata.topics.get(topic_id)
             if topic is None:
@@ -220,7 +220,7 @@ class ReplicaManager:
         if (topic.topic_id, partition.number) in overruled:
             overruled.remove((topic.topic_id, partition.number))
             partition.replica.is_overruled = True
-        leadership = _leader_and_isr(metadata, state, self._quorum.applied_offset)
+        leadership = _leader_and_isr(metadata, topic, state, self._quorum.applied_offset)
         partition.apply_leadership(leadership, state.version, now)
 
     def _open_deferred(self, topic_id: str, number: int, now: int) -> None:
@@ -261,7 +261,7 @@ class ReplicaManager:
         self._by_folder[partition.log.folder] = partition
         self._scheduler.wake(partition)
         self.checkpoints.add(partition.log)
-        self._apply_feature_level(partition.log)
+        self._apply_feature_level(partition)
         partition.open(now)
         return partition
 
@@ -279,7 +279,10 @@ class ReplicaManager:
                     f"disk; free another {math.ceil(follower.lacking_bytes / (1 << 20))} MiB"
                 )
 
-    def _apply_feature_level(self, log: Log) -> None:
+    def _apply_feature_level(self, partition: Partition) -> None:
+        log = partition.log
+        if self._feature_level >= SHARED_DAMAGE_LEVEL:
+            partition.replica.update_settings(shares_damage=True)
         if self._feature_level >= LAZY_FILES_LEVEL:
             log.make_lazy()
         log.retention.remembers_times = self._feature_level >= REMOVED_TIMES_LEVEL
@@ -533,7 +536,7 @@ def _metadata_needed_below(quorum: MetadataQuorum) -> int:
     return written - (written - quorum.changed_below) % RUN_TIMES_UNRECORDED
 
 
-def _leader_and_isr(metadata: ClusterState, state: PartitionState, applied: int) -> LeaderAndIsr:
+def _leader_and_isr(metadata: ClusterState, topic: TopicState, state: PartitionState, applied: int) -> LeaderAndIsr:
     """What the metadata say of a partition, as its replicas take it: only those that are up are sent to."""
     return LeaderAndIsr(
         epoch=state.epoch,
@@ -545,7 +548,7 @@ def _leader_and_isr(metadata: ClusterState, state: PartitionState, applied: int)
         unclean=state.unclean,
         unverified=state.unverified,
         unverified_epoch=state.unverified_epoch,
-        leaving=[node for node in state.replicas if node not in state.target] if state.target else (),
+        former=reassignment.former_replicas(topic, state) if state.target else (),
     )
 
 
