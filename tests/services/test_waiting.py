@@ -1,6 +1,8 @@
 """A bridge that cannot work, from its failed attempts to the finding."""
 
 import contextlib
+import re
+import time
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -11,7 +13,8 @@ from support.inboxes import Webhook
 from support.patience import PATIENCE
 
 from zbroker import Admin
-from zbroker.base.service_reports import REPORTS_VARIABLE, Wait, encode_report
+from zbroker.base.service_reports import MARK, REPORTS_VARIABLE, Wait, encode_report
+from zbroker.base.wait_reasons import Reason
 from zbroker.cli.commands import bridge
 from zbroker.cli.root import cli
 from zbroker.core.metadata.health.service_checks import ServiceFacts, service_waiting
@@ -22,16 +25,18 @@ from zbroker.node.services.launch import environment
 from zbroker.node.services.output import WAITING_SHOWN_S, Output
 from zbroker.testing.nodes import NodeProcess, wait_for
 
+NO_SHARE = Reason("not_mounted", "the archive")
+
 
 def test_a_wait_lasts_while_attempts_fail_and_nothing_moves():
     waits = Waits(timeout=10)
     for now in range(0, 241, 30):
         waits.on_failure("away", f"gone at {now}", now, 7)
-    assert waits.longest(300, 7) == (240, "gone at 240")
+    assert waits.longest(300, 7) == Wait(240, "gone at 240")
     assert waits.longest(300, 8) is None
     assert waits.longest(400, 7) is None
     waits.on_failure("away", "gone again", 400, 7)
-    assert waits.longest(400, 7) == (0, "gone again")
+    assert waits.longest(400, 7) == Wait(0, "gone again")
     waits.on_success("away")
     assert waits.longest(400, 7) is None
 
@@ -42,7 +47,7 @@ def test_a_bridge_tells_its_node_when_a_wait_begins_and_ends(monkeypatch, capfdb
     monkeypatch.setattr(endpoint, "RETRY_S", 0)
     monkeypatch.setattr(endpoint, "monotonic", lambda: clock.now)
     monkeypatch.setattr(bridge, "time", SimpleNamespace(monotonic=lambda: clock.now))
-    job = endpoint.BridgeRun(SimpleNamespace(timeout=10), lambda _: None, lambda _: None)
+    job = endpoint.BridgeRun(SimpleNamespace(timeout=10, group="g"), lambda _: None, lambda _: None)
     job.name = "archive"
     job.messages = 3
     output = Output("archive", None)
@@ -58,11 +63,12 @@ def test_a_bridge_tells_its_node_when_a_wait_begins_and_ends(monkeypatch, capfdb
         report()
         clock.now += 20
         if clock.now <= 60:
-            raise endpoint.Away("no\nshare")
+            raise endpoint.Away("no\nshare", NO_SHARE)
 
     job.persist(attempt)
     report()
-    assert seen == [{}, {}, {}, {"archive": (40, "no share; the bridge keeps trying")}, {}]
+    assert seen == [{}, {}, {}, {"archive": (40, "no share; the bridge keeps trying", NO_SHARE)}, {}]
+    assert output.groups == {"archive": "g"}
     assert output.bridges == {"archive": 0}
 
 
@@ -94,27 +100,59 @@ def test_a_failing_url_is_shown_as_waiting_and_not_as_an_idle_bridge(tmp_path):
     assert (copy.state, len(copy.waiting), copy.bridges) == ("waiting", 1, {})
 
 
+def sentences(**waiting):
+    return [
+        one.sentence for one in service_waiting(SimpleNamespace(node="hall", services=ServiceFacts(waiting=waiting)))
+    ]
+
+
 def test_a_short_wait_is_no_finding():
-    facts = SimpleNamespace(
-        node="hall", services=ServiceFacts(waiting={"short": {"a": 299}, "long": {"cryo": 300, "arm": 40}})
-    )
-    assert [problem.subject for problem in service_waiting(facts)] == ["long@hall"]
-    assert "('cryo') for over" in next(service_waiting(facts)).sentence
+    refused = Reason("refused", "db:5432")
+    (sentence,) = sentences(short={"a": Wait(299, "")}, long={"cryo": Wait(300, "", refused), "arm": Wait(40, "")})
+    assert sentence.startswith("the service long on hall")
+    assert sentence.endswith("keeps trying: connection refused by db:5432 ('cryo')")
 
 
-def test_a_node_shows_the_cause_in_the_description_and_not_in_the_finding(tmp_path):
-    report = encode_report("archive", has_moved=False, wait=Wait(400, "/mnt/nas is gone"))
+@pytest.mark.parametrize(
+    ("fields", "cause"),
+    [
+        ("s3cret", "a source, a sink or a URL cannot be used"),
+        ("s3cret\t\ts3cret\ts3cret\ts3cret", "a source, a sink or a URL cannot be used"),
+        ("s3cret\t\trefused\tada:s3cret@db", "connection refused by the other side"),
+    ],
+    ids=["older bridge", "newer bridge", "no plain place"],
+)
+def test_a_finding_has_no_text_of_a_report(fields, cause):
+    output = Output("archive", None)
+    output.feed(MARK + f"exists archive\t400\t{fields}\n".encode(), 1)
+    assert output.waits()["archive"].cause == "s3cret"
+    assert sentences(archive=output.waits()) == [
+        f"the service archive on hall has waited for over 5 minutes, and keeps trying: {cause}"
+    ]
+
+
+def test_a_finding_and_its_notification_have_the_reason_and_only_the_description_has_the_error(tmp_path):
+    report = encode_report("archive", has_moved=False, wait=Wait(400, "/mnt/nas is gone", NO_SHARE), group="g")
     node = NodeProcess(tmp_path, topics={"fsync": "never"})
-    set_services(node, {"archive": python(f"import os, time; os.write(1, {report!r}); time.sleep(600)")})
+    archive = python(f"import os, time; os.write(1, {report!r}); time.sleep(600)")
     with contextlib.ExitStack() as stack:
+        webhook = stack.enter_context(Webhook())
+        set_services(node, {"archive": archive, "notify": {"zbroker": f"notify --after 1s {webhook.url}"}})
         stack.callback(node.kill)
+        started_at = time.time()
         node.start(PATIENCE)
         admin = stack.enter_context(Admin(node.servers, PATIENCE))
         (finding,) = wait_for(
             lambda: [one for one in admin.cluster().findings if one.code == "service_waiting"], PATIENCE
         )
-        assert "/mnt" not in repr(finding)
-        assert [copy.state for copy in admin.services()] == ["waiting"]
+        assert finding.sentence.endswith(NO_SHARE.sentence)
+        (body,) = wait_for(lambda: [one.body for one in webhook.messages if finding.sentence in one.body], PATIENCE)
+        assert "/mnt" not in repr(finding) + body
+        began = re.search(r"keeps trying: .*\n  began: (\S+ \S+) \S+\n", body)[1]
+        assert started_at - 401 <= time.mktime(time.strptime(began, "%Y-%m-%d %H:%M:%S")) <= time.time() - 400
+        copy = admin.services()[0]
+        assert (copy.state, copy.groups) == ("waiting", {"archive": "g"})
+        assert copy.waiting_reasons == {"archive": NO_SHARE.sentence}
         said = CliRunner().invoke(cli, ["service", "describe", "archive", "--servers", node.servers]).output
     assert said.startswith("service  ")
     assert "for 6m 40s (archive): /mnt/nas is gone" in said

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from zbroker.base.wait_reasons import UNKNOWN, Reason
+
 NAME_VARIABLE = "ZBROKER_SERVICE"
 """Has the service's name."""
 FAILING_WINDOW_S = 300.0
@@ -21,15 +23,23 @@ SIGN_OF_LIFE = b"\x1ezbroker-alive"
 """A process that has written this line has to repeat it."""
 HUNG_S = 60.0
 """After so long without its next sign of life, a process is restarted."""
+WAITING_MAX_S = 300
+"""A wait of this length is a finding. The restart of a database or a NAS takes less."""
 CAUSE_MAX = 400
 """Characters of a wait's cause."""
 
 
 class Wait(NamedTuple):
-    """For how long a bridge has tried in vain, and why. The cause may have paths and addresses."""
+    """For how long a bridge has tried in vain, and why.
+
+    Attributes:
+        cause: the error's own text, which may have anything in it. Only administrators see it.
+        reason: the same for findings and notifications. Releases up to 0.24.0 report none.
+    """
 
     seconds: int
     cause: str
+    reason: Reason = UNKNOWN
 
 
 class Report(NamedTuple):
@@ -38,14 +48,15 @@ class Report(NamedTuple):
     bridge: str
     has_moved: bool
     wait: Wait | None
+    group: str = ""
 
 
-def encode_report(bridge: str, *, has_moved: bool, wait: Wait | None = None) -> bytes:
+def encode_report(bridge: str, *, has_moved: bool, wait: Wait | None = None, group: str = "") -> bytes:
     """Returns the line of a `Report`."""
-    fields = [bridge]
+    fields = [bridge, "", "", group]
     if wait is not None:
-        fields += [str(wait.seconds), wait.cause[:CAUSE_MAX]]
-    text = "\t".join(" ".join(field.split()) for field in fields)
+        fields = [bridge, str(wait.seconds), wait.cause[:CAUSE_MAX], group, *wait.reason]
+    text = "\t".join(" ".join(field.split()) for field in fields).rstrip("\t")
     return b"%b%b %b\n" % (MARK, b"moved" if has_moved else b"exists", text.encode(errors="replace"))
 
 
@@ -53,17 +64,17 @@ def decode_report(line: bytes) -> Report | None:
     """Returns the report in a line; None for any other line.
 
     >>> decode_report(encode_report("hall 1", has_moved=True).rstrip()), decode_report(b"hello")
-    (Report(bridge='hall 1', has_moved=True, wait=None), None)
+    (Report(bridge='hall 1', has_moved=True, wait=None, group=''), None)
     """
     if not line.startswith(MARK):
         return None
     event, _, text = line.removeprefix(MARK).decode(errors="replace").partition(" ")
-    bridge, _, rest = text.partition("\t")
-    seconds, _, cause = rest.partition("\t")
+    # Older processes write fewer fields, and newer ones may write more.
+    bridge, seconds, cause, group, kind, place, *_ = text.split("\t") + [""] * 5
     wait = None
     if seconds.isdecimal() and len(seconds) < 12:
-        wait = Wait(int(seconds), cause)
-    return Report(bridge, event == "moved", wait)
+        wait = Wait(int(seconds), cause, Reason(kind, place))
+    return Report(bridge, event == "moved", wait, group)
 
 
 def encode_certificate_report(problem: str) -> bytes:

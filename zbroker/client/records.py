@@ -556,6 +556,10 @@ class ServiceDescription(msgspec.Struct, frozen=True):
     """How long each bridge has been retrying because it cannot use its source or its sink. Lists only these bridges."""
     waiting_causes: dict[str, str] = {}
     """A human-readable reason for each bridge in `waiting`."""
+    waiting_reasons: dict[str, str] = {}
+    """The same reasons in the words of a finding, without the errors' own texts. An older bridge's reason is empty."""
+    groups: dict[str, str] = {}
+    """The group of each bridge that reads in a group."""
 
 
 class ClusterOverview(msgspec.Struct, frozen=True):

@@ -1565,6 +1565,7 @@ class Client(msgspec.Struct, omit_defaults=True, kw_only=True):
     wrote_ago: Annotated[int | None, Meta(description="ms since the node last took a batch of it")] = None
     topic: Annotated[str, Meta(description="the topic of that batch")] = ""
     writes: Annotated[list[ClientWrites], Meta(description="for each topic; empty from a node before 0.21.0")] = []
+    missing_topics: Annotated[list[str], Meta(description="it has asked for them in the last 5 minutes, in vain")] = []
 
 
 class Slowed(msgspec.Struct, kw_only=True):
@@ -1631,6 +1632,8 @@ class ServiceCopy(msgspec.Struct, omit_defaults=True, kw_only=True):
     output: Annotated[list[str], Meta(description="its last lines of output, if they were asked for")] = []
     waiting: Annotated[dict[str, int], Meta(description="ms for which each waiting bridge has tried in vain")] = {}
     waiting_causes: Annotated[dict[str, str], Meta(description="why each of those bridges waits, for people")] = {}
+    waiting_reasons: Annotated[dict[str, str], Meta(description="the same in a finding's words; may be empty")] = {}
+    groups: Annotated[dict[str, str], Meta(description="the group of each bridge or URL that reads in one")] = {}
     stop: Annotated[str, Meta(description="after `stop_service`: `stopping`, then `stopped`; overrides `state`")] = ""
 
     @property

@@ -137,6 +137,8 @@ def check_name(name: str) -> str:
     return name
 
 
+NOTIFY_FOLLOWED_SUFFIX = ".followed"
+"""Of the group in which `zbroker notify` notes the offsets that it has last given the group of `--group`."""
 NOTIFY_TOPIC_PREFIX = "zbroker.notify."
 APP_TOPIC_PREFIX = "_streams."
 """How the names of stream apps' own topics begin."""

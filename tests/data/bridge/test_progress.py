@@ -48,7 +48,7 @@ def test_due_work_is_a_wait_from_its_last_progress_whatever_else_moves():
     assert waits.longest(1, 0) is None
     waits.on_progress("store", 100)
     waits.on_due("store", "full", 200)
-    assert waits.longest(500, 7) == (400, "full")
+    assert waits.longest(500, 7)[:2] == (400, "full")
     waits.on_done("store")
     assert waits.longest(500, 7) is None
 
@@ -60,9 +60,9 @@ def test_calls_that_hang_for_minutes_before_they_fail_are_one_wait(monkeypatch):
     for _ in range(3):
         with contextlib.suppress(Away), job.calling("sink"):
             now += 180
-            assert job.waits.longest(now, 0) == (now, "a call to the bridge's sink has not returned")
+            assert job.waits.longest(now, 0)[:2] == (now, "a call to the bridge's sink has not returned")
             raise Away("timed out")
-    assert job.waits.longest(now, 0) == (540, "timed out")
+    assert job.waits.longest(now, 0)[:2] == (540, "timed out")
 
 
 def test_an_open_transaction_is_no_wait(monkeypatch):
@@ -75,9 +75,10 @@ def test_an_open_transaction_is_no_wait(monkeypatch):
 
 
 def test_a_quiet_source_is_no_problem_and_an_absent_cluster_is(admin, topic):
-    assert [source_watch.source_problem(admin, source) for source in (topic, "t*", "none*")] == ["", "", ""]
+    assert [source_watch.source_problem(admin, source) for source in (topic, "t*", "none*")] == [None] * 3
+    assert source_watch.source_problem(admin, "none")[1].sentence == "the topic none does not exist"
     with Admin(f"127.0.0.1:{free_ports(1)}", 0.1) as absent:
-        assert source_watch.source_problem(absent, "t*")
+        assert source_watch.source_problem(absent, "t*")[1].sentence == "no answer from the cluster"
 
 
 def test_a_bridge_waits_while_its_source_topic_is_gone(servers, admin, topic, monkeypatch):

@@ -324,6 +324,20 @@ def test_a_service_is_resolved_only_once_it_has_recovered(code, state, recovery,
     assert site.titles[1:] == [f"resolved: {code} camera@node3"]
 
 
+@pytest.mark.parametrize(
+    ("services", "since"),
+    [
+        ([ServiceDescription("db", "node3", "waiting", waiting={"a": 40, "b": 3600})], "2027-01-01 11:00:00 UTC"),
+        (None, "2027-01-01 11:55:00 UTC or earlier"),
+    ],
+)
+def test_a_wait_has_begun_before_its_finding(services, since):
+    watcher = ProblemTracker(0, ())
+    observation = cluster(Finding("service_waiting", "db@node3", "wrong", "", False), nodes=UP, services=services)
+    watcher.observe(observation, 0, datetime(2027, 1, 1, 12, tzinfo=UTC))
+    assert [news.since for news in watcher.news()] == [since]
+
+
 def test_a_service_that_has_recovered_before_it_was_news_is_not_reported():
     site = Site(1)
     site.run(MINUTE, cluster(Finding("service_failing", "camera@node3", "wrong", "", True), nodes=UP))

@@ -348,8 +348,11 @@ def _report_to_node(jobs: Mapping[str, BridgeRun], reported: dict[str, tuple[int
         if reported.get(job.name) != (messages, wait):
             messages_before, _ = reported.get(job.name, (0, None))
             reported[job.name] = (messages, wait)
+            line = encode_report(
+                job.name, has_moved=messages > messages_before, wait=wait, group=job.settings.group or ""
+            )
             with contextlib.suppress(OSError):
-                os.write(1, encode_report(job.name, has_moved=messages > messages_before, wait=wait))
+                os.write(1, line)
 
 
 def _report(jobs: Mapping[str, BridgeRun], failures: Mapping[str, Exception]) -> int:

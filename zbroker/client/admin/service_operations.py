@@ -185,6 +185,8 @@ def _describe(copy: messages.ServiceCopy, node: str) -> ServiceDescription:
         output=tuple(copy.output),
         waiting={name: waited / 1000 for name, waited in copy.waiting.items()},
         waiting_causes=copy.waiting_causes,
+        waiting_reasons=copy.waiting_reasons,
+        groups=copy.groups,
     )
 
 

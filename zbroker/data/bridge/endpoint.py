@@ -12,8 +12,10 @@ from time import monotonic
 from typing import TYPE_CHECKING, Literal, TypeVar
 
 from zbroker.base.log_limits import USUAL_GAP_S, LogLimiter
+from zbroker.base.wait_reasons import UNKNOWN, Reason
 from zbroker.client.key_tally import KeyTally
 from zbroker.client.lasting_warning import LastingWarning, RecurringWarning, grace_for
+from zbroker.data.bridge.reasons import cluster_reason, place_of
 from zbroker.data.bridge.settings import BridgeSettings
 from zbroker.data.bridge.speed.pacing import Pace
 from zbroker.data.bridge.waits import Waits
@@ -38,6 +40,10 @@ class BridgeError(ZBrokerError):
 
 class Away(Exception):
     """The other side cannot be used now. The bridge says so, waits, and tries again."""
+
+    def __init__(self, sentence: str, reason: Reason = UNKNOWN) -> None:
+        super().__init__(sentence)
+        self.reason = reason
 
 
 class NeedsRepair(Away):
@@ -155,13 +161,13 @@ class BridgeRun:
         if self._warnings[every].admits(subject, monotonic(), every):
             self.warn(sentence)
 
-    def note_waiting(self, subject: str, sentence: str, grace_s: float = USUAL_GAP_S) -> None:
+    def note_waiting(self, subject: str, sentence: str, grace_s: float = USUAL_GAP_S, reason: Reason = UNKNOWN) -> None:
         """Notes that the bridge cannot work now, for its log and its node. Call it for as long as that lasts.
 
         It becomes a warning after `grace_s`, even if other messages move between the failures.
         """
         now = monotonic()
-        began_at = self.waits.on_failure(subject, sentence, now, self.messages)
+        began_at = self.waits.on_failure(subject, sentence, now, self.messages, reason)
         failed_at, outage = self._outages.get(subject, (-inf, None))
         if outage is None or began_at > failed_at + self.waits.gap_max:
             outage = LastingWarning(inform=self._inform, warn=self.warn)
@@ -186,13 +192,15 @@ class BridgeRun:
     @contextlib.contextmanager
     def calling(self, end: Literal["source", "sink"]) -> Iterator[None]:
         """Counts the time in the block as a wait, since a call of a database or a file system may never return."""
-        self.waits.on_due("away", f"a call to the bridge's {end} has not returned", monotonic())
+        place = place_of(self.settings.source if end == "source" else self.settings.sink)
+        hanging = f"a call to the bridge's {end} has not returned"
+        self.waits.on_due("away", hanging, monotonic(), Reason("no_answer", place))
         try:
             yield
         except HeldBack:
             raise
         except Away as error:
-            self.waits.on_failure("away", str(error), monotonic(), self.messages)
+            self.waits.on_failure("away", str(error), monotonic(), self.messages, error.reason)
             raise
         finally:
             self.waits.on_done("away")
@@ -237,9 +245,9 @@ class BridgeRun:
         if isinstance(error, HeldBack):
             self.warn_seldom(subject, sentence)
         elif isinstance(error, ZBrokerError):
-            self.note_waiting(subject, sentence, grace_for(error))
+            self.note_waiting(subject, sentence, grace_for(error), cluster_reason(error))
         else:
-            self.note_waiting(subject, sentence, 0 if isinstance(error, NeedsRepair) else USUAL_GAP_S)
+            self.note_waiting(subject, sentence, 0 if isinstance(error, NeedsRepair) else USUAL_GAP_S, error.reason)
         self.stopping.wait(RETRY_S)
 
     def persist(self, attempt: Callable[[], T], subject: str = "away") -> T:

@@ -11,6 +11,7 @@ from concurrent.futures import Future, wait
 from typing import Any
 
 from zbroker.base.extras import missing_extra
+from zbroker.base.wait_reasons import Reason
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import find_topic
 from zbroker.client.outcomes import OutcomeReports, Totals, reporting_outcomes
@@ -160,7 +161,7 @@ def _listen_until_described(job: BridgeRun, source: Source, admin: BatchClient) 
                 if not has_waited:
                     raise
                 # A cluster that was away may be about to be restored, and ending now would drop the buffer.
-                job.wait_out(Away(str(error)), "no topic")
+                job.wait_out(Away(str(error), Reason("no_topic", job.settings.sink.address)), "no topic")
         raise Stopped
 
     def ask() -> TopicDescription:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from zbroker.base.service_reports import Wait
+from zbroker.base.wait_reasons import UNKNOWN, Reason
 
 PAUSE_MAX_S = 60.0
 """More than the longest pause between two attempts."""
@@ -19,12 +20,14 @@ STALL_S = 3.0
 class _Work(NamedTuple):
     moved_at: float
     cause: str
+    reason: Reason
 
 
 class _Failures(NamedTuple):
     first_at: float
     last_at: float
     cause: str
+    reason: Reason
     messages: int
     """The bridge's count of messages during these failures."""
 
@@ -42,27 +45,27 @@ class Waits:
         self._series: dict[str, _Failures] = {}
         self._due: dict[str, _Work] = {}
 
-    def on_due(self, subject: str, cause: str, now: float) -> None:
+    def on_due(self, subject: str, cause: str, now: float, reason: Reason = UNKNOWN) -> None:
         """Notes work that is due until `on_done`. For work that is due already, only the cause changes."""
         before = self._due.get(subject)
-        self._due[subject] = _Work(now if before is None else before.moved_at, cause)
+        self._due[subject] = _Work(now if before is None else before.moved_at, cause, reason)
 
     def on_progress(self, subject: str, moved_at: float) -> None:
         """Notes when unfinished work last moved."""
         work = self._due.get(subject)
         if work is not None and moved_at > work.moved_at:
-            self._due[subject] = _Work(moved_at, work.cause)
+            self._due[subject] = work._replace(moved_at=moved_at)
 
     def on_done(self, subject: str) -> None:
         """Notes that work is no longer due."""
         self._due.pop(subject, None)
 
-    def on_failure(self, subject: str, cause: str, now: float, messages: int) -> float:
+    def on_failure(self, subject: str, cause: str, now: float, messages: int, reason: Reason = UNKNOWN) -> float:
         """Notes a failed attempt, and returns when its series began. The time for which its work has hung counts."""
         work = self._due.get(subject)
         stalled_at = now if work is None else work.moved_at
         first_at = self._first_at(subject, stalled_at, messages)
-        self._series[subject] = _Failures(first_at, now, cause, messages)
+        self._series[subject] = _Failures(first_at, now, cause, reason, messages)
         return first_at
 
     def on_success(self, subject: str) -> None:
@@ -72,12 +75,12 @@ class Waits:
     def longest(self, now: float, messages: int) -> Wait | None:
         """Returns the longest wait that goes on. A series is measured up to its last failure."""
         waits = [
-            Wait(int(series.last_at - series.first_at), series.cause)
+            Wait(int(series.last_at - series.first_at), series.cause, series.reason)
             for series in self._series.copy().values()
             if self._goes_on(series, now, messages)
         ]
         waits += [
-            Wait(int(now - self._first_at(subject, work.moved_at, messages)), work.cause)
+            Wait(int(now - self._first_at(subject, work.moved_at, messages)), work.cause, work.reason)
             for subject, work in self._due.copy().items()
             if now >= work.moved_at + STALL_S
         ]

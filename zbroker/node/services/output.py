@@ -39,12 +39,14 @@ class Output:
 
     Attributes:
         bridges: when each bridge of the service last moved a message; None if it has moved none.
+        groups: the group of each bridge that reads in one.
         is_flooding: whether the last data had more lines than the log takes.
         certificate_problem: what the running process has last said of its certificate.
     """
 
     def __init__(self, service: str, report: ReportEvent) -> None:
         self.bridges: dict[str, float | None] = {}
+        self.groups: dict[str, str] = {}
         self.is_flooding = False
         self.certificate_problem = ""
         self._waits: dict[str, Wait | None] = {}
@@ -164,10 +166,12 @@ class Output:
         report = decode_report(line[:LINE_MAX])
         if report is None:
             return False
-        bridge, has_moved, wait = report
+        bridge, has_moved, wait, group = report
         if bridge in self.bridges or len(self.bridges) < BRIDGES_MAX:
             self.bridges[bridge] = now if has_moved else self.bridges.get(bridge)
             self._waits[bridge] = wait
+            if group:
+                self.groups[bridge] = group
         return True
 
     def _drop(self, lines: bytes, now: float) -> None:

@@ -14,6 +14,7 @@ from contextlib import closing
 from datetime import UTC
 from typing import NamedTuple
 
+from zbroker.base.service_reports import Wait
 from zbroker.base.system.children import Keeper
 from zbroker.base.text import escape_text
 from zbroker.core.broker.interfaces import ReportEvent
@@ -112,11 +113,11 @@ class Service:
         return self._lifecycle.failure(self.orders, time.monotonic())
 
     @property
-    def waited_s(self) -> dict[str, int]:
-        """For how long each of its waiting bridges has waited."""
+    def waits(self) -> dict[str, Wait]:
+        """The wait of each of its waiting bridges."""
         if self.orders.is_stopped:
             return {}
-        return {bridge: wait.seconds for bridge, wait in self._output.waits().items()}
+        return self._output.waits()
 
     @property
     def certificate_problem(self) -> str:
@@ -152,6 +153,8 @@ class Service:
         for bridge, wait in self._output.waits().items():
             copy.waiting[bridge] = _to_ms(wait.seconds)
             copy.waiting_causes[bridge] = escape_text(wait.cause)
+            copy.waiting_reasons[bridge] = wait.reason.sentence
+        copy.groups = self._output.groups.copy()
         if include_output:
             copy.output = self._output.last_lines()
         return copy
@@ -159,7 +162,7 @@ class Service:
     def _shown_state(self, config: ServiceConfig) -> ServiceState:
         if self.failure() is not None:
             return "failing"
-        if self.waited_s:
+        if self.waits:
             return "waiting"
         if self._lifecycle.pid is not None:
             return "running"
@@ -226,6 +229,7 @@ class Service:
         assert config is not None
         if self._last_started is not None and self._last_started.process != config.process:
             self._output.bridges.clear()
+            self._output.groups.clear()
             self._abandoned.clear()
         self._last_started = config
         self._abandoned = [start for start in self._abandoned if not start.has_ended]

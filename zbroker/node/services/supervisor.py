@@ -13,6 +13,7 @@ from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 from queue import SimpleQueue
 
+from zbroker.base.service_reports import Wait
 from zbroker.base.system.children import Keeper
 from zbroker.core.broker.interfaces import ReportEvent
 from zbroker.core.metadata.health.service_checks import FailingService
@@ -123,9 +124,9 @@ class Supervisor:
         """See `ServiceHost`."""
         return [failure for service in self._services.values() if (failure := service.failure()) is not None]
 
-    def waiting(self) -> dict[str, dict[str, int]]:
+    def waiting(self) -> dict[str, dict[str, Wait]]:
         """See `ServiceHost`."""
-        return {name: waited_s for name, service in self._services.items() if (waited_s := service.waited_s)}
+        return {name: waits for name, service in self._services.items() if (waits := service.waits)}
 
     def wrong_file(self) -> str:
         """See `ServiceHost`."""

@@ -17,6 +17,7 @@ from time import monotonic
 
 from zbroker.base.text import quote_word
 from zbroker.client.consumer.consumer import Consumer
+from zbroker.client.part_names import NOTIFY
 from zbroker.errors import Forbidden, GroupNotEmpty, ZBrokerError
 from zbroker.operations.notify.alarm_starts import AlarmStarts, Offsets, committed_offsets
 from zbroker.operations.notify.alarm_topics import AlarmTopics
@@ -24,6 +25,7 @@ from zbroker.operations.notify.context import TICK_S, Context
 from zbroker.operations.notify.readers import RETRY_S
 from zbroker.operations.notify.sender import Sender
 from zbroker.operations.notify.tracker import UNWATCHED_S
+from zbroker.shared.topics import NOTIFY_FOLLOWED_SUFFIX
 
 FOLLOW_EVERY_S = 5.0
 """How often the commits of other copies are looked for."""
@@ -45,7 +47,7 @@ class AlarmGroups:
         self._senders = senders
         self._own_groups = {sender: f"{prefix}.{sender.destination.id}" for sender in senders}
         self._url_group = re.compile(re.escape(prefix) + r"\.[0-9a-f]{12}")
-        self._followed_group = f"{prefix}.followed"
+        self._followed_group = prefix + NOTIFY_FOLLOWED_SUFFIX
         self._mutex = threading.Lock()
         self._uses_own_groups: bool | None = None
         self._in_use_at: dict[str, float] = {}
@@ -127,7 +129,7 @@ class AlarmGroups:
             start="earliest",  # any other start is committed at once, and the URLs would inherit it
             auto_commit=False,
             request_timeout=settings.timeout,
-            client_id="zbroker-notify",
+            client_id=NOTIFY,
             on_assigned=on_assigned,
         )
         with member:

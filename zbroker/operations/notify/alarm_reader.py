@@ -8,6 +8,7 @@ from collections.abc import Iterable, Sequence
 from math import inf
 
 from zbroker.client.consumer.consumer import Consumer
+from zbroker.client.part_names import NOTIFY
 from zbroker.client.records import Record, TopicPartition
 from zbroker.errors import Diverged, Forbidden, InvalidRequest, MemberFenced, NotOwned, OffsetOutOfRange, ZBrokerError
 from zbroker.operations.notify.alarm_groups import AlarmGroups
@@ -72,7 +73,7 @@ class AlarmReader(TopicReader):
             on_out_of_range="raise",
             auto_commit=False,
             request_timeout=settings.timeout,
-            client_id="zbroker-notify",
+            client_id=NOTIFY,
             on_assigned=lambda partitions: self._on_assigned(consumer, group, partitions),
             on_revoked=lambda _partitions: self._hand_over(consumer),
             on_lost=lambda _partitions: self._forget_positions(),

@@ -6,12 +6,13 @@ import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
+from zbroker.base.service_reports import WAITING_MAX_S
 from zbroker.client.causes import group_by_cause
 from zbroker.client.reachability import unreachable_nodes
 from zbroker.operations.notify.witnesses import Witnesses
 
 if TYPE_CHECKING:
-    from zbroker.client.records import ClusterDescription, ServiceDescription
+    from zbroker.client.records import ClusterDescription, Finding, ServiceDescription
 
 
 class ProblemId(NamedTuple):
@@ -35,6 +36,7 @@ UNREADABLE = "unreadable"
 UNREACHABLE = "unreachable"
 UNDELIVERED = "undelivered"
 BAD_URL = "bad_url"
+SERVICE_WAITING = "service_waiting"
 URL_CODES = (UNDELIVERED, BAD_URL)
 """Problems whose subject is a URL's id."""
 WATCHED_CODES = (SILENT, UNREADABLE, *URL_CODES)
@@ -157,12 +159,20 @@ def _problems_of_findings(
     problems = {}
     for cause, consequences in group_by_cause(cluster, services).items():
         cause_id = ProblemId(cause.code, cause.subject)
-        problems[cause_id] = Problem(cause.sentence, cause.command, cause.unhealthy)
+        problems[cause_id] = _problem_of(cause, services)
         for one in consequences:
-            problems[ProblemId(one.code, one.subject)] = Problem(
-                one.sentence, one.command, one.unhealthy, cause=cause_id
-            )
+            problems[ProblemId(one.code, one.subject)] = _problem_of(one, services)._replace(cause=cause_id)
     return problems
+
+
+def _problem_of(finding: Finding, services: Sequence[ServiceDescription]) -> Problem:
+    """Returns a finding as a problem. A service's wait has begun long before its finding."""
+    problem = Problem(finding.sentence, finding.command, finding.unhealthy)
+    if finding.code != SERVICE_WAITING:
+        return problem
+    copies = [copy for copy in services if f"{copy.name}@{copy.node}" == finding.subject]
+    waits = [seconds for copy in copies for seconds in copy.waiting.values()]
+    return problem._replace(age_s=max([WAITING_MAX_S, *waits]), is_age_known=bool(waits))
 
 
 def observe_url(url_id: str, failure: str, *, has_worked: bool) -> Observation:

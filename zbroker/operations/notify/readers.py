@@ -12,6 +12,7 @@ from typing import Any
 from zbroker.client.consumer.consumer import MAX_RECORDS, Consumer
 from zbroker.client.consumer.skipping import poll_skipping
 from zbroker.client.lasting_warning import LastingWarning, RecurringWarning, grace_for
+from zbroker.client.part_names import NOTIFY
 from zbroker.client.records import Record, TopicPartition
 from zbroker.errors import Diverged, MemberFenced, TopicChanged, ZBrokerError
 from zbroker.operations.notify.context import TICK_S, Context
@@ -111,7 +112,7 @@ class SilenceReader(TopicReader):
         options: dict[str, Any] = {
             "on_out_of_range": "earliest",
             "request_timeout": settings.timeout,
-            "client_id": "zbroker-notify",
+            "client_id": NOTIFY,
         }
         ends = self._context.admin.offsets(topic, isolation="committed")
         with Consumer(settings.servers, topic, start=self._history_starts(topic, ends), **options) as consumer:

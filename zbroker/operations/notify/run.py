@@ -22,6 +22,7 @@ from zbroker.operations.notify.context import Context
 from zbroker.operations.notify.destination import Destination
 from zbroker.operations.notify.heartbeat import Heartbeat
 from zbroker.operations.notify.problems import (
+    SERVICE_WAITING,
     Observation,
     combine,
     has_findings,
@@ -131,7 +132,10 @@ class Notifier:
         deliveries_before, wait_before = self._reported.get(sender, (0, None))
         if os.environ.get(REPORTS_VARIABLE) and (deliveries, wait) != (deliveries_before, wait_before):
             self._reported[sender] = (deliveries, wait)
-            line = encode_report(sender.destination.name, has_moved=deliveries > deliveries_before, wait=wait)
+            group = self._context.settings.group or ""
+            line = encode_report(
+                sender.destination.name, has_moved=deliveries > deliveries_before, wait=wait, group=group
+            )
             with contextlib.suppress(OSError):
                 os.write(sys.stdout.fileno(), line)
 
@@ -159,8 +163,10 @@ class Notifier:
         )
 
     def _services(self, cluster: ClusterDescription) -> Sequence[ServiceDescription] | None:
-        """Returns the services if a problem's cause or end depends on them, or None if the nodes do not say."""
-        if not needs_services(cluster) and not any(sender.tracks_any(RECOVERED_STATES) for sender in self._senders):
+        """Returns the services if a problem's cause or times depend on them, or None if the nodes do not say."""
+        is_tracked = any(sender.tracks_any(RECOVERED_STATES) for sender in self._senders)
+        has_wait = any(finding.code == SERVICE_WAITING for finding in cluster.findings)
+        if not (needs_services(cluster) or is_tracked or has_wait):
             return ()
         if self._is_admin and self._context.cluster_id is not None:
             with contextlib.suppress(ZBrokerError):

@@ -10,6 +10,7 @@ from math import inf
 from time import monotonic
 
 from zbroker.base.service_reports import Wait
+from zbroker.base.wait_reasons import SERVER, reason_in
 from zbroker.client.lasting_warning import LastingWarning, grace_for
 from zbroker.client.records import Record
 from zbroker.errors import ZBrokerError
@@ -62,8 +63,8 @@ class Sender:
         failure = self._failure
         if failure is None:
             return None
-        since, reason = failure
-        return Wait(int(monotonic() - since), reason)
+        since, cause = failure
+        return Wait(int(monotonic() - since), cause, reason_in(cause, SERVER))  # a URL's host may be its secret
 
     @property
     def should_hand_over(self) -> bool:

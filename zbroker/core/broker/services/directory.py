@@ -14,6 +14,7 @@ from typing import Protocol
 
 from msgspec.structs import replace
 
+from zbroker.base.service_reports import Wait
 from zbroker.core.broker.cluster.controller_channel import ControllerChannel
 from zbroker.core.broker.cluster.controller_service import ControllerResult
 from zbroker.core.broker.cluster.peer_connections import PeerConnections
@@ -72,8 +73,8 @@ class ServiceHost(Protocol):
     def failing(self) -> list[FailingService]:
         """Returns the services that keep ending, or whose last scheduled run has failed."""
 
-    def waiting(self) -> dict[str, dict[str, int]]:
-        """Returns the services with bridges that cannot work, and for how many seconds each bridge has tried."""
+    def waiting(self) -> dict[str, dict[str, Wait]]:
+        """Returns the services with bridges that cannot work, and the wait of each such bridge."""
 
     def wrong_file(self) -> str:
         """Returns the node's file if its last reload was refused, else nothing."""

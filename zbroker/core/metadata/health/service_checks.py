@@ -11,13 +11,12 @@ from typing import NamedTuple, Protocol
 
 import msgspec
 
+from zbroker.base.service_reports import WAITING_MAX_S, Wait
 from zbroker.base.text import command_line
 from zbroker.core.metadata.health.problem import DEPLOY, Problem
 from zbroker.protocol.peer_messages import DeclaredService
 
 WAITS_NAMED = 5
-WAITING_MAX_S = 300
-"""Longer than the restart of a database or a NAS takes."""
 
 
 class FailingService(NamedTuple):
@@ -36,7 +35,7 @@ class ServiceFacts(msgspec.Struct, frozen=True):
     Attributes:
         failing: this node's services that fail.
         failed: the `one_of` services that have failed on this node, and have not run steadily on any node since.
-        waiting: this node's services with bridges that cannot work, and for how many seconds each bridge has tried.
+        waiting: this node's services with bridges that cannot work, and the wait of each such bridge.
         stopped: the services that run on no node, although no operator has stopped them.
         files: the services in the files of each live node.
         contents, outdated: these fields of each live node's `ServiceReport`.
@@ -47,7 +46,7 @@ class ServiceFacts(msgspec.Struct, frozen=True):
 
     failing: Sequence[FailingService] = ()
     failed: Sequence[FailingService] = ()
-    waiting: Mapping[str, Mapping[str, int]] = {}
+    waiting: Mapping[str, Mapping[str, Wait]] = {}
     stopped: Sequence[DeclaredService] = ()
     files: Mapping[str, Sequence[DeclaredService]] = {}
     wrong_file: str = ""
@@ -97,18 +96,22 @@ def service_failing(facts: _Facts) -> Iterator[Problem]:
 
 def service_waiting(facts: _Facts) -> Iterator[Problem]:
     """Yields this node's services with a bridge that has long been unable to work."""
-    for name, waited_s in sorted(facts.services.waiting.items()):
-        parts = sorted(part for part, seconds in waited_s.items() if seconds >= WAITING_MAX_S)
-        if parts:
-            named = ", ".join(repr(part[:60]) for part in parts[:WAITS_NAMED])
-            more = f" and {len(parts) - WAITS_NAMED} more" if len(parts) > WAITS_NAMED else ""
-            which = "" if parts == [name] else f" ({named}{more})"
-            yield Problem(
-                f"{name}@{facts.node}",
-                f"the service {name} on {facts.node} has been unable to use a source, a sink or a URL{which} for "
-                f"over {WAITING_MAX_S // 60} minutes, and keeps trying. Look at the cause",
-                command_line("service describe", name),
-            )
+    for name, waits in sorted(facts.services.waiting.items()):
+        parts = sorted(part for part, wait in waits.items() if wait.seconds >= WAITING_MAX_S)
+        if not parts:
+            continue
+        causes = []
+        for part in parts[:WAITS_NAMED]:
+            reason = waits[part].reason.sentence or "a source, a sink or a URL cannot be used"
+            causes.append(reason if parts == [name] else f"{reason} ({part[:60]!r})")
+        if unnamed := parts[WAITS_NAMED:]:
+            causes.append(f"and {len(unnamed)} more")
+        yield Problem(
+            f"{name}@{facts.node}",
+            f"the service {name} on {facts.node} has waited for over {WAITING_MAX_S // 60} minutes, and keeps trying: "
+            f"{'; '.join(causes)}",
+            command_line("service describe", name),
+        )
 
 
 def service_not_running(facts: _Facts) -> Iterator[Problem]:

@@ -20,6 +20,7 @@ from time import monotonic
 from typing import NamedTuple, NoReturn
 
 from zbroker.base.text import command_line
+from zbroker.base.wait_reasons import Reason
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import PartitionHistory, find_topic
 from zbroker.client.lineage import Lineage
@@ -183,7 +184,7 @@ class TopicSink(Sink):
         try:
             self._admin.create_topic(name, count, **settings)  # type: ignore[arg-type]
         except TopicExists:
-            raise Away(f"topic {name!r} is being created") from None
+            raise Away(f"topic {name!r} is being created", Reason("no_leader", name)) from None
         except Forbidden:
             pairs = [f"{setting}={value}" for setting, value in settings.items()]
             raise BridgeError(
@@ -245,7 +246,8 @@ class TopicSink(Sink):
             if part.high_watermark is None or part.high_watermark < self._uncommitted_ends.get(tp, inf):
                 waiting.append(tp.partition)
         if waiting:
-            raise Away(f"partition {waiting[0]} of the sink {name!r} has no leader, or uncommitted records")
+            sentence = f"partition {waiting[0]} of the sink {name!r} has no leader, or uncommitted records"
+            raise Away(sentence, Reason("topic_takes_nothing", name))
 
     def idle(self) -> None:
         """Notices a sink that has lost records, which no delivery shows while the source is quiet."""

@@ -17,6 +17,7 @@ from zbroker.client.records import Headers, TopicDescription
 from zbroker.data.bridge.client_links import Upload
 from zbroker.data.bridge.early_buffer import EarlyBuffer
 from zbroker.data.bridge.endpoint import TICK_S, BridgeError, BridgeRun, Stopped
+from zbroker.data.bridge.reasons import takes_nothing
 from zbroker.data.bridge.set_aside.error_topic import ErrorTopic, Message, bridge_name
 from zbroker.data.bridge.set_aside.refused_messages import RefusedMessages
 from zbroker.data.bridge.settings import BridgeSettings
@@ -250,7 +251,8 @@ class TopicWriter:
         elif oldest is not None:
             moved_at = self._upload.moved_at
             refusal = self._upload.refusal
-            waits.on_due("store", refusal or f"{self._job.settings.sink} takes no records", monotonic())
+            sink = self._job.settings.sink
+            waits.on_due("store", refusal or f"{sink} takes no records", monotonic(), takes_nothing(sink))
             if not refusal:
                 waits.on_progress("store", moved_at)
 

@@ -28,7 +28,9 @@ from paho.mqtt.reasoncodes import ReasonCode
 
 from zbroker.base.system.readiness import wait_until_ready
 from zbroker.base.tcp_progress import TcpProgress
+from zbroker.base.wait_reasons import Reason, reason_in
 from zbroker.data.bridge.endpoint import TICK_S, Away, BridgeError, BridgeRun
+from zbroker.data.bridge.reasons import place_of
 from zbroker.data.bridge.settings import End, parse_mqtt
 
 USER_VARIABLE, PASSWORD_VARIABLE = "ZBROKER_MQTT_USER", "ZBROKER_MQTT_PASSWORD"
@@ -105,13 +107,15 @@ class Connection:
             client.connect(address.host, address.port, KEEP_ALIVE_S, clean_start=not session, properties=wishes)
         except ssl.SSLCertVerificationError as error:
             if error.verify_code == _CERTIFICATE_NOT_YET_VALID:
-                raise Away(f"the certificate of {self._end} is not valid yet; this clock may not be set") from None
+                sentence = f"the certificate of {self._end} is not valid yet; this clock may not be set"
+                raise Away(sentence, Reason("certificate", place_of(self._end))) from None
             raise BridgeError(
                 f"the certificate of {self._end} is not trusted: {error.verify_message}; "
                 "name the file of its authority in SSL_CERT_FILE"
             ) from None
         except OSError as error:
-            raise Away(f"{self._end} cannot be reached: {error.strerror or error}") from None
+            reason = reason_in(str(error), place_of(self._end), "no_connection")
+            raise Away(f"{self._end} cannot be reached: {error.strerror or error}", reason) from None
 
     def _on_connect(self, _client: Client, _data: Any, flags: Any, answer: ReasonCode, limits: Any) -> None:
         self.had_session = flags.session_present
@@ -165,7 +169,7 @@ class Connection:
         now = monotonic()
         if now >= max(asked_at, self._used_at) + limit and now >= self.moved_at + limit:
             self.close()
-            raise Away(f"{self._end} does not answer")
+            raise Away(f"{self._end} does not answer", Reason("no_answer", place_of(self._end)))
 
     def wait_for(self, answered: Callable[[], object]) -> None:
         """Waits for an answer. Raises `Away` when nothing has moved for the job's timeout."""
@@ -189,10 +193,10 @@ class Connection:
     def _why_closed(self) -> Away | BridgeError:
         if self._answer is None or not self._answer.is_failure:
             reason = f" ({self.farewell})" if self.farewell else ""
-            return Away(f"the connection to {self._end} has ended{reason}")
+            return Away(f"the connection to {self._end} has ended{reason}", Reason("closed", place_of(self._end)))
         refusal = f"{self._end} refuses the connection: {self._answer}"
         if str(self._answer) in _PASSING:
-            return Away(refusal)
+            return Away(refusal, Reason("not_ready", place_of(self._end)))
         if "protocol" in str(self._answer):
             return BridgeError(f"{refusal}; the bridge needs a broker with MQTT 5")
         return BridgeError(

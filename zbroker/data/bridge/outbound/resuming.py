@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from zbroker.base.wait_reasons import Reason
 from zbroker.client.admin.admin import Admin
 from zbroker.client.admin.partition_history import PartitionHistory, find_topic
 from zbroker.client.lineage import NO_END
@@ -18,9 +19,10 @@ def find_open_topic(client: Admin, name: str) -> messages.Topic:
     try:
         topic = find_topic(client, name)
     except UnknownTopic:
-        raise NeedsRepair(f"topic {name!r} is gone, and has to be restored or created again") from None
+        sentence = f"topic {name!r} is gone, and has to be restored or created again"
+        raise NeedsRepair(sentence, Reason("no_topic", name)) from None
     if topic.restoring:
-        raise Away(f"a backup is being restored into topic {name!r}")
+        raise Away(f"a backup is being restored into topic {name!r}", Reason("restoring", name))
     return topic
 
 

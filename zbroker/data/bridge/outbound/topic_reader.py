@@ -23,6 +23,7 @@ from zbroker.data.bridge.client_links import disconnects, read_positions, unread
 from zbroker.data.bridge.endpoint import TICK_S, Away, BridgeError, BridgeRun, PositionsMoved, Sink, Stopped
 from zbroker.data.bridge.outbound.delivered_positions import DeliveredPositions
 from zbroker.data.bridge.outbound.shared_group import client_id_of
+from zbroker.data.bridge.reasons import takes_nothing
 from zbroker.data.bridge.settings import BridgeSettings
 from zbroker.data.bridge.speed.replay import Replay
 from zbroker.data.bridge.waits import STALL_S
@@ -357,9 +358,9 @@ class TopicReader:
         if self._job.pace is not None and self._job.pace.is_shared and not self._sink.has_reader:
             sentence += ", and so do all feeds that are replayed in step. Start its program, or take it out of the file"
         if sink.kind == "topic":  # its producer logs the cause
-            self._job.waits.on_failure("away", sentence, monotonic(), self._job.messages)
+            self._job.waits.on_failure("away", sentence, monotonic(), self._job.messages, takes_nothing(sink))
         else:
-            self._job.note_waiting("away", sentence)
+            self._job.note_waiting("away", sentence, reason=takes_nothing(sink))
 
     def _settle(self) -> None:
         """Waits for the outcome of what the sink has sent, so that whoever goes on need not repeat it."""

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from zbroker.base.wait_reasons import ARCHIVE, Reason
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import PartitionHistory
 from zbroker.client.lineage import Lineage
@@ -233,7 +234,8 @@ class PartitionArchiver:
     def _check_mounted(self) -> None:
         store = self._archive.store
         if not is_archive(store):
-            raise NeedsRepair(f"{store.location} no longer holds the archive; mount the share")
+            sentence = f"{store.location} no longer holds the archive; mount the share"
+            raise NeedsRepair(sentence, Reason("not_mounted", ARCHIVE))
 
     def _first_offset(self, history: PartitionHistory) -> int:
         """Returns where the first file of a partition begins."""

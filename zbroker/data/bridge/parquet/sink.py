@@ -15,6 +15,7 @@ from functools import partial
 from math import inf
 from time import monotonic
 
+from zbroker.base.wait_reasons import ARCHIVE, Reason, reason_in
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import PartitionHistory, find_topic
 from zbroker.client.consumer.consumer import Consumer
@@ -30,6 +31,7 @@ from zbroker.data.bridge.outbound.topic_reader import COMMIT_INTERVAL_S, members
 from zbroker.data.bridge.parquet.commits import BackgroundCommits
 from zbroker.data.bridge.parquet.partition import PartitionArchiver, Waiting
 from zbroker.data.bridge.parquet.schedule import LOOK_S, Limits, watching_retention
+from zbroker.data.bridge.reasons import cluster_reason
 from zbroker.errors import (
     DataDamaged,
     Diverged,
@@ -103,7 +105,8 @@ class ParquetSink:
             if any((one.topic, one.partition) in self._first_partitions for one in committed):
                 raise NeedsRepair(
                     f"{self._store.location} holds no archive, although the group {self._group!r} has offsets; mount "
-                    "the share, or begin a new archive with a new --group"
+                    "the share, or begin a new archive with a new --group",
+                    Reason("not_mounted", ARCHIVE),
                 )
         create_archive(self._store)
         self._is_new_archive = True
@@ -116,7 +119,8 @@ class ParquetSink:
             raise
         except OSError as error:
             kind = NeedsRepair if error.errno in (errno.ENOSPC, errno.EDQUOT) else Away
-            raise kind(f"{self._job.settings.sink} cannot be written: {error}") from None
+            reason = reason_in(str(error), ARCHIVE)
+            raise kind(f"{self._job.settings.sink} cannot be written: {error}", reason) from None
 
     def _archiver(self, tp: TopicPartition) -> PartitionArchiver:
         start = self._job.settings.start if tp in self._first_partitions else None
@@ -251,15 +255,15 @@ class ParquetSink:
                 with self._job.calling("sink"), self._waiting_for_store(), contextlib.suppress(*_LOG_CHANGES):
                     self._look(topic, member)
             except (UnknownTopic, UnknownPartition):
-                self._job.note_waiting(
-                    "gone", f"there is no topic {topic!r}; the bridge waits until one is created", grace_s=0
-                )
+                sentence = f"there is no topic {topic!r}; the bridge waits until one is created"
+                self._job.note_waiting("gone", sentence, grace_s=0, reason=Reason("no_topic", topic))
                 self._look_at[topic] = monotonic() + LOOK_S
             except (Away, ZBrokerError) as error:
                 # An attempt may read a whole file's records before a full store refuses them.
                 self._look_at[topic] = monotonic() + min(RETRY_FACTOR * (monotonic() - began), RETRY_MAX_S)
+                reason = error.reason if isinstance(error, Away) else cluster_reason(error)
                 # The files of other topics are no progress for this topic.
-                self._job.waits.on_due(f"files of {topic}", str(error), monotonic())
+                self._job.waits.on_due(f"files of {topic}", str(error), monotonic(), reason)
                 self._job.wait_out(error)
             else:
                 self._job.waits.on_done(f"files of {topic}")

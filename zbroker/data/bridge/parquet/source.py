@@ -15,6 +15,7 @@ import pyarrow.compute as pc
 
 from zbroker.base.system.claims import claiming
 from zbroker.base.text import format_count
+from zbroker.base.wait_reasons import ARCHIVE, Reason
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import find_topic
 from zbroker.client.periods import Period
@@ -114,7 +115,8 @@ class ParquetSource(Source):
         name = hashlib.sha256(ascii((self._topic, self._target.topic_id)).encode()).hexdigest()
         with contextlib.ExitStack() as claim:
             if not claim.enter_context(claiming(f"zbroker-archive-{name}")):
-                raise Away(f"another bridge on this machine copies the archive of {self._topic} to {settings.sink}")
+                sentence = f"another bridge on this machine copies the archive of {self._topic} to {settings.sink}"
+                raise Away(sentence, Reason("in_use", ARCHIVE))
             self._resources.push(claim.pop_all())
 
     def _find_present(self) -> None:

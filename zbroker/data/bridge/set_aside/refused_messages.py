@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import deque
 from time import monotonic
 
+from zbroker.base.wait_reasons import Reason
 from zbroker.client.producer.delivery import Delivery
 from zbroker.client.records import Record
 from zbroker.data.bridge.endpoint import TICK_S, BridgeRun, Stopped
@@ -45,7 +46,7 @@ class RefusedMessages:
         while self._topic is not None and self._deliveries:
             if not self._topic.wait(self._deliveries[0], timeout, _PROBLEM):
                 cause = f"the topic {self._topic.name!r} of --errors-to takes no records"
-                self._job.waits.on_due("errors", cause, monotonic())
+                self._job.waits.on_due("errors", cause, monotonic(), Reason("topic_takes_nothing", self._topic.name))
                 self._job.waits.on_progress("errors", self._topic.moved_at)
                 return False
             self._deliveries.popleft()

@@ -10,8 +10,10 @@ from typing import Any
 import sqlalchemy as sa
 from sqlalchemy import exc
 
+from zbroker.base.wait_reasons import Reason, reason_in
 from zbroker.client.records import Record
 from zbroker.data.bridge.endpoint import Away, BridgeError, BridgeRun
+from zbroker.data.bridge.reasons import place_of
 from zbroker.data.bridge.sql.replica_identity import give_identity, identity_advice, lacks_identity
 
 SETUP_ATTEMPTS = 3
@@ -32,6 +34,7 @@ _SQLITE_OF_THE_SETUP = ("no such ", "has no column named", "because it is a view
 _LOCK_TIMEOUT = "55P03"
 _PASSING = ("08", "25006", "25P03", "40", "53", "55006", _LOCK_TIMEOUT, "57", "58")
 """The connection, a standby, a conflict, resources, locks, a shutdown, the disk."""
+_REASONS = {"53100": "full", "SQLITE_FULL": "full", "25006": "read_only", "SQLITE_LOCKED": "locked"}
 _OF_THE_SETUP = ("0A", "2200H", "25", "26", "28", "3D", "3F", "42", "55", "F0", "HV", "XX")
 """Missing features, a sequence at its end, missing rights, tables and columns, and the server's own faults."""
 _OF_A_VALUE = ("42804", "42846", "428C9")
@@ -66,6 +69,7 @@ class Database:
         self._job = job
         self._engine = _create_engine(job)
         self._failures = 0
+        self._place = place_of(job.settings.sink)
         self.dialect = self._engine.dialect
 
     def close(self) -> None:
@@ -118,11 +122,12 @@ class Database:
     def _explain(self, error: exc.DBAPIError, *, is_connected: bool, of_records: bool) -> Exception:
         message = f"{self._job.settings.sink}: {reason_of(error)}"
         if _state_of(error) == _LOCK_TIMEOUT or _sqlite_name_of(error).startswith("SQLITE_BUSY"):
-            return Locked(f"{message}, since another session holds a lock")
+            return Locked(f"{message}, since another session holds a lock", Reason("locked", self._place))
         if not is_connected:
-            return Away(message) if _may_connect_later(error) else BridgeError(message)
+            reason = reason_in(str(error.orig), self._place, "no_connection")
+            return Away(message, reason) if _may_connect_later(error) else BridgeError(message)
         if may_pass(error):
-            return Away(message)
+            return Away(message, Reason(_kind_of_passing(error), self._place))
         if lacks_identity(error):
             return self._count_failure(f"{message}; {identity_advice(error, self._job.settings.table or '')}")
         if of_records and _is_caused_by_a_record(error):
@@ -132,7 +137,9 @@ class Database:
 
     def _count_failure(self, message: str) -> Exception:
         self._failures += 1
-        return Away(message) if self._failures < SETUP_ATTEMPTS else BridgeError(message)
+        if self._failures < SETUP_ATTEMPTS:
+            return Away(message, Reason("failed", self._place))
+        return BridgeError(message)
 
 
 def _choose_preparing(connection: sa.Connection, records: Sequence[Record]) -> None:
@@ -158,6 +165,12 @@ def may_pass(error: exc.DBAPIError) -> bool:
     if state := _state_of(error):
         return state.startswith(_PASSING)
     return isinstance(error, exc.OperationalError)
+
+
+def _kind_of_passing(error: exc.DBAPIError) -> str:
+    """Returns the kind of `Reason` for an error that may pass. Its code decides, since its text may quote a record."""
+    code = _state_of(error) or _sqlite_name_of(error)
+    return _REASONS.get(code, "closed" if error.connection_invalidated else "failed")
 
 
 def create_if_missing(table: sa.Table, connection: sa.Connection) -> None:

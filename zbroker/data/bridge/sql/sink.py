@@ -23,10 +23,12 @@ from typing import Literal
 import sqlalchemy as sa
 from sqlalchemy import exc
 
+from zbroker.base.wait_reasons import Reason
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import find_topic
 from zbroker.client.records import Record, TopicPartition
 from zbroker.client.topic_patterns import is_pattern
+from zbroker.data.bridge import reasons
 from zbroker.data.bridge.endpoint import TICK_S, Away, BridgeError, BridgeRun, PositionsMoved, Sink
 from zbroker.data.bridge.outbound.newest import Ages
 from zbroker.data.bridge.set_aside.own_topic import use_own_topic
@@ -465,7 +467,8 @@ class SqlSink(Sink):
     def _waiting_for_lock(self, batch: Batch) -> Away:
         return Away(
             f"table {self._table.name!r} cannot get {_listed(batch.added)} while another session uses it; "
-            "end the open transactions of programs that have read the table"
+            "end the open transactions of programs that have read the table",
+            Reason("locked", reasons.place_of(self._job.settings.sink)),
         )
 
     def _commit(self, batch: Batch, records: Sequence[Record], columns: Columns) -> None:

@@ -8,9 +8,11 @@ from time import monotonic
 
 import zmq
 
+from zbroker.base.wait_reasons import Reason
 from zbroker.base.zmq_calls import NOBLOCK, POLLIN, POLLOUT, poll, send
 from zbroker.client.records import Record
 from zbroker.data.bridge.endpoint import TICK_S, BridgeRun, Sink
+from zbroker.data.bridge.reasons import place_of
 from zbroker.data.bridge.zeromq.sockets import BridgeSocket, frames_of
 from zbroker.errors import ERRORS_BY_CODE
 
@@ -115,6 +117,7 @@ class ReqSink(PushSink):
                 "unanswered",
                 f"{settings.sink} has not answered for {settings.timeout:g} s, and gets the message again; "
                 "a program that takes longer needs a longer --timeout",
+                reason=Reason("no_answer", place_of(settings.sink)),
             )
             self.close()
             self.open(())

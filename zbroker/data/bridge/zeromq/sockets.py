@@ -17,9 +17,11 @@ import zmq
 
 from zbroker.base.system.unix_sockets import connections_at, has_unread
 from zbroker.base.tcp_progress import TcpProgress
+from zbroker.base.wait_reasons import Reason
 from zbroker.base.zmq_calls import POLLIN, poll
 from zbroker.client.lasting_warning import REMIND_S
 from zbroker.data.bridge.endpoint import TICK_S, BridgeError, BridgeRun
+from zbroker.data.bridge.reasons import place_of
 from zbroker.data.bridge.settings import HWM, PEERS, BridgeSettings
 from zbroker.formats.message_parts import FRAME_HEADER, further_parts
 
@@ -183,6 +185,7 @@ class BridgeSocket:
                 "kind",
                 f"what listens at {self._address} is no {peer}, or hangs up at once; the bridge keeps trying",
                 grace_s=0,
+                reason=Reason("wrong_socket", place_of(settings.outside)),
             )
 
     def _watch_listener(self) -> None:
@@ -191,7 +194,10 @@ class BridgeSocket:
         peer = PEERS[settings.outside.kind].upper()
         if self._event == zmq.EVENT_DISCONNECTED and age >= GIVEN_UP_S:
             self._job.note_waiting(
-                "kind", f"what listens at {self._address} is no {peer}; the bridge keeps trying", grace_s=0
+                "kind",
+                f"what listens at {self._address} is no {peer}; the bridge keeps trying",
+                grace_s=0,
+                reason=Reason("wrong_socket", place_of(settings.outside)),
             )
             with contextlib.suppress(zmq.ZMQError):  # libzmq may have forgotten the address
                 self.socket.disconnect(self._address)
@@ -205,7 +211,7 @@ class BridgeSocket:
             if settings.source.kind == "topic":  # a sink waits only while a write is due, which its reader notes
                 self._job.warn_seldom("peer", sentence, REMIND_S)
             else:
-                self._job.note_waiting("peer", sentence)
+                self._job.note_waiting("peer", sentence, reason=Reason("no_connection", place_of(settings.outside)))
 
     @property
     def moved_at(self) -> float:
