@@ -10,6 +10,7 @@ import time
 import pytest
 from plant.outcomes import Event, Round
 from plant.plant import PARTS
+from plant.quiet import STARVED_NODE, WARNING, log_lines, noise, shared_console
 from support.patience import PATIENCE
 
 from zbroker.testing.nodes import wait_for
@@ -18,15 +19,14 @@ pytestmark = [pytest.mark.processes, pytest.mark.tools, pytest.mark.slow, pytest
 
 FEED_INTERVAL_S = 4
 NODES_LATER_S = 12
-WARNING = re.compile(r"(zbroker: |[\d-]+ [\d:.]+ )?(warning|error|critical)\b|Traceback", re.IGNORECASE)
 NEVER_CONNECTED = "no server answers|a server answers again|is waiting for the cluster|the cluster answers, and"
 """A program that starts before the nodes cannot tell that from a wrong address."""
 NEW_CLIENT = "^notify: .*(no server answers|a server answers again)"
 """After an error, `zbroker notify` opens its table with a new client, which has never been connected."""
 INTERRUPTED_WORK = "which fails \\d+ job|the lease of .* has run out|after its lease had ended|it timed out after"
 """A job may run twice, or a transaction was aborted."""
-STARVED_NODE = r"fenced \(silent\)|is down: it does not answer"
-"""No event here silences a node. A machine that is too busy for this test does, and these warnings are then true."""
+QUIET_S = 70
+"""Long enough to see a line twice that comes every 30 s."""
 
 
 def keep_feeding(plant, seconds, parts=None):
@@ -128,3 +128,13 @@ def test_ordinary_events_cause_only_the_listed_warnings(plant):
         accepted = re.compile("|".join([STARVED_NODE, *patterns]))
         needless += [f"{event.__name__}: {line}" for line in warnings if not accepted.search(line)]
     assert needless == []
+
+
+@pytest.mark.long
+def test_a_plant_at_work_neither_warns_nor_repeats_a_line(plant):
+    plant.open()
+    at_start = log_lines(plant)
+    with shared_console(plant) as visitor:
+        keep_feeding(plant, QUIET_S)
+        assert [part for part in visitor.get("flow").json["parts"] if part.get("mark", "gone") != "gone"] == []
+    assert noise(log_lines(plant), at_start) == []

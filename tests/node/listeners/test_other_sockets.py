@@ -4,6 +4,7 @@ import sys
 import time
 import uuid
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from socket import create_connection
 
 import pytest
@@ -13,6 +14,8 @@ from support.rawclient import RawClient, use_key
 from zbroker.node.limits import flood_guard
 from zbroker.node.listeners import subscriptions
 from zbroker.node.listeners.zeromq import ZmqListener
+from zbroker.operations.console.app import ConsoleSettings
+from zbroker.operations.console.server import _connect
 from zbroker.protocol import frames
 from zbroker.protocol.messages import Hello, HelloReply
 from zbroker.shared.security.keys import cluster_key
@@ -146,6 +149,20 @@ def test_clients_that_come_and_go_are_not_named(served):
             socket.send(b"x")
             served.until(lambda count=count: len(served.requests) == count)
     served.until(lambda: served.listener.client_count() == 0)
+    served.listener.on_tick(1 << 60, lambda event, **_: served.events.update({event: None}))
+    assert served.events == {}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("served", ["keys"], indirect=True)
+def test_a_shared_console_that_looks_for_keys_is_not_named(served):
+    settings = ConsoleSettings(f"127.0.0.1:{served.port}", 20, None, True, False, ())
+    with ThreadPoolExecutor(1) as pool:
+        for _ in range(5):  # whether a client without a key is named depends on who hangs up first
+            started = pool.submit(_connect, settings)
+            served.until(started.done)
+            started.result()
+            served.until(lambda: served.listener.client_count() == 0)
     served.listener.on_tick(1 << 60, lambda event, **_: served.events.update({event: None}))
     assert served.events == {}
 

@@ -5,16 +5,19 @@ from __future__ import annotations
 import math
 import socket
 from collections.abc import Callable
-from time import monotonic
+from time import monotonic, sleep
 
 from zbroker.base.listening import open_listener
-from zbroker.base.units import Address
+from zbroker.base.units import Address, parse_servers
 from zbroker.client.admin.admin import Admin
-from zbroker.errors import ConfigError, KeyRefused
+from zbroker.client.network.handshakes import read_mechanism
+from zbroker.errors import ConfigError, ServersUnreachable
 from zbroker.gateways.http.server import HttpServer, TlsFiles
 from zbroker.operations.console.access import Visits
 from zbroker.operations.console.app import Console, ConsoleSettings
 from zbroker.operations.console.client import CLIENT_ID, Clients
+
+GREETING_PAUSE_S = 0.2
 
 
 class _Server(HttpServer):
@@ -63,16 +66,28 @@ def _public_address(settings: ConsoleSettings, listen: Address, *, has_tls: bool
 def _connect(settings: ConsoleSettings) -> Clients:
     """Asks the cluster once, so that a wrong address or key is an error of the command."""
     clients = Clients(settings.servers, settings.timeout)
-    try:
+    if not settings.shared:
         with Admin(settings.servers, settings.timeout, key=settings.key or "", client_id=CLIENT_ID) as admin:
             clients.remember(next(admin.watch()).cluster.nodes)
-    except KeyRefused:
-        if settings.shared:
-            return clients
-        raise
-    if settings.shared:
+    elif not _has_keys(settings.servers, settings.timeout):
         raise ConfigError(
             "visitors of a shared console sign in with their key files, and this cluster has no keys; "
             "turn keys on, or run the console on loopback and reach it by `ssh -L 5540:127.0.0.1:5540`"
         )
     return clients
+
+
+def _has_keys(servers: str, timeout: float) -> bool:
+    """Returns whether a node's greeting asks for keys. A client without a key would make the nodes warn."""
+    addresses = parse_servers(servers)
+    deadline = monotonic() + timeout
+    while True:
+        for address in addresses:
+            if mechanism := read_mechanism(address.host, address.port):
+                return mechanism == b"CURVE"
+        if monotonic() >= deadline:
+            raise ServersUnreachable(
+                f"no server answered in time ({servers}); is the node running, and are these its host and port?",
+                servers=[str(address) for address in addresses],
+            )
+        sleep(GREETING_PAUSE_S)

@@ -50,7 +50,7 @@ from zbroker.shared.security.rights import (
     may_subscribe,
     readable_part,
 )
-from zbroker.shared.topics import app_registry
+from zbroker.shared.topics import NOTIFY_FOLLOWED_SUFFIX, app_registry
 
 Need = Right | Literal["known", "admin"]
 
@@ -185,12 +185,12 @@ class Authorizer:
         return screen
 
     def _reports_lag(self, request: Any) -> bool:
-        """Returns whether a request commits to the group of a stream app or a view, as their workers keep doing."""
+        """Returns whether a request is one of the commits that stream apps, views and `zbroker notify` keep making."""
         if not isinstance(request, messages.CommitOffsets):
             return False
         topics = self._metadata().topic_ids
         is_of_view = request.group in topics and any(is_view_note(one.metadata) for one in request.offsets)
-        return is_of_view or app_registry(request.group) in topics
+        return is_of_view or app_registry(request.group) in topics or request.group.endswith(NOTIFY_FOLLOWED_SUFFIX)
 
     def _check(self, user: User, request: Any, need: Need) -> None:
         if isinstance(request, messages.FindCoordinator) and request.queue and not may(user, "group", request.queue):
