@@ -6,6 +6,8 @@ import signal
 
 import pytest
 from operations.console.visitors import CUT_OFF, SCREENSHOTS, Person
+from plant.outcomes import Round
+from plant.quiet import log_lines, noise, shared_console
 from support.patience import PATIENCE
 from support.tools import need_browser
 
@@ -16,7 +18,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.tools, pytest.mark.slow, pytest
 
 BOXES = """parts => parts.map(one => ({
     kind: one.classList[1], name: one.querySelector("b").textContent, text: one.textContent,
-    ...one.getBoundingClientRect().toJSON(),
+    ...one.getBoundingClientRect().toJSON(), place: [one.offsetLeft, one.offsetTop],
 }))"""
 
 
@@ -32,7 +34,12 @@ def overlap(a, b):
 def test_every_kind_of_part_is_drawn_and_only_stopped_parts_are_marked(plant):
     need_browser()
     plant.open()
-    with ConsoleProcess(plant.folder, plant.servers, "--key", str(plant.key)) as console, chromium() as browser:
+    at_start = log_lines(plant)
+    with (
+        shared_console(plant),
+        ConsoleProcess(plant.folder, plant.servers, "--key", str(plant.key)) as console,
+        chromium() as browser,
+    ):
         person = Person(browser.new_page(viewport={"width": 1360, "height": 2200}))
         page = person.page
 
@@ -51,6 +58,10 @@ def test_every_kind_of_part_is_drawn_and_only_stopped_parts_are_marked(plant):
         assert not [box["name"] for box in before if box["name"].startswith("_")]
         assert not page.evaluate(CUT_OFF)
         assert not marked()
+        assert [box["name"] for box in before if box["kind"] != "topic" and "notify" in box["name"]] == ["notify"]
+        for _ in range(2):
+            plant.run(Round.MEANWHILE)
+        assert noise(log_lines(plant), at_start) == []
 
         for part in plant.parts:
             if part.name in ("app", "view", "sql", "worker"):
@@ -58,7 +69,7 @@ def test_every_kind_of_part_is_drawn_and_only_stopped_parts_are_marked(plant):
                 part.wait()
         expected = {("app", "app"), ("view", "view.out"), ("group", "sql")}
         wait_for(lambda: marked() == expected, PATIENCE, "the stopped parts to be marked")
-        assert [(box["left"], box["top"]) for box in boxes()] == [(box["left"], box["top"]) for box in before]
+        assert [box["place"] for box in boxes()] == [box["place"] for box in before]
         page.emulate_media(color_scheme="dark")
         page.screenshot(path=SCREENSHOTS / "flow-of-the-plant-dark.png")
         assert not person.errors

@@ -1,6 +1,6 @@
 """What nodes remember of their clients, and how the console joins it. No node is needed."""
 
-from zbroker.core.broker.client_activity import WRITES_MAX, ClientActivity
+from zbroker.core.broker.client_activity import MISS_KEPT_MS, MISSES_MAX, WRITES_MAX, ClientActivity
 from zbroker.operations.console.users import describe_clients
 from zbroker.protocol.messages import Client, ClientWrites, Hello, Produce, Slowed, StatusReply, User
 from zbroker.shared.security.rights import ADMIN
@@ -73,3 +73,15 @@ def test_the_latest_write_on_any_node_counts_and_nodes_that_cannot_tell_are_name
         }
     ]
     assert (found["silent_nodes"], found["old_nodes"]) == (["dead"], ["older"])
+
+
+def test_a_node_remembers_the_latest_topics_that_a_client_has_not_found():
+    activity = ClientActivity(lambda: {b"oven": "10.0.0.7"})
+    activity.on_first_request(b"oven", "oven", Produce())
+    activity.on_missing_topics(b"oven", map(str, range(2 * MISSES_MAX)), 0)
+    activity.on_missing_topics(b"oven", ["ovens"], 10)
+
+    def missing(now):
+        return activity.describe(ADMIN, now, with_writes=True)[0].missing_topics
+
+    assert (len(missing(10)), missing(MISS_KEPT_MS), missing(MISS_KEPT_MS + 10)) == (MISSES_MAX, ["ovens"], [])

@@ -14,10 +14,12 @@ from zbroker.client.records import (
     MemberDescription,
     PartitionDescription,
     QueueDescription,
+    ServiceDescription,
     TopicDescription,
 )
 from zbroker.data.views.definition import Definition, encode_note
-from zbroker.operations.console.flow import AppFacts, Facts, Flow, PipelineFacts
+from zbroker.operations.console.flow import BEHIND, Flow
+from zbroker.operations.console.flow_facts import AppFacts, Facts, PipelineFacts, Position
 from zbroker.operations.console.folding import DRAWN_MAX, UNFOLDED_MAX, fold
 from zbroker.operations.console.progress import BEHIND_S, EndHistory, Writer, WriterMeter, Writes
 from zbroker.protocol.messages import Client, ClientWrites, StatusReply
@@ -132,7 +134,90 @@ def test_a_deleted_topic_leaves_its_view_a_view_and_explains_its_apps_mark():
     )
     view, stuck, edited = (Flow(facts).parts[f"group:{name}"] for name in ("wall", "stuck", "edited"))
     assert (view.kind, view.mark, stuck.mark, edited.mark) == ("view", "problem", "behind", "")
-    assert stuck.why.endswith("no longer exist: deleted.")
+    assert missing_arrows(facts) == {("group:stuck", "topic:deleted")}
+
+
+def missing_arrows(facts):
+    flow = Flow(facts)
+    return {ends for ends in flow.arrows if any(flow.parts[end].mark == "missing" for end in ends)}
+
+
+def test_a_deleted_topic_is_drawn_while_a_bridge_a_view_or_a_writer_needs_it():
+    def asking(one):
+        return replace(one, missing_topics={"gone", "typo"})
+
+    cause = "the view wall is not up to date. The cause: the topic gone was deleted or lost; restore it"
+    facts = Facts(
+        topics=topics("t", "wall"),
+        writers=[
+            asking(writer("oven", "t", "gone")),
+            asking(writer("ended", "gone", connections=0)),
+            writer("moved on", "t", "gone"),
+            writer("zbroker-bridge failing", "gone", connections=0),
+            writer("zbroker-bridge retired", "gone", connections=0),
+            writer("zbroker-view-wall", "wall"),
+        ],
+        groups=[replace(group("export", "gone", "none*", clients=["zbroker-bridge to sql:x"]), offsets=())],
+        findings=[
+            Finding("view_failing", "wall", cause, "", True),
+            Finding("service_failing", "failing@a", "", "", True),
+        ],
+        is_whole=True,
+    )
+    writes = {("writer:10.0.0.7 oven", "topic:gone"), ("bridge:failing gone", "topic:gone")}
+    assert missing_arrows(facts) == writes | {("topic:gone", "group:export"), ("topic:gone", "group:wall")}
+    assert missing_arrows(replace(facts, is_whole=False)) == writes  # the topic may only be hidden
+    assert missing_arrows(replace(facts, topics=topics("t", "wall", "gone"))) == set()
+
+
+@pytest.mark.parametrize("clients", [["zbroker-notify"], []], ids=["running", "stopped"])
+def test_notify_is_one_box(clients):
+    facts = Facts(
+        topics=topics("alarms", "zbroker.notify.12345678"),
+        writers=[writer("zbroker-producer", "zbroker.notify.12345678")],
+        groups=[
+            group("notify", "alarms", clients=clients),
+            group("notify.0123456789ab", "alarms", clients=clients),
+            group("notify.followed", "alarms", clients=()),
+            group("other", "alarms"),
+            group("other.0123456789ab", "alarms"),
+        ],
+    )
+    assert [part.name for part in Flow(facts).parts.values()] == ["alarms", "notify", "other", "other.0123456789ab"]
+
+
+def test_a_waiting_bridge_has_its_services_reason_whatever_its_group_is_called():
+    copy = ServiceDescription(
+        "export",
+        "hall",
+        "waiting",
+        bridges=dict.fromkeys(["db", "new", "well"]),
+        waiting={"db": 400, "new": 35},
+        waiting_causes={"db": "s3cret", "new": "s3cret"},
+        waiting_reasons={"db": "connection refused by db:5432"},
+        groups={"db": "to-db", "well": "to-share"},
+    )
+    facts = Facts(
+        topics=topics("t"),
+        groups=[group("to-db", "t", clients=()), group("to-share", "t")],
+        findings=[Finding("service_waiting", "export@hall", "", "", False)],
+        services=[copy],
+    )
+    waited = "The service export on hall has waited for"
+    assert [(one.kind, one.name, one.mark, one.why, len(one.findings)) for one in Flow(facts).parts.values()][1:] == [
+        ("bridge", "to-db", "waiting", f"{waited} 7 min: connection refused by db:5432.", 1),
+        ("bridge", "to-share", "", "", 0),
+        ("bridge", "new", "waiting", f"{waited} 35 s. `zbroker service describe export` has the cause.", 1),
+    ]
+
+
+def test_a_reader_has_been_behind_since_its_next_record_arrived():
+    groups = [group("slow", "t", "u", lag=20), group("stopped", "t", lag=50, clients=()), group("well", "t")]
+    facts = Facts(topics=topics("t", "u"), groups=groups, earlier_ends={("id-t", 0): END, ("id-u", 0): END})
+    slow_t, stopped, slow_u = Flow(facts).overdue
+    assert stopped == Position("t", "id-t", 0, END - 50)
+    parts = Flow(replace(facts, waited_s={slow_t: 40, slow_u: 3 * 3600})).parts
+    assert [parts[f"group:{one.name}"].delay for one in groups] == ["It has been behind for 3 h.", BEHIND, ""]
 
 
 def test_a_bridge_without_a_name_is_only_gone_once_another_bridge_writes_its_topic():
@@ -176,6 +261,7 @@ def test_a_reader_is_behind_only_if_it_has_not_finished_what_waited_a_while_ago(
             group("before a marker", "t", lag=11),
             group("pausing view", "t", lag=90, note=encode_note(Definition("from t", every=60_000), 1, 0)),
             group("archive", "t", lag=90, clients=["zbroker-bridge to parquet:/mnt/nas"]),
+            group("notify", "t", lag=90, clients=["zbroker-notify"]),
         ],
         "queues": [queue("long", "t", waiting=11), queue("short", "t", waiting=10)],
     }

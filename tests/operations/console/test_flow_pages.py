@@ -9,9 +9,10 @@ import pytest
 from operations.console.visitors import CUT_OFF, HOSTILE, Visitor
 from support.patience import PATIENCE
 
-from zbroker import Admin, Producer
+from zbroker import Admin, Producer, UnknownTopic
 from zbroker.streams import App, count, tumbling
-from zbroker.testing.nodes import wait_for
+from zbroker.testing.console import ConsoleProcess
+from zbroker.testing.nodes import running_node, wait_for
 
 pytestmark = pytest.mark.slow
 
@@ -64,7 +65,7 @@ def test_a_person_finds_out_why_a_number_has_stopped(person, console, servers, a
         part(person, "topic", "counts").wait_for()
         # The app reads its own output, which is a cycle.
         wait_for(lambda: page.locator(".picture path").count() == 9, PATIENCE, "all arrows")
-        person.sees("No part has stopped")
+        page.locator("[aria-label='Needs a look']").wait_for(state="detached")
         places = page.locator(".part").evaluate_all(PLACES)
 
         running.close()
@@ -94,6 +95,22 @@ def test_a_person_finds_out_why_a_number_has_stopped(person, console, servers, a
             re.compile(r"written by: quality appIt is read by: (quality app|wall view){2}These depend.*wall topic"),
             "dialog",
         )
+
+        admin.delete_topic("scrap")
+        admin.delete_topic("strokes")
+        with pytest.raises(UnknownTopic):
+            press.send("strokes", {"force": 90}, "press-1").result()
+        page.set_viewport_size({"width": 360, "height": 800})
+        page.goto(f"{console.url}/flow")
+        person.sees(re.compile(r"scrap topic.*missing"), "[aria-label='Needs a look']")
+        assert page.locator(".troubled").bounding_box()["y"] < page.locator(".picture").bounding_box()["y"]
+
+        def arrows():
+            return {(one["source"].partition(":")[0], one["target"]) for one in visitor.get("flow").json["arrows"]}
+
+        visitor = Visitor(console).sign_in()
+        needed = {("writer", "topic:strokes"), ("topic", "group:wall")}
+        wait_for(lambda: needed <= arrows(), PATIENCE, "the arrows of the deleted topics")
 
         view.kill()
         page.goto(f"{console.url}/view?name=wall")
@@ -132,3 +149,22 @@ def test_a_visitor_sees_only_the_parts_that_its_key_may_see(lab, shared):
     assert everything - seen >= {("topic", secret), ("writer", "hidden"), ("group", "hidden"), ("queue", "hidden")}
     assert not re.search(b"secret|hidden", answers[0].body)
     assert [answer.json["only_own"] for answer in answers] == [True, False]
+
+
+def test_a_tall_plant_of_20_parts_fits_a_laptops_window(person, tmp_path):
+    with (
+        running_node(tmp_path, topics={"fsync": "never"}) as node,
+        Admin(node.servers) as admin,
+        ConsoleProcess(tmp_path, node.servers) as console,
+    ):
+        for topic in ("ovens", "presses", "meters", "doors", "scales"):
+            admin.create_topic(topic)
+            for reader in ("archive", "display", "report"):
+                admin.reset_group(f"{reader}-{topic}", "earliest", [topic])
+        page = person.page
+        page.set_viewport_size({"width": 1440, "height": 900})
+        page.goto(console.link().replace("/#", "/flow#"))
+        wait_for(lambda: page.locator(".part").count() == 20, PATIENCE, "all parts")
+        overflow = "one => [one.scrollWidth - one.clientWidth, one.scrollHeight - one.clientHeight]"
+        assert [page.locator(one).evaluate(overflow) for one in (".picture", "html")] == [[0, 0], [0, 0]]
+        page.goto("about:blank")  # before its console ends

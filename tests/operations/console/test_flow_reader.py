@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import time
 from collections import Counter
 
 import pytest
@@ -12,6 +13,8 @@ from zbroker.client.network.network_client import NetworkClient
 from zbroker.operations.console.apps import reading_apps
 from zbroker.operations.console.client import Clients
 from zbroker.operations.console.feed import Feed, Subscription
+from zbroker.operations.console.flow_delays import Arrivals
+from zbroker.operations.console.flow_facts import Position
 from zbroker.operations.console.flow_reader import FlowReader
 from zbroker.operations.console.views import ClusterView, RateMeter
 from zbroker.shared.security.keys import find_key
@@ -107,3 +110,20 @@ def test_the_picture_says_when_an_app_has_not_been_described_yet(tmp_path, monke
 
     with running_node(tmp_path) as node:
         assert asyncio.run(look(node)) == [False, True]
+
+
+def test_a_delay_counts_from_a_records_arrival_and_not_from_its_timestamp(servers, admin, producer, topic):
+    before = time.time()
+    sent = producer.send(topic, b"old", timestamp=1000).result()
+    position = Position(topic, admin.describe_topic(topic).id, sent.partition, sent.offset)
+    deleted = position._replace(topic="deleted", topic_id="")
+
+    async def look():
+        async with Clients(servers, PATIENCE).open(find_key(None)) as client:
+            arrivals = Arrivals(client)
+            await arrivals.look([deleted, position])
+            return arrivals.times
+
+    times = asyncio.run(look())
+    assert before - 1 <= times[position] <= time.time()
+    assert times[deleted] is None

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import heapq
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import NamedTuple
 
 import msgspec
@@ -17,6 +17,10 @@ from zbroker.protocol.messages import Client, ClientWrites, Hello, User
 
 WRITES_MAX = 10_000
 """Pairs of a client and a topic. Past this, the user with the most pairs loses its longest-silent pair."""
+MISSES_MAX = 1000
+"""Pairs of a client and a topic that it has not found. Past this, the oldest pair is forgotten."""
+MISS_KEPT_MS = 300_000
+"""A producer asks for a missing topic with each record, and otherwise forgets the topic."""
 NAME_MAX = 100
 OWN_SOFTWARE = "zbroker-python "
 CLOSED_KEPT = 100
@@ -52,6 +56,8 @@ class ClientActivity:
         self._count = 0
         self._unfiled: dict[tuple[bytes, str], _Writes] = {}
         """By connection and topic, what `_writes` lacks. Every batch pays for this, so it is kept simple."""
+        self._misses: OrderedDict[tuple[_Identity, str], int] = OrderedDict()
+        """By client and topic, when the client last asked for the topic in vain. The latest is last."""
 
     def on_first_request(self, client: bytes, user: str, request: object) -> None:
         """Notes a connection that is not `known`, and has sent a request."""
@@ -75,6 +81,16 @@ class ClientActivity:
             writes = self._unfiled[client, topic] = _Writes()
         writes.last_at = now
         writes.records += records
+
+    def on_missing_topics(self, client: bytes, topics: Iterable[str], now: int) -> None:
+        """Notes that a connection has asked for topics that do not exist."""
+        if (identity := self.known.get(client)) is None:
+            return
+        for topic in topics:
+            self._misses.pop((identity, topic), None)
+            self._misses[identity, topic] = now
+            if len(self._misses) > MISSES_MAX:
+                self._misses.popitem(last=False)
 
     def describe_one(self, client: bytes, user: str) -> str:
         """Returns a connection's user, address and name, for people."""
@@ -129,6 +145,9 @@ class ClientActivity:
                 one.topic = topic
                 if with_writes:
                     one.writes.append(ClientWrites(topic, writes.records, one.wrote_ago))
+        for (identity, topic), asked_at in self._misses.items() if with_writes else ():
+            if identity in found and now < asked_at + MISS_KEPT_MS:
+                found[identity].missing_topics.append(topic)
         return [one for one in found.values() if asker.admin or one.user == asker.name]
 
 

@@ -12,6 +12,9 @@ module        owns
 `reading`     the fetches of searches, tails and exports
 `plot_reader` the fetches of a plot
 `flow_reader` the requests of the page "Flow", and their pace
+`flow_delays` the fetches that tell for how long a reader has been behind
+`flow_facts`  what that page knows of the cluster
+`flow_notify` which groups belong to one `zbroker notify`; pure
 `apps`        the descriptions of apps and views
 `client`      the connections to the cluster
 `search`      which offsets a page of records needs; pure

@@ -20,6 +20,8 @@ from zbroker.protocol import messages
 from zbroker.shared.security.keys import KeyFile
 
 CLIENT_ID = "zbroker-console"
+ARRIVAL_BYTES = 4096
+"""Enough to get past transactions' markers to a batch with records."""
 CLIENTS_MAX = 16
 """Pages and actions that one key may have at a time. Each has a thread and about 8 file descriptors for each node."""
 
@@ -30,6 +32,14 @@ class ConsoleClient(FetchingClient):
     async def client_lists(self, *, with_writes: bool = False) -> tuple[bool, dict[str, messages.StatusReply | None]]:
         """Returns whether the cluster has keys, and each node's clients; None for a node that does not answer."""
         return await self._call(_client_lists(with_writes))
+
+    async def arrival_time(self, topic: str, topic_id: str, partition: int, offset: int) -> float | None:
+        """Returns when the leader took the first record from an offset on, in seconds since the epoch."""
+        message = messages.Fetch(
+            topic=topic, topic_id=topic_id, partition=partition, offset=offset, max_bytes=ARRIVAL_BYTES, max_wait=0
+        )
+        _, batches = await self._fetch_batches(message)
+        return next((batch.header.append_time / 1000 for batch in batches if not batch.header.is_control), None)
 
 
 def _client_lists(with_writes: bool) -> Operation[tuple[bool, dict[str, messages.StatusReply | None]]]:

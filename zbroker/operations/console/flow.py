@@ -11,33 +11,50 @@ group     its offsets                                            it has had memb
 queue     its declaration                                        jobs wait, and it has no worker
 ========= ====================================================== ==============================================
 
-An app, a view and a bridge with a group keep the id of that group, so a part stays in its place when it stops.
+An app, a view and a bridge with a group keep the id of that group, so a part stays in its place when it stops. A
+topic that does not exist is drawn as `missing` while a part needs it.
 """
 
 from __future__ import annotations
 
+import itertools
+import re
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
-from typing import Literal, NamedTuple
+from collections.abc import Iterable, Mapping
+from typing import Literal
 
 import msgspec
 
 from zbroker.base.text import format_count
 from zbroker.client.part_names import APP_PREFIX, BRIDGE_READER_PREFIX, VIEW_PREFIX, parse_bridge_writer
-from zbroker.client.records import Finding, GroupDescription, GroupOffset, QueueDescription, TopicDescription
+from zbroker.client.records import (
+    Finding,
+    GroupDescription,
+    GroupOffset,
+    QueueDescription,
+    ServiceDescription,
+    TopicDescription,
+)
+from zbroker.client.topic_patterns import is_pattern
+from zbroker.operations.console.flow_facts import AppFacts, Facts, Position
+from zbroker.operations.console.flow_notify import is_notifier, without_helper_groups
 from zbroker.operations.console.forms import visible
-from zbroker.operations.console.progress import BEHIND_S, Ends, Writer
+from zbroker.operations.console.progress import BEHIND_S, Writer
 from zbroker.operations.console.views import is_bookkeeping
 from zbroker.protocol.view_notes import is_view_note, summarize_notes
 from zbroker.shared.security.rights import ADMIN, ANONYMOUS
+from zbroker.shared.topics import NOTIFY_TOPIC_PREFIX
 
 Kind = Literal["writer", "topic", "app", "view", "bridge", "group", "queue"]
-Mark = Literal["", "gone", "stopped", "behind", "problem"]
+Mark = Literal["", "gone", "stopped", "missing", "waiting", "behind", "problem"]
 
 ARCHIVE_PREFIX = f"{BRIDGE_READER_PREFIX}parquet:"
 TOPIC_FINDINGS = ("no_leader", "schema_violations")
 NOT_CONNECTED = "It is connected to no node."
-BEHIND = f"It has not finished the records that were waiting {BEHIND_S} s ago."
+BEHIND = f"It has been behind for at least {BEHIND_S} s."
+MISSING = "The topic does not exist. Restore it or create it again, or change the parts that need it."
+_MISSING_INPUT = re.compile(r"The cause: the topic (\S+) was deleted or lost")
+"""Only its finding names a view's deleted input, since the view's offsets and its SQL were deleted with that topic."""
 
 
 class Part(msgspec.Struct, omit_defaults=True):
@@ -46,6 +63,7 @@ class Part(msgspec.Struct, omit_defaults=True):
     Attributes:
         detail: where the part runs or writes to, or how many processes it has.
         why: the fact behind `mark`, as a sentence.
+        delay: for how long the part has been behind, as a sentence. It may have another mark.
         rate: a topic's records a second.
         waiting: a queue's jobs that no worker has taken.
     """
@@ -56,6 +74,7 @@ class Part(msgspec.Struct, omit_defaults=True):
     detail: str = ""
     mark: Mark = ""
     why: str = ""
+    delay: str = ""
     findings: list[Finding] = []
     rate: float | None = None
     waiting: int | None = None
@@ -83,57 +102,29 @@ class Arrow(msgspec.Struct, omit_defaults=True):
     pipelines: list[str] = []
 
 
-class PipelineFacts(NamedTuple):
-    """The topics that a pipeline reads and writes."""
-
-    name: str
-    inputs: Sequence[str]
-    outputs: Sequence[str]
-
-
-class AppFacts(NamedTuple):
-    """What an app's tasks have committed. `error` is empty unless it has stopped a task."""
-
-    pipelines: Sequence[PipelineFacts] = ()
-    error: str = ""
-
-
-class Facts(msgspec.Struct, frozen=True):
-    """All that is drawn, as far as the visitor's key may see it.
+class Flow:
+    """The parts by their ids, and the arrows by their sources and targets.
 
     Attributes:
-        earlier_ends: where the partitions ended at least `BEHIND_S` ago. Empty until that is known.
-        ends_before_pauses: by the seconds of a view's pause, where they ended that much earlier still.
-        is_whole: whether the key may see everything, and all nodes and coordinators have answered. Only then is it a
-            fact that something is missing.
+        overdue: the positions of the readers that are behind. Each reader's first position comes before any second.
     """
-
-    topics: Sequence[TopicDescription] = ()
-    writers: Sequence[Writer] = ()
-    groups: Sequence[GroupDescription] = ()
-    apps: Mapping[str, AppFacts] = {}
-    queues: Sequence[QueueDescription] = ()
-    findings: Sequence[Finding] = ()
-    earlier_ends: Ends = {}
-    ends_before_pauses: Mapping[float, Ends] = {}
-    is_whole: bool = False
-
-
-class Flow:
-    """The parts by their ids, and the arrows by their sources and targets."""
 
     def __init__(self, facts: Facts) -> None:
         self.parts: dict[str, Part] = {}
         self.arrows: dict[tuple[str, str], Arrow] = {}
-        self._topics = {topic.name: topic for topic in facts.topics if not is_bookkeeping(topic.name)}
+        self._topics = {topic.name: topic for topic in facts.topics if _is_drawn(topic.name)}
+        self._overdue: list[list[Position]] = []
+        self._waited_s = facts.waited_s
         self._earlier_ends = facts.earlier_ends
         self._ends_before_pauses = facts.ends_before_pauses
         self._is_whole = facts.is_whole
+        self._failing_services = {_service_of(one) for one in facts.findings if one.code == "service_failing"}
         self._running: set[str] = set()
         """The ids of the parts that have a connected writer."""
         self._subjects: dict[tuple[str, str], set[str]] = defaultdict(set)
         """The ids of the parts that a finding means, by the kind of finding and its subject."""
-        groups = {group.name: group for group in facts.groups}
+        readers = without_helper_groups(facts.groups)
+        groups = {group.name: group for group in readers}
         for topic in self._topics.values():
             self._add_topic(topic)
         for name, app in facts.apps.items():
@@ -145,12 +136,16 @@ class Flow:
         self._add_writers(facts.writers)
         if facts.is_whole:
             self._note_missing_writers(facts.writers)
-        for group in facts.groups:
+        # The copy with the longest wait comes last, and has the last word.
+        for copy in sorted(facts.services, key=lambda copy: max(copy.waiting.values(), default=0)):
+            self._add_service(copy)
+        for group in readers:
             self._mark_if_behind(group)
         if facts.is_whole:
             self._note_missing_topics(facts.apps)
         for finding in facts.findings:
             self._add_finding(finding)
+        self.overdue = [one for turn in itertools.zip_longest(*self._overdue) for one in turn if one]
 
     def _add(self, part_id: str, kind: Kind, name: str) -> Part:
         self._subjects[kind, name].add(part_id)
@@ -162,6 +157,22 @@ class Flow:
     def _shown(self, topics: Iterable[str]) -> list[str]:
         """Returns the ids of those topics that are drawn."""
         return [f"topic:{name}" for name in topics if name in self._topics]
+
+    def _add_if_missing(self, part: Part, *, inputs: Iterable[str] = (), outputs: Iterable[str] = ()) -> None:
+        """Draws those of a part's topics that do not exist."""
+        for name in filter(self._is_missing, inputs):
+            self._arrow(self._missing_topic(name), part.id)
+        for name in filter(self._is_missing, outputs):
+            self._arrow(part.id, self._missing_topic(name)).rate = 0.0
+
+    def _is_missing(self, topic: str) -> bool:
+        return topic not in self._topics and _is_drawn(topic) and not is_pattern(topic)
+
+    def _missing_topic(self, name: str) -> str:
+        """Draws a topic as missing, and returns its id."""
+        part = self._add(f"topic:{name}", "topic", name)
+        part.set_mark("missing", MISSING)
+        return part.id
 
     def _add_topic(self, topic: TopicDescription) -> None:
         part = self._add(f"topic:{topic.name}", "topic", topic.name)
@@ -190,16 +201,21 @@ class Flow:
 
     def _add_group(self, group: GroupDescription) -> None:
         offsets = self._inputs(group)
-        if not offsets:
+        # Offsets are deleted with their topic, but subscriptions stay.
+        subscribed = sorted({topic for one in group.members for topic in one.topics}) if self._is_whole else []
+        if not offsets and not any(map(self._is_missing, subscribed)):
             return
         sinks = sorted({one.client for one in group.members if one.client.startswith(BRIDGE_READER_PREFIX)})
         kind: Kind = "view" if _is_view(group) else "bridge" if sinks else "group"
         part = self._add(f"group:{group.name}", kind, group.name)
         if sinks:
             part.detail = visible(", ".join(f"to {sink.removeprefix(BRIDGE_READER_PREFIX)}" for sink in sinks))
+        elif is_notifier(group):
+            part.detail = "zbroker notify"
         elif group.members:
             part.detail = format_count(len(group.members), "member")
         self._add_lags(part, offsets)
+        self._add_if_missing(part, inputs=subscribed)
         if kind == "view":
             for topic in self._shown([group.name]):
                 self._arrow(part.id, topic)
@@ -223,19 +239,26 @@ class Flow:
 
     def _mark_if_behind(self, group: GroupDescription) -> None:
         part = self.parts.get(f"group:{group.name}")
-        if part is None or _is_archive(group):
+        if part is None or _is_archive(group) or is_notifier(group):  # these let records wait on purpose
             return
         pause = pause_of(group)
         earlier_ends = self._ends_before_pauses.get(pause, {}) if pause else self._earlier_ends
         inputs = self._inputs(group)
+        overdue = []
         # A group keeps its offsets in a topic that its members no longer read.
         for one in [one for one in inputs if one.member] or inputs:
             if one.lag is None or one.high_watermark is None:
                 continue
-            earlier_end = earlier_ends.get((self._topics[one.topic].id, one.partition)) or 0
+            position = Position(one.topic, self._topics[one.topic].id, one.partition, one.high_watermark - one.lag)
+            earlier_end = earlier_ends.get((position.topic_id, one.partition)) or 0
             # Kafka's clients commit behind their last record, and so stay before a transaction's marker.
-            if one.high_watermark - one.lag + 1 < min(earlier_end, one.high_watermark):
-                part.set_mark("behind", BEHIND)
+            if position.offset + 1 < min(earlier_end, one.high_watermark):
+                overdue.append(position)
+        if overdue:
+            self._overdue.append(overdue)
+            part.set_mark("behind", "")
+            waited_s = max(self._waited_s.get(position, 0) for position in overdue)
+            part.delay = f"It has been behind for {_roughly(waited_s)}." if waited_s > BEHIND_S else BEHIND
 
     def _add_queue(self, queue: QueueDescription) -> None:
         part = self._add(f"queue:{queue.name}", "queue", queue.name)
@@ -249,7 +272,8 @@ class Flow:
             part.set_mark("stopped", "Jobs wait, and no worker is running.")
         arrived = self._arrived_lately(queue.topics)
         if arrived is not None and queue.waiting > arrived:
-            part.set_mark("behind", BEHIND)
+            part.set_mark("behind", "")
+            part.delay = BEHIND
 
     def _arrived_lately(self, topics: Iterable[str]) -> int | None:
         """Returns how many records some topics have got since `earlier_ends`, or None if that is not known."""
@@ -272,6 +296,7 @@ class Flow:
             if (part := self._part_of(writer)) is None:
                 continue
             owners[part.id] = part
+            self._add_if_missing(part, outputs=self._missing_outputs(writer))
             if writer.connections:
                 self._running.add(part.id)
             for name, writes in writer.writes.items():
@@ -299,9 +324,9 @@ class Flow:
             if writer.name.startswith(prefix) and part is not None and part.kind == kind:
                 return part
         view = writer.name.removeprefix(VIEW_PREFIX)
-        if view != writer.name and view in writer.writes and view in self._topics:
+        topics = [name for name in writer.writes if name in self._topics] or self._missing_outputs(writer)
+        if view != writer.name and view in topics:
             return self._add(f"group:{view}", "view", view)  # its offsets were deleted with its inputs, or are hidden
-        topics = [name for name in writer.writes if name in self._topics]
         if not topics:
             return None
         place = writer.address if writer.user == ANONYMOUS.name else f"{writer.user} at {writer.address}"
@@ -325,6 +350,34 @@ class Flow:
             self._subjects["bridge", subject].add(part.id)
         return part
 
+    def _missing_outputs(self, writer: Writer) -> list[str]:
+        """Returns the deleted topics to which a client still tries to write."""
+        missing = sorted(filter(self._is_missing, writer.writes))
+        bridge = parse_bridge_writer(writer.name)
+        if bridge is not None and bridge.name in self._failing_services and writer.writes:
+            # A bridge ends without its topic. It may have had other sinks before it was edited.
+            latest = min(writer.writes, key=lambda topic: writer.writes[topic].ago)
+            return [topic for topic in missing if topic == latest]
+        return [topic for topic in missing if writer.connections and topic in writer.missing_topics]
+
+    # Services ---
+
+    def _add_service(self, copy: ServiceDescription) -> None:
+        """Ties a service to the parts of its bridges, and says why they wait."""
+        for bridge in sorted({*copy.bridges, *copy.groups}):
+            part_ids = self._subjects.get(("bridge", bridge), set())
+            if (reader := f"group:{copy.groups.get(bridge, '')}") in self.parts:
+                part_ids = {reader}
+            if not part_ids and bridge in copy.waiting:  # it has never got far enough to leave a trace
+                part_ids = {self._add(f"service:{copy.name} {bridge}", "bridge", bridge).id}
+            self._subjects["service", copy.name].update(part_ids)
+            for part in map(self.parts.__getitem__, part_ids):
+                if part.kind == "group" and bridge in copy.bridges:  # its group has no member that would tell
+                    part.kind = "bridge"
+                if bridge in copy.waiting:
+                    part.mark = "waiting"  # this explains any other mark
+                    part.why = _describe_wait(copy, bridge)
+
     # What is missing ---
 
     def _note_missing_writers(self, writers: Iterable[Writer]) -> None:
@@ -333,7 +386,7 @@ class Flow:
         # Views before 0.21.0 write under the default client id.
         kept = {topic for writer in writers if writer.connections for topic in self._shown(writer.writes)}
         for part in self.parts.values():
-            if part.kind == "topic" and part.id not in written:
+            if part.kind == "topic" and part.id not in written and part.mark != "missing":
                 part.detail = "no write is known since its leaders started"
             elif part.kind == "view" and part.id not in self._running and f"topic:{part.name}" not in kept:
                 part.set_mark("stopped", NOT_CONNECTED)
@@ -342,26 +395,48 @@ class Flow:
                 arrow.rate = 0.0
 
     def _note_missing_topics(self, apps: Mapping[str, AppFacts]) -> None:
-        """Explains an app's mark. A missing topic alone is no mark, since an edited app may no longer use it."""
+        """Explains apps' marks. A missing topic alone is no mark, since an edited app may no longer use it."""
         for name, app in apps.items():
             part = self.parts[f"group:{name}"]
-            used = {topic for pipeline in app.pipelines for topic in (*pipeline.inputs, *pipeline.outputs)}
-            missing = sorted(topic for topic in used - self._topics.keys() if not is_bookkeeping(topic))
-            if part.mark and missing:
-                part.why += f" It has used topics that no longer exist: {visible(', '.join(missing))}."
+            for pipeline in app.pipelines if part.mark else ():
+                self._add_if_missing(part, inputs=pipeline.inputs, outputs=pipeline.outputs)
 
     # Findings ---
 
     def _add_finding(self, finding: Finding) -> None:
         kind = "topic" if finding.code in TOPIC_FINDINGS else finding.code.partition("_")[0]
-        subject = finding.subject
-        if kind == "service":  # a service's bridge has the service's name
-            kind = "bridge"
-            subject = subject.partition("@")[0]
-        for part_id in self._subjects.get((kind, subject), ()):
-            part = self.parts[part_id]
+        subjects = [(kind, finding.subject)]
+        if kind == "service":  # a service's only bridge has the service's name
+            subjects = [(one, _service_of(finding)) for one in ("service", "bridge")]
+        parts = [self.parts[one] for one in sorted({one for key in subjects for one in self._subjects.get(key, ())})]
+        if finding.code == "service_waiting":  # the other bridges of its file may work
+            parts = [part for part in parts if part.mark == "waiting"] or parts
+        for part in parts:
             part.findings.append(finding)
             part.set_mark("problem", "")
+            if kind == "view" and self._is_whole:
+                self._add_if_missing(part, inputs=_MISSING_INPUT.findall(finding.sentence))
+
+
+def _is_drawn(topic: str) -> bool:
+    return not is_bookkeeping(topic) and not topic.startswith(NOTIFY_TOPIC_PREFIX)
+
+
+def _service_of(finding: Finding) -> str:
+    return finding.subject.partition("@")[0]
+
+
+def _describe_wait(copy: ServiceDescription, bridge: str) -> str:
+    waited = f"The service {copy.name} on {copy.node} has waited for {_roughly(copy.waiting[bridge])}"
+    if reason := copy.waiting_reasons.get(bridge):
+        return f"{waited}: {reason}."
+    return f"{waited}. `zbroker service describe {copy.name}` has the cause."  # the node or the bridge is older
+
+
+def _roughly(seconds: float) -> str:
+    """Returns a duration as the console's other pages show it."""
+    length, unit = next((one for one in ((86400, "days"), (3600, "h"), (60, "min")) if seconds >= 2 * one[0]), (1, "s"))
+    return f"{round(seconds / length)} {unit}"
 
 
 def _name_of(writer: Writer) -> str:

@@ -1,15 +1,17 @@
 """Gathers the facts of the page "Flow", at no more cost to the nodes than the page "Topics" has.
 
 That page asks for the figures after each pause, for the groups every eighth time, and for the apps once a minute. This
-reader also needs writers and queues, so it waits three pauses, and asks for groups and queues every third time.
+reader also needs writers, queues and services, so it waits three pauses, and asks for groups, queues and services every
+third time.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
 from collections.abc import Awaitable, Callable
-from time import monotonic
+from time import monotonic, time
 from typing import Any, NamedTuple
 
 from msgspec.structs import replace
@@ -18,7 +20,9 @@ from zbroker.client.records import APP_NOTES
 from zbroker.errors import ZBrokerError
 from zbroker.operations.console.apps import AppReader, UnreadableApp
 from zbroker.operations.console.client import ConsoleClient
-from zbroker.operations.console.flow import AppFacts, Facts, Flow, PipelineFacts, pause_of
+from zbroker.operations.console.flow import Flow, pause_of
+from zbroker.operations.console.flow_delays import Arrivals
+from zbroker.operations.console.flow_facts import AppFacts, Facts, PipelineFacts
 from zbroker.operations.console.folding import fold
 from zbroker.operations.console.progress import EndHistory, WriterMeter
 from zbroker.operations.console.views import ClusterView
@@ -54,6 +58,7 @@ class FlowReader:
         self._view = view
         self._ends = ends
         self._meter = WriterMeter()
+        self._arrivals = Arrivals(client)
         self._facts = Facts()
         self._described: dict[str, _DescribedApp] = {}
         self._details: asyncio.Task[None] | None = None
@@ -79,7 +84,7 @@ class FlowReader:
         return PAUSES * self._view.pause + len(facts.groups) / 20 + len(facts.queues) / 4 + writes / 1000
 
     async def look(self, *, with_readers: bool) -> None:
-        """Asks for the figures and the writers, and `with_readers` also for the groups, the queues and the apps."""
+        """Asks for the figures and the writers, and `with_readers` also for the groups and the details."""
         now = monotonic()
         found = await self._client.overview(groups=with_readers)
         self._view.on_figures(found, now)
@@ -104,7 +109,7 @@ class FlowReader:
         await asyncio.wait([self._details], timeout=DETAILS_WAIT_S)
 
     async def _look_at_details(self) -> None:
-        """Asks for the queues and the apps. These requests wait for a node that is away, so they run in a task."""
+        """Asks for queues, apps, services and delays. It runs in a task, since these wait for a node that is away."""
         self._queues_missing = True
         try:
             queues = await self._client.queues()
@@ -119,6 +124,12 @@ class FlowReader:
             if known is None or not known.is_current(present, monotonic()):
                 facts = _facts_of(await self._apps.describe(name), known)
                 self._described[name] = _DescribedApp(facts, present, monotonic())
+        services = []
+        if not self._only_own:
+            with contextlib.suppress(ZBrokerError):  # the findings still name the long waits
+                services = await self._client.services()
+        self._facts = replace(self._facts, services=services)
+        await self._arrivals.look(Flow(self._facts).overdue)
 
     def describe(self) -> dict[str, Any]:
         """Returns the data of the event `flow`."""
@@ -127,7 +138,8 @@ class FlowReader:
         apps = dict.fromkeys([*self._app_names, *grouped], AppFacts())
         apps |= {name: known.facts for name, known in self._described.items() if name in apps}
         is_whole = not (self._only_own or self._silent_nodes or self._groups_missing)
-        flow = Flow(replace(self._facts, apps=apps, is_whole=is_whole))
+        waited_s = {position: time() - at for position, at in self._arrivals.times.items() if at is not None}
+        flow = Flow(replace(self._facts, apps=apps, is_whole=is_whole, waited_s=waited_s))
         return {
             "parts": [*flow.parts.values()],
             "arrows": [*flow.arrows.values()],

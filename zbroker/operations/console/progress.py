@@ -57,13 +57,19 @@ class Writes(NamedTuple):
 
 
 class Writer(msgspec.Struct):
-    """A client on all nodes together. `writes` is by topic, and is empty if the client has not written."""
+    """A client on all nodes together.
+
+    Attributes:
+        writes: by topic; empty if the client has not written.
+        missing_topics: those that it has lately asked a node for, in vain.
+    """
 
     user: str
     address: str
     name: str
     connections: int = 0
     writes: dict[str, Writes] = {}
+    missing_topics: set[str] = set()
 
 
 _Counts = dict[tuple[str, str, str, str], int]
@@ -90,6 +96,7 @@ class WriterMeter:
                 identity = (client.user, client.address, client.name)
                 writer = writers.setdefault(identity, Writer(*identity))
                 writer.connections += client.connections
+                writer.missing_topics.update(client.missing_topics)
                 for topic, records, ago_ms in _writes_of(client):
                     rate = None
                     if records is not None:

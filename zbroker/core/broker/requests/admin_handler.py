@@ -288,6 +288,8 @@ class AdminHandler:
                 for name, topic in named.items()
                 if may_describe(name)
             ]
+            missing = [topic.name for topic in topics if topic.error == UnknownTopic.code]
+            self.clients.on_missing_topics(to.client, missing, now)
             if hidden := [name for name in named if not may_describe(name)]:
                 topics += [messages.Topic(name=name, error=Forbidden.code) for name in hidden]
                 self._authorizer.on_forbidden("metadata", forbidden(user.name, "read", hidden[0]), now)

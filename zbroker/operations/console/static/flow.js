@@ -1,4 +1,4 @@
-// How records flow: the picture, and below it the chosen part with all that feeds it and all that depends on it.
+// How records flow: the parts that need a look, the picture, and below it the chosen part with all that feeds it and all that depends on it.
 import { html, useEffect, useLayoutEffect, useMemo, useRef, useState } from "./preact.js";
 import { count, duration, number, rate, sum } from "./format.js";
 import { Badge, Card, Empty, Finding, Heading, Input, List, Problem, Sentence, Table } from "./parts.js";
@@ -6,10 +6,10 @@ import { address, get, navigate, useFeed } from "./store.js";
 import { Graph, LABEL, layOut, worstFirst } from "./graph.js";
 
 // Each mark has a word and a sign besides its colour.
-const MARKS = { stopped: ["bad", "■"], problem: ["warn", "◆"], behind: ["warn", "▲"], gone: ["", "○"] };
+const MARKS = { stopped: ["bad", "■"], missing: ["bad", "✕"], waiting: ["bad", "◆"], problem: ["warn", "◆"], behind: ["warn", "▲"], gone: ["", "○"] };
 const PAGES = { topic: "/topic", app: "/app", view: "/view", group: "/groups", queue: "/queues" };
-// A wider picture scrolls, so that its text can still be read.
-const SCALE_MIN = 0.72;
+// A picture that would have to shrink further scrolls, so that its text can still be read.
+const [SCALE_MIN, SCROLLING_SCALE] = [0.64, 0.75];
 
 const compact = new Intl.NumberFormat("en-US", { notation: "compact", maximumSignificantDigits: 2 });
 const brief = (value) => (value < 1000 ? String(+value.toFixed(value < 10 ? 1 : 0)) : compact.format(value));
@@ -46,17 +46,26 @@ const Line = ({ line, place: { x, y, path }, look }) => html`
 
 function Picture({ dagre, graph, chosen, traces }) {
   const frame = useRef();
-  const [room, setRoom] = useState(0);
+  const [[room, tallest], setRoom] = useState([0, 0]);
   const { width, height, places } = useMemo(() => layOut(dagre, graph), [graph.shape]);
   useLayoutEffect(() => {
-    const observer = new ResizeObserver(([entry]) => setRoom(entry.contentRect.width));
+    const measure = () => {
+      const { maxHeight, paddingLeft, paddingTop } = getComputedStyle(frame.current);
+      setRoom([frame.current.clientWidth - 2 * parseFloat(paddingLeft), parseFloat(maxHeight) - 2 * parseFloat(paddingTop)]);
+    };
+    const observer = new ResizeObserver(measure);
     observer.observe(frame.current);
-    return () => observer.disconnect();
+    addEventListener("resize", measure);
+    return () => {
+      observer.disconnect();
+      removeEventListener("resize", measure);
+    };
   }, []);
   useEffect(() => {
     frame.current.querySelector("[aria-current]")?.scrollIntoView({ block: "nearest", inline: "nearest" });
   }, [chosen, room > 0]);
-  const scale = Math.min(1, Math.max(SCALE_MIN, room / width));
+  const fitting = Math.min(1, room / width, tallest / height);
+  const scale = fitting >= SCALE_MIN ? fitting : Math.min(1, Math.max(SCROLLING_SCALE, room / width));
   const lit = traces && new Set([chosen, ...traces.flatMap(({ parts }) => parts.map(({ id }) => graph.boxOf(id)))]);
   const lookOf = (line) => (!traces ? "" : line.members.some((one) => traces.some(({ arrows }) => arrows.has(one))) ? "traced" : "faded");
   // The Tab key follows the records.
@@ -80,14 +89,17 @@ function Picture({ dagre, graph, chosen, traces }) {
 
 const findingAddress = ({ code, subject }) => address("/cluster", { finding: `${code} ${subject}` });
 
+const whyOf = ({ why, delay }) => [why, delay].filter(Boolean).join(" ");
+const repeatsWhy = (finding, part) => part.mark === "waiting" && finding.code === "service_waiting";
+
 const State = ({ part }) => html`
   <${Mark} mark=${part.mark} />${" "}
-  ${part.why && html`<small><${Sentence} text=${part.why} /></small>${" "}`}
+  ${whyOf(part) && html`<${Sentence} text=${whyOf(part)} />${" "}`}
   ${part.findings?.map((one) => html`
-    <small><${Sentence} text=${one.sentence} /></small> <a href=${findingAddress(one)}><code>${one.code}</code></a>${" "}`)}`;
+    <a href=${findingAddress(one)}><code>${one.code}</code></a>${!repeatsWhy(one, part) && html`: <${Sentence} text=${one.sentence} />`}${" "}`)}`;
 
 const Trouble = ({ part }) => html`
-  ${part.why && html`<p class="notice ${MARKS[part.mark][0]}"><${Mark} mark=${part.mark} /> <${Sentence} text=${part.why} /></p>`}
+  ${whyOf(part) && html`<p class="notice ${MARKS[part.mark][0]}"><${Mark} mark=${part.mark} /> <${Sentence} text=${whyOf(part)} /></p>`}
   ${part.findings?.map((one) => html`<${Finding} finding=${one}>${" "}<a href=${findingAddress(one)}>See all findings</a><//>`)}`;
 
 // For the page of an app or a view: what is wrong with it, as the flow shows it.
@@ -111,7 +123,9 @@ const Parts = ({ title, parts, empty, side }) => html`
     }} />
   <//>`;
 
-function OwnPage({ part: { id, kind, name } }) {
+function OwnPage({ part: { id, kind, name, mark } }) {
+  if (mark === "missing") return null;
+  if (id.startsWith("service:")) return html`<a href="/services">Open the services</a>`;
   const page = PAGES[kind] ?? (id.startsWith("group:") && "/groups");
   if (!page) return html`<a href="/clients">Open the clients</a>`;
   return html`<a href=${address(page, { name: id.slice(id.indexOf(":") + 1) })}>Open the ${page === "/groups" ? "group" : kind} <bdi>${name}</bdi></a>`;
@@ -168,6 +182,7 @@ export function FlowPage({ query: { part: chosenId } }) {
         onKeyDown=${(event) => event.key === "Enter" && found[0] && navigate(flowAddress(worstFirst(found)[0].id))} />
     <//>
     ${found && html`<${Parts} title="Found" parts=${found} empty="No part has such a name." />`}
+    ${troubled.length > 0 && html`<div class="troubled"><${Parts} title="Needs a look" parts=${troubled} /></div>`}
     <${Card}>
       ${graph.boxes.size ? html`<${Picture} ...${{ dagre, graph, traces }} chosen=${graph.boxOf(chosenId)} />` : html`<${Empty}>There are no topics yet.<//>`}
       <p class="legend">
@@ -178,9 +193,7 @@ export function FlowPage({ query: { part: chosenId } }) {
     <${Gaps} flow=${flow} />
     ${chosenId && !traces && html`<p class="notice">The chosen part is not in the picture.</p>`}
     ${traces ? html`<${Chosen} members=${members} traces=${traces} />`
-      : html`
-        <${Parts} title="Needs a look" parts=${troubled} empty="No part has stopped or fallen behind." />
-        ${gone.length > 0 && html`<${Parts} title="Writers that are gone" parts=${gone} />`}`}`;
+      : gone.length > 0 && html`<${Parts} title="Writers that are gone" parts=${gone} />`}`;
 }
 
 // For the dialog that deletes a topic: who writes and reads it, and what depends on those readers.

@@ -2,7 +2,7 @@
 import { sum } from "./format.js";
 
 // The worst comes first.
-const MARKS = ["stopped", "problem", "behind", "gone", undefined];
+const MARKS = ["missing", "waiting", "stopped", "problem", "behind", "gone", undefined];
 // In px. A box has room for its kind beside its mark or figure, and a folded box also for two counts.
 const [BOX_HEIGHT, BOX_WIDTH_MIN, FOLDED_WIDTH_MIN, BOX_WIDTH_MAX, CHARACTER_WIDTH] = [48, 134, 196, 230, 7.6];
 export const LABEL = { width: 58, height: 18 };
@@ -94,7 +94,7 @@ function pathOf(source, target, points) {
 
 // Returns the size of the picture, and the place of each box and line by its id. Places are centres, in px.
 export function layOut(dagre, { boxes, lines }) {
-  const graph = new dagre.Graph().setGraph({ rankdir: "LR", ranksep: 26, nodesep: 16, edgesep: 10, marginx: 8, marginy: 8 });
+  const graph = new dagre.Graph().setGraph({ rankdir: "LR", ranksep: 22, nodesep: 14, edgesep: 10, marginx: 8, marginy: 8 });
   // dagre keeps ids in plain objects, and makes up ids of its own. So it gets numbers, and no user's text.
   const numbers = new Map([...boxes.keys()].map((id, number) => [id, `b${number}`]));
   for (const { id, name, members } of boxes.values()) {

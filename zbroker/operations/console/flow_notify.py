@@ -1,0 +1,30 @@
+"""Tells what `zbroker notify` keeps for itself from the one group that stands for it in the flow. Pure."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+
+from zbroker.client.part_names import NOTIFY
+from zbroker.client.records import GroupDescription
+from zbroker.shared.topics import NOTIFY_FOLLOWED_SUFFIX
+
+_HELPER = re.compile(rf"(.+)(?:{re.escape(NOTIFY_FOLLOWED_SUFFIX)}|\.[0-9a-f]{{12}})", re.DOTALL)
+
+
+def without_helper_groups(groups: Sequence[GroupDescription]) -> list[GroupDescription]:
+    """Leaves out each URL's group, and `NAME.followed`. The group of `--group` has the offsets of the slowest URL."""
+    names = {group.name for group in groups}
+    # A stopped command has no members that would tell.
+    notifiers = {group.name for group in groups if is_notifier(group) or group.name + NOTIFY_FOLLOWED_SUFFIX in names}
+    return [group for group in groups if not _is_helper(group, notifiers)]
+
+
+def is_notifier(group: GroupDescription) -> bool:
+    """Returns whether `zbroker notify` is a member of a group."""
+    return any(member.client == NOTIFY for member in group.members)
+
+
+def _is_helper(group: GroupDescription, notifiers: set[str]) -> bool:
+    found = _HELPER.fullmatch(group.name)
+    return found is not None and found[1] in notifiers and (is_notifier(group) or not group.members)
