@@ -19,9 +19,10 @@ import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Literal
 
 import zmq
-from playwright.sync_api import Page
+from playwright.sync_api import FloatRect, Page
 
 from zbroker import Producer
 from zbroker.testing.console import ConsoleProcess, chromium
@@ -30,7 +31,9 @@ from zbroker.testing.nodes import ClusterProcesses, free_ports, set_test_key
 TOPICS = {"clicks": (12, 2400), "orders": (9, 180), "payments": (6, 150), "sensors": (9, 900)}
 """Partitions, and records per second."""
 
+ABOVE_THE_END = "main => ({x: 0, y: 0, width: innerWidth, height: main.getBoundingClientRect().bottom - 8})"
 SCRAP_SQL = "select _key as press, count(*) as parts from scrap group by all"
+OVENS_SQL = "select _key as oven, count(*) as readings, max(celsius) as peak from readings group by all"
 SCRAP_APP = """
 from zbroker.streams import App
 
@@ -82,9 +85,9 @@ def fill_ovens(cluster: ClusterProcesses) -> None:
 
 @contextlib.contextmanager
 def plant(folder: Path, cluster: ClusterProcesses) -> Iterator[dict[str, subprocess.Popen[bytes]]]:
-    """Runs presses behind a bridge, 200 meters, and the programs that read both. Yields the programs by name."""
+    """Runs presses, ovens, scanners, 200 meters, and the programs that read them. Yields the programs by name."""
     meters = [f"meter.{number:03}" for number in range(200)]
-    for name in ("strokes", "scrap", "alarms", *meters):
+    for name in ("strokes", "scrap", "alarms", "readings", "pallets", *meters):
         cluster.admin.create_topic(name, 1, fsync="never")
     cluster.admin.declare_queue("rework", "scrap")
     (folder / "quality.py").write_text(SCRAP_APP)
@@ -94,7 +97,10 @@ def plant(folder: Path, cluster: ClusterProcesses) -> Iterator[dict[str, subproc
         "quality": ["app", "run", "quality.py"],
         "wall": ["view", "run", "wall", SCRAP_SQL, "--from", "-8h"],
         "rework": ["work", "--queue", "rework", "--", "true"],
-        "pager": ["consume", "alarms", "--group", "pager"],
+        "notify": ["notify", "--topic", "alarms", "--group", "notify", "syslog://"],
+        "peaks": ["view", "run", "peaks", OVENS_SQL, "--from", "-8h"],
+        "history": ["bridge", "topic:readings", "sql:sqlite:///ovens.db", "--table", "readings", "--group", "history"],
+        "shipping": ["consume", "pallets", "--group", "shipping"],
         "billing": ["bridge", "topic:meter.*", "sql:sqlite:///plant.db", "--table", "meters", "--group", "billing"],
     }
     variables = os.environ | {"ZBROKER_SERVERS": cluster.servers, "ZBROKER_STATE_DIR": str(folder / "state")}
@@ -103,6 +109,8 @@ def plant(folder: Path, cluster: ClusterProcesses) -> Iterator[dict[str, subproc
     def produce() -> None:
         with (
             Producer(cluster.servers, client_id="meter-gateway", serializer="json") as producer,
+            Producer(cluster.servers, client_id="ovens", serializer="json") as ovens,
+            Producer(cluster.servers, client_id="scanners", serializer="json") as scanners,
             zmq.Context() as context,
             context.socket(zmq.PUB) as press,
         ):
@@ -111,6 +119,10 @@ def plant(folder: Path, cluster: ClusterProcesses) -> Iterator[dict[str, subproc
                 if stop.wait(0.04):
                     return
                 producer.send(meter, {"kwh": random.randrange(900)})
+                for oven in range(3):
+                    ovens.send("readings", {"celsius": round(random.gauss(180, 4), 1)}, f"oven-{oven}")
+                if random.random() < 0.2:
+                    scanners.send("pallets", {"gate": random.randrange(4)})
                 press.send_multipart([b"press-%d" % random.randrange(4), b'{"force": %d}' % random.gauss(62, 14)])
 
     with contextlib.ExitStack() as stack:
@@ -129,11 +141,15 @@ def plant(folder: Path, cluster: ClusterProcesses) -> Iterator[dict[str, subproc
         yield programs
 
 
-def save(page: Page, name: str) -> None:
+def save(page: Page, name: str, scale: Literal["css", "device"] = "device", *, is_cropped: bool = False) -> None:
+    """Saves the window in both colour schemes. `is_cropped` leaves out the empty room below the page."""
+    clip: FloatRect | None = None
+    if is_cropped:
+        clip = page.locator("main").evaluate(ABOVE_THE_END)
     for scheme in ("light", "dark"):
         page.emulate_media(color_scheme=scheme)
         page.wait_for_timeout(500)  # a plot is drawn again
-        page.screenshot(path=Path(__file__).with_name(f"{name}-{scheme}.png"))
+        page.screenshot(path=Path(__file__).with_name(f"{name}-{scheme}.png"), scale=scale, clip=clip)
 
 
 def mesh(folder: Path, page: Page) -> None:
@@ -163,19 +179,30 @@ def data(folder: Path, page: Page) -> None:
 
 
 def flow(folder: Path, page: Page) -> None:
+    cluster = ClusterProcesses(folder, 1)
+    file = cluster.nodes["node1"].config
+    config = json.loads(file.read_text())
+    config["cluster"]["name"] = "plant"
+    file.write_text(json.dumps(config))
     with (
-        ClusterProcesses(folder, 1) as cluster,
+        cluster,
         plant(folder, cluster) as programs,
         ConsoleProcess(folder, cluster.servers) as console,
     ):
         page.wait_for_timeout(20_000)  # every topic has records, and every reader has committed
+        page.set_viewport_size({"width": 1360, "height": 1400})
+        page.goto(console.link().replace("/#", "/flow#"))
+        page.wait_for_timeout(40_000)  # a reader that is behind would be marked by now
+        assert page.locator(".part").count() == 20
+        assert not page.locator(".part.marked").count(), page.locator(".troubled").inner_text()
+        save(page, "console-plant", scale="css", is_cropped=True)
         programs["quality"].terminate()
         programs["quality"].wait()
-        page.set_viewport_size({"width": 1360, "height": 790})
-        page.goto(console.link().replace("/#", "/flow?part=topic:wall#"))
+        page.goto(f"{console.url}/flow?part=topic:wall")
         page.locator(".part.app", has_text="stopped").wait_for()
-        page.wait_for_timeout(15_000)  # the rates fall to zero
-        save(page, "console-flow")
+        page.get_by_text("has been behind for").first.wait_for(timeout=90_000)
+        page.wait_for_timeout(15_000)  # the delay is measured
+        save(page, "console-flow", is_cropped=True)
 
 
 def main() -> None:
