@@ -22,7 +22,7 @@ from zbroker.operations.console.flow import BEHIND, Flow
 from zbroker.operations.console.flow_facts import AppFacts, Facts, PipelineFacts, Position
 from zbroker.operations.console.folding import DRAWN_MAX, UNFOLDED_MAX, fold
 from zbroker.operations.console.progress import BEHIND_S, EndHistory, Writer, WriterMeter, Writes
-from zbroker.protocol.messages import Client, ClientWrites, StatusReply
+from zbroker.protocol.messages import NO_TOPICS, Client, ClientWrites, StatusReply
 
 END = 100
 VIEW_NOTE = encode_note(Definition("select 1"), 1, 0)
@@ -157,7 +157,7 @@ def test_a_deleted_topic_is_drawn_while_a_bridge_a_view_or_a_writer_needs_it():
             writer("zbroker-bridge retired", "gone", connections=0),
             writer("zbroker-view-wall", "wall"),
         ],
-        groups=[replace(group("export", "gone", "none*", clients=["zbroker-bridge to sql:x"]), offsets=())],
+        groups=[replace(group("export", "gone", "none*", NO_TOPICS, clients=["zbroker-bridge to sql:x"]), offsets=())],
         findings=[
             Finding("view_failing", "wall", cause, "", True),
             Finding("service_failing", "failing@a", "", "", True),

@@ -41,6 +41,7 @@ from zbroker.operations.console.flow_notify import is_notifier, without_helper_g
 from zbroker.operations.console.forms import visible
 from zbroker.operations.console.progress import BEHIND_S, Writer
 from zbroker.operations.console.views import is_bookkeeping
+from zbroker.protocol.messages import NO_TOPICS
 from zbroker.protocol.view_notes import is_view_note, summarize_notes
 from zbroker.shared.security.rights import ADMIN, ANONYMOUS
 from zbroker.shared.topics import NOTIFY_TOPIC_PREFIX
@@ -166,7 +167,8 @@ class Flow:
             self._arrow(part.id, self._missing_topic(name)).rate = 0.0
 
     def _is_missing(self, topic: str) -> bool:
-        return topic not in self._topics and _is_drawn(topic) and not is_pattern(topic)
+        is_name = topic != NO_TOPICS and not is_pattern(topic)
+        return is_name and topic not in self._topics and _is_drawn(topic)
 
     def _missing_topic(self, name: str) -> str:
         """Draws a topic as missing, and returns its id."""
