@@ -47,6 +47,7 @@ from zbroker.operations.console.access import Visit, Visits
 from zbroker.operations.console.actions import ACTIONS, Name
 from zbroker.operations.console.apps import reading_apps
 from zbroker.operations.console.client import Clients
+from zbroker.operations.console.dependents import dependents_of
 from zbroker.operations.console.feed import Feed, Subscription, problem_of
 from zbroker.operations.console.flow_reader import FlowReader
 from zbroker.operations.console.plot import PlotQuery
@@ -257,7 +258,10 @@ class Console:
             reader = FlowReader(client, apps, ClusterView(visit.meter), visit.meter.ends)
             with contextlib.closing(reader):
                 await reader.look(with_readers=True)
-        return _json(reader.describe())
+        flow = reader.describe()
+        if topic := request.query_params.get("topic"):
+            flow["dependents"] = dependents_of(topic, flow["parts"], flow["arrows"])
+        return _json(flow)
 
     async def _record(self, request: Request) -> Response:
         visit, at = self._visit(request), _parameters(request, RecordAddress)

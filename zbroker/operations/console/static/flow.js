@@ -200,22 +200,19 @@ export function FlowPage({ query: { part: chosenId } }) {
 export function Users({ topic }) {
   const [{ flow, error }, set] = useState({});
   useEffect(() => {
-    get("flow").then((flow) => set({ flow }), (error) => set({ error }));
+    get("flow", { topic }).then((flow) => set({ flow }), (error) => set({ error }));
   }, []);
   if (error) return html`<${Problem} error=${{ message: `its writers and readers are not known: ${error.message}` }} />`;
   if (!flow) return html`<p role="status">Looking for its writers and readers…</p>`;
-  const graph = new Graph(flow);
-  const own = graph.membersOf(`topic:${topic}`);
-  const { parts } = graph.trace(own, "down");
-  const writers = graph.trace(own, "up").parts.filter((one) => one.steps === 1 && one.mark !== "gone");
+  const { writers, readers, indirect } = flow.dependents;
   const listed = (label, some) => some.length > 0 && html`
     <p>${label} <${List}>${some.map((one) => html`<${PartLink} key=${one.id} part=${one} />`)}<//></p>`;
   return html`
-    <div class="notice ${parts.length || writers.length ? "warn" : ""} users" role="status">
+    <div class="notice ${readers.length || writers.length ? "warn" : ""} users" role="status">
       ${listed("It is written by:", writers)}
-      ${!parts.length && html`<p>No group, app, view or queue is known to read it.</p>`}
-      ${listed("It is read by:", parts.filter((one) => one.steps === 1))}
-      ${listed("These depend on its readers:", parts.filter((one) => one.steps > 1))}
+      ${!readers.length && html`<p>No group, app, view or queue is known to read it.</p>`}
+      ${listed("It is read by:", readers)}
+      ${listed("These depend on its readers:", indirect)}
       <small>
         Readers without a group are not known.
         ${flow.readers_missing && " A coordinator does not answer, so other readers may be missing too."}
