@@ -115,6 +115,14 @@ def test_memory_goes_by_what_records_come_to_and_not_by_how_well_they_are_compre
         assert consumer._fetcher.buffer.is_full(), "what waits counts as what it comes to"
 
 
+def test_the_parsed_headers_of_small_batches_fill_the_buffer_too(broker: FakeBroker) -> None:
+    fill(broker, *[1] * 20)
+    stored = sum(len(one[2]) for one in broker.topics["t"][0].batches)
+    with Consumer(broker.server, "t", start="earliest", buffer_bytes=3 * stored) as consumer:
+        begin(consumer, 20)
+        assert consumer._fetcher.buffer.is_full()
+
+
 # An error behind records ---
 
 

@@ -633,7 +633,7 @@ class Consumer(BaseConsumer[Value]):
             `close()`, a `commit()` in the callback leaves out records that do not count as processed yet.
         on_lost: called with partitions that may already belong to other members.
 
-        buffer_bytes: the size of the buffer for fetched records, after decompression. Fetching pauses when it is full.
+        buffer_bytes: the memory for fetched records, after decompression. Fetching pauses when it is full.
         fetch_bytes: approximate size of one fetch.
         request_timeout: seconds to wait for a node's answer. This is also the default timeout of `commit()`.
         deserializer: decodes values: `"msgpack"`, `"json"`, a function, or a pydantic model that validates JSON. With

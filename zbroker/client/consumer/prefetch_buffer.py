@@ -16,6 +16,9 @@ from zbroker.client.records import TopicPartition
 from zbroker.errors import ZBrokerError
 from zbroker.protocol.markers import is_blank
 
+PARSED_HEADER_BYTES = 500
+"""The memory of a batch's header as Python objects, which is more than a sensor's whole batch."""
+
 
 class CompletedFetch(msgspec.Struct, gc=False):
     """The next result of a partition: a batch, an error, or only a position that has moved on."""
@@ -43,7 +46,7 @@ class PrefetchBuffer:
     def __init__(self, max_bytes: int) -> None:
         self.ready: deque[CompletedFetch] = deque()
         self.bytes_in = 0
-        """Bytes put into `ready`, ever, decompressed."""
+        """Bytes put into `ready`, ever: decompressed, and with the parsed headers."""
         self.wants_room = False
         """Whether something waits for room."""
         self._max_bytes = max_bytes
@@ -51,8 +54,9 @@ class PrefetchBuffer:
     def append(self, fetch: CompletedFetch) -> None:
         """Puts something in; called by the client's thread alone."""
         fetch.bytes_before = self.bytes_in
-        if fetch.batch is not None:
-            self.bytes_in += fetch.batch.header.uncompressed_size
+        if (batch := fetch.batch) is not None:
+            headers = 1 if batch.run is None else len(batch.run.headers)
+            self.bytes_in += batch.header.uncompressed_size + headers * PARSED_HEADER_BYTES
         self.ready.append(fetch)
 
     def split_first(self) -> None:

@@ -24,6 +24,8 @@ PAUSE_S = 5.0
 """A longer time between two polls shows that the process was frozen, and is nobody's silence."""
 HISTORY_RECORDS = 100_000
 """The last records of a topic from which its keys are learned, however old they are."""
+READ_AHEAD_BYTES = 256 << 10
+"""Python would keep much of the memory in which the history has waited."""
 HISTORY_MARGIN_MS = 3_600_000
 """The keys are also learned from all records of the limit and this time before it."""
 
@@ -112,6 +114,8 @@ class SilenceReader(TopicReader):
             "on_out_of_range": "earliest",
             "request_timeout": settings.timeout,
             "client_id": "zbroker-notify",
+            "buffer_bytes": READ_AHEAD_BYTES,
+            "fetch_bytes": READ_AHEAD_BYTES,
         }
         ends = self._context.admin.offsets(topic, isolation="committed")
         with Consumer(settings.servers, topic, start=self._history_starts(topic, ends), **options) as consumer:

@@ -16,7 +16,7 @@ from typing import Any
 
 from zbroker.base.text import format_count
 from zbroker.client.admin.admin import Admin
-from zbroker.client.consumer.consumer import Consumer, ResumableConsumer
+from zbroker.client.consumer.consumer import BUFFER_BYTES, Consumer, ResumableConsumer
 from zbroker.client.consumer.skipping import poll_skipping
 from zbroker.client.records import Record, TopicPartition
 from zbroker.data.bridge.client_links import disconnects, read_positions, unread_partitions
@@ -51,6 +51,8 @@ CHECK_AFTER_S = 1.0
 SESSION_RANGE_S = (1.0, 3600.0)
 MAX_POLL_INTERVAL_S = 86_400.0
 """The most that a group allows. A call of a database may hang, and another member would hang in it as well."""
+SQL_BUFFER_BYTES = 2 << 20
+"""A database is slower than a fetch, so the buffer is full during a backlog, and Python keeps much of that memory."""
 
 
 def wait_for_sink(job: BridgeRun, open_sink: Callable[[], None]) -> None:
@@ -187,6 +189,7 @@ class TopicReader:
             until=None if settings.until is None else ("time", settings.until),
             on_out_of_range="raise",
             client_id=client_id_of(settings),
+            buffer_bytes=SQL_BUFFER_BYTES if settings.sink.kind == "sql" else BUFFER_BYTES,
             **member,
         )
         self._replay = None if job.pace is None else Replay(job, job.pace, self._consumer)
