@@ -18,6 +18,7 @@ import tempfile
 import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
+from socket import create_connection
 from typing import NamedTuple
 
 import psutil
@@ -27,6 +28,7 @@ from bench.probes.bridges import cpu_seconds
 from bench.probes.web import peak_memory_mib, report
 from zbroker import Admin
 from zbroker.base.system.descriptors import raise_descriptor_limit
+from zbroker.base.units import parse_address
 from zbroker.testing.nodes import running_node, wait_for
 
 PATIENCE_S = 30
@@ -181,6 +183,7 @@ def main(argv: Sequence[str]) -> int:
         running_node(Path(folder), plain=True) as node,
         Admin(node.servers) as admin,
     ):
+        create_connection(parse_address(node.plain)).close()  # the process starts for its first client
         pid = wait_for(lambda: port_process(node.pid), PATIENCE_S, "the plain port")
         trial = Trial(node.plain, pid, args.seconds, args.runs)
         verdicts = [

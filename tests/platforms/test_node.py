@@ -261,7 +261,6 @@ def test_the_readmes_node_serves_its_plain_port(tmp_path: Path) -> None:
     file.write_text(text.replace(":5550", f":{port}").replace(":5595", f":{port + 4}"), encoding="utf-8")
     with contextlib.closing(Command(tmp_path, "run", file)) as run:
         run.wait_until_said("is serving")
-        run.wait_until_said("the plain port (process")
         with Admin(f"127.0.0.1:{port}") as admin:
             admin.create_topic("sales")
         with zmq.Context() as context, context.socket(zmq.REQ) as client:

@@ -23,6 +23,7 @@ from zbroker.base.counts import Counts
 from zbroker.base.plain_address import NO_SOCKET, PLAIN_SETTING, open_plain_port
 from zbroker.base.service_reports import CERTIFICATE_MARK, REPORTS_VARIABLE, decode_certificate_report
 from zbroker.base.system.node_processes import CAN_PASS_SOCKETS, OWN_GROUP, start_python
+from zbroker.base.system.readiness import wait_until_ready
 from zbroker.base.system.terminal import wait_for_input
 from zbroker.base.units import Address
 from zbroker.core.broker.interfaces import ReportEvent
@@ -38,6 +39,8 @@ START_MAX_S = 60
 PAUSE_MAX_S = 10.0
 STOP_TIMEOUT_S = 3.0
 BIND_TIMEOUT_S = 2.0
+STOP_LOOK_S = 0.25
+"""How soon a gateway that waits for its first client notices that the node stops."""
 FAILURES_MIN = 2
 """So many runs in a row that fail within `PAUSE_MAX_S` are a finding."""
 
@@ -53,6 +56,7 @@ class GatewayProcess(Generic[R]):
         arguments: returns the arguments of `zbroker`, given the descriptors of the listening sockets.
         needs_port: whether the constructor raises if a port cannot be bound. Otherwise each start tries again.
         decode: returns the report in a line of the gateway's output, or None.
+        awaits_client: whether the first start waits for a connection, so that an unused gateway takes no memory.
 
     Attributes:
         latest: the last report of the running process; None if there is none.
@@ -68,6 +72,7 @@ class GatewayProcess(Generic[R]):
         *,
         needs_port: bool,
         decode: Callable[[bytes], R | None],
+        awaits_client: bool = False,
     ) -> None:
         self.title = title
         self.latest: R | None = None
@@ -76,6 +81,7 @@ class GatewayProcess(Generic[R]):
         self._listens = listens
         self._listeners = _bind_all(listens) if needs_port else []
         self._arguments = arguments
+        self._awaits_client = awaits_client and bool(listens)
         self._report = report
         self._failures = 0
         self._reason = ""
@@ -117,7 +123,10 @@ class GatewayProcess(Generic[R]):
     def _run_and_report(self) -> None:
         try:
             self._listeners = self._listeners or _bind_all(self._listens)
-            reason = self._run_once([listener.fileno() for listener in self._listeners])
+            descriptors = [listener.fileno() for listener in self._listeners]
+            if not self._await_client(descriptors):
+                return
+            reason = self._run_once(descriptors)
         except ZBrokerError as error:
             reason = f"could not be started ({error})"
         except OSError as error:
@@ -130,6 +139,13 @@ class GatewayProcess(Generic[R]):
             self._report("gateway_failed", gateway=self.title, reason=reason)
         self._reason = reason
         self._failures += 1
+
+    def _await_client(self, descriptors: Sequence[int]) -> bool:
+        """Waits for the first connection, if the gateway is to. Returns False if the node stops before it."""
+        while self._awaits_client and not self._stopping.is_set():
+            self._failures = 0  # the port is no longer taken
+            self._awaits_client = not wait_until_ready(descriptors, [], STOP_LOOK_S)[0]
+        return not self._stopping.is_set()
 
     def _run_once(self, descriptors: Sequence[int]) -> str:
         """Runs the gateway until it ends. Returns how it has failed; nothing if somebody has stopped it in order."""
@@ -183,7 +199,10 @@ def kafka_gateway(settings: GatewaySettings, log_options: list[str], report: Rep
 
 
 def plain_port(listen: Address, config: Config, log_options: list[str], report: ReportEvent) -> GatewayProcess[Counts]:
-    """Starts the plain port. New node files have it without being asked, so a taken port does not stop the node."""
+    """Opens the plain port, whose process starts with the first client.
+
+    New node files have it without being asked, so a taken port does not stop the node.
+    """
     servers = ",".join(map(str, config.servers))
     key = ["--key", str(config.cluster.key)] if config.cluster.key else []
 
@@ -192,7 +211,9 @@ def plain_port(listen: Address, config: Config, log_options: list[str], report: 
         return ["plain", *log_options, *port, "--servers", servers, *key]
 
     listens = [partial(open_plain_port, listen, PLAIN_SETTING)] if CAN_PASS_SOCKETS else []
-    return GatewayProcess("plain port", listens, arguments, report, needs_port=False, decode=decode_line)
+    return GatewayProcess(
+        "plain port", listens, arguments, report, needs_port=False, decode=decode_line, awaits_client=True
+    )
 
 
 def _bind_all(listens: Sequence[Callable[[], socket.socket]]) -> list[socket.socket]:

@@ -6,13 +6,16 @@ import contextlib
 import socket
 import time
 
+import psutil
 import pytest
+import zmq
+from support.patience import PATIENCE
 
 from zbroker.base.plain_address import free_port
 from zbroker.cli.commands.node import _plain_ports, write_configs
 from zbroker.errors import ConfigError
 from zbroker.node import config, gateway_process
-from zbroker.testing.nodes import NodeProcess, wait_for
+from zbroker.testing.nodes import NodeProcess, running_node, wait_for
 
 NODE = "node: a\ndata: data\ncluster: {name: c, nodes: {a: '127.0.0.1:5550'}}\n"
 
@@ -56,6 +59,19 @@ def test_a_taken_port_is_a_problem_and_stops_nothing(tmp_path, monkeypatch):
                 time.sleep(0.01)
     assert "change 'plain' in the node's file" in gateway.problem
     assert events == ["gateway_failed"]
+
+
+@pytest.mark.processes
+def test_the_process_starts_for_the_first_client_and_answers_it(tmp_path):
+    with running_node(tmp_path, plain=True, key="") as node:
+        node.admin.create_topic("sales")
+        assert psutil.Process(node.pid).children() == []
+        with zmq.Context() as context, context.socket(zmq.REQ) as client:
+            client.linger = 0
+            client.rcvtimeo = int(1000 * PATIENCE)
+            client.connect(f"tcp://{node.plain}")
+            client.send_multipart([b"ticket", b"sales"])
+            assert client.recv_multipart()[0] in (b"ok", b"again")
 
 
 @pytest.mark.long
