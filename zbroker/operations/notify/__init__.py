@@ -7,5 +7,5 @@ A problem's way: `run` (asks the cluster) or `readers` and `silence` (which keys
 `witnesses` (what is wrong now), `tracker` (what a URL has yet to hear), `reports` (the text), and then a delivery.
 
 A delivery: `sender` (a thread for each URL), `pacing` (when), `splitting` (how much) and `destination` (Apprise).
-`shared_ledger` has what the copies of the command share, and `context` has the settings.
+`plugins` loads Apprise's services, `shared_ledger` has what the command's copies share, and `context` the settings.
 """

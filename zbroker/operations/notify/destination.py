@@ -17,6 +17,7 @@ from apprise.conversion import text_to_markdown
 from apprise.utils.parse import parse_urls
 
 from zbroker.operations.notify.messages import Message
+from zbroker.operations.notify.plugins import load_plugin
 from zbroker.operations.notify.splitting import NotDelivered, Refused
 
 BYTES_MAX = 30_000
@@ -66,6 +67,7 @@ class Destination:
         if scheme is None:
             raise BadUrl(f"expected URL {number} to begin with a service, such as mailtos://, ntfys:// or json://")
         self.name = f"URL {number} ({scheme[1]})"
+        load_plugin(scheme[1].lower())
         service, warnings = _instantiate(url)
         if service is None:
             advice = "compare it with Apprise's documentation"
