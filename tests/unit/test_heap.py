@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import gc
 import sys
 
@@ -14,7 +15,7 @@ from zbroker.base.heap import INTERVAL_MIN, HeapKeeper
 class Process:
     """A clock and a heap, on which a collection takes 100 ms of CPU time and frees the garbage."""
 
-    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, *caches) -> None:
         self.now = 0.0
         self.cpu = 0.0
         self.live = 1000
@@ -23,7 +24,7 @@ class Process:
         monkeypatch.setattr(sys, "getallocatedblocks", lambda: self.live + self.garbage)
         monkeypatch.setattr(gc, "collect", self._collect)
         monkeypatch.setattr(heap, "trim_heap", lambda: self.chores.append("trim"))
-        self._keeper = HeapKeeper(lambda: self.now, lambda: self.cpu)
+        self._keeper = HeapKeeper(lambda: self.now, lambda: self.cpu, caches=caches)
 
     def _collect(self) -> None:
         self.cpu += 0.1
@@ -60,3 +61,14 @@ def test_garbage_cannot_take_the_place_of_what_was_freed(monkeypatch: pytest.Mon
     process.tick_after(INTERVAL_MIN)
     process.garbage = 500
     assert "collect" in process.tick_after(INTERVAL_MIN)
+
+
+def test_a_cache_is_emptied_only_once_it_is_unused(monkeypatch: pytest.MonkeyPatch) -> None:
+    cache = functools.lru_cache(maxsize=8)(bytes)
+    process = Process(monkeypatch, cache)
+    for _ in range(3):
+        cache(10)
+        process.tick_after(INTERVAL_MIN)
+    assert (cache.cache_info().hits, cache.cache_info().currsize) == (2, 1)
+    process.tick_after(INTERVAL_MIN)
+    assert cache.cache_info().currsize == 0

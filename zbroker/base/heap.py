@@ -9,7 +9,8 @@ from __future__ import annotations
 import gc
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from typing import Protocol
 
 from zbroker.base.system.memory import trim_heap
 
@@ -23,17 +24,33 @@ GARBAGE_GROWTH = 1.25
 """By how much Python's allocations have to grow before a full collection, which visits every object."""
 
 
+class Cache(Protocol):
+    """A function under `functools.lru_cache`."""
+
+    def cache_info(self) -> object:
+        """Returns counts that change with each use."""
+
+    def cache_clear(self) -> None:
+        """Forgets all results."""
+
+
 class HeapKeeper:
     """Collects reference cycles and returns freed memory, in a small share of the time.
 
     Args:
         clock: monotonic seconds.
         cpu_clock: the calling thread's CPU seconds. On a busy machine, wall time would put the chores off for minutes.
+        caches: each is emptied when it has not been used between two returns of memory.
     """
 
     def __init__(
-        self, clock: Callable[[], float] = time.monotonic, cpu_clock: Callable[[], float] = time.thread_time
+        self,
+        clock: Callable[[], float] = time.monotonic,
+        cpu_clock: Callable[[], float] = time.thread_time,
+        *,
+        caches: Iterable[Cache] = (),
     ) -> None:
+        self._uses = {cache: cache.cache_info() for cache in caches}
         self._clock = clock
         self._cpu_clock = cpu_clock
         self._fewest_blocks = sys.getallocatedblocks()
@@ -46,13 +63,20 @@ class HeapKeeper:
         if now >= self._collect_at:
             self._collect_at = self._run(self._collect_if_grown, COLLECTION_PAUSE)
         if now >= self._trim_at:
-            self._trim_at = self._run(trim_heap, TRIM_PAUSE)
+            self._trim_at = self._run(self._trim, TRIM_PAUSE)
 
     def _run(self, chore: Callable[[], None], pause_factor: int) -> float:
         """Runs a chore, and returns when it is due again."""
         began = self._cpu_clock()
         chore()
         return self._clock() + max(INTERVAL_MIN, pause_factor * (self._cpu_clock() - began))
+
+    def _trim(self) -> None:
+        for cache, uses in self._uses.items():
+            if cache.cache_info() == uses:
+                cache.cache_clear()
+            self._uses[cache] = cache.cache_info()
+        trim_heap()
 
     def _collect_if_grown(self) -> None:
         blocks = sys.getallocatedblocks()

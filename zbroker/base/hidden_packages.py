@@ -20,3 +20,8 @@ class _HiddenPackages:
 def hide_packages(*names: str) -> None:
     """Makes packages seem not to be installed. pyarrow and DuckDB import pandas and numpy to recognise their types."""
     sys.meta_path.insert(0, _HiddenPackages(*names))
+
+
+def show_packages() -> None:
+    """Undoes `hide_packages`, before code of others is loaded that may need the packages."""
+    sys.meta_path[:] = [hook for hook in sys.meta_path if not isinstance(hook, _HiddenPackages)]

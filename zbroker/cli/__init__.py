@@ -26,6 +26,10 @@ def main() -> None:
             from zbroker.cli.quick_start import prepare_query
 
             prepare_query(sys.argv[2:])
+        elif sys.argv[1:2] in (["view"], ["bridge"]):
+            from zbroker.cli.quick_start import prepare_worker
+
+            prepare_worker()
 
         gc.disable()  # imports leave no garbage
         from zbroker.cli.root import cli

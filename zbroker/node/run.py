@@ -17,6 +17,7 @@ from pathlib import Path
 
 from zbroker.base.system.files import is_readable_by_all
 from zbroker.base.system.interfaces import carried_bytes
+from zbroker.base.system.memory import use_one_arena
 from zbroker.base.system.node_support import HAS_PRODUCTION_NODE
 from zbroker.base.system.waiting import SHORTEST_WAIT_S
 from zbroker.base.units import Address
@@ -84,6 +85,7 @@ def run_node(
     development.check_config(config)
     event_log.configure(log_format, log_level)
     sys.setswitchinterval(max(SWITCH_INTERVAL_S, SHORTEST_WAIT_S))
+    use_one_arena()
     gc.freeze()
     gc.set_threshold(*GC_THRESHOLDS)
     own = config.this_node

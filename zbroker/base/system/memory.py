@@ -8,6 +8,9 @@ import functools
 import os
 import sys
 
+_M_ARENA_MAX = -8
+"""A parameter of glibc's `mallopt`."""
+
 
 @functools.cache
 def c_library() -> ctypes.CDLL:
@@ -19,6 +22,12 @@ def trim_heap() -> None:
     """Returns freed memory to the operating system, which glibc's allocator does not always do by itself."""
     with contextlib.suppress(AttributeError):
         c_library().malloc_trim(0)
+
+
+def use_one_arena() -> None:
+    """Has all later threads share glibc's main heap. `trim_heap` does not shorten the heaps of other threads."""
+    with contextlib.suppress(AttributeError):
+        c_library().mallopt(_M_ARENA_MAX, 1)
 
 
 if sys.platform == "win32":

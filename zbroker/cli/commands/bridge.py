@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import click
 
+from zbroker.base.hidden_packages import show_packages
 from zbroker.base.service_reports import NAME_VARIABLE, REPORTS_VARIABLE, Wait, encode_report
 from zbroker.base.units import parse_servers
 from zbroker.base.working_folder import working_folder
@@ -263,12 +264,19 @@ def bridge(ctx: click.Context, /, config: Path | None, **options: Any) -> None:
     a key contains text that looks like an escaped byte.
     """
     bridges = read_settings(ctx, config, options)
+    if any(_has_foreign_driver(settings.sink) for settings in bridges.values()):
+        show_packages()
     if config is not None:
         ctx.with_resource(working_folder(config.absolute().parent))
     log_to_stderr()
     ctx.call_on_close(partial(gc.set_threshold, *gc.get_threshold()))
     gc.set_threshold(GC_THRESHOLD)
     ctx.exit(run_all(bridges, retry=ctx.params["retry"]))
+
+
+def _has_foreign_driver(sink: End) -> bool:
+    """Returns whether a sink is a database whose driver may need pandas or numpy."""
+    return sink.kind == "sql" and not sink.address.startswith(("sqlite", "postgres"))
 
 
 def read_settings(ctx: click.Context, config: Path | None, options: dict[str, Any]) -> dict[str, BridgeSettings]:

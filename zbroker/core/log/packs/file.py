@@ -272,3 +272,7 @@ def _batches(block: Block, body: bytes | None) -> bytes:
 def _rebuild(pack: bytes) -> bytes:
     """Returns a pack's batches. Scans read ahead, and come back. The key is the content, so no entry is ever stale."""
     return rebuild(pack, 0, read_header(pack))
+
+
+UNPACKED_BLOCKS = _rebuild
+"""The cache, of about 16 MiB. A smaller one would rebuild each block for each of several readers."""
