@@ -15,6 +15,7 @@ from bench.harness.results import Results, Row
 from bench.harness.worker import ROOT
 from bench.lan import page as lan_page
 from bench.mqtt import page as mqtt_page
+from bench.probes.box import page as box_page
 from bench.queues import page as queue_page
 from bench.queues.celery import page as celery_page
 from bench.report import chart, figures, further, losses
@@ -30,7 +31,12 @@ RESULTS = ROOT / "bench" / "results"
 PUBLISHED = RESULTS / "published.json"
 USUAL = RESULTS / "usual.json"
 SEALED = RESULTS / "sealed.json"
-PAGES = (ROOT / "README.md", ROOT / "docs/reference/performance.md", ROOT / "docs/reference/benchmarks.md")
+PAGES = (
+    ROOT / "README.md",
+    ROOT / "docs/guides/sd-cards.md",
+    ROOT / "docs/reference/performance.md",
+    ROOT / "docs/reference/benchmarks.md",
+)
 PICTURES = {theme: ROOT / "docs" / f"comparison-{theme}.svg" for theme in chart.THEMES}
 PART = re.compile(r"(<!-- measured: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
 LOSS_HEADER = ("case", "ahead of zbroker (by a factor of)")
@@ -209,9 +215,16 @@ def sizing(_published: Results) -> str:
     return table(header, rows)
 
 
+def box(_published: Results) -> str:
+    """Returns the memory and the writes of a whole plant, which have a file of their own."""
+    results = box_page.publishable(RESULTS / "box.json")
+    header, *rows = box_page.memory(results)
+    return table(header, rows) + "\n" + box_page.remarks(results)
+
+
 WRITERS: dict[str, Callable[[Results], str]] = {
     **{writer.__name__: writer for writer in (headline, usual, usual_medians, sealed_reads, sealed)},
-    **{writer.__name__: writer for writer in (slower, conditions, medians, clients, lan, growth, sizing)},
+    **{writer.__name__: writer for writer in (slower, conditions, medians, clients, lan, growth, sizing, box)},
     "losses": lambda _: table(LOSS_HEADER, losses.rows(RESULTS)),
     "queues": lambda _: queues(RESULTS / "queues.json"),
     "celery": lambda _: celery(RESULTS / "celery.json"),

@@ -72,13 +72,13 @@ def random_floats(number: int) -> dict[str, Any]:
     return {axis: rng.random() for axis in "xyz"}
 
 
-def live_batches(count: int, reading: Reading, producers: int) -> Iterator[bytearray | memoryview]:
-    """Yields the batches of sensors that send in turn, with uneven times."""
+def live_batches(count: int, reading: Reading, producers: int, gap_ms: int = 50) -> Iterator[bytearray | memoryview]:
+    """Yields the batches of sensors that send in turn, with uneven times that are about `gap_ms` apart."""
     rng = random.Random(0)
     ids = [rng.randrange(2**52, 2**53) for _ in range(producers)]
     now = time.time_ns() // 1_000_000 - 100 * count
     for number in range(count):
-        now += rng.randrange(100)
+        now += rng.randrange(2 * gap_ms)
         batch = encode_batch(
             [(0, b"oven-%d" % (number % 20), msgspec.json.encode(reading(number)), ())], base_timestamp=now,
             max_timestamp=now, producer_id=ids[number % producers], producer_epoch=0, base_sequence=number // producers,

@@ -99,17 +99,17 @@ def _measure(system: str, load: Load, args: argparse.Namespace) -> float | None:
         for topic in load.topic_names:
             send(topic)  # creates the topic's files
         topics = itertools.cycle(load.topic_names)
-        _send_paced(send, topics, load.rate, args.warm_up)
+        send_paced(send, topics, load.rate, args.warm_up)
         disk.sync()  # or the kernel would write the files of the start during the measurement
         before = disk.written()
         with disk.synced_every(args.sync_every):
-            late_s = _send_paced(send, topics, load.rate, args.seconds)
+            late_s = send_paced(send, topics, load.rate, args.seconds)
         if late_s > LATE_MAX_S:
             raise BenchError(f"the machine is too busy: {system} took {late_s:.0f} s too long for {load.name}")
         return float((disk.written() - before) / args.seconds * DAY_S / 1e9)
 
 
-def _send_paced(send: Send, topics: Iterator[str], rate: int, seconds: int) -> float:
+def send_paced(send: Send, topics: Iterator[str], rate: int, seconds: int) -> float:
     """Sends `rate` records a second to the topics in turn, for so many seconds. Returns how much longer it took."""
     began = time.monotonic()
     for number in range(rate * seconds):
