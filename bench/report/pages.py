@@ -31,12 +31,9 @@ RESULTS = ROOT / "bench" / "results"
 PUBLISHED = RESULTS / "published.json"
 USUAL = RESULTS / "usual.json"
 SEALED = RESULTS / "sealed.json"
-PAGES = (
-    ROOT / "README.md",
-    ROOT / "docs/guides/sd-cards.md",
-    ROOT / "docs/reference/performance.md",
-    ROOT / "docs/reference/benchmarks.md",
-)
+PAGES = (ROOT / "README.md", ROOT / "docs/reference/performance.md", ROOT / "docs/reference/benchmarks.md")
+GUIDES = (ROOT / "docs/guides/sd-cards.md",)
+"""Pages with a written part, whose other text may name rates too."""
 PICTURES = {theme: ROOT / "docs" / f"comparison-{theme}.svg" for theme in chart.THEMES}
 PART = re.compile(r"(<!-- measured: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
 LOSS_HEADER = ("case", "ahead of zbroker (by a factor of)")
@@ -243,7 +240,7 @@ def rendered(text: str, results: Results) -> str:
 def changes() -> Iterator[tuple[Path, str]]:
     """Files that are not as the results say, and how they should be."""
     results = publishable(PUBLISHED)
-    wanted = {page: rendered(page.read_text(encoding="utf-8"), results) for page in PAGES}
+    wanted = {page: rendered(page.read_text(encoding="utf-8"), results) for page in (*PAGES, *GUIDES)}
     wanted |= {path: chart.svg(results, theme) for theme, path in PICTURES.items()}
     for path, text in wanted.items():
         if not path.exists() or path.read_text(encoding="utf-8") != text:

@@ -72,7 +72,8 @@ def main() -> int:
     compileall.compile_dir(ROOT / "zbroker", quiet=1)  # as pip does; a process that compiles keeps more memory
     os.environ["_ZBROKER_PACK_REST_MS"] = "0"  # so that the history is packed at once
     command = [page.COMMAND, *sys.argv[1:]]
-    found = results.Results(results.head(command, {"zbroker": __version__}, hours=args.hours, seconds=args.seconds))
+    head = results.head(command, {"zbroker": __version__}, runs=1, hours=args.hours, seconds=args.seconds)
+    found = results.Results(head)
     figures = measure(args.hours, args.warm_up, args.seconds)
     for (name, metric), value in figures.items():
         found.add("box", name, "zbroker", Client("zbroker", (), frozenset()), metric, value)
