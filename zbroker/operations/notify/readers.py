@@ -111,11 +111,11 @@ class SilenceReader(TopicReader):
         settings = self._context.settings
         (topic,) = self.topics
         options: dict[str, Any] = {
+            "buffer_bytes": READ_AHEAD_BYTES,
+            "fetch_bytes": READ_AHEAD_BYTES,
             "on_out_of_range": "earliest",
             "request_timeout": settings.timeout,
             "client_id": "zbroker-notify",
-            "buffer_bytes": READ_AHEAD_BYTES,
-            "fetch_bytes": READ_AHEAD_BYTES,
         }
         ends = self._context.admin.offsets(topic, isolation="committed")
         with Consumer(settings.servers, topic, start=self._history_starts(topic, ends), **options) as consumer:
