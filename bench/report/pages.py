@@ -17,6 +17,7 @@ from bench.harness.worker import ROOT
 from bench.lan import page as lan_page
 from bench.mqtt import goals as mqtt_goals
 from bench.mqtt import page as mqtt_page
+from bench.probes.box import page as box_page
 from bench.queues import page as queue_page
 from bench.queues.celery import goals as celery_goals
 from bench.queues.celery import page as celery_page
@@ -36,6 +37,8 @@ PUBLISHED = RESULTS / "published.json"
 USUAL = RESULTS / "usual.json"
 SEALED = RESULTS / "sealed.json"
 PAGES = (ROOT / "README.md", ROOT / "docs/reference/performance.md", ROOT / "docs/reference/benchmarks.md")
+GUIDES = (ROOT / "docs/guides/sd-cards.md",)
+"""Pages with a written part, whose other text may name rates too."""
 PICTURES = {theme: ROOT / "docs" / f"comparison-{theme}.svg" for theme in chart.THEMES}
 PART = re.compile(r"(<!-- measured: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
 LOSS_HEADER = ("case", "ahead of zbroker (by a factor of)")
@@ -216,9 +219,16 @@ def sizing(_published: Results) -> str:
     return table(header, rows)
 
 
+def box(_published: Results) -> str:
+    """Returns the memory and the writes of a whole plant, which have a file of their own."""
+    results = box_page.publishable(RESULTS / "box.json")
+    header, *rows = box_page.memory(results)
+    return table(header, rows) + "\n" + box_page.remarks(results)
+
+
 WRITERS: dict[str, Callable[[Results], str]] = {
     **{writer.__name__: writer for writer in (headline, usual, usual_medians, sealed_reads, sealed)},
-    **{writer.__name__: writer for writer in (slower, conditions, medians, clients, lan, growth, sizing)},
+    **{writer.__name__: writer for writer in (slower, conditions, medians, clients, lan, growth, sizing, box)},
     "losses": lambda _: table(LOSS_HEADER, losses.rows(RESULTS)),
     "queues": lambda _: queues(RESULTS / "queues.json"),
     "celery": lambda _: celery(RESULTS / "celery.json"),
@@ -237,7 +247,7 @@ def rendered(text: str, results: Results) -> str:
 def changes() -> Iterator[tuple[Path, str]]:
     """Files that are not as the results say, and how they should be."""
     results = publishable(PUBLISHED)
-    wanted = {page: rendered(page.read_text(encoding="utf-8"), results) for page in PAGES}
+    wanted = {page: rendered(page.read_text(encoding="utf-8"), results) for page in (*PAGES, *GUIDES)}
     wanted |= {path: chart.svg(results, theme) for theme, path in PICTURES.items()}
     for path, text in wanted.items():
         if not path.exists() or path.read_text(encoding="utf-8") != text:
