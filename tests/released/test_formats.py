@@ -29,6 +29,8 @@ NOT_STORED_AND_SAFE_TO_IGNORE = {
     "Handshake.mqtt",
     "Handshake.lacking_bytes",
     "Handshake.unserved_views",
+    "AppendEntriesReply.damaged",
+    "ReplaceLeader.successor",
     "AlterTopic.disk_usage",
     "ReassignPartitions.disk_usage",
     "DiskUsage",

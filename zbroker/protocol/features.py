@@ -151,8 +151,6 @@ ADDED: dict[str, int] = {
     "AppendEntriesReply.is_packing": PACKS_LEVEL,
     "AppendEntries.damaged": SHARED_DAMAGE_LEVEL,
     "AppendEntries.may_skip": SHARED_DAMAGE_LEVEL,
-    "AppendEntriesReply.damaged": BASE_LEVEL,  # an older leader ignores it
-    "ReplaceLeader.successor": BASE_LEVEL,  # below that level, any in-sync follower will do for an older controller
     "PurgeQueue": PURGE_LEVEL,
 }
 """The level of everything that was added since: of a struct by its name, and of a field as `Struct.field`."""
