@@ -411,7 +411,11 @@ def leave_a_packed_file_unflushed(patch: Patch) -> None:
 
 
 def remove_a_segment_before_its_pack_has_a_name(patch: Patch) -> None:
-    """The folder is not flushed between the packed file's renaming and the plain file's removal."""
+    """The folder is not flushed between the packed file's renaming and the plain file's removal.
+
+    A start would mend that from the temporary file, so it does not either.
+    """
+    patch.setattr(forms, "_adopt", lambda *_: False)
 
     def remove_replaced(files: Any, path: str) -> None:
         durable_file.remove(files, path)

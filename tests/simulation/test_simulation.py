@@ -38,8 +38,8 @@ def test_a_cluster_keeps_its_promises_whatever_happens(profile: str, seed: int, 
     "profile", [pytest.param(name, marks=pytest.mark.slow if name == "calm" else pytest.mark.soak) for name in PROFILES]
 )
 def test_segments_are_packed_and_read_under_every_profile(profile: str) -> None:
-    """Some seeds have only large segments, or too few records."""
-    for seed in range(10):
+    """Some seeds have only large segments, or too few records. In the late profiles, readers are rarely behind."""
+    for seed in range(40):
         result = simulate(seed, profile, queues=False)
         assert not result.problems
         if {"packs-lossless exchanges", "packs-lossless served"} <= result.checks.keys():
