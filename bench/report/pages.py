@@ -105,7 +105,7 @@ def sealed_reads(_published: Results) -> str:
     """Returns the rates at which a sensor's sealed segments are read, beside Kafka."""
     results = _sealed_results()
     _, *rows = usual_page.beside_best(results, sealed_cases.READS)
-    rates = table(["job", "zbroker", "peer"], [row[:3] for row in rows])
+    rates = table(["job", "zbroker", "peer", "zbroker is"], [row[:4] for row in rows])
     return rates + "\n" + usual_page.conditions(results, sealed_cases.COMMAND)
 
 

@@ -45,22 +45,19 @@ def with_unit(row: Row) -> str:
 def beside_best(results: Results, cases: Iterable[Case]) -> list[list[str]]:
     """Returns a table with its header: zbroker beside the best peer, and the best peer that waits for its disk."""
 
-    def cell(own: Row, peers: list[Row]) -> str:
+    def cells(own: Row, peers: list[Row]) -> list[str]:
         if not peers:
-            return ""
+            return ["", ""]
         peer = best(peers)
-        factor = lead(peer, own)
-        shown = f"{max(factor, 1 / factor):.1f}"
-        verdict = "level" if shown == "1.0" else f"{shown} times {'faster' if factor > 1 else 'slower'}"
-        return f"{PEERS[peer.system].title}: {with_unit(peer)} ({verdict})"
+        return [f"{PEERS[peer.system].title}: {with_unit(peer)}", f"{lead(own, peer):.2f}× as fast"]
 
-    lines = [["job", "zbroker, fsync", "best peer", "best peer with fsync"]]
+    lines = [["job", "zbroker, fsync", "best peer", "zbroker is", "best peer with fsync", "zbroker is"]]
     for case in cases:
         rows = rows_of(results, case)
         own = rows.pop("zbroker")
         durable = [row for name, row in rows.items() if PEERS[name].fsync == "always"]
-        last = "reading needs no fsync" if case.action in READS else cell(own, durable)
-        lines.append([case.name, f"**{with_unit(own)}**", cell(own, list(rows.values())), last])
+        last = ["reading needs no fsync", ""] if case.action in READS else cells(own, durable)
+        lines.append([case.name, f"**{with_unit(own)}**", *cells(own, list(rows.values())), *last])
     return lines
 
 

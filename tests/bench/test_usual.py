@@ -66,11 +66,11 @@ def invented():
 def test_the_table_names_the_best_peers_with_their_durability():
     found = invented()
     assert [line[2:] for line in page.beside_best(found, [LONE, SEND])[1:]] == [
-        ["NATS JetStream, no fsync: 1 ms (4.0 times faster)", "NATS JetStream, fsync: 2 ms (2.0 times faster)"],
-        ["Kafka, no fsync: 8 records/s (2.0 times faster)", "Kafka, fsync: 4.1 records/s (level)"],
+        ["NATS JetStream, no fsync: 1 ms", "0.25× as fast", "NATS JetStream, fsync: 2 ms", "0.50× as fast"],
+        ["Kafka, no fsync: 8 records/s", "0.50× as fast", "Kafka, fsync: 4.1 records/s", "0.98× as fast"],
     ]
     found.rows = [row for row in found.rows if row.system in ("zbroker", "kafka")]
-    assert page.beside_best(found, [LONE])[1][1:] == ["**4 ms**", "Kafka, no fsync: 8 ms (2.0 times slower)", ""]
+    assert page.beside_best(found, [LONE])[1][1:] == ["**4 ms**", "Kafka, no fsync: 8 ms", "2.00× as fast", "", ""]
 
 
 def test_the_summary_has_ratios_of_medians():

@@ -65,8 +65,9 @@ def blocks() -> list[Block]:
 
 
 def install_command() -> str:
-    """The README's first block as one line: it installs and runs a node."""
-    return " && ".join(command for command, _ in sessions(blocks()[0].text))
+    """The README's first block, whose only line installs and runs a node."""
+    [(command, _)] = sessions(blocks()[0].text)
+    return command
 
 
 def one_line(text: str) -> str:

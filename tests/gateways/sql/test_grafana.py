@@ -183,6 +183,7 @@ def test_a_macro_gives_postgresqls_buckets(db, postgres, macro, interval):
 def test_the_guides_panels_draw_what_it_says(db, servers):
     page = list(examples((DOCS / "guides/grafana.md").read_text(encoding="utf-8")))
     day, year, newest = (example.text for example in page if example.kind == "sql")
+    assert f"```sql\n{day}```" in (DOCS.parent / "README.md").read_text(encoding="utf-8")
     [view] = re.findall("view run [^&]*", "".join(example.text for example in page))
     words = [*shlex.split(view.replace("\\\n", "")), "--until-end", "--servers", servers]
     done = subprocess.run([sys.executable, "-m", "zbroker", *words], capture_output=True, text=True, check=False)
