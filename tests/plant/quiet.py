@@ -13,6 +13,8 @@ from zbroker.testing.console import ConsoleProcess
 WARNING = re.compile(r"(zbroker: |[\d-]+ [\d:.]+ )?(warning|error|critical)\b|Traceback", re.IGNORECASE)
 STARVED_NODE = r"fenced \(silent\)|is down: it does not answer"
 """No event silences a node. A machine that is too busy for the test does, and these warnings are then true."""
+BEFORE_MQTT_INIT = re.compile(r"the MQTT server refuses clients: the topic \S+ does not exist")
+"""A new cluster's MQTT server may start before the plant has created its topics, and this warning is then true."""
 SENT_ALARM = re.compile(r"zbroker: sent to URL 1 \(json\): .* records? in notify$")
 """The plant feeds `zbroker notify` like any other reader, and it logs each message that it sends."""
 
@@ -27,7 +29,9 @@ def noise(lines, at_start):
     """Returns the warnings, and the lines that repeat after those of the start. Times and counts may differ."""
     found = []
     for name, own in lines.items():
-        found += [f"{name}: {line}" for line in own if WARNING.match(line) and not re.search(STARVED_NODE, line)]
+        true = set(filter(BEFORE_MQTT_INIT.search, at_start[name]))
+        warnings = [line for line in own if WARNING.match(line) and line not in true]
+        found += [f"{name}: {line}" for line in warnings if not re.search(STARVED_NODE, line)]
         later = [line for line in own[len(at_start[name]) :] if not SENT_ALARM.match(line)]
         shapes = Counter(re.sub(r"\b\d[\d,.]*\b", "N", line) for line in later)
         found += [f"{name}, {count} times: {shape}" for shape, count in shapes.items() if count > 1]

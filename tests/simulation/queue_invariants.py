@@ -211,11 +211,24 @@ class QueueObserver(Observer):
 
     # Purges ---
 
-    def on_purged(self, began_at: int, dead: set[Place]) -> None:
-        """A purge returns. `dead` are the jobs that were dead before it began."""
+    def held_back(self) -> set[SentJob]:
+        """Returns the stored jobs that are behind an open transaction on any replica. They do not wait yet."""
+        logs = [each for machine in self._cluster.up for each in machine.broker.replica_manager]
+        return {
+            job
+            for each in logs
+            if each.log.producers.transactions
+            for job in self.jobs.values()
+            if (job.topic, job.partition) == (each.topic, each.number)
+            and each.log.last_stable_offset(each.high_watermark) <= job.offset
+        }
+
+    def on_purged(self, began_at: int, dead: set[Place], held_back: set[SentJob]) -> None:
+        """A purge returns. `dead` and `held_back` are the jobs that were so before it began."""
         jobs = self.jobs.values()
         exposed = [job for job in jobs if self._is_uncertain(job) or not self._is_spared(job, dead)]
         due = [job for job in jobs if 0 <= job.stored_at < began_at and job.is_declared and not job.is_malformed]
+        due = [job for job in due if job not in held_back]
         self.checks["queue-purge jobs"] += len(exposed)
         self.purges.on_returned(self._cluster.timeline.now, exposed, due)
 

@@ -1,7 +1,7 @@
 """Purges of a simulated queue: a client whose requests also arrive as late copies, and the rule `queue-purge`.
 
 A purge may take only jobs that were sent before it returned, and that were neither leased nor dead all the while. It
-must take each job that was stored before it began, and that no worker can have been given until it returned.
+must take each job that was readable before it began, and that no worker can have been given until it returned.
 """
 
 from __future__ import annotations
@@ -86,7 +86,8 @@ class Purger:
     def _begin(self, listed: Reply | ZBrokerError) -> None:
         dead: set[Place] = {(job.topic, job.partition, job.offset) for job in getattr(listed, "jobs", ())}
         self._observer.purges.on_begun()
-        self._send(0, partial(self._observer.on_purged, self._cluster.timeline.now, dead))
+        held_back = self._observer.held_back()
+        self._send(0, partial(self._observer.on_purged, self._cluster.timeline.now, dead, held_back))
 
     def _send(self, ticket: int, on_returned: Callable[[], None]) -> None:
         request = PurgeQueue(queue=self._observer.name, ticket=ticket)

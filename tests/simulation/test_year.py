@@ -15,6 +15,7 @@ from zbroker.core.metadata.raft.snapshot_manager import SnapshotSettings
 
 LIMITS = {
     "zbroker.core.broker.client_activity.CLOSED_KEPT": 5,
+    "zbroker.core.broker.client_activity.MISSES_MAX": 5,
     "zbroker.core.broker.client_activity.WRITES_MAX": 10,
     "zbroker.core.broker.first_release.CLOSED_KEPT": 5,
     "zbroker.core.broker.partitions.watermark_history.GAP_FRACTION": 1,

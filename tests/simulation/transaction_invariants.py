@@ -200,17 +200,17 @@ class TransactionObserver(Observer):
             batch = log.written[stored.base, stored.epoch]
             if batch.header.is_transactional:
                 self._check_flushed(process, folder, stored)
-            self._commit(log, batch)
+            self._commit(log, batch, process.machine.disk_logs.of(folder).start)
 
     def _check_flushed(self, process: Process, folder: str, stored: StoredBatch) -> None:
         self.checks["transaction-durable batches"] += 1
         if process.machine.disk_logs.of(folder).flushed < stored.next:
             raise InvariantViolated(f"transaction-durable: {process.name} commits {stored} of {folder} unflushed")
 
-    def _commit(self, log: TransactionLog, batch: Batch) -> None:
+    def _commit(self, log: TransactionLog, batch: Batch, log_start: int = 0) -> None:
         header = batch.header
         if header.is_marker:
-            self._check_marker(log, header)
+            self._check_marker(log, header, log_start)
         run = log.on_committed(batch)
         for offset, _, value in batch.records:
             if value in self._senders:
@@ -220,9 +220,11 @@ class TransactionObserver(Observer):
                 witness = f"the marker at {header.base_offset} of {log.folder}"
                 self.on_outcome(transaction, markers.read_marker(header).commit, witness)
 
-    def _check_marker(self, log: TransactionLog, header: BatchHeader) -> None:
+    def _check_marker(self, log: TransactionLog, header: BatchHeader, log_start: int) -> None:
         what, commit = f"the marker at {header.base_offset} of {log.folder}", markers.read_marker(header).commit
-        if header.base_sequence <= log.decisions.get(header.producer_id, -1):
+        # A replica that began behind a deleted marker has never seen it. A copy is harmless if it ends no batches.
+        is_harmless = log.marker_offsets.get(header.producer_id, 0) < log_start and header.producer_id not in log.open
+        if header.base_sequence <= log.decisions.get(header.producer_id, -1) and not is_harmless:
             raise InvariantViolated(f"transaction-atomic: {what} repeats an earlier decision")
         number = header.base_sequence & NUMBER_MASK
         outcome, other = self._decisions.setdefault((header.producer_id, number), (commit, what))

@@ -66,6 +66,7 @@ class TransactionLog:
         self.runs: list[Run] = []
         self.open: dict[int, Run] = {}
         self.decisions: dict[int, int] = {}
+        self.marker_offsets: dict[int, int] = {}
 
     def on_written(self, batch: Batch) -> None:
         header = batch.header
@@ -78,7 +79,8 @@ class TransactionLog:
         self.batches.append(batch)
         header, producer = batch.header, batch.header.producer_id
         if header.is_marker:
-            self.decisions[producer] = header.base_sequence
+            self.decisions[producer] = max(header.base_sequence, self.decisions.get(producer, -1))
+            self.marker_offsets[producer] = header.base_offset
             run = self.open.pop(producer, None)
             if run is not None:
                 run.marker = header
