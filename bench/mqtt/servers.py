@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import getpass
-import shutil
 import signal
 import subprocess
 import urllib.request
@@ -16,7 +15,7 @@ import psutil
 
 from bench.peers.base import Client, Deployment, RunningServers, Servers, Unsupported, retry, wait_port
 from bench.peers.fleet import PROGRAM
-from bench.peers.installer import DEBIAN
+from bench.peers.installer import MOSQUITTO_PROGRAM
 from bench.peers.nats import Nats, NatsServers
 from bench.peers.zb import ZBroker
 from zbroker.testing.nodes import ClusterProcesses, NodeProcess, free_ports
@@ -81,18 +80,13 @@ def _is_active(node: NodeProcess) -> bool:
     return any(line.startswith("zbroker_mqtt_active") and float(line.split()[-1]) for line in lines)
 
 
-def _mosquitto() -> str:
-    """Returns the Mosquitto on the PATH, which may be newer than Debian's."""
-    return shutil.which("mosquitto") or DEBIAN["mosquitto"][0]
-
-
 def _mosquitto_version() -> str:
-    usage = subprocess.run([_mosquitto(), "-h"], capture_output=True, text=True, check=False).stdout
+    usage = subprocess.run([MOSQUITTO_PROGRAM, "-h"], capture_output=True, text=True, check=False).stdout
     return usage.split()[2]
 
 
 def _mosquitto_missing() -> str | None:
-    return None if Path(_mosquitto()).exists() else "mosquitto is not installed here (bench/peers/install mosquitto)"
+    return None if MOSQUITTO_PROGRAM.exists() else "mosquitto is not installed here (bench/peers/install mosquitto)"
 
 
 class Mosquitto(Servers):
@@ -116,7 +110,7 @@ class Mosquitto(Servers):
         ]
         config = self.folder / "mosquitto.conf"
         config.write_text("\n".join(settings) + "\n", encoding="utf-8")
-        self.serve([_mosquitto(), "-c", config], "mosquitto")
+        self.serve([MOSQUITTO_PROGRAM, "-c", config], "mosquitto")
         wait_port(self._port, lambda: self.processes[0].poll() is None)
         return self
 

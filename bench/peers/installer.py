@@ -3,8 +3,8 @@
     bench/peers/install [kafka] [nats] [rabbitmq] [redis] [mosquitto] [dramatiq] [celery] [quix] [bytewax]
                         [faust] [kafka-streams]
 
-Everything goes into `bench/peers/.installed` (or `$ZBROKER_BENCH_PEERS`), but for Debian's packages of RabbitMQ,
-Redis and Mosquitto, which take root. What cannot be installed is said in a sentence and is skipped later; how long it
+Everything goes into `bench/peers/.installed` (or `$ZBROKER_BENCH_PEERS`), but for Debian's packages of RabbitMQ
+and Redis, which take root. What cannot be installed is said in a sentence and is skipped later; how long it
 took and what it takes of the disk is kept beside it. Uses the standard library alone.
 """
 
@@ -25,6 +25,8 @@ from bench.harness import interpreter
 LOAD = Path(__file__).with_name("load")
 HOME = Path(os.environ.get("ZBROKER_BENCH_PEERS", Path(__file__).with_name(".installed")))
 NATS_SERVER = "github.com/nats-io/nats-server/v2@v2.15.2"
+MOSQUITTO = "mosquitto=2.0.20"
+MOSQUITTO_PROGRAM = HOME / "mosquitto" / "conda" / "sbin" / "mosquitto"
 CLIENTS = {
     "kafka": "confluent-kafka==2.16.1 msgspec",
     "nats": "nats-py==2.16.0 msgspec",
@@ -39,7 +41,6 @@ CLIENTS = {
 DEBIAN = {
     "rabbitmq": ("/usr/lib/rabbitmq/bin/rabbitmq-server", ["rabbitmq-server", "erlang-*"]),
     "redis": ("/usr/bin/redis-server", ["redis-server", "redis-tools"]),
-    "mosquitto": ("/usr/sbin/mosquitto", ["mosquitto"]),
 }
 
 
@@ -133,6 +134,12 @@ def redis() -> None:
     client("redis")
 
 
+def mosquitto() -> None:
+    """Installs conda-forge's server. Debian 12's 2.0.11 does not complete the deliveries to 200 subscribers."""
+    needs("micromamba")
+    run("micromamba", "create", "-q", "-y", "-p", MOSQUITTO_PROGRAM.parents[1], "-c", "conda-forge", MOSQUITTO)
+
+
 def kafka_streams() -> None:
     """The library from Maven Central. Like the other stream processors, it runs on the server of `kafka`."""
     maven("kafka-streams", LOAD.parents[1] / "streams" / "apps" / "StreamsApp.java")
@@ -146,6 +153,8 @@ def size_of(name: str) -> int:
             capture_output=True, text=True, check=False,
         ).stdout  # fmt: skip
         return 1024 * sum(int(row.split()[1]) for row in listed.splitlines() if row[:2] == "ii")
+    if name == "mosquitto":
+        return MOSQUITTO_PROGRAM.stat().st_size
     folder = HOME / name / ("lib" if name.startswith("kafka") else "bin")
     return sum(path.stat().st_size for path in folder.glob("*") if path.is_file() and path.name != "natsload")
 
@@ -155,7 +164,7 @@ INSTALLERS: dict[str, Callable[[], None]] = {
     "nats": nats,
     "rabbitmq": rabbitmq,
     "redis": redis,
-    "mosquitto": partial(debian, "mosquitto"),
+    "mosquitto": mosquitto,
     **{name: partial(client, name) for name in ("dramatiq", "celery", "quix", "bytewax", "faust")},
     "kafka-streams": kafka_streams,
 }
