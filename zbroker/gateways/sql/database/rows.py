@@ -17,7 +17,8 @@ from zbroker.gateways.sql.sql_error import CHANGED_TYPES, SqlError, State
 ROWS_MAX = 1_000_000
 COLUMNS_MAX = 1664
 """PostgreSQL's own limit, on which drivers rely."""
-_ROWS_AT_ONCE = 2048
+_ROWS_AT_ONCE = 256
+"""Each row exists several times on its way to the server. With wide rows, more of them would exhaust the memory."""
 
 _FLOAT_TEXT = (
     "case when isfinite({0}) then {0}::varchar when isnan({0}) then 'NaN' when {0} > 0 then 'Infinity' "
