@@ -22,13 +22,14 @@ def test_conditional_writes_and_locks_work_with_an_old_leader(install, tmp_path)
         with KeyValueTable(cluster.servers, "t", request_timeout=PATIENCE) as table:
             revision = table.create("k", "1")
             with KeyValueTable(cluster.servers, "t", request_timeout=PATIENCE) as other:
-                other.lock("kept", ttl=600)
+                kept = other.lock("kept", ttl=600)
                 abandoned = other.lock("abandoned", ttl=1)
             table.put("k", "2", expected=revision)
             with pytest.raises(Conflict):
                 table.put("k", "3", expected=revision)
             with pytest.raises(WaitTimedOut):
                 table.lock("kept", timeout=0)
+            kept.release()  # otherwise its next renewal would log a warning in a later test
             with table.lock("abandoned", timeout=PATIENCE) as lock:
                 assert not abandoned.held
                 assert lock.fencing_number > abandoned.fencing_number
