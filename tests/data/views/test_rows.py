@@ -149,6 +149,20 @@ def test_one_odd_first_value_does_not_fix_a_fields_type(site):
     assert running.said.count("are left out of the field 'n'") == 1
 
 
+def test_a_make_that_comes_later_gets_its_own_kind_of_values(site):
+    site.create(retention="forever")
+    site.send(*[{"n": {"tC": 40}}] * 5, key="relay")
+    site.send({"n": 1}, key="other room")
+    running = site.start("select _key as room, arg_max(n, _offset) as n from T where _key like 'room%' group by all")
+    running.settle()
+    site.send({"n": 21}, key="room 1")
+    running.settle()
+    assert site.rows() == [{"room": "room 1", "n": 21}]
+    site.send({"n": 21.5}, key="room 1")
+    running.settle()
+    assert (site.rows(), "warning" in running.said) == ([{"room": "room 1", "n": 21.5}], False)
+
+
 def test_a_schema_corrects_the_types_of_a_running_view(site):
     site.create(retention="forever")
     sql = "select max(n) as top from T"

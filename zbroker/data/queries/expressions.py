@@ -159,14 +159,21 @@ def unqualified(expression: Node, tables: Collection[str]) -> Node:
     return bare
 
 
+def extraction_of(node: Node) -> tuple[Node, Node] | None:
+    """Returns `air` and `'celsius'` for `air->>'celsius'` and the like; None for any other expression."""
+    if node.get("class") == "LAMBDA":  # DuckDB parses `air->'celsius'` so
+        return node["lhs"], node["expr"]
+    if function_of(node) in _EXTRACTIONS and len(arguments_of(node)) == 2:
+        parent, key = arguments_of(node)
+        return parent, key
+    return None
+
+
 def dotted(node: Node) -> Node | None:
     """Returns `air.celsius` for `air->>'celsius'` and for `air->>'$.celsius'`; None for any other expression."""
-    if node.get("class") == "LAMBDA":  # DuckDB parses `air->'celsius'` so
-        parent, key = node["lhs"], node["expr"]
-    elif function_of(node) in _EXTRACTIONS and len(arguments_of(node)) == 2:
-        parent, key = arguments_of(node)
-    else:
+    if (extraction := extraction_of(node)) is None:
         return None
+    parent, key = extraction
     column = parent if column_of(parent) else dotted(parent)
     if column is None or key.get("literal", {}).get("kind") != "STRING":
         return None

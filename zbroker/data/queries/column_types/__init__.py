@@ -8,7 +8,8 @@ These rules decide how, in this order:
 3. An object or a list is a STRUCT, a MAP or a LIST if the query looks inside it, and otherwise JSON text
    (`field_types`, `nested_types`).
 4. A *mixed* field, whose values have several kinds, gets the type that suits its uses: its numbers for a calculation,
-   and all its values for grouping and joining (`mixed_types`). DuckDB's plan shows the uses (`plan_uses`).
+   and all its values for grouping and joining (`mixed_types`). DuckDB's plan shows the uses (`plan_uses`). If the
+   keys that the query selects never send the usual kind, their own kind takes its place (`senders`).
 5. Whole numbers, unsigned numbers and Protobuf's times get exact types, unless the answer would then differ from that
    of a released version (`exact_types`, `column_uses`).
 6. A column without any value has nulls, if the query is valid only with that column (`null_columns`).

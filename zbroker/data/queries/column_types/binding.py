@@ -87,7 +87,7 @@ class Binder:
         def read_plan() -> Plan:
             return read_plan_of(connection, self._expressions.with_parameters(self._catalog.renamed(sql)))
 
-        named = NamedFields(connection, sql, nodes, self._inputs)
+        named = NamedFields(connection, sql, nodes, self._expressions, self._inputs)
         types = field_types.FieldTypes(connection, nodes, named, try_bind, read_plan)
         binder = _ColumnBinder(self._catalog, self._expressions, self._paths, types.choose())
         result = binder.bind(sql, nodes, parameters)
@@ -98,10 +98,7 @@ class Binder:
         self.choice = types.choice
         self._may_use = named.may_use
         mixed = [field for field in named.mixed if not named.is_named(field.topic, "_misfits")]
-        self.other_values = [
-            other_values.in_misfits(field, self.choice.get(field, "stored"), self.views[field.topic].rows)
-            for field in mixed
-        ]
+        self.other_values = [types.other_values_in_misfits(field, self.views[field.topic].rows) for field in mixed]
         self.other_values += types.other_values_in_json(self._inputs)
         return result
 

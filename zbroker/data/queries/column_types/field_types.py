@@ -10,8 +10,8 @@ from __future__ import annotations
 import functools
 import itertools
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import cast
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from typing import Literal, cast
 
 import duckdb
 
@@ -19,16 +19,18 @@ from zbroker.data.queries.column_types import other_values, typed_rows
 from zbroker.data.queries.column_types.fields import CONTAINERS, Field, FieldType, Member, PlainType
 from zbroker.data.queries.column_types.mixed_types import Census, Use, Wanted, wanted_for
 from zbroker.data.queries.column_types.named_fields import NamedFields
-from zbroker.data.queries.column_types.nested_types import NestedType, Shape
+from zbroker.data.queries.column_types.nested_types import Kind, NestedType, Shape
 from zbroker.data.queries.column_types.plan_uses import Plan, UnreadablePlan
 from zbroker.data.queries.column_types.typed_rows import Input
-from zbroker.data.queries.expressions import arguments_of, dotted, function_of
+from zbroker.data.queries.expressions import arguments_of, function_of
 from zbroker.data.queries.statement import Node, identifier, nodes_in
 
 Choice = dict[Field, FieldType]
 
 GUESSES_MAX = 10
+STARTS_MAX = 50
 
+_RARE_CONTAINERS: tuple[Literal["list", "object"], ...] = ("list", "object")
 _NUMBERS = ("integer", "double", "unsigned")
 _WANTED: dict[str, Wanted] = {
     "integer": "numbers",
@@ -37,6 +39,13 @@ _WANTED: dict[str, Wanted] = {
     "boolean": "boolean",
     "json": "json",
     "text": "text",
+}
+_WANTED_FOR_KIND: dict[Kind, Wanted] = {
+    "number": "numbers",
+    "boolean": "boolean",
+    "text": "text",
+    "list": "json",
+    "object": "json",
 }
 
 
@@ -83,19 +92,38 @@ class FieldTypes:
         for field, chosen in self._outermost(self.choice):
             if isinstance(chosen, NestedType):
                 inputs[field.topic] = typed_rows.with_nested_type(inputs[field.topic], chosen)
+            elif chosen == "json":
+                inputs[field.topic] = typed_rows.with_json_type(inputs[field.topic], field.column)
             else:
                 inputs[field.topic] = typed_rows.with_plain_type(
                     inputs[field.topic], field.column, cast("PlainType", chosen)
                 )
         return inputs
 
+    def other_values_in_misfits(self, field: Field, typed: str) -> other_values.OtherValues:
+        """Returns what an outermost mixed field leaves out, given the rows as the query sees them."""
+        found = other_values.in_misfits(field, self.choice.get(field, "stored"), typed)
+        return self._without_other_makes(field, found)
+
     def other_values_in_json(self, stored: Mapping[str, Input]) -> Iterator[other_values.OtherValues]:
         """Yields what the mixed fields inside objects and lists leave out."""
         for nested in self._nested(self.choice):
             if nested.shape.is_mixed and nested.type is not None:
-                yield from filter(
-                    None, [other_values.in_json(nested.field, nested.type, stored[nested.field.topic].rows)]
-                )
+                found = other_values.in_json(nested.field, nested.type, stored[nested.field.topic].rows)
+                if found is not None:
+                    yield self._without_other_makes(nested.field, found)
+
+    def _without_other_makes(self, field: Field, found: other_values.OtherValues) -> other_values.OtherValues:
+        """Drops the keys that never send the object into which the query looks. They simply lack its fields.
+
+        A key with text there stays, since that text may be the object's JSON, or an error in its place.
+        """
+        has_objects = self._kind(field) in ("object", "map", "json") and "object" in self._shape(field).kinds
+        if not has_objects or not self._named.is_only_looked_into(field):
+            return found
+        senders = self._named.surveys[field.topic].senders(field)
+        condition = f"{senders.has_sent('object')} or {senders.has_sent('text')}"
+        return found._replace(rows=f"from ({found.rows}) where {condition}", holds="objects")
 
     def _renamed_members(self) -> Iterator[str]:
         for field in (nested.field for nested in self._nested(self.choice)):
@@ -137,15 +165,36 @@ class FieldTypes:
         for count in range(1, len(without_values) + 1):  # a list in a period without records looks like an object
             for lists in itertools.islice(itertools.combinations(without_values, count), GUESSES_MAX):
                 yield self._typed | dict.fromkeys(lists, "list")
+        yield from itertools.islice(self._with_rare_containers(self._typed | dict.fromkeys(mixed, "null")), STARTS_MAX)
+
+    def _with_rare_containers(self, start: Choice) -> Iterator[Choice]:
+        """Yields choices in which ever more of the open fields have their lists or objects.
+
+        DuckDB takes an element of a null for text, so `avg(power[1])` is valid only with the list itself.
+        """
+        choices = [start]
+        for choice in choices:
+            shapes = {field: self._shape(field) for field in self._mixed}
+            shapes |= {one.field: one.shape for one in self._nested(choice)}
+            for field, container in itertools.product(shapes, _RARE_CONTAINERS):
+                if choice.get(field) == "null" and container in shapes[field].kinds:
+                    *_, further = self._with_type(field, container, choice)
+                    if further not in choices:
+                        choices.append(further)
+                        yield further
 
     def _choice_for_error(self) -> Choice:
         """Returns the types with which DuckDB's error names the query's own mistake."""
-        is_beside_the_fields = self._error({}) == self._error(dict.fromkeys(self._json, "null"))
-        return {} if is_beside_the_fields else self._typed
+        looked_into = filter(self._named.is_only_looked_into, self._mixed)
+        objects: Choice = {field: "object" for field in looked_into if "object" in self._shape(field).kinds}
+        typed = self._typed | objects
+        is_beside_the_fields = self._error({}) == self._error(dict.fromkeys(typed, "null"))
+        return {} if is_beside_the_fields else typed
 
     @functools.cached_property
     def _typed(self) -> Choice:
-        return {field: self._container(field, self._shape(field)) for field in self._json}
+        shapes = {field: self._shape(field) for field in self._json}
+        return {field: self._container(field, shape, shape.usual_kind) for field, shape in shapes.items()}
 
     def _open_fields(self) -> list[Field]:
         return [*self._json, *self._mixed, *self._mixed_inside(self.choice)]
@@ -157,7 +206,8 @@ class FieldTypes:
             yield self.choice | {field: "stored"}
         if field in self._json:
             yield from self._unless_text_is_meant(field, self._typed[field])
-        elif self._is_read_as_object(field):
+        elif self._is_read_as_json(field):
+            yield self.choice | {field: "json"}
             yield from self._with_type(field, "object")
         # Text has letters where a list has elements, so a valid query does not show which of the two it means.
         needs_elements = looks_inside and not self._binds(self.choice | {field: "marked"})
@@ -177,13 +227,15 @@ class FieldTypes:
         if shape.is_wide:  # otherwise a mistyped key would be null instead of an error
             yield from self._with_type(field, "map")
 
-    def _is_read_as_object(self, field: Field) -> bool:
-        """Returns whether `->>` or the like looks into the objects of a field that has mostly numbers or booleans."""
-        if field.path or field.column.type == "text":  # text may itself be JSON
+    def _is_read_as_json(self, field: Field) -> bool:
+        """Returns whether `->>` or the like looks into the objects or lists of a mixed field."""
+        if not self._named.is_extracted_from(field):
             return False
-        paths = (column["column_names"][:-1] for column in filter(None, map(dotted, self._nodes)))
-        is_extracted = any(field.name.casefold() in map(str.casefold, path) for path in paths)
-        return is_extracted and "object" in self._shape(field).kinds
+        shape = self._shape(field)
+        is_text = self._usual_type(field, shape) == "text" if field.path else field.column.type == "text"
+        if is_text or (field.path and not self._named.is_only_looked_into(field)):  # text may itself be JSON
+            return False
+        return bool(shape.kinds.keys() & {"object", "list"})
 
     def _unless_text_is_meant(self, field: Field, container: FieldType) -> Iterator[Choice]:
         """Yields the choices with a container, unless the query searches the field's JSON as text."""
@@ -201,9 +253,9 @@ class FieldTypes:
         except UnreadablePlan:
             return 0
 
-    def _with_type(self, field: Field, wanted: FieldType) -> Iterator[Choice]:
-        """Yields the choice with a type, and then the same with the mixed fields inside left open."""
-        choice = self.choice | {field: wanted}
+    def _with_type(self, field: Field, wanted: FieldType, start: Choice | None = None) -> Iterator[Choice]:
+        """Yields a choice, by default the present one, with a type; then the same with the mixed fields inside open."""
+        choice = (self.choice if start is None else start) | {field: wanted}
         yield choice
         if wanted in CONTAINERS:
             left_open: Choice = dict.fromkeys(self._mixed_inside(choice), "null")
@@ -233,6 +285,9 @@ class FieldTypes:
 
     def _suit_uses(self, field: Field) -> None:
         usual = _WANTED[self._kind(field)]
+        held = [kind for kind, wanted in _WANTED_FOR_KIND.items() if wanted == usual]
+        if not field.path and (own := self._kind_of_selected_keys(field, held)):
+            usual = _WANTED_FOR_KIND[own]
         try:
             group, uses = self._with_partners(field)
         except UnreadablePlan as error:
@@ -288,7 +343,7 @@ class FieldTypes:
             case "numbers":
                 return {field: self._numbers(field)}
             case "json":
-                return {field: "stored"}
+                return {field: "stored" if field in self._json else "json"}
         return {field: wanted}
 
     def _uses(self, marked: list[Field]) -> Counter[Use] | None:
@@ -329,15 +384,26 @@ class FieldTypes:
     def _usual_type(self, field: Field, shape: Shape) -> FieldType:
         """Returns the type of a mixed field inside JSON, unless the query asks for another type."""
         kind = shape.usual_kind
-        if kind == "number" or (shape.kinds.keys() & {"number", "unknown"} and self._census(field).is_mostly("number")):
+        if shape.kinds.keys() & {"number", "unknown"} and kind != "number" and self._census(field).is_mostly("number"):
+            kind = "number"
+        if shape.is_mixed and kind != "unknown":
+            kind = self._kind_of_selected_keys(field, [kind]) or kind
+        if kind == "number":
             return self._numbers(field, shape)
         if kind == "list" or kind == "object":
-            return self._container(field, shape)
+            return self._container(field, shape, kind)
         return "boolean" if kind == "boolean" else "text"
 
-    def _container(self, field: Field, shape: Shape) -> FieldType:
-        """Returns the type for a field's usual lists or objects. Of ever new keys, a STRUCT has only the first."""
-        if shape.usual_kind == "list":
+    def _kind_of_selected_keys(self, field: Field, usual: Collection[Kind]) -> Kind | None:
+        """Returns the kind of the values that the query selects, if the usual kinds would give only nulls."""
+        keys = self._named.keys[field.topic]
+        if not keys.is_limited or "text" in usual:  # text holds every value
+            return None
+        return self._named.surveys[field.topic].senders(field).kind_instead_of(usual, keys.selects)
+
+    def _container(self, field: Field, shape: Shape, kind: Kind) -> FieldType:
+        """Returns the type for a field's lists or objects. Of ever new keys, a STRUCT has only the first."""
+        if kind == "list":
             return "list"
         has_named_key = any(self._named.may_be_inside(field.topic, key) for key in shape.keys)
         return "map" if shape.is_wide and not has_named_key else "object"
@@ -356,7 +422,7 @@ class FieldTypes:
     def _outermost(self, choice: Choice) -> Iterator[tuple[Field, FieldType | NestedType]]:
         def chosen_for(field: Field, shape: Shape) -> FieldType | None:
             if field in choice:
-                return choice[field]
+                return None if choice[field] == "json" else choice[field]
             return self._usual_type(field, shape) if self._is_open(field, shape) else None
 
         for field, chosen in choice.items():

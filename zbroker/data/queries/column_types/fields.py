@@ -19,7 +19,8 @@ DuckDB neither compares nor sorts an integer with a double inside a VARIANT, so 
 """
 StandIn = Literal["null", "opaque", "marked"]
 """Types that exist only to learn what a query does with a field."""
-FieldType = PlainType | StandIn | Literal["stored", "list", "object", "map"]
+FieldType = PlainType | StandIn | Literal["stored", "json", "list", "object", "map"]
+"""`json` has the objects and lists of a column that is stored with another type, or all values inside JSON."""
 
 CONTAINERS: Final = ("list", "object", "map")
 MARKED_WIDTH = 37
@@ -30,6 +31,7 @@ SQL_TYPES: dict[FieldType, str] = {
     "boolean": "boolean",
     "text": "varchar",
     "strings": "varchar",
+    "json": "varchar",
     "integer variant": "variant",
     "double variant": "variant",
     "null": '"NULL"',  # suits nearly every expression

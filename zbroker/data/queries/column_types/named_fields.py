@@ -12,9 +12,9 @@ from zbroker.data.queries.column_types.fields import Field
 from zbroker.data.queries.column_types.nested_types import paths_in
 from zbroker.data.queries.column_types.survey import Survey
 from zbroker.data.queries.column_types.typed_rows import Input
-from zbroker.data.queries.expressions import table_names
+from zbroker.data.queries.expressions import Expressions, column_of, extraction_of, table_names
 from zbroker.data.queries.joins import names_of_others
-from zbroker.data.queries.scope import Rows
+from zbroker.data.queries.scope import KeyScope, Rows
 from zbroker.data.queries.statement import Node, has_name, takes_all_columns, uses_positions, without_columns_of
 from zbroker.data.queries.views import of_period
 
@@ -26,19 +26,25 @@ class NamedFields:
 
     Attributes:
         inputs: by topic, with each field's spellings in one column.
-        surveys: by topic.
+        surveys, keys: by topic.
         fields: all named fields.
         mixed: the fields that have values of another kind than their column.
         notes: about fields whose columns have other names.
     """
 
     def __init__(
-        self, connection: duckdb.DuckDBPyConnection, sql: str, nodes: Sequence[Node], inputs: Mapping[str, Input]
+        self,
+        connection: duckdb.DuckDBPyConnection,
+        sql: str,
+        nodes: Sequence[Node],
+        expressions: Expressions,
+        inputs: Mapping[str, Input],
     ) -> None:
         self.inputs = dict(inputs)
         self.surveys = {
             topic: one.survey or Survey(connection, of_period(one.rows, one.period)) for topic, one in inputs.items()
         }
+        self.keys = {topic: KeyScope(nodes, topic, expressions) for topic in inputs}
         self.fields: list[Field] = []
         self.mixed: list[Field] = []
         self.notes: list[str] = []
@@ -48,6 +54,8 @@ class NamedFields:
         self._joins_naturally = any(node.get("ref_type") == "NATURAL" for node in nodes)
         self._outermost_names = set(map(str.casefold, _outermost_names(nodes)))
         self._all_names = set(map(str.casefold, _all_names(nodes)))
+        self._extracted = [pair[0] for pair in map(extraction_of, nodes) if pair]
+        self._whole_names = {column_of(node) for node in nodes if not any(node is one for one in self._extracted)}
         self._texts = {topic: without_columns_of(sql, names_of_others(nodes, topic, list(inputs))) for topic in inputs}
         for topic in inputs:
             self._add_topic(topic)
@@ -64,6 +72,14 @@ class NamedFields:
     def may_be_inside(self, topic: str, name: str) -> bool:
         """Returns whether the query has a name that may mean a field inside an object."""
         return self._has_name(self._all_names, topic, name)
+
+    def is_extracted_from(self, field: Field) -> bool:
+        """Returns whether `->>` or the like looks into a field."""
+        return field.name.casefold() in map(column_of, self._extracted)
+
+    def is_only_looked_into(self, field: Field) -> bool:
+        """Returns whether the query names a field only to reach what is inside, as in `air.celsius`."""
+        return self._has_tree and not self._joins_naturally and field.name.casefold() not in self._whole_names
 
     def _has_name(self, names: Collection[str], topic: str, name: str) -> bool:
         if self._joins_naturally:

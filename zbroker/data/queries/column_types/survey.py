@@ -16,6 +16,7 @@ import duckdb
 from zbroker.data.queries.column_types.fields import Field, is_json_number, is_number, json_as, json_of
 from zbroker.data.queries.column_types.mixed_types import DISTINCT_MAX, Census
 from zbroker.data.queries.column_types.nested_types import Shape, are_apart
+from zbroker.data.queries.column_types.senders import Senders
 
 _PAGE_ROWS = 10_000
 _TEXT_LENGTH = 100
@@ -57,6 +58,10 @@ class Survey:
     def census(self, field: Field) -> Census:
         """Returns which different values a field has."""
         return self._ask(_CensusQuestion, field).census
+
+    def senders(self, field: Field) -> Senders:
+        """Returns which keys send which kinds of values in a field."""
+        return self._ask(_SendersQuestion, field).senders
 
     def are_spellings_apart(self, field: Field) -> bool:
         """Returns whether a field's spellings are different fields; see `are_apart`."""
@@ -128,6 +133,29 @@ class _CensusQuestion:
         for counted, values, keys, has_fractions in found.fetchall():
             self.census.add(counted, values, keys)
             self.census.fractions += bool(has_fractions)
+
+
+class _SendersQuestion:
+    def __init__(self) -> None:
+        self.senders = Senders()
+
+    @property
+    def summary(self) -> object:
+        return self.senders.summary
+
+    def learn(self, connection: duckdb.DuckDBPyConnection, field: Field, rows: str) -> None:
+        parsed = f"select _key, try_cast(value as json) as parsed from ({field.values(rows)})"
+        kind = f"""case
+            when starts_with(parsed::varchar, '{{') then 'object'
+            when starts_with(parsed::varchar, '[') then 'list'
+            when {json_as("double", "parsed")} is not null or {is_json_number("parsed")} then 'number'
+            when {json_as("boolean", "parsed")} is not null then 'boolean'
+            else 'text'
+        end"""
+        pairs = f"select distinct {kind} as kind, _key from ({parsed}) where parsed::varchar <> 'null'"
+        found = connection.execute(f"from ({pairs}) qualify row_number() over (partition by kind) <= {DISTINCT_MAX}")
+        for sent, key in found.fetchall():
+            self.senders.add(sent, key)
 
 
 class _SpellingsQuestion:

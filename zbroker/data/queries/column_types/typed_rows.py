@@ -38,14 +38,20 @@ def with_plain_type(source: Input, column: Column, wanted: PlainType) -> Input:
     return _retyped(source, rows, column, _COLUMN_TYPES.get(wanted, "text"))
 
 
+def with_json_type(source: Input, column: Column) -> Input:
+    """Returns an input in which a column has the field's objects and lists as JSON, and no other values."""
+    if column.type == "json":
+        return source
+    misfit = f"try({misfit_of(column)})"
+    rows = with_value(source.rows, column, f"if(json_type({misfit}) in ('ARRAY', 'OBJECT'), {misfit}::varchar, null)")
+    return _retyped(source, rows, column, "json")
+
+
 def with_nested_type(source: Input, nested: NestedType) -> Input:
     """Returns an input in which a column is a STRUCT, a MAP or a LIST."""
     column = nested.field.column
     name = identifier(column.name)
-    rows = source.rows
-    if column.type != "json":
-        misfit = f"try({misfit_of(column)})"
-        rows = with_value(rows, column, f"if(json_type({misfit}) in ('ARRAY', 'OBJECT'), {misfit}::varchar, null)")
+    rows = with_json_type(source, column).rows
     return _retyped(source, f"select * replace ({nested.parse(valid_json(name))} as {name}) from ({rows})", column)
 
 

@@ -1,0 +1,120 @@
+"""Devices of several makes use one name for different things. No make changes another make's answer."""
+
+import json
+
+import duckdb
+import pytest
+from data.queries.sent_json import Topics
+
+from zbroker.data.queries.column_types.mixed_types import DISTINCT_MAX
+
+SHOWN = {"room": 21.5, "door": True, "lamp": "dim", "dual": [21, 9], "relay": {"tC": 40}}
+
+
+@pytest.fixture(scope="module")
+def connection():
+    with duckdb.connect() as connection:
+        yield connection
+
+
+def sent(device, value, times=1):
+    return [{"device": device, "v": value, "o": {"v": value}}] * times
+
+
+@pytest.mark.parametrize("most", ["room", "door", "dual", "relay"])
+def test_the_selected_keys_show_their_own_values(most, connection):
+    others = [one for device, value in SHOWN.items() for one in sent(device, value)]
+    ask = Topics(connection, t=sent(most, SHOWN[most], 10) + others)
+    for device, value in SHOWN.items():
+        newest = f"select arg_max(V, _offset) from t where _key = '{device}'"
+        [(shown,)] = ask(newest.replace("V", "v"))
+        assert (json.loads(shown) if device in ("dual", "relay") else shown, ask.notes) == (value, ""), device
+        assert (ask(newest.replace("V", "o.v")), ask.notes) == ([(value,)], ""), device
+
+
+@pytest.mark.parametrize("condition", ["_key like 'ro%' and _offset >= 0", "t._key in ('room', 'none')", "_key = ?"])
+def test_the_selected_keys_numbers_are_compared_among_many_objects(condition, connection):
+    relays = [one for number in range(5) for one in sent(f"relay{number}", {"tC": number}, 2)]
+    ask = Topics(connection, t=[*relays, *sent("room", 9), *sent("room", 100)])
+    assert ask(f"select max(v) from t where {condition}", ["room"] if "?" in condition else None) == [(100,)]
+
+
+@pytest.mark.parametrize("path", ["v", "o.v"])
+def test_a_broken_device_has_no_number_to_calculate_with(path, connection):
+    ask = Topics(connection, t=[*sent("room", 9), *sent("room", 100), *sent("broken", "n/a")])
+    assert ask(f"select max({path}), avg({path}) from t where _key = 'broken'") == [(None, None)]
+    assert "in place of 1 value" in ask.notes
+
+
+def test_a_key_that_sends_the_usual_kind_too_keeps_the_fields_type(connection):
+    ask = Topics(connection, t=[*sent("room", 9, 3), *sent("it's\0", 7), *sent("it's\0", "n/a")])
+    assert ask("select v from t where _key like 'it%' order by _offset") == [(7,), (None,)]
+    assert "in place of 1 value" in ask.notes
+
+
+def test_a_key_beyond_the_remembered_keys_keeps_its_numbers(connection):
+    rooms = [one for number in range(DISTINCT_MAX + 50) for one in sent(f"room{number}", 9)]
+    ask = Topics(connection, t=[*rooms, *sent("last", 7), *sent("last", "n/a")])
+    assert ask("select v from t where _key = 'last' order by _offset") == [(7,), (None,)]
+
+
+ZIGBEE = [{"device": "zigbee", "energy": 1.5, "power": 7}] * 3
+TASMOTA = [
+    *[{"device": "plug", "ENERGY": {"Power": 30, "Current": 0.1}}] * 5,
+    {"device": "dual", "ENERGY": {"Power": [21, 9], "Current": [0.25, 0.5]}},
+]
+
+
+@pytest.fixture(params=["tasmota", "zigbee"])
+def plugs(request, connection):
+    """Each make comes first once, and so gives the stored column its name and its type."""
+    return Topics(connection, t=TASMOTA + ZIGBEE if request.param == "tasmota" else ZIGBEE + TASMOTA)
+
+
+@pytest.mark.parametrize(
+    ("expression", "expected"),
+    [
+        ("ENERGY->>'$.Power[0]'", "21"),
+        ("ENERGY->>'Power'", "[21,9]"),
+        ("count(ENERGY)", 1),
+        ("avg(ENERGY.Power[1])", 21),
+        ("ENERGY.Power[1] + ENERGY.Power[2]", 30),
+        ("ENERGY.Power[1] * ENERGY.Current[2]", 10.5),
+    ],
+)
+def test_the_answer_does_not_depend_on_the_make_that_came_first(expression, expected, plugs):
+    assert (plugs(f"select {expression} from t where _key = 'dual'"), plugs.notes) == ([(expected,)], "")
+
+
+def test_a_mistyped_name_inside_is_the_error(plugs):
+    with pytest.raises(duckdb.BinderException, match='Could not find key "Powr"'):
+        plugs("select max(ENERGY.Powr) from t")
+
+
+def test_a_rare_list_is_calculated_with_among_all_keys(plugs):
+    assert plugs("select sum(ENERGY.Power[1]) from t") == [(21,)]
+    assert "has its lists here, and is null in place of 5 values" in plugs.notes
+
+
+@pytest.mark.parametrize("rooms", [1, 9])
+def test_an_arrow_looks_into_a_mixed_field_inside_an_object(rooms, connection):
+    ask = Topics(connection, t=[*sent("room", 21.5, rooms), *sent("relay", {"tC": 40}, 3), *sent("dual", [21, 9])])
+    assert (ask("select max((o.v->>'tC')::double), max((o.v->>1)::double) from t"), ask.notes) == ([(40, 9)], "")
+
+
+@pytest.mark.parametrize("celsius", ["v.tC", "o.v.tC", "(v->>'tC')::double"])
+@pytest.mark.parametrize("rooms", [1, 9])
+def test_only_a_key_that_has_sent_the_object_can_leave_it_out(celsius, rooms, connection):
+    sql = f"select max({celsius}) from t"
+    records = [*sent("room", 21.5, rooms), *sent("relay", {"tC": 40}, 3)]
+    ask = Topics(connection, t=records)
+    assert (ask(sql), ask.notes) == ([(40,)], "")
+    ask = Topics(connection, t=[*records, *sent("relay", 41)])
+    assert ask(sql) == [(40,)]
+    assert "has its objects here, and is null in place of 1 value" in ask.notes
+
+
+def test_a_query_that_also_shows_the_field_is_told_of_all_other_values(connection):
+    ask = Topics(connection, t=[*sent("room", 21.5, 2), *sent("relay", {"tC": 40}, 3)])
+    ask("select v, v.tC from t")
+    assert "null in place of 2 values" in ask.notes
