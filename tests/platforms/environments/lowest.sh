@@ -17,7 +17,7 @@ venv() {
 
 build_once python
 venv full "$user_extras" "zbroker[test] @ $wheel"
-# `arrow` alone allows an older pyarrow than `parquet`.
+# `arrow` alone allows an older pyarrow than `parquet`, and an older click than `celery`.
 venv arrow arrow "$wheel" hypothesis pytest pytest-timeout
 
 # An old library may use what its own, newer dependencies deprecate. Python does not show users these warnings.
@@ -25,4 +25,6 @@ export PYTEST_ADDOPTS="-W ignore::DeprecationWarning"
 status=0
 run_pytest "$kept/full/bin/python" lowest tests/platforms $(listed lowest) "$@" || status=$?
 run_pytest "$kept/arrow/bin/python" lowest tests/platforms/test_arrow.py -k "not polars" "$@" || status=$?
+without_extras="topics or bytes or once or outbox or schemas or groups or tables or queues or apply or files_alone"
+run_pytest "$kept/arrow/bin/python" lowest tests/platforms/test_commands.py -k "$without_extras" "$@" || status=$?
 exit "$status"
