@@ -107,6 +107,20 @@ def assert_view_becomes_equal(source, node):
     assert shown() == expected
 
 
+def assert_rows_follow_a_migration(source, node):
+    (resend,) = re.findall(r"`(update orders [^`]+)`", (DOCS.parent / PAGE).read_text("utf-8"))
+    migration = "alter table orders rename kilos to weight; alter table orders add gift boolean default false"
+    run_script(source, f"{migration}; {resend}")
+    totals = "select count(*), sum(weight) from {} where not gift"
+
+    def is_equal():
+        with contextlib.suppress(zbroker.InvalidRequest):  # until the new columns have come
+            found = zbroker.query(totals.format('"shop.public.orders"'), servers=node.servers, timeout=PATIENCE)
+            return found.fetchall() == query(source, totals.format("orders"))
+
+    wait_for(is_equal, RECOVERY_S, "the rows after the migration")
+
+
 def has_stored_end_of_snapshot(node):
     """Until then, a crash makes Debezium take another snapshot and miss deletions. The guide names this limit."""
     positions = values(node.servers, "connect-offsets")
@@ -212,3 +226,5 @@ def test_the_copy_equals_postgresql_through_a_crash_of_the_node(tmp_path):
         for command in session(PAGE, "/offsets")[0]:
             reader.type(command)
         assert_view_becomes_equal(source, node)
+
+        assert_rows_follow_a_migration(source, node)
