@@ -77,16 +77,34 @@ def test_celery_does_not_repeat_a_send_whose_outcome_is_unknown(servers, link, t
             assert sum(b"unsure-id" in record.value for record in consumer) <= 1
 
 
-def test_a_chain_goes_on_after_an_outage_and_its_worker_warns_of_the_repeated_send(servers, link, tmp_path):
-    with Shop(servers, tmp_path, {"delivery_timeout": 3}) as shop:
-        shop.worker("first", *ONE_AT_A_TIME)
-        (shop.press.si("warm") | shop.press.si("fold", until="finish") | shop.press.si("next")).delay()
-        shop.wait_for_runs("fold")
-        link.flowing.clear()
+@pytest.mark.parametrize(("fault", "pool"), [("frozen", "threads"), ("cut", "prefork")])
+def test_what_follows_a_task_is_sent_once_after_a_long_outage(distant, servers, link, tmp_path, fault, pool):
+    options = {"delivery_timeout": 2, "settings": {"lease": "10m"}}
+    # Celery's own further attempts would only call for a longer outage.
+    with Shop(servers, tmp_path, options, task_publish_retry=False) as shop, Admin(servers, PATIENCE) as admin:
+        shop.worker("first", f"--pool={pool}", "--concurrency=3", "--without-mingle")
+        (shop.press.si("fold", until="finish") | shop.press.si("next")).delay()
+        shop.press.apply_async(["iron", 0, "finish"], link=shop.press.si("callback"))
+        shop.app.tasks["jam"].delay(until="finish")
+        for name in ("fold", "iron", "jam"):
+            shop.wait_for_runs(name)
+        if fault == "frozen":
+            link.flowing.clear()
+        else:
+            distant[2].kill()
         (tmp_path / "finish").touch()
-        wait_for(lambda: "sent again, it may run twice" in shop.said("first"), PATIENCE)
-        link.flowing.set()
+        time.sleep(5)  # the outage
+        if fault == "frozen":
+            link.flowing.set()
+        else:
+            distant[2].start(PATIENCE)
+        shop.wait_for_runs("jam", 3)
         shop.wait_for_runs("next")
+        shop.wait_for_runs("callback")
+        shop.wait_until_done(admin)
+        assert sorted(name for name, _ in shop.diary()) == ["callback", "fold", "iron", "jam", "jam", "jam", "next"]
+        assert "OperationalError" not in shop.said("first")
+        assert "Unavailable" not in shop.said("first")
 
 
 def test_events_in_an_outage_neither_wait_nor_pile_up(servers, link, tmp_path, caplog):

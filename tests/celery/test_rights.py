@@ -65,9 +65,10 @@ def test_the_least_rights_suffice(lab, tmp_path, namespace):
 
 
 def test_a_sender_is_told_which_right_it_lacks(lab, tmp_path, namespace):
+    advice = "queue declare unprepared.celery unprepared.celery --set attempts=20"
     with shop_of(lab, tmp_path, namespace, read=[".celery"]) as shop, pytest.raises(Forbidden, match="--write"):
         shop.press.delay("sent")
-    with shop_of(lab, tmp_path, "unprepared", write=["*"]) as shop, pytest.raises(Forbidden, match="declare"):
+    with shop_of(lab, tmp_path, "unprepared", write=["*"]) as shop, pytest.raises(Forbidden, match=advice):
         shop.press.delay("sent")
     results = {"result_backend": "rpc://"}
     with shop_of(lab, tmp_path, namespace, results, write=["*"]) as shop, pytest.raises(Forbidden, match="--read"):

@@ -39,8 +39,10 @@ def make_app(url, folder, conf):
         return name + "!"
 
     @app.task(name="jam", bind=True, shared=False)
-    def jam(self):
+    def jam(self, until=None):
         note("jam")
+        if until:
+            wait_for(Path(folder, until).exists, PATIENCE)
         if self.request.retries < 2:
             raise self.retry(countdown=0.1)
         return "clear"

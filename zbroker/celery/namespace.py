@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
 
+from celery import current_app
 from kombu.transport import virtual
 
 from zbroker.celery.failures import connection_errors
@@ -31,6 +32,8 @@ PRIORITY_MAX = 9
 _NEW_QUEUE = {"attempts": 20}
 """A killed worker uses an attempt of each task that it had prefetched, and so does a requeue."""
 _FLUSH_SECONDS = 3.0
+_TASK_TIMEOUT_S = 86_400.0
+"""How long a running task waits for the cluster. Nodes recognise a repeated record for longer."""
 _ESCAPED = re.compile(r"[^A-Za-z0-9._-]|\.(?=p[1-9]\Z)")
 """What a topic's name cannot have, and the dot that would give a queue the topic of another queue's priority."""
 
@@ -88,6 +91,15 @@ def flush_all() -> None:
         namespace.process.flush()
 
 
+def is_in_task() -> bool:
+    """Returns whether the calling thread runs a task for a worker, or sends what follows that task.
+
+    Such a send outlasts an outage. If it failed, Celery would give up the rest of a chain, a callback or a retry.
+    """
+    task = current_app.current_worker_task
+    return task is not None and not task.request.is_eager
+
+
 def _topics(queue_name: str, priority_max: int) -> list[str]:
     return [queue_name, *[f"{queue_name}.p{priority}" for priority in range(1, priority_max + 1)]]
 
@@ -98,7 +110,8 @@ class Process:
     def __init__(self, options: Options) -> None:
         self.mailboxes = Mailboxes()
         self._options = options
-        self._clients = TaskClients(options.servers, options.delivery_timeout, options.key)
+        self._usual_clients = TaskClients(options.servers, options.delivery_timeout, options.key)
+        self._task_clients = TaskClients(options.servers, max(options.delivery_timeout, _TASK_TIMEOUT_S), options.key)
         # With a buffer of its own, so that the events of an outage do not take the room of tasks.
         self._hasty_producer = Producer(
             options.servers, delivery_timeout=options.delivery_timeout, block_on_full=False, key=options.key
@@ -109,6 +122,10 @@ class Process:
         """Topics that are thought to exist."""
         self._readers: dict[str, Reader] = {}
         self._readers_lock = threading.Lock()
+
+    @property
+    def _clients(self) -> TaskClients:
+        return self._task_clients if is_in_task() else self._usual_clients
 
     @contextlib.contextmanager
     def admin(self) -> Iterator[Admin]:
@@ -134,11 +151,11 @@ class Process:
             try:
                 existing = admin.describe_queue(name).topics
             except UnknownQueue:
-                with advising_to_prepare(name, topics):
-                    existing = admin.declare_queue(name, *topics, **{**_NEW_QUEUE, **settings}).topics
+                with advising_to_prepare(name, topics, _NEW_QUEUE | settings):
+                    existing = admin.declare_queue(name, *topics, **_NEW_QUEUE | settings).topics
         # Also priorities that only a sender has declared, or their tasks would wait for ever.
         urgent_first = [topic for topic in _topics(name, PRIORITY_MAX)[::-1] if topic in {*topics, *existing}]
-        return self._clients.workers.worker(
+        return self._usual_clients.workers.worker(
             self._options.servers, *urgent_first, queue=name, settings=settings, wait_for_cluster=True,
             key=self._options.key, client_id=f"celery-{socket.gethostname()}-{os.getpid()}",
         )  # fmt: skip

@@ -46,7 +46,6 @@ def publish(channel: Any, namespace: Namespace, message: dict[str, Any], exchang
             _send_shared(namespace, KINDS[channel.typeof(exchange).type], value, exchange, routing_key)
     except Unavailable as error:
         if is_task and isinstance(error.__cause__, ZBrokerError) and error.__cause__.outcome_unknown:
-            # Celery itself sends the next task of a chain again, and so may the caller.
             name, task_id = message["headers"]["task"], message["headers"].get("id")
             log.warning(
                 "task %s[%s] may be stored although sending it failed; sent again, it may run twice", name, task_id

@@ -12,7 +12,7 @@ from kombu.transport import virtual
 
 from zbroker.celery.channel import Channel
 from zbroker.celery.failures import Unavailable, Unreachable, connection_errors
-from zbroker.celery.namespace import flush_all, namespace_of
+from zbroker.celery.namespace import flush_all, is_in_task, namespace_of
 from zbroker.celery.options import read_options
 from zbroker.celery.refusals import check_worker
 from zbroker.celery.waker import Waker
@@ -58,14 +58,18 @@ class Transport(virtual.Transport):  # type: ignore[misc]
         return __version__
 
     def establish_connection(self) -> Any:
-        """Checks that a node answers, and returns the transport."""
+        """Checks that a node answers, and returns the transport. A running task waits in its send instead."""
+        if not is_in_task():
+            self._check_cluster()
+        return super().establish_connection()
+
+    def _check_cluster(self) -> None:
         options = self._namespace.options
         with (
             connection_errors(Unreachable),
             Admin(options.servers, self.client.connect_timeout, key=options.key) as admin,
         ):
             admin.topics()
-        return super().establish_connection()
 
     def close_connection(self, connection: Any) -> None:
         """Closes the channels, and leaves Celery's loop."""

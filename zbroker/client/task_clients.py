@@ -63,7 +63,7 @@ def make_queue(
         for topic in topics:
             check_topic(admin, topic)
     except UnknownTopic:
-        with advising_to_prepare(name, topics):
+        with advising_to_prepare(name, topics, {**(defaults or {}), **settings}):
             admin.create_topics(topics, exist_ok=True)
             if defaults and _lacks_queue(admin, name):
                 settings = {**defaults, **settings}
@@ -76,14 +76,14 @@ def check_topic(admin: Admin, topic: str) -> None:
 
 
 @contextlib.contextmanager
-def advising_to_prepare(name: str, topics: Sequence[str]) -> Iterator[None]:
+def advising_to_prepare(name: str, topics: Sequence[str], settings: Mapping[str, Any]) -> Iterator[None]:
     """Adds to a `Forbidden` how an administrator makes a queue, so that no program needs the right to manage."""
     try:
         yield
     except Forbidden as error:
         commands = [
             *(command_line("topic create", one) for one in topics),
-            command_line("queue declare", name, *topics),
+            command_line("queue declare", name, *topics, set=[f"{key}={value}" for key, value in settings.items()]),
         ]
         steps = " and ".join(f"`{command}`" for command in commands)
         raise Forbidden(f"the queue {name!r} is not set up; run {steps}. Otherwise: {error}", **error.details) from None
