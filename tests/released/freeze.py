@@ -5,6 +5,7 @@ PYTHONPATH=tests python -m released.freeze COMMIT
 
 from __future__ import annotations
 
+import os
 import sys
 import tarfile
 import tempfile
@@ -12,9 +13,9 @@ from pathlib import Path
 
 from released.releases import HERE, Release
 
-LISTS = ("wire", "public", "modules", "pickles", "answers")
-"""The programs `list_NAME.py`, whose output is kept."""
-WRITERS = ("shop", "depot", "bakery", "mill", "garage", "kiln", "dairy", "market")
+LISTS = ("wire", "public", "answers")
+"""The programs `list_NAME.py`, whose output is kept. `modules` and `pickles` are for a release before modules move."""
+WRITERS = ("shop", "depot", "bakery", "mill", "garage", "kiln", "dairy", "market", "laundry")
 """The programs that leave files. `fleet`, `cellar` and `orchard` rely on the one release that each was written for."""
 
 
@@ -39,5 +40,6 @@ def freeze(commit: str, folder: Path) -> None:
 
 
 if __name__ == "__main__":
+    os.environ["_ZBROKER_PACK_REST_MS"] = "0"  # `market` waits for its packs
     with tempfile.TemporaryDirectory() as scratch:
         freeze(sys.argv[1], Path(scratch))

@@ -23,7 +23,9 @@ ELEVENTH = "357d5fc"
 """Only what it has added is frozen: packs, views and their names."""
 TWELFTH = "80a94cd"
 """Version 0.22.0, the last release whose packages all stood at the top of `zbroker/`."""
-COMMITS = (FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH, TENTH, TWELFTH)
+THIRTEENTH = "20d0610"
+"""Version 0.25.0."""
+COMMITS = (FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH, TENTH, TWELFTH, THIRTEENTH)
 HERE = Path(__file__).parent
 
 

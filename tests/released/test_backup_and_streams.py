@@ -8,7 +8,20 @@ import shutil
 import pytest
 from backup.sales import Sales
 from released.programs import shop
-from released.releases import EIGHTH, FIFTH, FOURTH, HERE, NINTH, SECOND, SEVENTH, SIXTH, TENTH, THIRD, TWELFTH
+from released.releases import (
+    EIGHTH,
+    FIFTH,
+    FOURTH,
+    HERE,
+    NINTH,
+    SECOND,
+    SEVENTH,
+    SIXTH,
+    TENTH,
+    THIRD,
+    THIRTEENTH,
+    TWELFTH,
+)
 
 from zbroker import Admin, Producer
 from zbroker.backup import backup, restore
@@ -34,6 +47,7 @@ pytestmark = [
         NINTH,
         TENTH,
         TWELFTH,
+        THIRTEENTH,
     ]
 )
 def expected(request, tmp_path):

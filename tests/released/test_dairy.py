@@ -14,7 +14,7 @@ import pytest
 from released.clocks import node_at
 from released.programs import dairy
 from released.programs.dairy import BEGIN, HOUR, MINUTE, STOPPED_AT, order
-from released.releases import HERE, TENTH, TWELFTH
+from released.releases import HERE, TENTH, THIRTEENTH, TWELFTH
 from support.bridges import stored, values
 from support.patience import PATIENCE
 
@@ -33,7 +33,9 @@ NEW_ORDERS = [order(8, "ash", 256, -48), order(9, "fir", 3, 58), order(10, "ash"
 """The first order belongs to a window that the release has closed."""
 
 
-@pytest.fixture(params=[TENTH, pytest.param(TWELFTH, marks=pytest.mark.long)])
+@pytest.fixture(
+    params=[TENTH, pytest.param(TWELFTH, marks=pytest.mark.long), pytest.param(THIRTEENTH, marks=pytest.mark.long)]
+)
 def commit(request):
     return request.param
 

@@ -1,4 +1,4 @@
-"""The twelfth release's views go on with their rows and keys, and so does the SQL bridge behind them.
+"""A release's views go on with their rows and keys, and so does the SQL bridge behind them.
 
 Each test runs on the release's data folder, and on a cluster that is restored from its backup.
 """
@@ -12,7 +12,7 @@ from typing import NamedTuple
 import pytest
 from released.clocks import node_at
 from released.programs import cellar, market, orchard
-from released.releases import HERE, TWELFTH
+from released.releases import HERE, THIRTEENTH, TWELFTH
 from support.bridges import query, stored, values
 
 from zbroker import Producer
@@ -41,10 +41,15 @@ class Site(NamedTuple):
         return query(f"sqlite:///{self.folder}/market.db", "select article, qty from bestsellers order by article")
 
 
+@pytest.fixture(params=[TWELFTH, pytest.param(THIRTEENTH, marks=pytest.mark.long)])
+def commit(request):
+    return request.param
+
+
 @pytest.fixture(params=["data", "backup"])
-def site(request, tmp_path, monkeypatch):
+def site(request, commit, tmp_path, monkeypatch):
     monkeypatch.setenv("ZBROKER_STATE_DIR", str(tmp_path / "state"))
-    shutil.unpack_archive(HERE / f"data/market-{TWELFTH}.tar.gz", tmp_path)
+    shutil.unpack_archive(HERE / f"data/market-{commit}.tar.gz", tmp_path)
     assert len(list(tmp_path.glob("data/topics/*/0/*.pack"))) == 4
     if request.param == "backup":
         shutil.rmtree(tmp_path / "data")

@@ -8,7 +8,7 @@ import shutil
 import msgspec
 import pytest
 from released.programs import mill
-from released.releases import EIGHTH, FIFTH, HERE, NINTH, SEVENTH, SIXTH, TENTH, TWELFTH
+from released.releases import EIGHTH, FIFTH, HERE, NINTH, SEVENTH, SIXTH, TENTH, THIRTEENTH, TWELFTH
 from support.bridges import stored
 from support.inboxes import Webhook
 from support.patience import PATIENCE
@@ -39,6 +39,7 @@ DAY = 86_400_000
         pytest.param(NINTH, marks=pytest.mark.long),
         pytest.param(TENTH, marks=pytest.mark.long),
         pytest.param(TWELFTH, marks=pytest.mark.long),
+        pytest.param(THIRTEENTH, marks=pytest.mark.long),
     ]
 )
 def commit(request):

@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from released.releases import EIGHTH, FIFTH, HERE, NINTH, SECOND, SEVENTH, SIXTH, TENTH, TWELFTH
+from released.releases import EIGHTH, FIFTH, HERE, NINTH, SECOND, SEVENTH, SIXTH, TENTH, THIRTEENTH, TWELFTH
 
 import zbroker
 from zbroker import Admin, Consumer, Producer
@@ -104,7 +104,7 @@ class Load:
         self._threads.shutdown()
 
 
-@pytest.fixture(params=[SECOND, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH, TENTH, TWELFTH])
+@pytest.fixture(params=[SECOND, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH, TENTH, TWELFTH, THIRTEENTH])
 def old(request, install):
     return install(request.param).folder
 

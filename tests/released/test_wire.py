@@ -9,7 +9,21 @@ import msgpack
 import msgspec
 import pytest
 from released.programs.samples import with_defaults
-from released.releases import EIGHTH, FIFTH, FIRST, FOURTH, HERE, NINTH, SECOND, SEVENTH, SIXTH, TENTH, THIRD, TWELFTH
+from released.releases import (
+    EIGHTH,
+    FIFTH,
+    FIRST,
+    FOURTH,
+    HERE,
+    NINTH,
+    SECOND,
+    SEVENTH,
+    SIXTH,
+    TENTH,
+    THIRD,
+    THIRTEENTH,
+    TWELFTH,
+)
 
 from zbroker.core.broker.first_release import FIELDS, FirstReleaseClients
 from zbroker.core.broker.interfaces import RequestContext
@@ -128,6 +142,11 @@ def test_a_message_of_the_tenth_release_is_read_and_written_alike(one):
 
 @each(TWELFTH, *DECODERS, "part")
 def test_a_message_of_the_twelfth_release_is_read_and_written_alike(one):
+    assert_read_and_written_alike(one)
+
+
+@each(THIRTEENTH, *DECODERS, "part")
+def test_a_message_of_the_thirteenth_release_is_read_and_written_alike(one):
     assert_read_and_written_alike(one)
 
 
