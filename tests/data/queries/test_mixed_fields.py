@@ -48,6 +48,17 @@ def test_one_devices_garbage_changes_no_calculation(garbage, times, ask):
         assert (rows, f"in place of {times} value" in notes) == (expected, True), sql
 
 
+@pytest.mark.parametrize("path", ["c", "o.c"])
+def test_error_codes_among_a_machines_states_hide_no_state(path, topics):
+    ask = topics(t=[{"device": "press", "c": value, "o": {"c": value}} for value in [*["run", "idle"] * 3, 23, 100]])
+    assert (ask(f"select {path} from t where _offset < 2"), ask.notes) == ([("run",), ("idle",)], "")
+    in_order = [(23,), (100,), ("idle",), ("run",)]
+    assert (ask(f"select {path} from t where _offset > 3 order by 1"), ask.notes) == (in_order, "")
+    newest = f"select arg_max({path}, _offset) as c from t where _offset < 6 group by _key order by c"
+    assert (ask(newest), ask.notes) == ([("idle",)], "")
+    assert ask(f"select max({path}), avg({path}) from t") == [(100, 61.5)]
+
+
 def test_names_with_a_stray_number_keep_their_order_as_text(ask):
     rows, notes = ask("select min(V), max(V) from t", ["b", 5, "a", "c"])
     assert (rows, "in place of 1 value" in notes) == ([("a", "c")], True)

@@ -118,3 +118,22 @@ def test_a_query_that_also_shows_the_field_is_told_of_all_other_values(connectio
     ask = Topics(connection, t=[*sent("room", 21.5, 2), *sent("relay", {"tC": 40}, 3)])
     ask("select v, v.tC from t")
     assert "null in place of 2 values" in ask.notes
+
+
+@pytest.mark.parametrize(
+    ("sql", "is_used"),
+    [
+        ("select max(step) from (select *, _offset - lag(_offset) over () as step from t)", False),
+        ("with steps as (select * from t) select _key, count(*) from steps group by all", False),
+        ("select * from (select * from t)", True),
+        ("select * exclude (_misfits) from t", True),
+        ("select count(*) from (select distinct * exclude (_offset, _misfits) from t)", True),
+        ("select count(*) from (select * exclude (_offset, _misfits) from t group by all)", True),
+        ("select to_json(s) from (select * from t) s", True),
+        ("with s as (select * from t) select to_json(s) from s", True),
+    ],
+)
+def test_a_star_gives_notes_only_if_the_answer_depends_on_its_columns(sql, is_used, connection):
+    ask = Topics(connection, t=[*sent("room", 21.5, 2), *sent("relay", {"tC": 40})])
+    ask(sql)
+    assert ("null in place of 1 value" in ask.notes) == is_used

@@ -6,6 +6,7 @@ import contextlib
 import re
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 import duckdb
@@ -92,11 +93,11 @@ class Binder:
         binder = _ColumnBinder(self._catalog, self._expressions, self._paths, types.choose())
         result = binder.bind(sql, nodes, parameters)
         self.views = binder.views
-        self.notes = [*named.notes, *types.notes, *binder.notes]
+        self.notes = [*named.notes_on_names(result.columns), *types.notes, *binder.notes]
         if any(node.get("show_type") == "DESCRIBE" for node in nodes):
             self.notes += named.describe_nested()
         self.choice = types.choice
-        self._may_use = named.may_use
+        self._may_use = partial(named.may_use, shown=result.columns)
         mixed = [field for field in named.mixed if not named.is_named(field.topic, "_misfits")]
         self.other_values = [types.other_values_in_misfits(field, self.views[field.topic].rows) for field in mixed]
         self.other_values += types.other_values_in_json(self._inputs)

@@ -384,8 +384,10 @@ class FieldTypes:
     def _usual_type(self, field: Field, shape: Shape) -> FieldType:
         """Returns the type of a mixed field inside JSON, unless the query asks for another type."""
         kind = shape.usual_kind
-        if shape.kinds.keys() & {"number", "unknown"} and kind != "number" and self._census(field).is_mostly("number"):
-            kind = "number"
+        if shape.kinds.keys() & {"number", "unknown"} and kind != "number":
+            census = self._census(field)
+            if census.is_mostly("number") and not (kind == "text" and census.may_be_codes):
+                kind = "number"
         if shape.is_mixed and kind != "unknown":
             kind = self._kind_of_selected_keys(field, [kind]) or kind
         if kind == "number":

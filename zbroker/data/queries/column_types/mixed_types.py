@@ -66,9 +66,15 @@ class Census:
         return 0 < len(self._values["number"] - {"0", "1"}) >= len(self._values["other"] & {"true", "false"})
 
     @property
+    def may_be_codes(self) -> bool:
+        """Whether each key with numbers sends other values too, as a machine does with error codes among its states."""
+        return self._keys["number"] <= self._keys["other"]
+
+    @property
     def summary(self) -> object:
         """Changes whenever a query might get other types."""
-        return self.is_mostly("number"), self.is_mostly("list"), self.has_fractions, self.has_more_than_states
+        flags = (self.has_fractions, self.has_more_than_states, self.may_be_codes)
+        return self.is_mostly("number"), self.is_mostly("list"), flags
 
     def add(self, kind: CountedKind, values: Iterable[str], keys: Iterable[str]) -> None:
         """Adds values of one kind as text, and the keys that have sent them."""
@@ -112,6 +118,8 @@ def wanted_for(
     elif needs_all:
         yield from _for_all_values(uses, usual, census, has_fractions)
     elif "sorts" in uses or "meets integer" in uses:
+        if usual == "text" and "meets integer" not in uses and census().may_be_codes and census().is_mostly("number"):
+            yield "variant"  # either kind may be the one that matters, and sorting can keep both
         yield from _for_calculation(uses, usual, census)
     yield usual
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
 import duckdb
@@ -20,6 +21,8 @@ from zbroker.data.queries.views import of_period
 
 PATHS_SHOWN = 100
 
+_USES_ALL_COLUMNS = re.compile(r"\b(distinct|union|except|intersect|(un)?pivot|summarize|columns|rename)\b", re.I)
+
 
 class NamedFields:
     """The outermost fields that one query names. A field that only `*` shows keeps its stored type.
@@ -29,7 +32,6 @@ class NamedFields:
         surveys, keys: by topic.
         fields: all named fields.
         mixed: the fields that have values of another kind than their column.
-        notes: about fields whose columns have other names.
     """
 
     def __init__(
@@ -47,13 +49,13 @@ class NamedFields:
         self.keys = {topic: KeyScope(nodes, topic, expressions) for topic in inputs}
         self.fields: list[Field] = []
         self.mixed: list[Field] = []
-        self.notes: list[str] = []
         self._connection = connection
         self._has_tree = bool(nodes)
         self._uses_positions = uses_positions(nodes)
         self._joins_naturally = any(node.get("ref_type") == "NATURAL" for node in nodes)
         self._outermost_names = set(map(str.casefold, _outermost_names(nodes)))
         self._all_names = set(map(str.casefold, _all_names(nodes)))
+        self._may_use_rows = not nodes or any(map(_has_whole_rows, nodes)) or _names_a_row(nodes)
         self._extracted = [pair[0] for pair in map(extraction_of, nodes) if pair]
         self._whole_names = {column_of(node) for node in nodes if not any(node is one for one in self._extracted)}
         self._texts = {topic: without_columns_of(sql, names_of_others(nodes, topic, list(inputs))) for topic in inputs}
@@ -64,10 +66,25 @@ class NamedFields:
         """Returns whether the query has a name that may mean a topic's column."""
         return self._has_name(self._outermost_names, topic, column)
 
-    def may_use(self, topic: str, column: str) -> bool:
-        """Returns whether the query names a topic's column, or may get it without its name."""
+    def may_use(self, topic: str, column: str, shown: Collection[str]) -> bool:
+        """Returns whether the query names a topic's column, or may depend on it without its name.
+
+        Args:
+            shown: the result's columns. A `*` in a subquery does not count if the outer query takes other columns.
+        """
+        if self._uses_positions or self.is_named(topic, column):
+            return True
         text = self._texts[topic]
-        return self._uses_positions or self.is_named(topic, column) or takes_all_columns(text)
+        is_shown = not {column.casefold(), "_misfits"}.isdisjoint(map(str.casefold, shown))
+        return takes_all_columns(text) and (is_shown or self._may_use_rows or bool(_USES_ALL_COLUMNS.search(text)))
+
+    def notes_on_names(self, shown: Collection[str]) -> Iterator[str]:
+        """Yields a note for each used field whose column has another name. `shown` is as for `may_use`."""
+        for topic, source in self.inputs.items():
+            merged = [column for field in self.fields if field.topic == topic for column in field.spellings]
+            for column in source.table.layout.columns:
+                if column.name != column.field and column not in merged and self.may_use(topic, column.field, shown):
+                    yield f"the field {column.field!r} of {topic} is in the column {column.name!r}"
 
     def may_be_inside(self, topic: str, name: str) -> bool:
         """Returns whether the query has a name that may mean a field inside an object."""
@@ -106,10 +123,6 @@ class NamedFields:
             if any(one.name in with_misfits or one.type != field.column.type for one in spellings):
                 self.mixed.append(field)
         self.fields += fields
-        merged = [column for field in fields for column in field.spellings]
-        for column in columns:
-            if column.name != column.field and column not in merged and self.may_use(topic, column.field):
-                self.notes.append(f"the field {column.field!r} of {topic} is in the column {column.name!r}")
 
     def _field(self, topic: str, column: Column) -> Field:
         """Returns a column's field, with its other spellings unless the query or the records tell these apart."""
@@ -128,6 +141,17 @@ class NamedFields:
         if not any(file.has_misfits for file in table.archived):
             return set(table.misfits)
         return set(count_misfits(self._connection, Rows(of_period(source.rows, source.period), {}), table.layout))
+
+
+def _has_whole_rows(node: Node) -> bool:
+    """Returns whether a `select *` also groups, and so may group by all columns."""
+    has_star = any(one.get("class") == "STAR" for one in node.get("select_list", ()))
+    return has_star and node.get("aggregate_handling") == "FORCE_AGGREGATES"
+
+
+def _names_a_row(nodes: Sequence[Node]) -> bool:
+    """Returns whether a query may take a subquery's whole row as a value, as in `select to_json(s) from (…) s`."""
+    return not table_names(nodes).isdisjoint(filter(None, map(column_of, nodes)))
 
 
 def _outermost_names(nodes: Sequence[Node]) -> Iterator[str]:
