@@ -72,10 +72,11 @@ def test_the_copy_needs_no_bridge_with_mqtt_5_which_mosquitto_1_6_lacks():
 @pytest.mark.parametrize(
     ("routes", "topic", "keys"),
     [
-        (DEVICE_ROUTES, "readings", "tele/a/SENSOR shellies/a/relay/0/power a/status/switch:0 zigbee2mqtt/a"),
+        (DEVICE_ROUTES, "tasmota", "tele/a/SENSOR"),
+        (DEVICE_ROUTES, "shelly", "shellies/a/relay/0/power shellies/a/relay/0/energy a/status/switch:0"),
+        (DEVICE_ROUTES, "shelly", "shellies/a/emeter/0/total a/status/emdata:0"),
+        (DEVICE_ROUTES, "zigbee", "zigbee2mqtt/a zigbee2mqtt/kitchen/freezer"),
         (DEVICE_ROUTES, "presence", "tele/a/LWT shellies/a/online a/online zigbee2mqtt/a/availability"),
-        (DEVICE_ROUTES, "readings", "shellies/a/relay/0/energy zigbee2mqtt/kitchen/freezer"),
-        (DEVICE_ROUTES, "readings", "shellies/a/emeter/0/total a/status/emdata:0"),
         (DEVICE_ROUTES, "presence", "zigbee2mqtt/bridge/state"),
         (DEVICE_ROUTES, "commands", "cmnd/a/POWER shellies/a/relay/0/command a/rpc zigbee2mqtt/a/set"),
         (DEVICE_ROUTES, "mqtt", "tele/a/INFO1 stat/a/RESULT shellies/announce a/events/rpc zigbee2mqtt/doorbell"),
@@ -224,9 +225,9 @@ def test_a_will_is_sent_as_a_notification_and_is_no_silent_device(reader, tmp_pa
             return is_told("tele/plug1/LWT.*Online")
 
         options = re.search(r"`(--topic presence.*?)`", GUIDE)[1]
-        service = {"zbroker": f"notify {url} --after 1s --silent readings=2s {options}"}
+        service = {"zbroker": f"notify {url} --after 1s --silent tasmota=2s {options}"}
         (tmp_path / "cluster.yaml").write_text(DEVICE_ROUTES + yaml.safe_dump({"services": {"notify": service}}))
-        (tmp_path / "resources.yaml").write_text("topics: {readings: , presence: , commands: }")
+        (tmp_path / "resources.yaml").write_text("topics: {tasmota: , shelly: , zigbee: , presence: , commands: }")
         reader.type(f"zbroker dev --mqtt {port} --services cluster.yaml")
         reader.run(f"mosquitto_pub -p {port} -q 1 -r -t settings/limit -m 220")
         wait_for(announce, PATIENCE, "the first notification")  # records from before the command's start are skipped

@@ -1,10 +1,12 @@
 """Devices of several makes use one name for different things. No make changes another make's answer."""
 
 import json
+import re
 
 import duckdb
 import pytest
 from data.queries.sent_json import Topics
+from docs.pages import DOCS
 
 from zbroker.data.queries.column_types.mixed_types import DISTINCT_MAX
 
@@ -137,3 +139,17 @@ def test_a_star_gives_notes_only_if_the_answer_depends_on_its_columns(sql, is_us
     ask = Topics(connection, t=[*sent("room", 21.5, 2), *sent("relay", {"tC": 40})])
     ask(sql)
     assert ("null in place of 1 value" in ask.notes) == is_used
+
+
+OLD_FIRMWARE = {"ENERGY": {"Power": 30}, "DS18B20": {"Temperature": 4}}
+NEW_FIRMWARE = {"ENERGY": {"Power": [21, 9]}, "DS18B20-1": {"Temperature": 5}}
+
+
+@pytest.mark.parametrize(
+    ("records", "means"),
+    [([OLD_FIRMWARE], (30, 4)), ([NEW_FIRMWARE], (21, 5)), ([OLD_FIRMWARE, NEW_FIRMWARE], (25.5, 4.5))],
+)
+def test_the_guides_recipes_work_before_during_and_after_new_firmware(records, means, connection):
+    watts, celsius = re.findall(r"new firmware .*? \| `(.*?)`", (DOCS / "guides/grafana.md").read_text("utf-8"))
+    ask = Topics(connection, t=records)
+    assert (ask(f"select avg({watts}), avg({celsius}) from t"), ask.notes) == ([means], "")
