@@ -121,6 +121,16 @@ def test_events_in_an_outage_neither_wait_nor_pile_up(servers, link, tmp_path, c
         connection.transport._namespace.process._hasty_producer.close(0)
 
 
+def test_a_tasks_first_event_does_not_wait_out_an_outage(servers, link, tmp_path, caplog, monkeypatch):
+    with Shop(servers, tmp_path, {"delivery_timeout": 3}) as shop, shop.app.connection() as connection:
+        monkeypatch.setattr("zbroker.celery.namespace.is_in_task", lambda: True)
+        monkeypatch.setattr("zbroker.celery.transport.is_in_task", lambda: True)
+        link.flowing.clear()
+        shop.app.events.Dispatcher(connection).send("task-progress")
+        assert "-events are dropped" in caplog.text
+        link.flowing.set()
+
+
 @pytest.mark.timed
 @pytest.mark.parametrize("has_sent", [False, True])
 def test_a_send_fails_within_delivery_timeout(servers, link, tmp_path, has_sent):

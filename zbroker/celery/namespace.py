@@ -179,7 +179,7 @@ class Process:
         try:
             if topic not in self._made:
                 self._made.add(topic)  # also if this fails, so that an outage stalls the caller only once
-                self._remake_shared_topic(topic)
+                self._remake_shared_topic(topic, self._usual_clients)
             self._hasty_producer.send(topic, value, key=key, on_delivery=partial(self._on_delivery, topic))
         except ZBrokerError as error:
             self._on_delivery(topic, None, error)
@@ -205,10 +205,10 @@ class Process:
         """Makes a shared topic, unless it is known to exist."""
         if topic not in self._made:
             with connection_errors():
-                self._remake_shared_topic(topic)
+                self._remake_shared_topic(topic, self._clients)
 
-    def _remake_shared_topic(self, topic: str) -> None:
-        with self._clients.admin() as admin:
+    def _remake_shared_topic(self, topic: str, clients: TaskClients) -> None:
+        with clients.admin() as admin:
             make_shared_topic(admin, topic)
         self._made.add(topic)
 
@@ -225,7 +225,7 @@ class Process:
         with self._readers_lock:
             self.mailboxes.bind(mailbox, binding)
             if topic not in self._readers:
-                remake = partial(self._remake_shared_topic, topic)
+                remake = partial(self._remake_shared_topic, topic, self._usual_clients)
                 self._readers[topic] = Reader(self._options, topic, offset, self.mailboxes.sort, remake)
 
     def unbind(self, mailbox: Mailbox, binding: Binding) -> None:
