@@ -59,6 +59,14 @@ def test_error_codes_among_a_machines_states_hide_no_state(path, topics):
     assert ask(f"select max({path}), avg({path}) from t") == [(100, 61.5)]
 
 
+@pytest.mark.parametrize("path", ["c", "o.c"])
+@pytest.mark.parametrize("values", [[*["n/a"] * 4, 21, 9, 100], [*["unknown", "unavailable"] * 2, 21.5, 9, 100]])
+def test_a_sensor_that_warms_up_is_sorted_by_its_numbers(values, path, topics):
+    ask = topics(t=[{"device": "oven", "c": value, "o": {"c": value}} for value in values])
+    assert ask(f"select {path} from t order by 1 desc limit 1") == [(100,)]
+    assert ask("select arg_max(o.c, _offset) from t") == [(100,)]
+
+
 def test_names_with_a_stray_number_keep_their_order_as_text(ask):
     rows, notes = ask("select min(V), max(V) from t", ["b", 5, "a", "c"])
     assert (rows, "in place of 1 value" in notes) == ([("a", "c")], True)

@@ -29,9 +29,20 @@ def test_the_selected_keys_show_their_own_values(most, connection):
     ask = Topics(connection, t=sent(most, SHOWN[most], 10) + others)
     for device, value in SHOWN.items():
         newest = f"select arg_max(V, _offset) from t where _key = '{device}'"
-        [(shown,)] = ask(newest.replace("V", "v"))
-        assert (json.loads(shown) if device in ("dual", "relay") else shown, ask.notes) == (value, ""), device
-        assert (ask(newest.replace("V", "o.v")), ask.notes) == ([(value,)], ""), device
+        for path in ("v", "o.v"):
+            [(shown,)] = ask(newest.replace("V", path))
+            is_json = device in ("dual", "relay") and isinstance(shown, str)
+            assert (json.loads(shown) if is_json else shown, ask.notes) == (value, ""), (device, path)
+
+
+@pytest.mark.parametrize("path", ["v", "o.v"])
+def test_a_query_for_one_make_finds_nothing_for_another(path, connection):
+    ask = Topics(connection, t=[*sent("room", 21.5, 3), *sent("room", 9), *sent("relay", {"tC": 40})])
+    assert ask(f"select {path} from t where _key = 'relay' and {path} = 5") == []
+    assert ask(f"select max({path}), max({path}::double) from t where _key = 'relay'") == [(None, None)]
+    ask = Topics(connection, t=[*sent("relay", {"tC": 40}, 3), *sent("lamp", "dim")])
+    assert ask(f"select ({path}->>'tC')::double from t where _key = 'lamp'") == [(None,)]
+    assert ask("select json_keys(v) from t where _key = 'lamp'") == [(None,)]
 
 
 @pytest.mark.parametrize("condition", ["_key like 'ro%' and _offset >= 0", "t._key in ('room', 'none')", "_key = ?"])
@@ -116,9 +127,10 @@ def test_only_a_key_that_has_sent_the_object_can_leave_it_out(celsius, rooms, co
     assert "has its objects here, and is null in place of 1 value" in ask.notes
 
 
-def test_a_query_that_also_shows_the_field_is_told_of_all_other_values(connection):
+@pytest.mark.parametrize("columns", ["v, v.tC", "* exclude (o), v.tC", "o, o.v.tC"])
+def test_a_query_that_also_shows_the_field_is_told_of_all_other_values(columns, connection):
     ask = Topics(connection, t=[*sent("room", 21.5, 2), *sent("relay", {"tC": 40}, 3)])
-    ask("select v, v.tC from t")
+    ask(f"select {columns} from t")
     assert "null in place of 2 values" in ask.notes
 
 

@@ -119,7 +119,7 @@ class FieldTypes:
         A key with text there stays, since that text may be the object's JSON, or an error in its place.
         """
         has_objects = self._kind(field) in ("object", "map", "json") and "object" in self._shape(field).kinds
-        if not has_objects or not self._named.is_only_looked_into(field):
+        if not has_objects or self._named.may_show(field):
             return found
         senders = self._named.surveys[field.topic].senders(field)
         condition = f"{senders.has_sent('object')} or {senders.has_sent('text')}"
@@ -388,8 +388,10 @@ class FieldTypes:
             census = self._census(field)
             if census.is_mostly("number") and not (kind == "text" and census.may_be_codes):
                 kind = "number"
-        if shape.is_mixed and kind != "unknown":
-            kind = self._kind_of_selected_keys(field, [kind]) or kind
+        if shape.is_mixed and kind != "unknown" and (own := self._kind_of_selected_keys(field, [kind])):
+            if _WANTED_FOR_KIND[own] == "json":
+                return "json"  # unlike with a STRUCT, a comparison with a number can still take the field's numbers
+            kind = own
         if kind == "number":
             return self._numbers(field, shape)
         if kind == "list" or kind == "object":
@@ -401,7 +403,8 @@ class FieldTypes:
         keys = self._named.keys[field.topic]
         if not keys.is_limited or "text" in usual:  # text holds every value
             return None
-        return self._named.surveys[field.topic].senders(field).kind_instead_of(usual, keys.selects)
+        own = self._named.surveys[field.topic].senders(field).kind_instead_of(usual, keys.selects)
+        return None if own == "text" and self._named.is_parsed(field) else own
 
     def _container(self, field: Field, shape: Shape, kind: Kind) -> FieldType:
         """Returns the type for a field's lists or objects. Of ever new keys, a STRUCT has only the first."""
@@ -423,9 +426,10 @@ class FieldTypes:
 
     def _outermost(self, choice: Choice) -> Iterator[tuple[Field, FieldType | NestedType]]:
         def chosen_for(field: Field, shape: Shape) -> FieldType | None:
-            if field in choice:
-                return None if choice[field] == "json" else choice[field]
-            return self._usual_type(field, shape) if self._is_open(field, shape) else None
+            if field not in choice and not self._is_open(field, shape):
+                return None
+            chosen = choice.get(field) or self._usual_type(field, shape)
+            return None if chosen == "json" else chosen
 
         for field, chosen in choice.items():
             if not field.path and chosen != "stored":

@@ -74,15 +74,16 @@ class Field(NamedTuple):
     @property
     def name(self) -> str:
         """The last name by which SQL reaches the field. A list's items have the list's name."""
-        return self._names[-1]
+        return self.names[-1]
 
     @property
     def label(self) -> str:
         """The field's name in messages, such as `air.celsius`."""
-        return ".".join(self._names)
+        return ".".join(self.names)
 
     @property
-    def _names(self) -> list[str]:
+    def names(self) -> list[str]:
+        """The names that lead to the field, from its column on."""
         return [self.column.name, *(step.name for step in self.path if isinstance(step, Member))]
 
     def child(self, step: Step) -> Field:

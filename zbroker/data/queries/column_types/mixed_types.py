@@ -67,8 +67,9 @@ class Census:
 
     @property
     def may_be_codes(self) -> bool:
-        """Whether each key with numbers sends other values too, as a machine does with error codes among its states."""
-        return self._keys["number"] <= self._keys["other"]
+        """Whether the numbers may be error codes among a machine's states, and not readings among some "n/a"."""
+        has_states = len(self._values["other"]) > 1
+        return has_states and not self.has_fractions and self._keys["number"] <= self._keys["other"]
 
     @property
     def summary(self) -> object:

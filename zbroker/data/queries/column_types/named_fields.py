@@ -13,7 +13,14 @@ from zbroker.data.queries.column_types.fields import Field
 from zbroker.data.queries.column_types.nested_types import paths_in
 from zbroker.data.queries.column_types.survey import Survey
 from zbroker.data.queries.column_types.typed_rows import Input
-from zbroker.data.queries.expressions import Expressions, column_of, extraction_of, table_names
+from zbroker.data.queries.expressions import (
+    Expressions,
+    arguments_of,
+    column_of,
+    extraction_of,
+    function_of,
+    table_names,
+)
 from zbroker.data.queries.joins import names_of_others
 from zbroker.data.queries.scope import KeyScope, Rows
 from zbroker.data.queries.statement import Node, has_name, takes_all_columns, uses_positions, without_columns_of
@@ -57,6 +64,8 @@ class NamedFields:
         self._all_names = set(map(str.casefold, _all_names(nodes)))
         self._may_use_rows = not nodes or any(map(_has_whole_rows, nodes)) or _names_a_row(nodes)
         self._extracted = [pair[0] for pair in map(extraction_of, nodes) if pair]
+        json_calls = [arguments_of(node) for node in nodes if (function_of(node) or "").startswith("json_")]
+        self._parsed_names = {column_of(arguments[0]) for arguments in json_calls if arguments}
         self._whole_names = {column_of(node) for node in nodes if not any(node is one for one in self._extracted)}
         self._texts = {topic: without_columns_of(sql, names_of_others(nodes, topic, list(inputs))) for topic in inputs}
         for topic in inputs:
@@ -94,9 +103,18 @@ class NamedFields:
         """Returns whether `->>` or the like looks into a field."""
         return field.name.casefold() in map(column_of, self._extracted)
 
+    def is_parsed(self, field: Field) -> bool:
+        """Returns whether the query needs valid JSON in a field, as `->>` and `json_keys` do."""
+        return self.is_extracted_from(field) or field.name.casefold() in self._parsed_names
+
     def is_only_looked_into(self, field: Field) -> bool:
         """Returns whether the query names a field only to reach what is inside, as in `air.celsius`."""
         return self._has_tree and not self._joins_naturally and field.name.casefold() not in self._whole_names
+
+    def may_show(self, field: Field) -> bool:
+        """Returns whether the result may have a field as a whole: by its name, in an outer object, or through `*`."""
+        is_whole = not self._whole_names.isdisjoint(map(str.casefold, field.names))
+        return is_whole or not self.is_only_looked_into(field) or takes_all_columns(self._texts[field.topic])
 
     def _has_name(self, names: Collection[str], topic: str, name: str) -> bool:
         if self._joins_naturally:
