@@ -132,7 +132,10 @@ def test_only_a_loss_needs_consent(read, text, risk):
 
 @pytest.mark.parametrize(
     ("topic", "is_asked"),
-    [("reading", True), ("Readings", True), ("readings", False), ("reading*", False), ("orders", False)],
+    [
+        *[(topic, True) for topic in ("reading", "Readings", "readingss", "readings_")],
+        *[(topic, False) for topic in ("readings", "reading*", "orders", "v_readings", "readings-1h")],
+    ],
 )
 def test_a_new_right_on_a_misspelt_topic_is_asked_about_once(read, topic, is_asked):
     wanted = read(f"topics: {{readings: }}\nusers: {{oven: {{write: ['{topic}']}}}}")

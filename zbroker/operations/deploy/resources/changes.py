@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import difflib
 import json
+import re
 from collections.abc import Iterator, Mapping, Sequence
 
 import msgspec
@@ -237,4 +238,11 @@ def _misspelt_rights(wanted: Sequence[User], found: Mapping[str, User], known: S
                 if name in known or name in granted or "*" in name:
                     continue
                 for near in difflib.get_close_matches(name.lower(), known, n=1, cutoff=TYPO_SIMILARITY):
+                    if _adds_a_word(name, near):
+                        continue
                     yield f"The user {user.name} gets to {right} {name!r}, which is no topic. Did you mean {near!r}?"
+
+
+def _adds_a_word(name: str, topic: str) -> bool:
+    """Returns whether a name is a topic's name with a prefix or a suffix, as the topic of a view often is."""
+    return bool(re.fullmatch(rf".+[._-]{re.escape(topic)}|{re.escape(topic)}[._-].+", name))
