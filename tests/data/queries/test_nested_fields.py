@@ -71,6 +71,8 @@ def test_a_list_of_objects_is_searched_as_text(topics):
         ("select air.p, nope from t", "nope"),
         ("select tags like 'a', nope from t", "nope"),
         ("select air.q from t", '"q"'),
+        ("select item.coupon.off from t, unnest(items) as lines(item)", '"coupon"'),
+        ("select nope from t, unnest(tags)", "nope"),
     ],
 )
 def test_an_error_names_the_querys_own_mistake(sql, cause, topics):

@@ -188,7 +188,9 @@ class FieldTypes:
         looked_into = filter(self._named.is_only_looked_into, self._mixed)
         objects: Choice = {field: "object" for field in looked_into if "object" in self._shape(field).kinds}
         typed = self._typed | objects
-        is_beside_the_fields = self._error({}) == self._error(dict.fromkeys(typed, "null"))
+        error = self._error({}) or ""
+        # A null stands in for any type, except for the list that `unnest` takes.
+        is_beside_the_fields = error == self._error(dict.fromkeys(typed, "null")) and "UNNEST" not in error
         return {} if is_beside_the_fields else typed
 
     @functools.cached_property
