@@ -59,6 +59,20 @@ def test_a_broken_device_has_no_number_to_calculate_with(path, connection):
     assert "in place of 1 value" in ask.notes
 
 
+@pytest.mark.parametrize("path", ["v", "o.v"])
+@pytest.mark.parametrize("times", [1, 9])
+def test_a_switch_is_sorted_by_its_states_beside_other_keys_numbers(path, times, connection):
+    meters = [one for watts in range(2, 7) for one in sent("meter", watts)]
+    ask = Topics(connection, t=[*sent("plug", "ON", times), *sent("plug", "OFF"), *meters])
+    assert (ask(f"select {path} from t where _key = 'plug' order by 1 limit 2"), ask.notes) == ([("OFF",), ("ON",)], "")
+
+
+def test_the_selected_keys_numbers_in_quotes_still_get_their_note(connection):
+    ask = Topics(connection, t=[*sent("plug", "ON"), *sent("meter", "9"), *sent("meter", "10")])
+    ask("select v from t where _key = 'meter' order by 1")
+    assert "letter by letter" in ask.notes
+
+
 def test_a_key_that_sends_the_usual_kind_too_keeps_the_fields_type(connection):
     ask = Topics(connection, t=[*sent("room", 9, 3), *sent("it's\0", 7), *sent("it's\0", "n/a")])
     assert ask("select v from t where _key like 'it%' order by _offset") == [(7,), (None,)]

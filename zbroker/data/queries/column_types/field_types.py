@@ -298,6 +298,8 @@ class FieldTypes:
                 "values here; to choose the kind, declare the field with `zbroker schema set`"
             )
             return
+        if uses and uses["sorts"] and self._kind_of_selected_keys(field, ["number"]) == "text":
+            del uses["sorts"]  # the other keys' numbers would leave only nulls to sort
         has_fractions = functools.partial(self._has_fractions, group)
         for wanted in wanted_for(uses or (), usual, functools.partial(self._census, field), has_fractions):
             choice = self.choice | self._types_for(wanted, group)

@@ -22,6 +22,7 @@ from zbroker.data.queries.expressions import (
     unqualified,
 )
 from zbroker.data.queries.joins import names_of_others
+from zbroker.data.queries.scope import KeyScope
 from zbroker.data.queries.statement import Node, literal, nodes_in
 from zbroker.formats.record_json import VALUE
 
@@ -220,6 +221,12 @@ class Pitfalls:
         tables = {".".join(column["column_names"][:-1]).casefold() for column in filter(column_of, nodes_in(operand))}
         return bool(tables) and tables <= self._others[layout.topic]
 
+    def _selects_numbers(self, text: str, view: str, topic: str) -> bool:
+        """Returns whether the query may select a key that has a number in an expression."""
+        keys = KeyScope(self._nodes, topic, self._expressions)
+        senders = f"(select list(distinct _key) from {view} where {number_in(f'({text})::varchar')} is not null)"
+        return not keys.is_limited or keys.selects(senders)
+
     def _text_order(self, operand: Node, view: str, layout: Layout) -> Iterator[str]:
         if self._type(operand, view) not in ("VARCHAR", "JSON"):
             return
@@ -227,7 +234,8 @@ class Pitfalls:
         sample = self._sample(operand, view)
         # Digits with a leading zero are a code.
         is_numeric = f"count({number_in('cell')}) * 2 >= count(*) and not bool_and(regexp_matches(cell, '^0[0-9]'))"
-        if self._expressions.value(f"select {is_numeric} from ({sample})", operand):
+        has_numbers = self._expressions.value(f"select {is_numeric} from ({sample})", operand)
+        if has_numbers and self._selects_numbers(text, view, layout.topic):
             note = f"{text} of {layout.topic} is text, so its numbers are compared letter by letter, and 9 is above 10"
             if (path := dotted(operand)) and takes_json_numbers(self._expressions, operand, view):
                 yield WrongResult(f"{note}; write {self._expressions.text(path)} instead")
