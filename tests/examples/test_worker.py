@@ -89,8 +89,12 @@ def test_every_record_is_counted_once_whatever_dies(tmp_path: Path) -> None:
             for worker in workers:
                 worker.kill()
                 worker.communicate()
-        lags = [one.lag for one in cluster.admin.describe_group("totals").offsets]
-    assert lags == [0] * PARTITIONS
+
+        def lags() -> list[int | None]:
+            return [one.lag for one in cluster.admin.describe_group("totals").offsets]
+
+        # A lag is unknown while the restarted node takes its partitions back.
+        wait_for(lambda: lags() == [0] * PARTITIONS, 30, "no lag")
     expected = "".join(f"key-{n} {sent // KEYS} {1.5 * sent / KEYS:.2f}\n" for n in range(KEYS))
     frozen_log, *other_logs = [err for _, err in ended]
     # A worker that was frozen while it released partitions finds its commit refused when it resumes.
