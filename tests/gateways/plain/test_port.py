@@ -140,14 +140,23 @@ def test_deleted_records_are_a_gap_and_cannot_be_compared(ann, admin, topic):
 
 
 @pytest.mark.parametrize("field", ["cluster_id", "topic_id"])
-def test_a_foreign_ticket_gets_a_new_producer_id(ann, topic, field):
-    ticket = ann.token("ticket", topic)
+def test_a_foreign_ticket_whose_id_may_be_in_use_gets_a_new_id(ann, topic, field):
+    ticket = forged(ann.token("ticket", topic), Ticket, producer_id=7)
     ann.token("produce", ticket, "d", "same")
     request = "produce", forged(ticket, Ticket, **{field: "other"}), "d", "same"
     reply = ann.ask(*request)
     assert reply[::2] == [b"warning", b"topic_changed"]
     assert ann.ask(*request) == reply
     assert ann.ask("produce", reply[1], "d", "next")[2:] == [b"0 2"]
+
+
+@pytest.mark.parametrize("field", ["cluster_id", "topic_id"])
+def test_a_repeated_request_with_a_foreign_ticket_is_stored_once(ann, topic, field):
+    ticket = forged(ann.token("ticket", topic), Ticket, counter=40, written={0: (900, 3)})
+    for origin in ("former", "other"):  # so the port has no kept reply, as another node's port has none
+        reply = ann.ask("produce", forged(ticket, Ticket, **{field: origin}), "d", "same")
+        assert reply[::2] == [b"warning", b"topic_changed"]
+    assert ann.ask("produce", reply[1], "d", "next")[2:] == [b"0 1"]
 
 
 @pytest.mark.parametrize("acknowledged", [(5, 0), (1, 3)], ids=["offset", "epoch"])

@@ -45,6 +45,7 @@ from zbroker.gateways.plain.requests import NewTicket, Produce, Request, Row
 from zbroker.gateways.plain.tokens import COUNTER_MAX, WRITTEN_MAX, Ticket, format_token
 from zbroker.gateways.reading.reading import fetch_next
 from zbroker.protocol.messages import InitProducerId, InitProducerIdReply, ProduceReply, Topic
+from zbroker.protocol.restored_writers import FIRST_UNIQUE_ID
 
 INDEXES_SHOWN = 10
 _USED = "this ticket was used for other records; send the ticket of the last reply, and get a new ticket at each start"
@@ -105,8 +106,8 @@ class Writing:
     ) -> Frames:
         topic = await client.topic(ticket.topic, "write", partial(_fits, ticket, client))
         has_changed = not _fits(ticket, client, topic)
-        if has_changed:  # its producer id may be another writer's here
-            ticket = await _new_ticket(client, topic, ticket.is_long)
+        if has_changed:
+            ticket = await _carried_over(ticket, client, topic)
         if ticket.counter == COUNTER_MAX:
             following = await _new_ticket(client, topic, ticket.is_long)
         else:
@@ -181,6 +182,14 @@ class Writing:
 async def _new_ticket(client: UserClient, topic: Topic, is_long: bool) -> Ticket:
     reply = await client.run(ask(InitProducerId(), InitProducerIdReply))
     return Ticket(topic.name, topic.topic_id, client.cluster_id, len(topic.partitions), reply.producer_id, 0, is_long)
+
+
+async def _carried_over(ticket: Ticket, client: UserClient, topic: Topic) -> Ticket:
+    """Returns a ticket for a topic's successor. Every port finds the same, so a repeated request is stored once."""
+    if ticket.producer_id < FIRST_UNIQUE_ID:  # it may be another writer's here
+        return await _new_ticket(client, topic, ticket.is_long)
+    count = len(topic.partitions)
+    return replace(ticket, topic_id=topic.topic_id, cluster_id=client.cluster_id, partitions=count, written={})
 
 
 def _loss(topic: Topic, lost: Mapping[int, int]) -> Diverged | None:
