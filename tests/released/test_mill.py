@@ -72,7 +72,7 @@ def test_the_journal_tickets_and_cursors_continue(commit, kept, tmp_path):
         assert mill.ask_plain(node.plain, "produce", newest, "k", "d")[1] == "0 3"
         assert read_with(node, kept["cursor"], 3) == ["b", "c", "d"]
         # In the other releases' folders, this member's session had ended, so its last reply comes again.
-        expected = ["b", "c", "d"] if commit in (SIXTH, EIGHTH, TENTH, TWELFTH) else ["a", "b", "c", "d"]
+        expected = ["b", "c", "d"] if commit in (SIXTH, EIGHTH, TENTH, TWELFTH, THIRTEENTH) else ["a", "b", "c", "d"]
         assert read_with(node, kept["member"], len(expected)) == expected
 
 
