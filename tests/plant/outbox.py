@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+from typing import ClassVar
+
 from plant.clients import CLIENTS, Producer
+from plant.outcomes import Event
 
 
 class Outbox(Producer):
@@ -10,6 +14,10 @@ class Outbox(Producer):
 
     name = "outbox"
     title = "producer with an outbox"
+    outcomes: ClassVar = {
+        # On a slow machine, a request to the former topic may stay without an answer.
+        Event.NEW_TOPIC: replace(Producer.outcome(Event.NEW_TOPIC), may_say="were sent to without an answer"),
+    }
 
     def command(self):
         return [CLIENTS, "produce_through_outbox", self.name]

@@ -88,3 +88,5 @@ class View(Reader):
     def let_days_pass(self, days):
         super().let_days_pass(days)
         self._timestamp += days * DAY
+        # By an unchanged clock, the first day would still be the present one, whose rows are never final.
+        self.variables["PLANT_CLOCK_BEHIND"] = str(-days * DAY // 1000)
