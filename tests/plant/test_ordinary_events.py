@@ -25,6 +25,8 @@ NEW_CLIENT = "^notify: .*(no server answers|a server answers again)"
 """After an error, `zbroker notify` opens its table with a new client, which has never been connected."""
 INTERRUPTED_WORK = "which fails \\d+ job|the lease of .* has run out|after its lease had ended|it timed out after"
 """A job may run twice, or a transaction was aborted."""
+SILENT_VIEW = "the view view.out is not up to date"
+"""Its worker is among the devices that are switched off, and its rows are then really stale."""
 QUIET_S = 70
 """Long enough to see a line twice that comes every 30 s."""
 
@@ -94,7 +96,7 @@ ACCEPTED_WARNINGS = {
     rolling_restart: [],
     reboot_of_a_node: [],
     reboot_of_the_site: [NEVER_CONNECTED],
-    devices_switched_off: [INTERRUPTED_WORK],
+    devices_switched_off: [INTERRUPTED_WORK, SILENT_VIEW],
     wifi_gap: [INTERRUPTED_WORK, NEW_CLIENT],
 }
 SHIFTS = {
