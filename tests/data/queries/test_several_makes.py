@@ -31,7 +31,7 @@ def test_the_selected_keys_show_their_own_values(most, connection):
         newest = f"select arg_max(V, _offset) from t where _key = '{device}'"
         for path in ("v", "o.v"):
             [(shown,)] = ask(newest.replace("V", path))
-            is_json = device in ("dual", "relay") and isinstance(shown, str)
+            is_json = device in ("dual", "relay") and (path == "v" or device != most)
             assert (json.loads(shown) if is_json else shown, ask.notes) == (value, ""), (device, path)
 
 
