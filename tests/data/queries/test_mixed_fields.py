@@ -60,8 +60,11 @@ def test_error_codes_among_a_machines_states_hide_no_state(path, topics):
 
 
 @pytest.mark.parametrize("path", ["c", "o.c"])
-@pytest.mark.parametrize("values", [[*["n/a"] * 4, 21, 9, 100], [*["unknown", "unavailable"] * 2, 21.5, 9, 100]])
-def test_a_sensor_that_warms_up_is_sorted_by_its_numbers(values, path, topics):
+@pytest.mark.parametrize(
+    ("texts", "reading"), [(["n/a"], 21), (["E1", "E2"], 21.5), (["unknown", "unavailable"], 21), (["N/A", ""], 21)]
+)
+def test_a_sensor_that_warms_up_is_sorted_by_its_numbers(texts, reading, path, topics):
+    values = [*texts * 4, reading, 9, 100]
     ask = topics(t=[{"device": "oven", "c": value, "o": {"c": value}} for value in values])
     assert ask(f"select {path} from t order by 1 desc limit 1") == [(100,)]
     assert ask("select arg_max(o.c, _offset) from t") == [(100,)]

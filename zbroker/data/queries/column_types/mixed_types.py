@@ -6,6 +6,8 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Literal
 
+from zbroker.formats.cells import MISSING
+
 DISTINCT_MAX = 1000
 """A census remembers so many different values, and so many keys, for each kind."""
 
@@ -41,6 +43,7 @@ Wanted = Literal["numbers", "boolean", "json", "text", "strings", "variant"]
 CountedKind = Literal["number", "list", "other"]
 
 _SWITCH_STATES = frozenset(("true", "false", "on", "off", "yes", "no"))
+_NO_READING = MISSING | {"unknown", "unavailable"}  # Home Assistant's sensors begin with these two
 
 
 class Census:
@@ -68,7 +71,8 @@ class Census:
     @property
     def may_be_codes(self) -> bool:
         """Whether the numbers may be error codes among a machine's states, and not readings among some "n/a"."""
-        has_states = len(self._values["other"]) > 1
+        others = self._values["other"]
+        has_states = len(others) > 1 and not _NO_READING.issuperset(map(str.casefold, others))
         return has_states and not self.has_fractions and self._keys["number"] <= self._keys["other"]
 
     @property
