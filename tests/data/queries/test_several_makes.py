@@ -35,6 +35,36 @@ def test_the_selected_keys_show_their_own_values(most, connection):
             assert (json.loads(shown) if is_json else shown, ask.notes) == (value, ""), (device, path)
 
 
+RELAY = [{"tC": 9, "watts": [9, 20, 3], "mode": "on"}, {"tC": 100, "watts": [10, 30], "mode": "off"}]
+INSIDE_OBJECTS = {
+    "select V.watts[1], len(V.watts), V.mode, V.tc from KEY order by V.tC": [(9, 3, "on", 9), (10, 2, "off", 100)],
+    "select max(V.tC) from KEY": [(100,)],
+    "select V.tC from KEY and V.mode = 'on' and V.tC < 9.5": [(9,)],
+    "select V.watts[1], V.mode, V->>'mode' from KEY order by 1": [(9, "on", "on"), (10, "off", "off")],
+}
+INSIDE_LISTS = {
+    "select V[1], len(V) from KEY order by 1": [(9, 3), (10, 2)],
+    "select V[1], V->>0 from KEY order by 1": [(9, "9"), (10, "10")],
+}
+
+
+@pytest.mark.parametrize("path", ["v", "o.v"])
+@pytest.mark.parametrize("most", SHOWN)
+def test_the_selected_keys_objects_and_lists_are_read_as_if_no_other_make_were_there(most, path, connection):
+    for values, answers in ((RELAY, INSIDE_OBJECTS), ([one["watts"] for one in RELAY], INSIDE_LISTS)):
+        own = [record for value in values for record in sent("own", value)]
+        ask = Topics(connection, t=sent(most, SHOWN[most], 7) + own)
+        for sql, expected in answers.items():
+            assert ask(sql.replace("V", path).replace("KEY", "t where _key = 'own'")) == expected, sql
+
+
+@pytest.mark.parametrize("path", ["v", "o.v"])
+def test_a_mistyped_name_in_the_selected_keys_objects_is_the_error(path, connection):
+    ask = Topics(connection, t=[*sent("room", 21.5, 3), *sent("relay", {"tC": 40})])
+    with pytest.raises(duckdb.BinderException, match='Could not find key "tF"'):
+        ask(f"select {path}.tF from t where _key = 'relay'")
+
+
 @pytest.mark.parametrize("path", ["v", "o.v"])
 def test_a_query_for_one_make_finds_nothing_for_another(path, connection):
     ask = Topics(connection, t=[*sent("room", 21.5, 3), *sent("room", 9), *sent("relay", {"tC": 40})])
@@ -61,10 +91,11 @@ def test_a_broken_device_has_no_number_to_calculate_with(path, connection):
 
 @pytest.mark.parametrize("path", ["v", "o.v"])
 @pytest.mark.parametrize("times", [1, 9])
-def test_a_switch_is_sorted_by_its_states_beside_other_keys_numbers(path, times, connection):
+@pytest.mark.parametrize(("off", "on"), [("OFF", "ON"), (False, True)])
+def test_a_switch_is_sorted_by_its_states_beside_other_keys_numbers(off, on, path, times, connection):
     meters = [one for watts in range(2, 7) for one in sent("meter", watts)]
-    ask = Topics(connection, t=[*sent("plug", "ON", times), *sent("plug", "OFF"), *meters])
-    assert (ask(f"select {path} from t where _key = 'plug' order by 1 limit 2"), ask.notes) == ([("OFF",), ("ON",)], "")
+    ask = Topics(connection, t=[*sent("plug", on, times), *sent("plug", off), *meters])
+    assert (ask(f"select {path} from t where _key = 'plug' order by 1 limit 2"), ask.notes) == ([(off,), (on,)], "")
 
 
 def test_the_selected_keys_numbers_in_quotes_still_get_their_note(connection):
@@ -129,7 +160,7 @@ def test_an_arrow_looks_into_a_mixed_field_inside_an_object(rooms, connection):
     assert (ask("select max((o.v->>'tC')::double), max((o.v->>1)::double) from t"), ask.notes) == ([(40, 9)], "")
 
 
-@pytest.mark.parametrize("celsius", ["v.tC", "o.v.tC", "(v->>'tC')::double"])
+@pytest.mark.parametrize("celsius", ["v.tC", "o.v.tC", "(v->>'tC')::double", "(o.v->>'tC')::double"])
 @pytest.mark.parametrize("rooms", [1, 9])
 def test_only_a_key_that_has_sent_the_object_can_leave_it_out(celsius, rooms, connection):
     sql = f"select max({celsius}) from t"

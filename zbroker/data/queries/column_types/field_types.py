@@ -108,10 +108,13 @@ class FieldTypes:
     def other_values_in_json(self, stored: Mapping[str, Input]) -> Iterator[other_values.OtherValues]:
         """Yields what the mixed fields inside objects and lists leave out."""
         for nested in self._nested(self.choice):
-            if nested.shape.is_mixed and nested.type is not None:
-                found = other_values.in_json(nested.field, nested.type, stored[nested.field.topic].rows)
+            field = nested.field
+            is_only_extracted_from = self.choice.get(field) == "json" and not self._named.may_show(field)
+            chosen = "json" if is_only_extracted_from else nested.type
+            if nested.shape.is_mixed and chosen is not None:
+                found = other_values.in_json(field, chosen, stored[field.topic].rows)
                 if found is not None:
-                    yield self._without_other_makes(nested.field, found)
+                    yield self._without_other_makes(field, found)
 
     def _without_other_makes(self, field: Field, found: other_values.OtherValues) -> other_values.OtherValues:
         """Drops the keys that never send the object into which the query looks. They simply lack its fields.
@@ -208,9 +211,8 @@ class FieldTypes:
             yield self.choice | {field: "stored"}
         if field in self._json:
             yield from self._unless_text_is_meant(field, self._typed[field])
-        elif self._is_read_as_json(field):
-            yield self.choice | {field: "json"}
-            yield from self._with_type(field, "object")
+        elif not looks_inside and (self._is_read_as_json(field) or self._shows_own_containers(field)):
+            yield self.choice | {field: "json"}  # `air.tags[1]` would be valid too, but count from 0 and keep quotes
         # Text has letters where a list has elements, so a valid query does not show which of the two it means.
         needs_elements = looks_inside and not self._binds(self.choice | {field: "marked"})
         if (
@@ -219,10 +221,10 @@ class FieldTypes:
             and self._census(field).is_mostly("list")
         ):
             yield from self._unless_text_is_meant(field, "list")
-        usual = self._usual_type(field, self._shape(field)) if field.path else "stored"
+        shape = self._shape(field)
+        usual = self._usual_type(field, shape) if field.path else "stored"
         for wanted in (usual, self._numbers(field), "text", "boolean"):
             yield from self._with_type(field, wanted)
-        shape = self._shape(field)
         for container in ("list", "object"):
             if not shape.kinds or shape.kinds.keys() & {container, "unknown"}:
                 yield from self._with_type(field, container)
@@ -238,6 +240,13 @@ class FieldTypes:
         if is_text or (field.path and not self._named.is_only_looked_into(field)):  # text may itself be JSON
             return False
         return bool(shape.kinds.keys() & {"object", "list"})
+
+    def _shows_own_containers(self, field: Field) -> bool:
+        """Returns whether only the selected keys send objects or lists in a field inside JSON.
+
+        Such a field is JSON rather than a STRUCT, so that a comparison with a number can still take its numbers.
+        """
+        return bool(field.path) and self._own_kind(field, self._shape(field)) in _RARE_CONTAINERS
 
     def _unless_text_is_meant(self, field: Field, container: FieldType) -> Iterator[Choice]:
         """Yields the choices with a container, unless the query searches the field's JSON as text."""
@@ -298,7 +307,7 @@ class FieldTypes:
                 "values here; to choose the kind, declare the field with `zbroker schema set`"
             )
             return
-        if uses and uses["sorts"] and self._kind_of_selected_keys(field, ["number"]) == "text":
+        if uses and uses["sorts"] and self._kind_of_selected_keys(field, ["number"]) in ("text", "boolean"):
             del uses["sorts"]  # the other keys' numbers would leave only nulls to sort
         has_fractions = functools.partial(self._has_fractions, group)
         for wanted in wanted_for(uses or (), usual, functools.partial(self._census, field), has_fractions):
@@ -387,20 +396,26 @@ class FieldTypes:
 
     def _usual_type(self, field: Field, shape: Shape) -> FieldType:
         """Returns the type of a mixed field inside JSON, unless the query asks for another type."""
-        kind = shape.usual_kind
-        if shape.kinds.keys() & {"number", "unknown"} and kind != "number":
-            census = self._census(field)
-            if census.is_mostly("number") and not (kind == "text" and census.may_be_codes):
-                kind = "number"
-        if shape.is_mixed and kind != "unknown" and (own := self._kind_of_selected_keys(field, [kind])):
-            if _WANTED_FOR_KIND[own] == "json":
-                return "json"  # unlike with a STRUCT, a comparison with a number can still take the field's numbers
-            kind = own
+        kind = self._own_kind(field, shape) or self._usual_kind(field, shape)
         if kind == "number":
             return self._numbers(field, shape)
         if kind == "list" or kind == "object":
             return self._container(field, shape, kind)
         return "boolean" if kind == "boolean" else "text"
+
+    def _usual_kind(self, field: Field, shape: Shape) -> Kind:
+        """Returns the kind that a mixed field inside JSON has among all keys."""
+        kind = shape.usual_kind
+        if shape.kinds.keys() & {"number", "unknown"} and kind != "number":
+            census = self._census(field)
+            if census.is_mostly("number") and not (kind == "text" and census.may_be_codes):
+                return "number"
+        return kind
+
+    def _own_kind(self, field: Field, shape: Shape) -> Kind | None:
+        """Returns the kind that the selected keys send inside JSON, if they never send the usual kind."""
+        usual = self._usual_kind(field, shape)
+        return self._kind_of_selected_keys(field, [usual]) if shape.is_mixed and usual != "unknown" else None
 
     def _kind_of_selected_keys(self, field: Field, usual: Collection[Kind]) -> Kind | None:
         """Returns the kind of the values that the query selects, if the usual kinds would give only nulls."""

@@ -19,7 +19,9 @@ _HOLDS: dict[FieldType, str] = {
     "list": "lists",
     "object": "objects",
     "map": "objects",
+    "json": "objects and lists",
 }
+_PLAIN_TYPES = ["VARCHAR", "UBIGINT", "BIGINT", "DOUBLE", "BOOLEAN"]
 
 
 class OtherValues(NamedTuple):
@@ -52,13 +54,18 @@ def in_misfits(field: Field, chosen: FieldType, typed_rows: str) -> OtherValues:
 
 
 def in_json(field: Field, chosen: FieldType, stored_rows: str) -> OtherValues | None:
-    """Returns what a mixed field inside JSON leaves out, or None if its type holds every value."""
+    """Returns what a mixed field inside JSON leaves out, or None if its type holds every value.
+
+    The type `json` stands for a field that only `->>` and the like read, which find nothing in a plain value.
+    """
     if chosen not in _HOLDS:
         return None
-    if chosen in CONTAINERS:
+    if chosen == "json":
+        condition = f"try(json_type(value)) in {_PLAIN_TYPES}"
+    elif chosen in CONTAINERS:
         others = ["OBJECT"] if chosen == "list" else ["ARRAY"]
         if field.path:  # an outermost field's plain values are in `_misfits`
-            others += ["VARCHAR", "UBIGINT", "BIGINT", "DOUBLE", "BOOLEAN"]
+            others += _PLAIN_TYPES
         condition = f"try(json_type(value)) in {others}"
     else:
         condition = f"{json_as(chosen, 'value')} is null and value::varchar <> 'null'"  # type: ignore[arg-type]
