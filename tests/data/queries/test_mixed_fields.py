@@ -70,6 +70,14 @@ def test_a_sensor_that_warms_up_is_sorted_by_its_numbers(texts, reading, path, t
     assert ask("select arg_max(o.c, _offset) from t") == [(100,)]
 
 
+@pytest.mark.parametrize("path", ["c", "o.c"])
+def test_a_doors_states_are_not_those_of_a_sensor_that_warms_up(path, topics):
+    sent = {"sensor": [*["unknown", "unavailable"] * 2, 45, 100, 60, 52, 48], "door": ["on", "off", "on"]}
+    ask = topics(t=[{"device": key, "c": value, "o": {"c": value}} for key in sent for value in sent[key]])
+    assert ask(f"select {path} from t where _key = 'sensor' order by 1 desc limit 1") == [(100,)]
+    assert ask(f"select {path} from t where _key = 'door' order by 1") == [("off",), ("on",), ("on",)]
+
+
 def test_names_with_a_stray_number_keep_their_order_as_text(ask):
     rows, notes = ask("select min(V), max(V) from t", ["b", 5, "a", "c"])
     assert (rows, "in place of 1 value" in notes) == ([("a", "c")], True)

@@ -98,6 +98,15 @@ def test_a_switch_is_sorted_by_its_states_beside_other_keys_numbers(off, on, pat
     assert (ask(f"select {path} from t where _key = 'plug' order by 1 limit 2"), ask.notes) == ([(off,), (on,)], "")
 
 
+@pytest.mark.parametrize("path", ["v", "o.v"])
+def test_a_broken_device_does_not_spoil_a_ranking_with_another_topic(path, connection):
+    records = [*sent("room", 9), *sent("room", 20), *sent("broken", "n/a")]
+    ask = Topics(connection, t=records, u=[{"w": 9}, {"w": 100}])
+    both = f"select {path} as z from t where _key = 'broken' union all select w from u"
+    assert ask(f"select z from ({both}) order by z desc") == [(100,), (9,), (None,)]
+    assert "in place of 1 value" in ask.notes
+
+
 def test_the_selected_keys_numbers_in_quotes_still_get_their_note(connection):
     ask = Topics(connection, t=[*sent("plug", "ON"), *sent("meter", "9"), *sent("meter", "10")])
     ask("select v from t where _key = 'meter' order by 1")
@@ -170,6 +179,13 @@ def test_only_a_key_that_has_sent_the_object_can_leave_it_out(celsius, rooms, co
     ask = Topics(connection, t=[*records, *sent("relay", 41)])
     assert ask(sql) == [(40,)]
     assert "has its objects here, and is null in place of 1 value" in ask.notes
+
+
+@pytest.mark.parametrize("path", ["v", "o.v"])
+def test_a_query_that_reads_objects_and_lists_is_told_of_the_lists(path, connection):
+    ask = Topics(connection, t=[*sent("relay", {"tC": 40}, 3), *sent("dual", [21, 9], 2), *sent("room", 21.5)])
+    assert ask(f"select sum(coalesce({path}.tC, ({path}->>0)::int)) from t") == [(120,)]
+    assert "has its objects here, and is null in place of 2 values" in ask.notes
 
 
 @pytest.mark.parametrize("columns", ["v, v.tC", "* exclude (o), v.tC", "o, o.v.tC"])

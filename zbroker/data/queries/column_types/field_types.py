@@ -119,13 +119,15 @@ class FieldTypes:
     def _without_other_makes(self, field: Field, found: other_values.OtherValues) -> other_values.OtherValues:
         """Drops the keys that never send the object into which the query looks. They simply lack its fields.
 
-        A key with text there stays, since that text may be the object's JSON, or an error in its place.
+        A key with text there stays, since that text may be the object's JSON, or an error in its place. So does a key
+        with lists, if `->>` may be meant for these.
         """
         has_objects = self._kind(field) in ("object", "map", "json") and "object" in self._shape(field).kinds
         if not has_objects or self._named.may_show(field):
             return found
         senders = self._named.surveys[field.topic].senders(field)
-        condition = f"{senders.has_sent('object')} or {senders.has_sent('text')}"
+        kinds: list[Kind] = ["object", "text", "list"] if self._named.is_extracted_from(field) else ["object", "text"]
+        condition = " or ".join(map(senders.has_sent, kinds))
         return found._replace(rows=f"from ({found.rows}) where {condition}", holds="objects")
 
     def _renamed_members(self) -> Iterator[str]:
@@ -307,7 +309,7 @@ class FieldTypes:
                 "values here; to choose the kind, declare the field with `zbroker schema set`"
             )
             return
-        if uses and uses["sorts"] and self._kind_of_selected_keys(field, ["number"]) in ("text", "boolean"):
+        if uses and uses["sorts"] and group == [field] and self._selects_only_states(field):
             del uses["sorts"]  # the other keys' numbers would leave only nulls to sort
         has_fractions = functools.partial(self._has_fractions, group)
         for wanted in wanted_for(uses or (), usual, functools.partial(self._census, field), has_fractions):
@@ -315,6 +317,10 @@ class FieldTypes:
             if self._binds(choice):
                 self.choice = choice
                 return
+
+    def _selects_only_states(self, field: Field) -> bool:
+        """Returns whether the selected keys send texts or booleans in a field, but no numbers."""
+        return self._kind_of_selected_keys(field, ["number"]) in ("text", "boolean")
 
     def _with_partners(self, field: Field) -> tuple[list[Field], Counter[Use] | None]:
         """Returns a field and the columns that it is joined or united with, and the uses of them all.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from typing import Literal
 
 from zbroker.formats.cells import MISSING
@@ -40,10 +40,13 @@ meets integer  does so with a constant such as 17
 Wanted = Literal["numbers", "boolean", "json", "text", "strings", "variant"]
 """The values that a field keeps. `text` and `variant` keep all values."""
 
-CountedKind = Literal["number", "list", "other"]
+CountedKind = Literal["number", "list", "other", "state"]
+"""The states are those other values that are not in `NO_READING`."""
+
+NO_READING = MISSING | {"unknown", "unavailable"}
+"""What sensors send in place of a reading, in lower case. Home Assistant's sensors begin with the last two."""
 
 _SWITCH_STATES = frozenset(("true", "false", "on", "off", "yes", "no"))
-_NO_READING = MISSING | {"unknown", "unavailable"}  # Home Assistant's sensors begin with these two
 
 
 class Census:
@@ -71,9 +74,8 @@ class Census:
     @property
     def may_be_codes(self) -> bool:
         """Whether the numbers may be error codes among a machine's states, and not readings among some "n/a"."""
-        others = self._values["other"]
-        has_states = len(others) > 1 and not _NO_READING.issuperset(map(str.casefold, others))
-        return has_states and not self.has_fractions and self._keys["number"] <= self._keys["other"]
+        has_states = len(self._values["other"]) > 1 and self._keys["number"] <= self._keys["state"]
+        return has_states and not self.has_fractions
 
     @property
     def summary(self) -> object:
@@ -81,11 +83,13 @@ class Census:
         flags = (self.has_fractions, self.has_more_than_states, self.may_be_codes)
         return self.is_mostly("number"), self.is_mostly("list"), flags
 
-    def add(self, kind: CountedKind, values: Iterable[str], keys: Iterable[str]) -> None:
+    def add(self, kind: CountedKind, values: Collection[str], keys: Collection[str]) -> None:
         """Adds values of one kind as text, and the keys that have sent them."""
         for known, new in ((self._values[kind], values), (self._keys[kind], keys)):
             if len(known) < DISTINCT_MAX:
                 known.update(new)
+        if kind == "state":
+            self.add("other", values, keys)
 
     def is_mostly(self, kind: Literal["number", "list"]) -> bool:
         """Returns whether a kind has at least as many different values as there are other values.

@@ -14,9 +14,10 @@ from typing import Protocol, TypeVar
 import duckdb
 
 from zbroker.data.queries.column_types.fields import Field, is_json_number, is_number, json_as, json_of
-from zbroker.data.queries.column_types.mixed_types import DISTINCT_MAX, Census
+from zbroker.data.queries.column_types.mixed_types import DISTINCT_MAX, NO_READING, Census
 from zbroker.data.queries.column_types.nested_types import Shape, are_apart
 from zbroker.data.queries.column_types.senders import Senders
+from zbroker.data.queries.statement import literal
 
 _PAGE_ROWS = 10_000
 _TEXT_LENGTH = 100
@@ -118,9 +119,14 @@ class _CensusQuestion:
     def learn(self, connection: duckdb.DuckDBPyConnection, field: Field, rows: str) -> None:
         sent = f"select distinct left(coalesce(_key, ''), {_TEXT_LENGTH}) as key, value from ({field.values(rows)})"
         distinct = 'select value as sent_value, try_cast(value as json) as parsed from "zbroker sent" group by value'
-        kind = f"if({is_json_number('parsed')}, 'number', if(json_type(parsed) = 'ARRAY', 'list', 'other'))"
+        kind = f"""case
+            when {is_json_number("parsed")} then 'number'
+            when json_type(parsed) = 'ARRAY' then 'list'
+            when lower(text) in ({", ".join(map(literal, sorted(NO_READING)))}) then 'other'
+            else 'state'
+        end"""
         described = f"""
-            select sent_value, {kind} as kind, left({json_as("text", "parsed")}, {_TEXT_LENGTH}) as text,
+            select sent_value, left({json_as("text", "parsed")}, {_TEXT_LENGTH}) as text, {kind} as kind,
                 {is_number("parsed")} and {json_as("integer", "parsed")} is null as is_fraction
             from ({distinct})
         """
