@@ -34,7 +34,7 @@ cluster:                         # the same on every machine of a cluster;
   #   min_insync: 1              # min(2, replicas)
   #   fsync: always              # always, interval or never
   #   fsync_interval: 1s
-  #   retention: 7d              # or: forever
+  #   retention: forever         # or a time, such as 30d
   #   retention_size: unlimited  # bytes of a partition
   #   segment_size: 128MiB
   #   segment_age: 1d

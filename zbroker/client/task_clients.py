@@ -20,6 +20,9 @@ from zbroker.client.worker.shared_connection import SharedConnection
 from zbroker.errors import DeliveryTimeout, Forbidden, ServersUnreachable, UnknownQueue, UnknownTopic, ZBrokerError
 from zbroker.shared.security.keys import KeyOption
 
+TASK_RETENTION = "7d"
+"""For how long finished tasks stay in their topic. The queue keeps unfinished and dead tasks beyond that."""
+
 
 class TaskClients:
     """The clients of one process: workers and locks are of no use after a fork. Each connects on first use."""
@@ -64,7 +67,7 @@ def make_queue(
             check_topic(admin, topic)
     except UnknownTopic:
         with advising_to_prepare(name, topics, {**(defaults or {}), **settings}):
-            admin.create_topics(topics, exist_ok=True)
+            admin.create_topics(topics, exist_ok=True, retention=TASK_RETENTION)
             if defaults and _lacks_queue(admin, name):
                 settings = {**defaults, **settings}
             admin.declare_queue(name, *topics, **settings)
@@ -82,7 +85,7 @@ def advising_to_prepare(name: str, topics: Sequence[str], settings: Mapping[str,
         yield
     except Forbidden as error:
         commands = [
-            *(command_line("topic create", one) for one in topics),
+            *(command_line("topic create", one, set=f"retention={TASK_RETENTION}") for one in topics),
             command_line("queue declare", name, *topics, set=[f"{key}={value}" for key, value in settings.items()]),
         ]
         steps = " and ".join(f"`{command}`" for command in commands)

@@ -48,6 +48,8 @@ PURGE_LEVEL = 15
 """From this level on, a queue can be purged. Only `FinishUpgrade` raises a cluster to this level."""
 SHARED_DAMAGE_LEVEL = 16
 """From this level on, a follower may share its leader's damage. Only `FinishUpgrade` raises a cluster to this level."""
+KEEP_LEVEL = 17
+"""From this level on, a topic's replicas may follow the cluster. Only `FinishUpgrade` raises a cluster to it."""
 
 ADDED: dict[str, int] = {
     "User.rate": 3,
@@ -152,6 +154,9 @@ ADDED: dict[str, int] = {
     "AppendEntries.damaged": SHARED_DAMAGE_LEVEL,
     "AppendEntries.may_skip": SHARED_DAMAGE_LEVEL,
     "PurgeQueue": PURGE_LEVEL,
+    "TopicAltered.chosen": KEEP_LEVEL,
+    "TopicCreated.automatic": KEEP_LEVEL,
+    "TopicState.automatic": KEEP_LEVEL,
 }
 """The level of everything that was added since: of a struct by its name, and of a field as `Struct.field`."""
 

@@ -74,7 +74,7 @@ class TopicSettings(msgspec.Struct, frozen=True):
     min_insync: int = 1
     fsync: FsyncPolicy = "always"
     fsync_interval: int = SECOND
-    retention: int | None = 7 * DAY
+    retention: int | None = None
     retention_size: int | None = None
     segment_size: int = 128 * MIB
     segment_age: int = DAY
@@ -98,7 +98,7 @@ class TopicSettings(msgspec.Struct, frozen=True):
         """The settings as text. `new_settings(parse_settings(…), nodes=…)` turns them back into the same settings.
 
         >>> TopicSettings().to_strings()["retention"], TopicSettings().to_strings()["segment_size"]
-        ('7d', '128MiB')
+        ('forever', '128MiB')
         """
         return dict(_format_settings(self))
 
@@ -267,7 +267,7 @@ def new_settings(
     `min_insync` is min(2, replicas). A default `min_insync` is lowered to the number of replicas; one in `given` that
     exceeds it is an error.
 
-    >>> new_settings({"partitions": 4}, {"retention": None}, nodes=5).to_strings()["min_insync"]
+    >>> new_settings({"partitions": 4}, {"retention": DAY}, nodes=5).to_strings()["min_insync"]
     2
 
     Args:

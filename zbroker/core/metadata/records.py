@@ -81,7 +81,7 @@ class TopicCreated(msgspec.Struct, tag_field="kind", tag="topic_created", frozen
     """A new topic with all its settings, and the replicas of each partition, the preferred leader first.
 
     If a backup is being restored into the topic, `restored_from` is the topic's id in the backup, and `ancestors` are
-    the topics that it continues, the oldest first.
+    the topics that it continues, the oldest first. For `automatic` see `TopicState`.
     """
 
     topic_id: str
@@ -91,13 +91,14 @@ class TopicCreated(msgspec.Struct, tag_field="kind", tag="topic_created", frozen
     request_id: str = ""
     restored_from: str = ""
     ancestors: tuple[Ancestor, ...] = ()
+    automatic: tuple[str, ...] = ()
 
 
 class TopicAltered(msgspec.Struct, tag_field="kind", tag="topic_altered", frozen=True):
     """A topic's new settings, and the replicas of its new partitions.
 
     With `restored`, the restore of a backup into the topic has finished, and all clients may use the topic. For
-    `pending_min_insync` see `TopicState`.
+    `pending_min_insync` see `TopicState`. `chosen` has the automatic settings that a user has now set.
     """
 
     topic_id: str
@@ -105,6 +106,7 @@ class TopicAltered(msgspec.Struct, tag_field="kind", tag="topic_altered", frozen
     added_replicas: list[list[str]] = []
     restored: bool = False
     pending_min_insync: int = 0
+    chosen: tuple[str, ...] = ()
 
 
 class KafkaConfigsChanged(msgspec.Struct, tag_field="kind", tag="kafka_configs_changed", frozen=True):

@@ -139,6 +139,7 @@ class TopicState(msgspec.Struct):
         ancestors: the topics that it continues after restores, the oldest first.
         schema: the JSON Schema that its leaders check.
         protobuf: its Protobuf schema, which only clients use. A topic has at most one of the two.
+        automatic: those of `replicas` and `min_insync` that nobody has set, and that follow the number of nodes.
     """
 
     topic_id: str
@@ -153,6 +154,7 @@ class TopicState(msgspec.Struct):
     ancestors: tuple[Ancestor, ...] = ()
     schema: TopicSchema | None = None
     protobuf: ProtobufSchema | None = None
+    automatic: tuple[str, ...] = ()
 
 
 class ClusterState:
@@ -415,6 +417,7 @@ class ClusterState:
             restored_from=record.restored_from,
             restoring=bool(record.restored_from),
             ancestors=record.ancestors,
+            automatic=record.automatic,
         )
         if self._placements is not None:
             self._placements.update(each.placement for each in self.topics[record.topic_id].partitions)
@@ -429,6 +432,7 @@ class ClusterState:
         topic.partitions = [*topic.partitions, *added]
         topic.restoring = topic.restoring and not record.restored
         topic.pending_min_insync = record.pending_min_insync
+        topic.automatic = tuple(name for name in topic.automatic if name not in record.chosen)
         for partition in topic.partitions:
             if not cannot_commit(topic, partition.isr):
                 partition.elr = {}

@@ -133,8 +133,8 @@ class ClusterConfig(msgspec.Struct, frozen=True):
         if self.mqtt_routes:
             found["mqtt_routes"] = routes_text(self.mqtt_routes)
         for name, value in self.topics.items():
-            # The defaults of these two depend on the number of nodes, so that no fixed value is the default.
-            if name in ("replicas", "min_insync") or value != getattr(default, name):
+            # No fixed value is the default of these: two depend on the number of nodes, and one on the version.
+            if name in ("replicas", "min_insync", "retention") or value != getattr(default, name):
                 found[f"topics.{name}"] = str(topics.SETTINGS[name].format(value))
         return found
 

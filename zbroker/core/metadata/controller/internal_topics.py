@@ -23,9 +23,7 @@ MAX_REPLICAS = 3
 
 SETTINGS: dict[str, TopicSettings] = dict.fromkeys(
     (topics.GROUPS_TOPIC, topics.QUEUES_TOPIC, topics.TRANSACTIONS_TOPIC),
-    TopicSettings(
-        partitions=6, fsync="always", cleanup="compact", retention=None, segment_size=16 * MIB, max_batch=4 * MIB
-    ),
+    TopicSettings(partitions=6, fsync="always", cleanup="compact", segment_size=16 * MIB, max_batch=4 * MIB),
 )
 """The internal topics and their settings, without the number of replicas."""
 
