@@ -26,15 +26,16 @@ def test_one_node_becomes_three_and_a_twin_of_one_of_them_ends(tmp_path: Path) -
         alone.start()
         with Producer(alone.servers) as producer:
             cluster.admin.create_topic("sales")
+            cluster.admin.create_topic("scratch", replicas=1)
             producer.send("sales", b"17.50").result(20)
     finally:
         alone.stop()
     first.config.write_text(of_three)
     with cluster:
         wait_for(lambda: all(each.voter for each in cluster.admin.cluster().nodes), 20, "all vote")
-        advice = ["zbroker topic alter sales --replicas 3"]
+        advice = ["zbroker topic alter scratch --replicas 3"]
         wait_for(lambda: [each.command for each in findings()] == advice, 20, "nothing else")
-        cluster.admin.alter_topic("sales", replicas=3)
+        cluster.admin.alter_topic("scratch", replicas=3)
         wait_for(lambda: cluster.admin.cluster().can_lose == 1, 20, "one machine can be lost")
         cluster.kill("node1")
         with Consumer(cluster.servers, "sales", start="earliest", until_end=True) as consumer:

@@ -154,6 +154,8 @@ ADDED: dict[str, int] = {
     "AppendEntries.damaged": SHARED_DAMAGE_LEVEL,
     "AppendEntries.may_skip": SHARED_DAMAGE_LEVEL,
     "PurgeQueue": PURGE_LEVEL,
+    "DiskReport": KEEP_LEVEL,
+    "Handshake.disk": KEEP_LEVEL,
     "TopicAltered.chosen": KEEP_LEVEL,
     "TopicCreated.automatic": KEEP_LEVEL,
     "TopicState.automatic": KEEP_LEVEL,

@@ -119,6 +119,18 @@ class Speeds(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     flushes: list[Offset] = []
 
 
+class DiskReport(msgspec.Struct, frozen=True):
+    """What the controller needs to know of a node's disk before it has topics copied.
+
+    Attributes:
+        free: the free bytes; None if unknown.
+        sizes: the topic id, the number and the bytes of each large partition that is or may be copied.
+    """
+
+    free: Offset | None = None
+    sizes: list[tuple[str, Number, Offset]] = []
+
+
 class Handshake(PeerMessage, tag="handshake"):
     """Opens a link in one direction. It is repeated until the other side's handshake has this incarnation as
     `peer_incarnation`.
@@ -146,6 +158,7 @@ class Handshake(PeerMessage, tag="handshake"):
         mqtt: the hosts and ports that the sender's MQTT server listens on. Older versions ignore it.
         lacking_bytes: by topic id, the room that the sender lacks to unpack the topic. Older versions ignore it.
         unserved_views: the views without a worker whose groups the sender coordinates. Older versions ignore it.
+        disk: None until the sender serves.
     """
 
     disk_id: str
@@ -171,6 +184,7 @@ class Handshake(PeerMessage, tag="handshake"):
     mqtt: tuple[tuple[str, int], ...] = ()
     lacking_bytes: dict[str, int] = {}
     unserved_views: list[str] = []
+    disk: DiskReport | None = None
 
 
 class LinkProbe(PeerMessage, tag="link_probe"):

@@ -46,6 +46,9 @@ SECOND, HOUR, DAY = 1000, 3_600_000, 86_400_000
 PARTITIONS_MAX = 4096
 """The most partitions that one topic may have."""
 
+DEFAULT_REPLICAS = 3
+"""How many replicas a topic has by default, if the cluster has so many nodes."""
+
 SEGMENT_SIZE_MIN = MIB
 """A small `retention_size` makes segments smaller, but never smaller than this."""
 
@@ -280,7 +283,7 @@ def new_settings(
             names the setting.
     """
     values = {**(defaults or {}), **given}
-    values.setdefault("replicas", min(3, nodes))
+    values.setdefault("replicas", min(DEFAULT_REPLICAS, nodes))
     if "min_insync" not in given:
         values["min_insync"] = default_min_insync(_as_int(values["replicas"]), defaults)
     settings = TopicSettings(**values)  # type: ignore[arg-type]
@@ -455,7 +458,7 @@ SETTINGS: dict[str, Setting] = {
     ),
     "replicas": Setting(
         *whole_number(1, 32),
-        description="how many nodes keep each partition; min(3, nodes) by default",
+        description="how many nodes keep each partition; by default min(3, nodes), as nodes are added or removed",
     ),
     "min_insync": Setting(
         *whole_number(1, 32),

@@ -549,6 +549,10 @@ class Broker:
             self.peers.late_drops = self.groups.late_drops.ages(now)
             if self.state == "serving":
                 self.report_saver.on_second(now, wall)
+                if self.peers.by_name:
+                    self.peers.disk = peer_messages.DiskReport(
+                        self.disk_space.free, self.replica_manager.sizes_to_copy()
+                    )
             host = self.services.host  # services are stopped first, while the broker still serves
             is_stopping = self.state not in ("starting", "serving") or (host is not None and host.report().is_leaving)
             self.health.on_second(now, self._waiting_for() if self.state == "starting" else "", is_stopping=is_stopping)

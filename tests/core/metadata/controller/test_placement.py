@@ -11,6 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from zbroker.core.metadata.controller import (
+    automatic_replicas,
     internal_topics,
     partition_leaders,
     reassignment,
@@ -268,11 +269,11 @@ def test_more_replicas_are_wanted_while_a_node_is_down() -> None:
 def test_the_system_s_own_topic_grows_with_the_cluster() -> None:
     state = nodes("a")
     apply(state, internal_topics.create_internal_topic(state, GROUPS_TOPIC, "t"))
-    assert internal_topics.add_replicas(state) == []
+    assert automatic_replicas.grow_internal_topics(state) == []
     register(state, "b")
     register(state, "c")
-    apply(state, internal_topics.add_replicas(state))
-    assert internal_topics.add_replicas(state) == []
+    apply(state, automatic_replicas.grow_internal_topics(state))
+    assert automatic_replicas.grow_internal_topics(state) == []
     assert insync(state) == (1, 2)
     for number in range(6):
         set_isr(state, "a", "abc", number=number)

@@ -5,7 +5,7 @@ import itertools
 import pytest
 
 from zbroker.core.metadata.controller import queues
-from zbroker.core.metadata.controller.internal_topics import add_replicas
+from zbroker.core.metadata.controller.automatic_replicas import grow_internal_topics
 from zbroker.core.metadata.controller.topic_alteration import alter_topic
 from zbroker.core.metadata.controller.topic_lifecycle import create_topic
 from zbroker.core.metadata.raft import snapshot_file
@@ -126,7 +126,7 @@ def test_the_topic_of_queues_grows_with_the_cluster(state):
     declare(state)
     for name in ("n2", "n3"):
         state.apply(NodeRegistered(name, name, 1, name, 5550))
-    apply(state, add_replicas(state))
+    apply(state, grow_internal_topics(state))
     topic = state.topic_by_name("__queues")
     assert {len(partition.replicas) for partition in topic.partitions} == {3}
     assert max(topic.settings.min_insync, topic.pending_min_insync) == 2

@@ -27,6 +27,7 @@ from zbroker.core.broker.cluster.peer_connections import PeerConnections
 from zbroker.core.broker.interfaces import BrokerSettings, NewId, ReportEvent
 from zbroker.core.metadata.bootstrap import ClusterIdentity
 from zbroker.core.metadata.controller import (
+    automatic_replicas,
     feature_levels,
     internal_topics,
     log_comparison,
@@ -92,6 +93,8 @@ MEMBERSHIP_CHECK_MS = 500
 COMPARISON_MS = 1000
 """How often the controller looks for partitions that have waited long enough for a second replica."""
 SPEED_CHECK_MS = 1000
+GROWTH_CHECK_MS, GROWTH_STEP = 2000, 10
+"""How often the controller looks for topics that lack replicas, and how many of them it plans in one tick."""
 TRANSFER_RETRY_MS = 30_000
 """How often a slow or leaving controller asks another voter to take over. Nothing is decided during an attempt."""
 REPLACED_MS = 30_000
@@ -158,6 +161,9 @@ class ControllerService:
         self._up_since: dict[tuple[str, int], int] = {}
         """Since when each incarnation is up, as far as this controller has seen it."""
         self._slow_node_judge = SlowNodeJudge()
+        self._growing: list[str] = []
+        """The topics that lack replicas, and have not had their turn yet."""
+        self._next_growth_check = 0
         self._next_speed_check = 0
         self._next_transfer = 0
         self._next_comparison = 0
@@ -327,6 +333,7 @@ class ControllerService:
         self._propose(draft, topic_lifecycle.save_run_time(draft, run_time, led))
         self._propose(draft, feature_levels.raise_to_base(draft, self._peers.feature_levels()))
         self._advance_changes(draft)
+        self._grow_topics(draft, now)
         self._propose(draft, voters.continue_replacement(draft, quorum.voter_set.disk_ids, quorum.caught_up_nodes))
         if now >= self._next_comparison:
             self._compare_logs(draft)
@@ -356,7 +363,7 @@ class ControllerService:
         for find in (
             unclean_recovery.finish_recoveries,
             reassignment.finish_reassignments,
-            internal_topics.add_replicas,
+            automatic_replicas.grow_internal_topics,
             topic_alteration.raise_min_insync,
         ):
             found = find(draft)
@@ -364,6 +371,16 @@ class ControllerService:
             if found:
                 before = -1  # there may be more, and a proposal may come to nothing
         self._checked_changes = before
+
+    def _grow_topics(self, draft: ClusterState, now: int) -> None:
+        """Adds replicas to a few of the topics that follow the cluster. Each plan sees the copies before it."""
+        if not self._growing and now >= self._next_growth_check and len(draft.nodes) > 1:
+            self._next_growth_check = now + GROWTH_CHECK_MS
+            self._growing = automatic_replicas.growing_topics(draft)
+        step, self._growing = self._growing[:GROWTH_STEP], self._growing[GROWTH_STEP:]
+        for topic_id in step:
+            disks, timeout = self._peers.reported_disks(), self._settings.session_timeout
+            self._propose(draft, automatic_replicas.grow_topic(draft, topic_id, disks, timeout))
 
     def _compare_logs(self, draft: ClusterState) -> None:
         """Elects leaders for the partitions that have enough reports, or have waited long enough."""

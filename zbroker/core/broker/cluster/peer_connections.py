@@ -50,6 +50,7 @@ from zbroker.protocol.peer_messages import (
     METADATA_TOPIC_ID,
     AppendEntries,
     BootstrapCluster,
+    DiskReport,
     Envelope,
     Handshake,
     InstallSnapshot,
@@ -125,6 +126,7 @@ class PeerConnections:
         lacking_bytes: see `Handshake`.
         unserved_views: see `Handshake`.
         speeds: see `Handshake`.
+        disk: see `Handshake`.
         topic_count: how many the cluster has, -1 before that is known; for nodes of other clusters to know.
         identity_conflicts: nodes with a duplicate name, a wrong address or another cluster.
     """
@@ -156,6 +158,7 @@ class PeerConnections:
         self.unserved_views: list[str] = []
         self.lacking_bytes: dict[str, int] = {}
         self.speeds: Speeds | None = None
+        self.disk: DiskReport | None = None
         self.topic_count = -1
         self.by_name: dict[str, PeerConnection] = {name: PeerConnection() for name in settings.peers}
         self._settings = settings
@@ -218,7 +221,7 @@ class PeerConnections:
             software=settings.software, feature_level=settings.feature_level, findings=self.findings,
             late_drops=self.late_drops, late_causes=self.late_causes, frame_max=settings.frame_max,
             expected_node=node, topic_count=self.topic_count, wall_time=self._wall(self._now), speeds=self.speeds,
-            mqtt=settings.mqtt, lacking_bytes=self.lacking_bytes, unserved_views=self.unserved_views,
+            mqtt=settings.mqtt, lacking_bytes=self.lacking_bytes, unserved_views=self.unserved_views, disk=self.disk,
         )  # fmt: skip
         self._peer_transport.send(node, "control", [self._envelope(node, peer), peer_messages.encode(handshake)])
 
@@ -374,6 +377,11 @@ class PeerConnections:
         """Returns the measurements of each live node that has any, this node included."""
         reports = {name: self.handshakes[name].speeds for name in self.alive()} | {self._settings.node: self.speeds}
         return {name: speeds for name, speeds in reports.items() if speeds is not None}
+
+    def reported_disks(self) -> dict[str, DiskReport]:
+        """Returns the report of each live node that serves, this node included."""
+        reports = {name: self.handshakes[name].disk for name in self.alive()} | {self._settings.node: self.disk}
+        return {name: disk for name, disk in reports.items() if disk is not None}
 
     def frame_limits(self, members: Container[str]) -> dict[str, FrameLimit]:
         """Returns the limits of this node, of the live nodes, and of the `members` that were heard before."""

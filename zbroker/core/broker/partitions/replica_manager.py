@@ -33,6 +33,7 @@ from zbroker.core.log.storage import Completion, Storage
 from zbroker.core.log.write_requests import DeleteFolder, delete_folder
 from zbroker.core.metadata.changed_partitions import ChangedPartitions
 from zbroker.core.metadata.controller import reassignment, unclean_recovery
+from zbroker.core.metadata.controller.automatic_replicas import may_be_copied
 from zbroker.core.metadata.quorum import MetadataQuorum
 from zbroker.core.metadata.state import ClusterState, PartitionState, TopicState
 from zbroker.core.replication.follower_link import FollowerLink
@@ -43,6 +44,7 @@ from zbroker.protocol.frames import Frame
 from zbroker.protocol.peer_messages import AppendEntries, AppendEntriesReply, Bundle, BundleReply, unbundle
 from zbroker.shared.topics import GROUPS_TOPIC, QUEUES_TOPIC, TRANSACTIONS_TOPIC
 
+REPORTED_SIZE_MIN = 1 << 20
 RUN_TIMES_UNRECORDED = 60
 """After so many saves of the run time, an idle node records the end of its metadata log all the same."""
 
@@ -264,6 +266,17 @@ class ReplicaManager:
         self._apply_feature_level(partition)
         partition.open(now)
         return partition
+
+    def sizes_to_copy(self) -> list[tuple[str, int, int]]:
+        """Returns `DiskReport.sizes`. Small partitions are left out, so that thousands do not swell each handshake."""
+        topics = self._quorum.cluster_state.topics
+        return [
+            (topic_id, number, size)
+            for topic_id, partitions in self.partitions.items()
+            if topic_id in topics and may_be_copied(topics[topic_id])
+            for number, partition in partitions.items()
+            if (size := partition.log.stored_size) >= REPORTED_SIZE_MIN
+        ]
 
     def _reserved_for_repairs(self) -> int:
         followers = (partition.replica.follower for partition in self)

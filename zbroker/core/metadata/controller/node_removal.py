@@ -16,6 +16,7 @@ from collections.abc import Collection, Iterator, Mapping
 from zbroker.base.text import command_line
 from zbroker.core.metadata.cluster_settings import NODES
 from zbroker.core.metadata.controller import internal_topics, voters
+from zbroker.core.metadata.controller.automatic_replicas import can_shrink
 from zbroker.core.metadata.controller.topic_lifecycle import all_partitions
 from zbroker.core.metadata.records import (
     DiskTokenRenewed,
@@ -60,8 +61,8 @@ def _obstacles(state: ClusterState, node: str) -> Iterator[str]:
                 f"the nodes that `{command_line('topic describe', topic.name)}` waits for. If their disks are lost, "
                 "start them on empty data folders and run `zbroker topic accept-loss`, or delete the topic"
             )
-    too_wide = [topic.name for topic in state.topics.values() if topic.settings.replicas > remaining]
-    if names := sorted(name for name in too_wide if not is_internal(name)):
+    too_wide = [topic for topic in state.topics.values() if topic.settings.replicas > remaining]
+    if names := sorted(topic.name for topic in too_wide if not can_shrink(topic, remaining)):
         command = command_line("topic alter", *names[:MAX_NAMES_SHOWN], replicas=remaining)
         more = f", and so for {len(names) - MAX_NAMES_SHOWN:,} more topics" if len(names) > MAX_NAMES_SHOWN else ""
         yield f"topics would have more replicas than there are nodes. Add a node, or run `{command}`{more}"

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from zbroker.core.metadata.controller import internal_topics, node_removal
+from zbroker.core.metadata.controller import automatic_replicas, node_removal
 from zbroker.core.metadata.controller.reassignment import former_replicas, needed_replicas, start_reassignment
 from zbroker.core.metadata.controller.topic_lifecycle import all_partitions, find_partition
 from zbroker.core.metadata.records import MetadataRecord, NodeLeaving, ReplicasChanged
@@ -46,7 +46,7 @@ def _start_removal(
             raise _outdated(f"{topic.name}/{number} would stay on {node}")
     if node in state.leaving:
         return []
-    return [NodeLeaving(node, True), *internal_topics.limit_replicas(state, remaining)]
+    return [NodeLeaving(node, True), *automatic_replicas.shrink_topics(state, remaining)]
 
 
 def _start_move(state: ClusterState, move: Move, remaining: Collection[str]) -> list[MetadataRecord]:

@@ -46,10 +46,12 @@ def alter_topic(state: ClusterState, request: AlterTopic, full_disks: Collection
     _check_fsync_change(topic, settings)
     configs = altered_configs(topic.kafka_configs, request.kafka_configs, intended, settings)
     records = change_schema(state, topic, request)
-    if settings != intended or (request.restored and topic.restoring):
+    chosen = tuple(name for name in topic.automatic if name in request.settings)
+    if settings != intended or chosen or (request.restored and topic.restoring):
         records += change_topic(
-            state, topic, settings, restored=request.restored, usage=request.disk_usage, full_disks=full_disks
-        )
+            state, topic, settings, restored=request.restored, chosen=chosen, usage=request.disk_usage,
+            full_disks=full_disks,
+        )  # fmt: skip
     if configs != topic.kafka_configs:
         records.append(KafkaConfigsChanged(topic.topic_id, configs))
     return records
@@ -101,6 +103,7 @@ def change_topic(
     settings: TopicSettings,
     *,
     restored: bool = False,
+    chosen: tuple[str, ...] = (),
     usage: DiskUsage | None = None,
     full_disks: Collection[str] = (),
 ) -> list[MetadataRecord]:
@@ -125,7 +128,7 @@ def change_topic(
     if pending:
         settings = msgspec.structs.replace(settings, min_insync=before.min_insync)
     altered = TopicAltered(
-        topic_id=topic.topic_id, settings=settings, added_replicas=added, restored=restored, pending_min_insync=pending
+        topic.topic_id, settings, added_replicas=added, restored=restored, pending_min_insync=pending, chosen=chosen
     )
     return [altered, *first_leaders(state, topic.topic_id, present, added), *reassigned]
 

@@ -23,6 +23,7 @@ from zbroker.core.metadata.records import (
 from zbroker.core.metadata.state import ClusterState, PartitionState, TopicState
 from zbroker.errors import InvalidRequest, TopicChanged, TopicExists, UnknownTopic
 from zbroker.protocol.batch import crc32c
+from zbroker.protocol.features import KEEP_LEVEL
 from zbroker.protocol.messages import CreateTopic, DeleteTopic
 from zbroker.shared import topics
 from zbroker.shared.kafka.configs import parse_config
@@ -90,10 +91,18 @@ def create_topic(
             request_id=request.request_id,
             restored_from=request.restored_from,
             ancestors=request.ancestors,
+            automatic=_automatic_settings(state, request),
         ),
         *first_leaders(state, topic_id, 0, replicas),
         *([KafkaConfigsChanged(topic_id, configs)] if configs else []),
     ]
+
+
+def _automatic_settings(state: ClusterState, request: CreateTopic) -> tuple[str, ...]:
+    """Returns the settings of a new topic that follow the cluster. `min_insync` follows only with `replicas`."""
+    if state.feature_level < KEEP_LEVEL or "replicas" in {*request.settings, *(state.topic_defaults or ())}:
+        return ()
+    return ("replicas",) if "min_insync" in request.settings else ("replicas", "min_insync")
 
 
 @lru_cache(maxsize=16)
