@@ -8,8 +8,6 @@ from zbroker.core.broker.services.directory import JOIN_MS, SETTLE_MS, STAND_IN_
 from zbroker.core.broker.services.lease import LEASE_MS, Lease
 from zbroker.core.broker.services.placement import NEXT_TRY_MS, avoid_failures
 from zbroker.core.metadata.raft import snapshot_file
-from zbroker.errors import UnsupportedVersion
-from zbroker.protocol.features import FEATURE_LEVEL
 from zbroker.protocol.messages import DrainNode, StartService, StopService
 from zbroker.protocol.peer_messages import DeclaredService
 from zbroker.testing.simulator.clients import SimulatedAdmin
@@ -199,18 +197,6 @@ def test_a_node_that_was_down_learns_of_a_stop_before_it_starts_anything(plant):
     plant.start("n3")
     plant.cluster.run_until(lambda: plant.hosts["n3"].stopped is not None, 4, "the registration")
     assert plant.hosts["n3"].stopped == ("a",)
-
-
-def test_a_cluster_with_an_older_node_refuses_a_stop():
-    plant = Plant({node: [one_of("a")] for node in NODES}, feature_level=7)
-    plant.cluster.settings = {**plant.cluster.settings, "feature_level": FEATURE_LEVEL}
-    for node in ("n1", "n2"):
-        plant.cluster.machines[node].kill()
-        plant.start(node)
-        plant.cluster.run(3)
-    with pytest.raises(UnsupportedVersion, match="n3 knows only level 7: upgrade it"):
-        SimulatedAdmin("admin", plant.cluster).call(StopService(name="a"), node="n1")
-    assert plant.copies() == ["a"]
 
 
 def test_a_node_that_has_never_joined_a_cluster_lets_its_services_run():

@@ -16,7 +16,6 @@ from simulation.queue_purges import Purger
 
 from zbroker.errors import ZBrokerError
 from zbroker.protocol import messages
-from zbroker.protocol.features import PURGE_LEVEL
 from zbroker.shared.queue_settings import QueueSettings
 from zbroker.testing.simulator.clients import SimulatedAdmin, SimulatedConsumer, SimulatedProducer
 from zbroker.testing.simulator.cluster import WALL_START_MS
@@ -134,7 +133,7 @@ class QueueWorkload:
         if wild:
             repeat(self._change_workers, (100 * MS, 2500 * MS))
         purge_rng = random.Random(f"{cluster.seed} purge")
-        if purge_rng.random() < PURGE_SHARE and invariants.metadata.feature_level >= PURGE_LEVEL:
+        if purge_rng.random() < PURGE_SHARE:
             purger = Purger(cluster, self.observer, purge_rng)
             cluster.timeline.repeat(purge_rng, lambda: self._active, purger.purge, (500 * MS, 6000 * MS))
 

@@ -4,6 +4,7 @@ import contextlib
 
 import pytest
 from simulation.faults import PROFILES
+from simulation.invariants import Invariants
 from simulation.run import Simulation
 from simulation.scenario import Scenario
 from support.seeds import seeds
@@ -11,8 +12,10 @@ from support.seeds import seeds
 from zbroker.client.admin import move_operations, overview_operations
 from zbroker.errors import InvalidRequest, ZBrokerError
 from zbroker.protocol import messages
-from zbroker.protocol.features import LINKS_LEVEL
 from zbroker.shared.topics import GROUPS_TOPIC
+from zbroker.testing.simulator.clients import SimulatedAdmin, SimulatedConsumer, SimulatedProducer
+from zbroker.testing.simulator.cluster import SimulatedCluster
+from zbroker.testing.simulator.history import History
 
 pytestmark = pytest.mark.slow
 
@@ -208,13 +211,14 @@ def test_a_cancel_gives_internal_topics_their_third_replica_back():
     assert len(scenario.invariants.metadata.voters) == 3
 
 
-def test_a_cancel_without_moves_raises_no_feature_level():
-    scenario = with_records(4, feature_level=LINKS_LEVEL - 1)
+def test_a_cancel_without_moves_changes_nothing():
+    scenario = with_records(4)
+    before = dict(scenario.invariants.metadata.placements)
     for node in (None, "n1"):
         perform(scenario.admin, move_operations.cancel_moves(node))
     with pytest.raises(InvalidRequest, match="there is no node 'n9'"):
         perform(scenario.admin, move_operations.cancel_moves("n9"))
-    assert scenario.invariants.metadata.feature_level == LINKS_LEVEL - 1
+    assert scenario.invariants.metadata.placements == before
 
 
 def test_the_overview_has_the_bytes_that_moves_have_left():
@@ -234,8 +238,41 @@ def test_a_plan_is_sent_in_parts(monkeypatch):
     wait_until_removed(scenario)
 
 
-def test_looking_at_a_plan_changes_nothing_and_needs_no_feature_level():
-    scenario = with_records(4, feature_level=LINKS_LEVEL - 1)
+def test_looking_at_a_plan_changes_nothing():
+    scenario = with_records(4)
     before = dict(scenario.invariants.metadata.placements)
     assert remove(scenario, scenario.leader.name, dry_run=True).partitions
     assert scenario.invariants.metadata.placements == before
+
+
+@pytest.mark.parametrize("is_killed", [False, True], ids=["calm", "the first node is killed during the copy"])
+def test_a_topic_of_one_node_survives_that_node_after_the_cluster_has_grown(is_killed):
+    cluster = SimulatedCluster(1, 3, voters=["n1"], observer=(invariants := Invariants()))
+    cluster.start("n1")
+    cluster.run_until(lambda: cluster.serving, 10, "the first node serves")
+    admin = SimulatedAdmin("admin", cluster)
+    topic_id = admin.create_topic("t")
+    history = History()
+    producer = SimulatedProducer("p", cluster, history, {"t": 1})
+
+    def topic():
+        return invariants.metadata.topics[topic_id]
+
+    cluster.run(2)
+    cluster.start()
+    cluster.run_until(lambda: topic().partitions[0].target, 20, "the copy begins")
+    if is_killed:
+        cluster.machines["n1"].lose_power()
+        cluster.start()
+    cluster.run_until(lambda: len(topic().partitions[0].isr) == 3 and topic().settings.min_insync == 2, 60, "copied")
+    for node in ("n2", "n3"):
+        admin.call(messages.ChangeVoters(node=node, action="add"))
+    producer.stop()
+    cluster.machines["n1"].lose_power()
+    cluster.run_until(lambda: topic().partitions[0].leader in ("n2", "n3"), 20, "another node leads")
+    reader_history = History()
+    SimulatedConsumer("reader", cluster, reader_history, ("t",))
+    cluster.run(10)
+    acknowledged = {send.value for send in history.sends if send.outcome == "ok"}
+    assert acknowledged
+    assert acknowledged <= {value for poll in reader_history.polls for _, value in poll.records}

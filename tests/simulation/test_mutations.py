@@ -215,7 +215,7 @@ def lead_on_after_a_restart(patch: Patch) -> None:
 
 def lead_whoever_is_back_last(patch: Patch) -> None:
     """Where all in-sync replicas stopped uncleanly, the last one to come back leads with what it has."""
-    patch.setattr(unclean_recovery, "may_lose_committed", lambda _state, _topic: False)
+    patch.setattr(unclean_recovery, "may_lose_committed", lambda _topic: False)
 
 
 def wait_for_nobody(patch: Patch) -> None:

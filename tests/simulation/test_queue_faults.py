@@ -9,9 +9,8 @@ from simulation.queue_purges import Purger
 from simulation.queue_scenario import QUEUE, QueueScenario
 
 from zbroker.core.broker.partitions.partition import partition_folder
-from zbroker.errors import InvalidRequest, ServersUnreachable, UnsupportedVersion
-from zbroker.protocol.features import PURGE_LEVEL
-from zbroker.protocol.messages import DeclareQueue, FinishUpgrade, ListJobs, PurgeQueue, Work
+from zbroker.errors import InvalidRequest, ServersUnreachable
+from zbroker.protocol.messages import DeclareQueue, ListJobs, Work
 from zbroker.testing.simulator.cluster import Machine
 from zbroker.testing.simulator.timeline import MS, SECOND
 
@@ -65,18 +64,6 @@ def test_a_purge_holds_through_a_fail_over_and_its_copies_take_nothing() -> None
     worker = scenario.worker()
     scenario.done(later)
     assert [attempt.job.offset for attempt in worker.attempts] == [3]
-
-
-def test_a_purge_does_not_raise_the_feature_level() -> None:
-    scenario = QueueScenario(nodes=1, feature_level=PURGE_LEVEL - 1)
-    cluster = scenario.cluster
-    cluster.settings = {**cluster.settings, "feature_level": PURGE_LEVEL}
-    scenario.leader.lose_power()
-    cluster.form()
-    with pytest.raises(UnsupportedVersion, match="finish-upgrade"):
-        scenario.admin.call(PurgeQueue(queue=QUEUE))
-    assert scenario.admin.call(FinishUpgrade()).feature_level == PURGE_LEVEL
-    assert scenario.admin.call(PurgeQueue(queue=QUEUE)).ticket
 
 
 @pytest.mark.slow

@@ -5,7 +5,6 @@ from simulation.busy_machines import starve
 from simulation.scenario import Scenario
 
 from zbroker.core.metadata.controller import slow_nodes
-from zbroker.protocol.features import LINKS_LEVEL
 from zbroker.protocol.messages import DrainNode
 from zbroker.testing.simulator.clients import SimulatedProducer
 from zbroker.testing.simulator.timeline import MS
@@ -105,14 +104,6 @@ def test_a_drained_node_sends_and_gets_no_probes():
     speeds = scenario.controller.broker.peers.reported_speeds()
     probed = {node: {probe.peer for probe in each.sent + each.received} for node, each in speeds.items()}
     assert probed == {"n1": {"n2", "n3"}, "n2": {"n1", "n3"}, "n3": {"n1", "n2"}, "n4": set()}
-
-
-def test_below_the_feature_level_nothing_is_measured_or_moved():
-    scenario = with_sensor(feature_level=LINKS_LEVEL - 1)
-    slow_down(scenario.leader, "link")
-    scenario.cluster.run(30)
-    assert scenario.state.epoch == 0
-    assert scenario.controller.broker.peers.reported_speeds() == {}
 
 
 @pytest.mark.parametrize("seed", range(3))

@@ -17,7 +17,6 @@ LIMITS = {
     "zbroker.core.broker.client_activity.CLOSED_KEPT": 5,
     "zbroker.core.broker.client_activity.MISSES_MAX": 5,
     "zbroker.core.broker.client_activity.WRITES_MAX": 10,
-    "zbroker.core.broker.first_release.CLOSED_KEPT": 5,
     "zbroker.core.broker.partitions.watermark_history.GAP_FRACTION": 1,
     "zbroker.core.broker.partitions.watermark_history.NEW_MARKS_MIN": 2,
     "zbroker.client.consumer.fetch_merger.MAX_EPOCH_STARTS": 4,

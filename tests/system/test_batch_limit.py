@@ -1,14 +1,11 @@
 """A topic's `max_batch` and the nodes' limits, in simulated time."""
 
 import pytest
-from msgspec.structs import replace
 from simulation.scenario import Scenario
 
-from zbroker.core.metadata.controller.batch_limit import FrameLimit, frame_limits
 from zbroker.errors import InvalidSetting
-from zbroker.protocol import peer_messages
 from zbroker.protocol.batch import encode_batch
-from zbroker.protocol.frame_size import DEFAULT_FRAME, DEFAULT_MEMORY, default_frame
+from zbroker.protocol.frame_size import default_frame
 from zbroker.protocol.messages import AlterTopic, Produce, ProduceReply
 
 MIB = 1 << 20
@@ -78,24 +75,6 @@ def test_a_node_that_returns_with_a_small_limit_is_a_finding_and_blocks_no_other
     alter(scenario, max_batch="7MiB")
     scenario.cluster.run(1)
     assert findings(scenario.leader) == []
-
-
-def test_an_older_node_is_not_taken_to_have_the_new_default(monkeypatch):
-    encode = peer_messages.encode
-
-    def encode_as_before(message):
-        return encode(replace(message, frame_max=0) if isinstance(message, peer_messages.Handshake) else message)
-
-    monkeypatch.setattr(peer_messages, "encode", encode_as_before)
-    scenario = Scenario()
-    with pytest.raises(InvalidSetting, match=r"is probably 8128KiB .* upgrade the node"):
-        alter(scenario, max_batch="32MiB")
-    alter(scenario, max_batch="7MiB")
-
-
-def test_an_older_node_is_taken_to_have_the_frame_that_this_nodes_file_sets():
-    assert frame_limits("a", 32 * MIB, DEFAULT_MEMORY, {"b": 0})["b"] == FrameLimit(32 * MIB, is_assumed=True)
-    assert frame_limits("a", DEFAULT_FRAME, DEFAULT_MEMORY, {"b": 0})["b"] == FrameLimit(8 * MIB, is_assumed=True)
 
 
 @pytest.mark.slow

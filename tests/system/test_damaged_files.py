@@ -17,7 +17,6 @@ from zbroker.core.metadata.controller import log_comparison
 from zbroker.core.replication import follower
 from zbroker.errors import DataDamaged
 from zbroker.protocol.batch import encode_batch
-from zbroker.protocol.features import SHARED_DAMAGE_LEVEL
 from zbroker.protocol.messages import DeleteRecords, Fetch, FetchReply, Produce
 
 BATCHES = 6
@@ -276,7 +275,9 @@ def test_a_tail_that_may_lack_tombstones_gives_no_compacted_batches():
 @pytest.mark.slow
 def test_a_kept_tail_survives_a_restart_and_is_set_aside_if_the_leader_cannot_deliver(monkeypatch):
     monkeypatch.setattr(follower, "STALLS_MAX", 3)
-    site = Site(replicas=2, min_insync=1, feature_level=SHARED_DAMAGE_LEVEL - 1)
+    site = Site(replicas=2, min_insync=1)
+    for machine in (site.leader, *site.followers):  # so the follower cannot get past the leader's damage
+        machine.broker.replica_manager.find(site.topic_id, 0).replica.update_settings(shares_damage=False)
     damage_batches(site, (1, 1))
     last = used_bytes(site.harmed.disk, site.segments()[-1])
     fetch(site, 1)

@@ -4,7 +4,6 @@ import pytest
 from simulation.scenario import Scenario
 
 from zbroker.errors import ZBrokerError
-from zbroker.protocol.features import LINKS_LEVEL
 from zbroker.protocol.messages import ListOffsets, ReassignPartitions
 
 pytestmark = pytest.mark.slow
@@ -151,10 +150,9 @@ def test_neither_a_follower_that_missed_records_nor_a_new_disk_is_elected(has_ne
     scenario.heal()
 
 
-@pytest.mark.parametrize("options", [{"fsync": "interval"}, {"feature_level": LINKS_LEVEL - 1}], ids=str)
 @pytest.mark.parametrize("why", ["lag", "silence"])
-def test_eligibility_needs_fsync_always_and_the_feature_level(options, why):
-    scenario = on_observers(**options)
+def test_eligibility_needs_fsync_always(why):
+    scenario = on_observers(fsync="interval")
     drop(scenario, *scenario.followers, why=why)
     scenario.leader.kill()
     scenario.cluster.network.mend()

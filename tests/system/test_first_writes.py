@@ -16,10 +16,8 @@ from zbroker.cli.commands.log import show, verify
 from zbroker.core.broker.partitions.partition import TOPICS_FOLDER, partition_folder
 from zbroker.core.log import inventory, lost_offsets
 from zbroker.errors import DataDamaged
-from zbroker.protocol.features import FEATURE_LEVEL, LAZY_FILES_LEVEL
-from zbroker.protocol.messages import FinishUpgrade, ReassignPartitions
+from zbroker.protocol.messages import ReassignPartitions
 from zbroker.testing.nodes import ClusterProcesses, wait_for
-from zbroker.testing.simulator.cluster import SimulatedCluster
 from zbroker.testing.simulator.timeline import MS
 
 
@@ -122,29 +120,6 @@ def test_a_folder_that_all_replicas_have_lost_stays_a_finding_after_a_change_of_
     assert losses(scenario) == ["t/0"]
     cluster.run(12)
     assert losses(scenario) == []
-
-
-@pytest.mark.slow
-def test_a_folder_is_as_older_releases_expect_it_until_the_upgrade_is_finished(monkeypatch):
-    old_cluster = partial(SimulatedCluster, feature_level=LAZY_FILES_LEVEL - 1)
-    monkeypatch.setattr("simulation.scenario.SimulatedCluster", old_cluster)
-    scenario = Scenario()
-    cluster = scenario.cluster
-    cluster.run(1)
-    assert nodes_with(scenario, partition_folder(scenario.topic_id, 0)) == ["n1", "n2", "n3"]
-    cluster.settings = {**cluster.settings, "feature_level": FEATURE_LEVEL}
-    for machine in cluster.machines.values():
-        machine.kill()
-        machine.start()
-        scenario.serves(machine)
-        cluster.run_until(scenario.in_sync, 20, "all in sync")
-    scenario.takes()
-    assert nodes_with(scenario, inventory.FOLDER) == []
-    scenario.admin.call(FinishUpgrade())
-    new_id = scenario.admin.create_topic("new")
-    cluster.run(1)
-    assert nodes_with(scenario, inventory.FOLDER) == ["n1", "n2", "n3"]
-    assert nodes_with(scenario, partition_folder(new_id, 0)) == []
 
 
 def test_a_single_node_and_the_log_commands_report_a_lost_folder(tmp_path):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import shutil
-from functools import partial
 from itertools import permutations
 
 import pytest
@@ -21,11 +20,9 @@ from zbroker.core.log import file_names, set_aside
 from zbroker.core.metadata.controller import log_comparison
 from zbroker.core.metadata.quorum import FOLDER as METADATA
 from zbroker.core.metadata.raft import restart_check
-from zbroker.errors import UnsupportedVersion
-from zbroker.protocol.features import FEATURE_LEVEL
-from zbroker.protocol.messages import AcceptLoss, FinishUpgrade, InitProducerId
+from zbroker.protocol.messages import AcceptLoss, InitProducerId
 from zbroker.testing.nodes import ClusterProcesses, wait_for
-from zbroker.testing.simulator.cluster import Observer, SimulatedCluster
+from zbroker.testing.simulator.cluster import Observer
 
 RECORDS = 6
 
@@ -338,24 +335,3 @@ def test_real_nodes_report_a_loss_until_its_records_are_removed(tmp_path):
         assert left + kept == [str(number) for number in range(RECORDS)]
         shutil.rmtree(healthy.data / set_aside.FOLDER)
         wait_for(lambda: not findings(), 60)
-
-
-@pytest.mark.slow
-def test_an_upgraded_cluster_compares_logs_once_its_upgrade_is_finished(monkeypatch):
-    monkeypatch.setattr("simulation.scenario.SimulatedCluster", partial(SimulatedCluster, feature_level=5))
-    scenario = Scenario()
-    cluster = scenario.cluster
-    cluster.settings = {**cluster.settings, "feature_level": FEATURE_LEVEL}
-    for machine in cluster.machines.values():
-        if machine.name == "n3":
-            with pytest.raises(UnsupportedVersion, match="n3 knows only level 5"):
-                scenario.admin.call(FinishUpgrade(), node="n1")
-        machine.kill()
-        machine.start()
-        scenario.serves(machine)
-        cluster.run_until(scenario.in_sync, 20, "all in sync")
-    assert scenario.admin.call(FinishUpgrade()).feature_level == FEATURE_LEVEL
-    dark_with_a_short_leader(scenario)
-    cluster.start()
-    cluster.run(5)
-    assert len(scenario.values()) == RECORDS

@@ -18,7 +18,6 @@ from zbroker.core.log.segment import ScanCursor, scan_file
 from zbroker.errors import DataDamaged
 from zbroker.protocol import messages
 from zbroker.protocol.batch import encode_batch
-from zbroker.protocol.features import SHARED_DAMAGE_LEVEL
 
 pytestmark = pytest.mark.slow
 
@@ -217,6 +216,7 @@ def test_a_transaction_whose_marker_is_skipped_is_named_and_never_taken_for_abor
     scene.cluster.run_until(lambda: scene.state.leader == new.name, 400, "the new disk leads")
     log = Site.log(scene, new)
     scene.cluster.run_until(lambda: log.last_stable_offset(log.end_offset) == log.end_offset, 200, "nothing is open")
+    scene.cluster.run_until(lambda: scene.end() == log.end_offset, 10, "the new marker is committed")
 
     assert isinstance(scene.call(messages.Fetch(**scene.far._asdict())), DataDamaged)
     assert scene.read(offset=2) == [b"%d" % number for number in range(20)]
@@ -288,24 +288,6 @@ def test_a_new_disk_passes_damage_behind_a_gap_that_compaction_has_left():
     site.replace_disk(new)
     site.settle()
     assert site.log(new).damaged[0][1] == COUNT + 4
-
-
-def test_followers_that_have_cut_their_logs_under_an_older_release_return_after_the_upgrade():
-    site = Site(feature_level=SHARED_DAMAGE_LEVEL - 1)
-    for machine in site.replicas:
-        site.damage(machine, {10})
-    assert site.unreadable() == {10}
-    site.cluster.run(40)
-    assert len(site.state.isr) == 1
-
-    site.cluster.settings = {**site.cluster.settings, "feature_level": SHARED_DAMAGE_LEVEL}
-    site.stop(*site.replicas)
-    site.cluster.start()
-    site.cluster.run(15)
-    site.admin.call(messages.FinishUpgrade())
-    site.settle()
-    site.write()
-    assert site.unreadable() == {10}
 
 
 def test_a_leader_that_is_elected_again_resigns_again_for_an_intact_follower():

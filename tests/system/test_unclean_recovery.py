@@ -358,17 +358,3 @@ def test_recovery_goes_on_when_the_controller_dies_at_any_step(step: Callable[[S
     recovered(scenario)
     scenario.cluster.heal()
     made_equal(scenario)
-
-
-@pytest.mark.slow
-def test_the_feature_level_rises_by_itself() -> None:
-    """A cluster that an older version formed writes the newer records once every node understands them."""
-    scenario = Scenario(fsync="never")
-    for machine in scenario.cluster.machines.values():
-        machine.broker.metadata.feature_level = 1
-        draft = machine.broker.quorum.uncommitted_state
-        if draft is not None:
-            draft.feature_level = 1
-    scenario.cluster.run(1)
-    levels = {machine.broker.metadata.feature_level for machine in scenario.cluster.up}
-    assert levels == {2}

@@ -1,8 +1,8 @@
 """Feature levels: what the nodes of a cluster may write and send, so that nodes of several versions can run together.
 
-A new cluster begins at the highest level that all its nodes know, and an upgrade does not change its level. The level
-rises with `FinishUpgrade`, or when a client first sends a request that needs it, and only if every node knows it. Until
-then nothing of a higher level is stored or sent, so that the upgrade can be undone.
+A new cluster begins at the level of its first controller, or of an older node that this controller has heard. An
+upgrade does not change the level. It rises with `FinishUpgrade`, and only if every node knows it. Until then nothing of
+a higher level is stored or sent, so that the upgrade can be undone.
 
 *To add a request, a record, a message between nodes or a field of one*: give it a row in `ADDED`, with a level above
 that of the last release. A field needs a default that means what the older version did. What nodes decide by
@@ -19,6 +19,9 @@ import msgspec
 
 BASE_LEVEL = 2
 """What every release knows."""
+
+MIN_LEVEL = 16
+"""The level of version 0.25. Peers that know less are refused, and a controller first raises a lower cluster to it."""
 
 QUEUES_LEVEL = 4
 QUEUE_CHANGES_LEVEL = 6

@@ -9,8 +9,8 @@ FRAME_OVERHEAD = 64 << 10
 """Bytes of a frame that are kept free for everything but the batch's payload."""
 FRAME_MAX = 1 << 30
 """The largest `limits: frame`."""
-FORMER_FRAME = 8 << 20
-"""The default `limits: frame` of versions before 0.10."""
+DEFAULT_FRAME_MIN = 8 << 20
+"""The default `limits: frame` of a node with little memory."""
 DEFAULT_MEMORY = 256 << 20
 """The default `limits: memory`."""
 
@@ -23,7 +23,7 @@ def default_frame(memory: int) -> int:
     >>> [default_frame(mib << 20) >> 20 for mib in (16, 128, 256, 8192)]
     [8, 32, 64, 1024]
     """
-    return min(max(FORMER_FRAME, memory // 4 + FRAME_OVERHEAD), FRAME_MAX)
+    return min(max(DEFAULT_FRAME_MIN, memory // 4 + FRAME_OVERHEAD), FRAME_MAX)
 
 
 DEFAULT_FRAME = default_frame(DEFAULT_MEMORY)

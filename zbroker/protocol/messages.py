@@ -14,8 +14,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
-from zbroker.protocol.features import BASE_LEVEL, FLEET_USERS_LEVEL
-from zbroker.protocol.mqtt_patterns import has_pattern
+from zbroker.protocol.features import BASE_LEVEL
 
 PROTOCOL_VERSION = 1
 FEATURES = ("queues", "produce_if", "transactions", "queue_changes", "schemas", "mqtt", "protobuf", "purge_queue")
@@ -1794,12 +1793,6 @@ class User(msgspec.Struct, omit_defaults=True, frozen=True, kw_only=True):
     publish: Annotated[tuple[str, ...], Meta(description="MQTT filters: where it may publish")] = ()
     subscribe: Annotated[tuple[str, ...], Meta(description="MQTT filters: which messages it may get")] = ()
     password_hash: Annotated[str, Meta(description="of its MQTT password, in Mosquitto's `$6$` or `$7$`")] = ""
-
-    @property
-    def level_of_values(self) -> int:
-        """The feature level that its name and its filters need; 0 if every version with these fields takes them."""
-        is_new = "@" in self.name or any(map(has_pattern, self.publish + self.subscribe))
-        return FLEET_USERS_LEVEL if is_new else 0
 
 
 class DescribeUsers(Message, tag_field="op", tag="describe_users"):

@@ -586,7 +586,7 @@ class CreateInternalTopic(PeerMessage, tag="create_internal_topic"):
 
 
 class RaiseFeatureLevel(PeerMessage, tag="raise_feature_level"):
-    """A client's request needs a feature level. It is sent only once every node says that it knows the level."""
+    """Asks a controller of 0.25 for `MIN_LEVEL`. It needs all nodes to be up. A newer controller has raised it."""
 
     level: Number
 

@@ -42,9 +42,9 @@ def as_written(chunk: memoryview) -> memoryview:
     return copy
 
 
-def retire_producer(batch: memoryview, header: BatchHeader, *, keeps_writer: bool) -> None:
+def retire_producer(batch: memoryview, header: BatchHeader) -> None:
     """Turns a batch's producer into a restored writer, or removes the producer. The batch must be stamped again."""
-    if keeps_writer and header.producer_id >= FIRST_UNIQUE_ID:
+    if header.producer_id >= FIRST_UNIQUE_ID:
         set_producer(batch, -header.producer_id, header.producer_epoch, header.base_sequence)
     elif header.producer_id != NO_PRODUCER:
         set_producer(batch, NO_PRODUCER, -1, -1)

@@ -11,7 +11,6 @@ from zbroker.core.broker.partitions.bundler import Bundler
 from zbroker.core.replication.leader import JOINED_MAX
 from zbroker.errors import MalformedMessage
 from zbroker.protocol import peer_messages
-from zbroker.protocol.features import BUNDLES_LEVEL
 from zbroker.protocol.peer_messages import BUNDLE_MAX, AppendEntries, AppendEntriesReply, Bundle, BundleReply, unbundle
 from zbroker.testing.simulator.clients import SimulatedAdmin, SimulatedConsumer, SimulatedProducer
 from zbroker.testing.simulator.cluster import Observer, SimulatedCluster
@@ -26,20 +25,20 @@ def reply(number):
     return AppendEntriesReply(topic_id="t", partition=number, epoch=0, session=0)
 
 
-def bundler_at(level):
+def new_bundler():
     """Returns a bundler, and the list of what it sends, as the receiver decodes it."""
     sent = []
 
     def send(node, message, batches=(), is_bulk=False):
         sent.append((node, peer_messages.decode(peer_messages.encode(message)), list(batches)))
 
-    return Bundler(send, lambda: level), sent
+    return Bundler(send), sent
 
 
 @pytest.mark.parametrize("seed", range(5))
 def test_each_node_gets_its_appends_whole_and_in_order(seed):
     rng = random.Random(seed)
-    bundler, sent = bundler_at(BUNDLES_LEVEL)
+    bundler, sent = new_bundler()
     expected = {"a": [], "b": []}
     with bundler:
         for number in range(600):
@@ -60,7 +59,7 @@ def test_each_node_gets_its_appends_whole_and_in_order(seed):
 
 
 def test_the_outermost_block_sends_and_a_lone_message_is_sent_as_it_is():
-    bundler, sent = bundler_at(BUNDLES_LEVEL)
+    bundler, sent = new_bundler()
     replies = [reply(number) for number in range(BUNDLE_MAX + 1)]
     with bundler:
         with bundler:
@@ -73,15 +72,6 @@ def test_the_outermost_block_sends_and_a_lone_message_is_sent_as_it_is():
         ("a", append(0), [b"x", b"y"]),
         ("b", replies[-1], []),
     ]
-
-
-def test_nothing_is_bundled_below_the_feature_level():
-    bundler, sent = bundler_at(BUNDLES_LEVEL - 1)
-    with bundler:
-        for number in range(2):
-            bundler.send_append("a", append(number), [b"x"])
-            bundler.send_reply("a", reply(number))
-    assert [message for _, message, _ in sent] == [append(0), reply(0), append(1), reply(1)]
 
 
 @pytest.mark.parametrize(("sizes", "frames"), [([1, 1], []), ([1, 1], [b"x"]), ([2], [b"xy"]), ([1, 1], [b"x", b"y"])])

@@ -12,6 +12,7 @@ from zbroker.core.broker.interfaces import BrokerSettings
 from zbroker.core.metadata import rollback_protection
 from zbroker.errors import MalformedMessage
 from zbroker.protocol import peer_messages
+from zbroker.protocol.features import MIN_LEVEL
 from zbroker.protocol.peer_messages import ConnectionsRefused, Envelope, Handshake, NameInUse
 
 
@@ -97,8 +98,9 @@ def send_handshake(
 ) -> None:
     envelope = Envelope(peer_messages.PEER_VERSION, "", name, incarnation, 0)
     handshake = Handshake(
-        disk_id=disk, host="127.0.0.1", port=port, disk_tokens=list(tokens), peer_incarnation=seen, hears_peer=seen > 0
-    )
+        disk_id=disk, host="127.0.0.1", port=port, disk_tokens=list(tokens), peer_incarnation=seen, hears_peer=seen > 0,
+        feature_level=MIN_LEVEL,
+    )  # fmt: skip
     connections.receive([peer_messages.encode(envelope), peer_messages.encode(handshake)], now)
 
 

@@ -10,7 +10,6 @@ from core.broker.test_requests import refused
 
 from zbroker.core.broker.cluster.producer_ids import producer_id
 from zbroker.protocol.batch import APPEND_TIME, HEADER_SIZE, STAMP_AT, BatchHeader, iter_batches, stamp
-from zbroker.protocol.features import BACKUP_CUTS_LEVEL
 from zbroker.protocol.messages import (
     AlterTopic,
     CreateTopic,
@@ -142,12 +141,11 @@ def test_damage_is_noticed_in_a_batch_that_was_restored_before(simulated: Simula
     refused(restore(simulated, saved(0, b"old", producer=(-(2**63), 0, 0))), "invalid_batch")
 
 
-@pytest.mark.parametrize(("level", "writer"), [(BACKUP_CUTS_LEVEL - 1, WRITER), (BACKUP_CUTS_LEVEL, 3)])
-def test_an_id_is_removed_below_the_feature_level_or_if_other_clusters_have_it_too(level: int, writer: int) -> None:
-    simulated = SimulatedNode(feature_level=level)
+def test_an_id_is_removed_if_other_clusters_have_it_too() -> None:
+    simulated = SimulatedNode()
     simulated.start()
     simulated.ask(CreateTopic(name="t", restored_from=FROM))
-    restore(simulated, saved(0, b"old", producer=(writer, 0, 0)))
+    restore(simulated, saved(0, b"old", producer=(3, 0, 0)))
     finish(simulated)
     assert [header.producer_id for header in headers(simulated)] == [-1]
 

@@ -7,12 +7,9 @@ import pytest
 from core.broker.simulated_node import SimulatedNode, batch, rows
 from core.broker.test_retention_clock import pass_time
 from core.broker.test_turns import outcomes, record, turn
-from support.first_batches import iter_first
 
 from zbroker.core.broker.requests.transactional_produce import append_marker
 from zbroker.errors import TransactionAborted
-from zbroker.protocol import first_batch
-from zbroker.protocol import frames as wire
 from zbroker.protocol.batch import encode_batch
 from zbroker.protocol.compacted_batch import CHUNK_RECORDS
 from zbroker.protocol.messages import (
@@ -250,15 +247,6 @@ def test_what_a_fetch_gets(isolation, values, end):
     reply = node.ask(Fetch(topic="t", isolation=isolation))
     assert [value for _, value in rows(node.chunk(reply.id))] == values
     assert (reply.next_offset, reply.high_watermark, reply.replicated_end) == (end, 4, 6)
-
-
-def test_a_client_of_the_first_release_gets_committed_records():
-    node = mixed()
-    node.send_frames(wire.encode({"op": "fetch", "id": 99, "topic": "t", "wait": 0}), client=b"first")
-    node.run()
-    chunk = b"".join(map(first_batch.to_current, iter_first(node.chunk(99, b"first"))))
-    assert rows(chunk) == [(1, b"committed")]
-    assert [node.answer(99, b"first")[name] for name in ("next", "high_watermark")] == [4, 4]
 
 
 @pytest.mark.parametrize(("fsync", "served"), [("always", [[], [(3, b"next")]]), ("interval", ["diverged"] * 2)])

@@ -15,7 +15,6 @@ from zbroker.core.broker.requests.transactional_produce import append_marker
 from zbroker.core.groups.records import partition_of
 from zbroker.errors import InvalidRequest, TransactionAborted, TransactionBusy, UnknownPartition, UnknownTransaction
 from zbroker.protocol import messages as m
-from zbroker.protocol.features import BACKUP_CUTS_LEVEL
 from zbroker.protocol.peer_messages import Marker, MarkersWritten, WriteMarkers
 
 
@@ -491,15 +490,3 @@ def test_a_pause_reports_a_commit_until_its_markers_have_arrived(monkeypatch):
         assert pause(site).committing == 1
     site.becomes_idle()
     assert pause(site).committing == 0
-
-
-@pytest.mark.slow
-def test_a_pause_does_not_finish_an_upgrade():
-    site = Site(1, feature_level=BACKUP_CUTS_LEVEL - 1)
-    site.cluster.settings = {**site.cluster.settings, "feature_level": BACKUP_CUTS_LEVEL}
-    site.coordinator.lose_power()
-    site.cluster.form()
-    assert site.admin.call(m.Status()).feature_level == BACKUP_CUTS_LEVEL
-    assert "finish-upgrade" in str(pause(site))
-    site.cluster.run(2)
-    assert site.invariants.metadata.feature_level == BACKUP_CUTS_LEVEL - 1

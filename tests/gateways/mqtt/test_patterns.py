@@ -6,11 +6,7 @@ import pytest
 from gateways.mqtt.harness import user
 from gateways.mqtt.packets import Will
 
-from zbroker.core.metadata.controller.users import alter_users
-from zbroker.core.metadata.state import ClusterState
-from zbroker.errors import UnsupportedVersion
-from zbroker.protocol.features import level_of
-from zbroker.protocol.messages import AlterUsers, User
+from zbroker.protocol.messages import User
 from zbroker.shared.mqtt.routes import Route, route_problem
 from zbroker.shared.security.rights import includes, name_problem
 
@@ -95,16 +91,6 @@ def test_a_stored_pattern_inside_a_level_stays_literal_and_is_logged_once(new_ri
 
 def test_a_route_has_no_pattern():
     assert "expected + in place of %u" in route_problem(Route("plant/%u/#", "readings"), ())
-
-
-@pytest.mark.parametrize("new", [User(name="plc@hall1"), User(name="plugs", subscribe=("cmnd/%c",))])
-def test_older_nodes_never_get_a_user_that_they_would_misread(new):
-    request = AlterUsers(users=[new])
-    state = ClusterState()
-    state.feature_level = 10
-    assert level_of(request) == 11
-    with pytest.raises(UnsupportedVersion, match="needs feature level 11; upgrade all nodes"):
-        alter_users(state, request)
 
 
 def test_the_refusal_of_a_name_states_the_rule_that_it_breaks():

@@ -41,7 +41,6 @@ from zbroker.core.broker.coordinator.group_service import GroupService
 from zbroker.core.broker.coordinator.offset_audit import OffsetAudit
 from zbroker.core.broker.coordinator.queue_service import QueueService
 from zbroker.core.broker.coordinator.transaction_service import TransactionService
-from zbroker.core.broker.first_release import ClusterChangeForAll
 from zbroker.core.broker.health.disk_space import DiskSpace
 from zbroker.core.broker.health.disk_stalls import DiskStallDetector, WatchedStorage
 from zbroker.core.broker.health.health_monitor import HealthMonitor
@@ -80,9 +79,8 @@ from zbroker.core.metadata.state import ClusterState, TopicState
 from zbroker.errors import NotReady, ShuttingDown, ZBrokerError
 from zbroker.protocol import frames as wire
 from zbroker.protocol import peer_messages
-from zbroker.protocol.features import JOURNAL_LEVEL
 from zbroker.protocol.frames import Frame
-from zbroker.protocol.messages import RecoverQuorum, RecoverQuorumReply
+from zbroker.protocol.messages import ClusterChange, RecoverQuorum, RecoverQuorumReply
 from zbroker.shared.topics import GROUPS_TOPIC, QUEUES_TOPIC, TRANSACTIONS_TOPIC
 
 State = Literal["starting", "serving", "leaving", "stopping", "closing", "stopped", "failed"]
@@ -274,7 +272,7 @@ class Broker:
     def _allows_journal(self) -> bool:
         free = self.disk_space.free
         has_room = free is None or free >= JOURNAL_ROOM * self.settings.journal.size
-        return has_room and self.metadata.feature_level >= JOURNAL_LEVEL
+        return has_room and self._was_registered  # a node that never joins leaves its folder as it found it
 
     # Lifecycle ---
 
@@ -745,10 +743,9 @@ class Broker:
 
     def _publish_cluster_change(self, names: list[str]) -> None:
         if self._transport.has_subscribers(wire.CLUSTER_SUBJECT):
-            change = ClusterChangeForAll(
+            change = ClusterChange(
                 cluster_id=self.metadata.cluster_id or "",
                 metadata_offset=self.quorum.version,
-                version=self.quorum.version,
                 node=self.settings.node,
                 topics=[] if self.settings.cluster_keys else names,  # every user gets this
             )

@@ -10,7 +10,6 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from zbroker.core.broker.backlog import Backlog
-from zbroker.core.broker.first_release import FirstReleaseClients
 from zbroker.core.broker.interfaces import BrokerSettings, ClientTransport, RequestContext, Response, WaitingProducer
 from zbroker.core.metadata.state import ClusterState
 from zbroker.errors import Overloaded, ZBrokerError
@@ -28,7 +27,6 @@ class RequestChannel:
     Attributes:
         backlog: those whose work takes several turns.
         in_flight: how many there are, by client; clients without any are left out.
-        releases: which clients are of the first release.
     """
 
     def __init__(
@@ -36,7 +34,6 @@ class RequestChannel:
     ) -> None:
         self.in_flight: dict[bytes, int] = {}
         self.backlog = Backlog()
-        self.releases = FirstReleaseClients()
         self._total = 0
         self._metadata = metadata
         self._settings = settings
@@ -78,7 +75,7 @@ class RequestChannel:
             to = producer.to
             self.release(to)
             reply = replace(response, id=to.id, base_offset=producer.base_offset)
-            if to.screen is None and not self.releases.first:
+            if to.screen is None:
                 self._transport.reply(to, reply)
             else:
                 self.send(to, reply)
@@ -90,8 +87,6 @@ class RequestChannel:
             body = None if isinstance(response, ZBrokerError) else body
         message = self._error_reply(response, to.id) if isinstance(response, ZBrokerError) else response
         message.id = to.id
-        if to.client in self.releases.first:
-            message, body = self.releases.translate_reply(to, message, body)
         self._transport.reply(to, message, body)
 
     def _error_reply(self, error: ZBrokerError, number: int) -> ErrorReply:

@@ -16,12 +16,6 @@ from zbroker.protocol.messages import Ancestor, ProtobufSchema, TopicSchema, Use
 from zbroker.shared.queue_settings import QueueSettings
 from zbroker.shared.topics import TopicSettings
 
-UNCLEAN_RECOVERY_LEVEL = 2
-"""From this level on, the replica with the longest log becomes the leader if all replicas have stopped uncleanly."""
-
-VERIFIED_LOGS_LEVEL = 6
-"""From this level on, a replica that has restarted leads only after its log was compared; see `log_comparison`."""
-
 
 class ClusterCreated(msgspec.Struct, tag_field="kind", tag="cluster_created", frozen=True):
     """The first record of the log: the cluster's identity and its voters, as disk ids by node name."""
@@ -162,8 +156,7 @@ class IsrChanged(msgspec.Struct, tag_field="kind", tag="isr_changed", frozen=Tru
 class IsrConfirmed(msgspec.Struct, tag_field="kind", tag="isr_confirmed", frozen=True):
     """The partition's leader has confirmed that it is alive with the present ISR. No other replica has more records.
 
-    This record and the next three need feature level 2. `verified` has the replicas that have caught up since their
-    restart.
+    `verified` has the replicas that have caught up since their restart.
     """
 
     topic_id: str

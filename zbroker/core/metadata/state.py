@@ -17,8 +17,6 @@ import msgspec
 from zbroker.core.metadata import cluster_settings
 from zbroker.core.metadata.changed_partitions import ChangedPartitions
 from zbroker.core.metadata.records import (
-    UNCLEAN_RECOVERY_LEVEL,
-    VERIFIED_LOGS_LEVEL,
     ClusterCreated,
     DiskTokenRenewed,
     FeatureLevelRaised,
@@ -55,10 +53,13 @@ from zbroker.core.metadata.records import (
     VotersChanged,
 )
 from zbroker.errors import UnsupportedVersion
-from zbroker.protocol.features import FEATURE_LEVEL, LINKS_LEVEL
+from zbroker.protocol.features import FEATURE_LEVEL
 from zbroker.protocol.messages import Ancestor, ClusterEvent, ProtobufSchema, TopicSchema, User
 from zbroker.shared.placement.machines import group_by_host, share_racks
 from zbroker.shared.topics import TopicSettings, is_unused
+
+UNCLEAN_RECOVERY_LEVEL, VERIFIED_LOGS_LEVEL, LASTING_ELR_LEVEL = 2, 6, 12
+"""The feature levels that changed what records do. A log from below them must replay to the state that it had."""
 
 SOUND, SLOW, DRAINED = range(3)
 """The ranks of nodes as leaders. Of the replicas that can lead, the lowest rank should."""
@@ -514,7 +515,7 @@ class ClusterState:
         assert partition.leader is not None, "a leader confirms"
         partition.last_known_isr = self._disk_ids(partition.isr)
         partition.unverified = [node for node in partition.unverified if node not in record.verified]
-        if self.feature_level < LINKS_LEVEL:
+        if self.feature_level < LASTING_ELR_LEVEL:
             partition.elr = {node: disk for node, disk in partition.elr.items() if not self.is_up(node)}
         self.changed_partitions.add(record.topic_id, record.partition)
 

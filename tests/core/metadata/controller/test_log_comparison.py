@@ -246,11 +246,3 @@ def test_a_move_waits_until_its_replicas_are_verified():
     site.confirm("b")
     apply(site.state, reassignment.finish_reassignments(site.state))
     assert shown(site.partition) == ("b", "b")
-
-
-def test_below_its_feature_level_a_restarted_replica_leads_at_once():
-    site = Site()
-    site.state.feature_level = 5
-    site.restart("abc")
-    assert site.partition.leader is not None
-    assert site.partition.unverified == []

@@ -12,7 +12,7 @@ from zbroker.core.metadata.raft import snapshot_file
 from zbroker.core.metadata.records import NodeRegistered, TopicDeleted, decode, encode
 from zbroker.core.metadata.state import ClusterState
 from zbroker.errors import InvalidRequest, InvalidSetting, InvalidTopic, UnknownQueue, UnknownTopic
-from zbroker.protocol.features import QUEUES_LEVEL
+from zbroker.protocol.features import FEATURE_LEVEL
 from zbroker.protocol.messages import AlterTopic, CreateTopic, DeclareQueue, DeleteQueue
 from zbroker.shared.queue_settings import QUEUES_MAX, QueueSettings
 
@@ -33,7 +33,7 @@ def declare(state, *topics, name="q", initial=None, **settings):
 @pytest.fixture
 def state():
     state = ClusterState()
-    state.feature_level = QUEUES_LEVEL
+    state.feature_level = FEATURE_LEVEL
     state.apply(NodeRegistered("n1", "disk", 1, "host", 5550))
     for name, settings in {"a": {"partitions": 2}, "b": {"partitions": 3}, "c": {"cleanup": "compact"}}.items():
         apply(state, create_topic(state, CreateTopic(name=name, settings=settings), f"id of {name}"))

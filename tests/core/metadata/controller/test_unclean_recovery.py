@@ -20,7 +20,7 @@ from zbroker.core.metadata.raft import snapshot_file
 from zbroker.core.metadata.records import FeatureLevelRaised, IsrConfirmed, MetadataRecord
 from zbroker.core.metadata.state import ClusterState, PartitionState
 from zbroker.errors import InvalidRequest, NotReady, UnsupportedVersion
-from zbroker.protocol.features import BASE_LEVEL
+from zbroker.protocol.features import MIN_LEVEL
 from zbroker.protocol.messages import AcceptLoss, ReassignPartitions
 from zbroker.protocol.peer_messages import ChangeIsr, ReplaceLeader
 from zbroker.shared.topics import FsyncPolicy
@@ -347,33 +347,13 @@ def test_a_move_takes_no_copy_that_may_be_needed() -> None:
 # Older versions ---
 
 
-def test_below_its_feature_level_everything_is_as_it_was() -> None:
-    state, partition = dark()
-    state.feature_level = 1
-    for node in "abc":
-        register(state, node, 2)
-    assert (shown(partition), partition.in_unclean_recovery) == (("c", "c"), False)
-    assert report(state, "a", 5) == []
-    apply(state, partition_leaders.fence_node(state, "c", "gone"))
-    assert not unclean_recovery.needs_isr_confirmation(state, state.topics["t"], partition)
-    (record,) = accept_loss(state, partition=0)
-    apply(state, [record])
-    assert (shown(partition), partition.unclean) == (("a", "a"), True)
-
-
-def test_the_feature_level_rises_once_every_node_understands_it() -> None:
+def test_the_raise_from_the_first_level_fills_the_last_known_isr() -> None:
     state, partition = dark()
     state.feature_level = 1
     partition.last_known_isr = {}
-    level = BASE_LEVEL
-    assert feature_levels.raise_to_base(state, {"a": level, "b": level}) == [], "c is not heard"
-    assert feature_levels.raise_to_base(state, {"a": level, "b": level, "c": 1}) == []
-    state.voters["d"] = "disk-d"
-    assert feature_levels.raise_to_base(state, dict.fromkeys("abc", level)) == []
-    understood = dict.fromkeys("abcd", level + 7)
-    assert apply(state, feature_levels.raise_to_base(state, understood)) == [FeatureLevelRaised(level)]
+    assert apply(state, feature_levels.raise_to_minimum(state)) == [FeatureLevelRaised(MIN_LEVEL)]
     assert sorted(partition.last_known_isr) == ["a", "b", "c"]
-    assert feature_levels.raise_to_base(state, understood) == [], "once"
+    assert feature_levels.raise_to_minimum(state) == [], "once"
     with pytest.raises(UnsupportedVersion, match="feature level 99"):
         state.apply(FeatureLevelRaised(99))
 

@@ -11,7 +11,6 @@ import pytest
 from core.metadata.states import apply, nodes, register, set_isr, topic
 
 from zbroker.core.metadata.controller import node_removal, partition_leaders
-from zbroker.core.metadata.controller.batch_limit import FrameLimit
 from zbroker.core.metadata.health.checks import CLUSTER_CHECKS, NODE_CHECKS, run_checks
 from zbroker.core.metadata.health.cluster_checks import ClusterFacts
 from zbroker.core.metadata.health.fault_tolerance import fault_tolerance
@@ -56,21 +55,10 @@ def test_nothing_is_wrong_with_a_healthy_cluster() -> None:
     assert fault_tolerance(alone) == (0, "a is the only node")
 
 
-def test_an_assumed_frame_limit_is_a_finding_only_while_the_node_is_behind() -> None:
-    state = cluster()
-    topic(state, "abc")
-    limits = {"c": FrameLimit(1 << 20, is_assumed=True)}
-    assert found(state, frame_limits=limits) == []
-    set_isr(state, "a", "ab")
-    behind, small = found(state, frame_limits=limits)
-    assert (behind.code, small.code, small.subject) == ("not_in_sync", "frame_too_small", "c")
-    assert "probably 960KiB (limits: frame" in small.sentence
-
-
 def test_a_peer_that_reports_an_impossible_frame_limit_is_a_finding() -> None:
     state = cluster()
     topic(state, "abc")
-    assert [one.code for one in found(state, frame_limits={"c": FrameLimit(7)})] == ["frame_too_small"]
+    assert [one.code for one in found(state, frame_limits={"c": 7})] == ["frame_too_small"]
 
 
 def test_a_node_is_down_until_it_is_registered_again() -> None:

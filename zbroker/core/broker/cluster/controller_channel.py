@@ -29,14 +29,12 @@ from collections.abc import Callable
 from functools import partial
 
 import msgspec
-from msgspec.structs import replace
 
 from zbroker.core.broker.cluster.controller_service import ControllerResult, ControllerService
 from zbroker.core.broker.cluster.peer_connections import PeerConnections
 from zbroker.core.broker.linearizable_reads import OnConfirmed
 from zbroker.core.metadata.quorum import MetadataQuorum
 from zbroker.errors import NotReady, ZBrokerError, error_from_code
-from zbroker.protocol.features import ADDED
 from zbroker.protocol.peer_messages import ControllerRequest, ForwardedReply, ForwardedRequest, ReadIndex
 
 RETRY_MS = 200
@@ -222,18 +220,10 @@ class ControllerChannel:
                 self._node, pending.request, on_result, self._wall, spares_reserve=pending.spares_reserve
             )
         elif leader is not None:
-            self._forward(leader, pending)
-
-    def _forward(self, controller: str, pending: _PendingRequest) -> None:
-        """Sends a request to the controller. If that may be too old to know the reserve, this node checks it first."""
-        state = self._quorum.cluster_state
-        message = ForwardedRequest(number=pending.number, request=pending.request)
-        if state.feature_level >= ADDED["ForwardedRequest.spares_reserve"]:
-            message = replace(message, spares_reserve=pending.spares_reserve)
-        elif pending.spares_reserve and (refusal := self._controller_service.reserve_refusal(state, pending.request)):
-            self._on_result(pending.number, ControllerResult(0, error=refusal))
-            return
-        self._peers.send(controller, message)
+            message = ForwardedRequest(
+                number=pending.number, request=pending.request, spares_reserve=pending.spares_reserve
+            )
+            self._peers.send(leader, message)
 
     def _on_result(self, number: int, result: ControllerResult) -> None:
         pending = self._pending.get(number)

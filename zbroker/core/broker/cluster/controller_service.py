@@ -41,7 +41,7 @@ from zbroker.core.metadata.controller import (
     unclean_recovery,
     voters,
 )
-from zbroker.core.metadata.controller.batch_limit import check_batch_limit
+from zbroker.core.metadata.controller.batch_limit import check_batch_limit, largest_batch
 from zbroker.core.metadata.controller.partition_limit import check_partition_limit
 from zbroker.core.metadata.controller.replica_removal import with_new_epochs
 from zbroker.core.metadata.controller.slow_nodes import SlowNodeJudge
@@ -58,7 +58,6 @@ from zbroker.core.metadata.records import (
 from zbroker.core.metadata.state import ClusterState
 from zbroker.core.replication.high_watermark import is_majority
 from zbroker.errors import InvalidTopic, NotReady, UnsupportedVersion, ZBrokerError
-from zbroker.protocol.features import BASE_LEVEL
 from zbroker.protocol.messages import (
     AcceptLoss,
     AlterTopic,
@@ -73,7 +72,6 @@ from zbroker.protocol.peer_messages import (
     ControlledShutdown,
     ControllerRequest,
     CreateInternalTopic,
-    RaiseFeatureLevel,
     RegisterNode,
     RenewDiskToken,
     ReportLogEnds,
@@ -171,14 +169,16 @@ class ControllerService:
         self._next_preferred_election = 0
         self._returned_leaderships: set[tuple[str, int]] = set()
         """Partitions whose leaderships have gone back in the steps that are on."""
-        self._first_level: feature_levels.FirstLevel | None = None
-        """Set from when this node creates the cluster until it has heard all nodes."""
         self._now = self._wall = 0
 
     @property
     def _draft(self) -> ClusterState | None:
-        """The metadata with all that is proposed; None unless this node is the controller, and ready."""
-        return self._quorum.uncommitted_state if self._quorum.is_controller else None
+        """The metadata with all that is proposed; None unless this node is the controller, and ready.
+
+        The decisions know no level below the minimum, so none is made before `on_metadata` has proposed the raise.
+        """
+        draft = self._quorum.uncommitted_state if self._quorum.is_controller else None
+        return None if draft is None or feature_levels.raise_to_minimum(draft) else draft
 
     @property
     def _session_timeout(self) -> int:
@@ -225,18 +225,6 @@ class ControllerService:
         if isinstance(request, ReportLogEnds):
             self._propose(draft, unclean_recovery.finish_recoveries(draft))
             self._compare_logs(draft)
-
-    def reserve_refusal(self, state: ClusterState, request: ControllerRequest) -> ZBrokerError | None:
-        """Returns the error if a request would use the administrators' reserve. Any node can tell, if not exactly."""
-        try:
-            records = self.decisions[type(request)](state, "", request)
-        except ZBrokerError:
-            return None  # the controller, whose metadata may be newer, says what is wrong
-        try:
-            self._check_reserve(state, records)
-        except ZBrokerError as refusal:
-            return refusal
-        return None
 
     def _check_reserve(self, state: ClusterState, records: Sequence[MetadataRecord]) -> None:
         queues.check_reserve(state, records)
@@ -286,7 +274,10 @@ class ControllerService:
     def on_metadata(self, now: int, wall: int) -> None:
         """This node became the controller, or is it no more."""
         self._now, self._wall = now, wall
-        quorum, draft = self._quorum, self._draft
+        quorum = self._quorum
+        if quorum.is_controller and quorum.uncommitted_state is not None:
+            self._propose(quorum.uncommitted_state, feature_levels.raise_to_minimum(quorum.uncommitted_state))
+        draft = self._draft
         if draft is None:
             self._controller_since, self._checked_changes = None, -1
             if quorum.leader not in (None, self._settings.node):
@@ -302,25 +293,13 @@ class ControllerService:
         identity = self._identity()
         if draft.cluster_id is None and identity is not None:
             self._create_cluster(draft, identity)
-        self._raise_to_first_level(draft)
         self._fence_unreachable()
 
     def _create_cluster(self, draft: ClusterState, identity: ClusterIdentity) -> None:
         settings = self._settings
-        self._first_level = feature_levels.FirstLevel(settings.peers, settings.feature_level)
-        level = self._first_level.find(draft, self._peers.feature_levels()) or BASE_LEVEL
+        level = min([settings.feature_level, *(each.feature_level for each in self._peers.handshakes.values())])
         name = settings.cluster_name
         self._propose(draft, topic_lifecycle.create_cluster(identity.cluster, name, identity.voters, level))
-
-    def _raise_to_first_level(self, draft: ClusterState) -> None:
-        """Raises the level of a cluster that this node created before it had heard all nodes."""
-        if self._first_level is None or draft.cluster_id is None:
-            return
-        known = self._peers.feature_levels()
-        level = self._first_level.find(draft, known)
-        if level is not None:
-            self._first_level = None
-            self._propose(draft, feature_levels.raise_level(draft, level, known))
 
     def on_tick(self, now: int, wall: int) -> None:
         """About every 100 ms."""
@@ -331,7 +310,6 @@ class ControllerService:
         self._fence_silent(draft, self._controller_since)
         run_time, led = quorum.cluster_clock.run_time, now - self._controller_since
         self._propose(draft, topic_lifecycle.save_run_time(draft, run_time, led))
-        self._propose(draft, feature_levels.raise_to_base(draft, self._peers.feature_levels()))
         self._advance_changes(draft)
         self._grow_topics(draft, now)
         self._propose(draft, voters.continue_replacement(draft, quorum.voter_set.disk_ids, quorum.caught_up_nodes))
@@ -559,21 +537,9 @@ class ControllerService:
             raise InvalidTopic(f"this controller knows no internal topic {request.name[:60]!r}")
         return internal_topics.create_internal_topic(draft, request.name, self._new_id(), self._full_disks())
 
-    def raise_feature_level(
-        self, draft: ClusterState, _node: str, request: RaiseFeatureLevel
-    ) -> Sequence[MetadataRecord]:
-        """Raises the feature level if every node knows it. Other nodes check this before they ask the controller."""
-        return feature_levels.raise_level(draft, request.level, self._peers.feature_levels())
-
     def finish_upgrade(self, draft: ClusterState, _node: str, _request: FinishUpgrade) -> Sequence[MetadataRecord]:
         """Raises the feature level to the newest level that this node knows."""
         return feature_levels.raise_level(draft, self._settings.feature_level, self._peers.feature_levels())
-
-    def check_controller_knows(self, level: int) -> None:
-        """Refuses a level by naming the old nodes, unless the controller can judge that, which hears all nodes."""
-        known = self._peers.feature_levels()
-        if known.get(self._quorum.leader or "", 0) < level:
-            feature_levels.raise_level(self._quorum.cluster_state, level, known)
 
     def create_topic(self, draft: ClusterState, _node: str, request: CreateTopic) -> Sequence[MetadataRecord]:
         """A topic is made, if the nodes carry it."""
@@ -626,7 +592,7 @@ class ControllerService:
 
     def batch_max(self) -> int:
         """Returns the bytes of the largest batch that all nodes take, as far as this node has heard them."""
-        return min(limit.batch for limit in self._peers.frame_limits(self._quorum.cluster_state.nodes).values())
+        return largest_batch(min(self._peers.frame_limits(self._quorum.cluster_state.nodes).values()))
 
     def _check_limits(self, draft: ClusterState, records: Sequence[MetadataRecord]) -> Sequence[MetadataRecord]:
         """Returns the same records, if all nodes take the topic's batches and have room for its replicas.

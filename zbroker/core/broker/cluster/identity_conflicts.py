@@ -62,7 +62,7 @@ class IdentityConflicts:
         duplicates: by the name that they share with another node.
         foreign_nodes: nodes of other clusters, by name.
         misdirected: by node that peers expect at this node's address: those peers, and when each last tried.
-        first_release: nodes that still run the first release, and when each last greeted.
+        too_old: nodes that run a version before 0.25, and when each last greeted.
     """
 
     def __init__(self, peer_transport: PeerTransport, encode_envelope: Callable[[int], bytes]) -> None:
@@ -73,7 +73,7 @@ class IdentityConflicts:
         self.duplicates: dict[str, DuplicateNode] = {}
         self.foreign_nodes: dict[str, ForeignNode] = {}
         self.misdirected: dict[str, dict[str, int]] = {}
-        self.first_release: dict[str, int] = {}
+        self.too_old: dict[str, int] = {}
         self._peer_transport = peer_transport
         self._encode_envelope = encode_envelope
 
@@ -150,7 +150,7 @@ class IdentityConflicts:
         for name, node in list(self.foreign_nodes.items()):
             if now - node.heard_at > DUPLICATE_AFTER_MS:
                 del self.foreign_nodes[name]
-        self.first_release = {name: at for name, at in self.first_release.items() if now - at <= DUPLICATE_AFTER_MS}
+        self.too_old = {name: at for name, at in self.too_old.items() if now - at <= DUPLICATE_AFTER_MS}
         for other, seekers in list(self.misdirected.items()):
             self.misdirected[other] = {by: at for by, at in seekers.items() if now - at <= DUPLICATE_AFTER_MS}
             if not self.misdirected[other]:

@@ -14,6 +14,7 @@ a peer is on                                       next      effect
 unknown   its handshake                            greeted   a handshake goes back, unless it knows this incarnation
 greeted   a handshake that names this incarnation  linked    messages go out
 linked    a handshake of another incarnation       greeted   `on_linked` is called
+any       a handshake below `MIN_LEVEL`            same      dropped; the finding `not_upgraded` names the peer
 any       a handshake of an earlier incarnation on same      dropped
           the same disk
 any       a handshake of another incarnation, on a same      dropped; it is told the token that its disk lacks
@@ -38,12 +39,11 @@ import msgspec
 from zbroker.core.broker.cluster.identity_conflicts import IdentityConflicts
 from zbroker.core.broker.cluster.node_identity import NodeIdentity
 from zbroker.core.broker.interfaces import BrokerSettings, PeerLane, PeerTransport
-from zbroker.core.metadata.controller.batch_limit import FrameLimit, frame_limits
 from zbroker.core.metadata.rollback_protection import is_rolled_back
 from zbroker.errors import ZBrokerError
 from zbroker.protocol import peer_messages
 from zbroker.protocol.batch import Buffer
-from zbroker.protocol.features import level_of
+from zbroker.protocol.features import MIN_LEVEL, level_of
 from zbroker.protocol.frames import Frame
 from zbroker.protocol.messages import Finding
 from zbroker.protocol.peer_messages import (
@@ -237,7 +237,7 @@ class PeerConnections:
             if envelope.version != peer_messages.PEER_VERSION:
                 return self._drop("other_version")
             if not envelope.to and envelope.sender in self.by_name and peer_messages.is_first_greeting(frames[1]):
-                self.identity_conflicts.first_release[envelope.sender] = now
+                self.identity_conflicts.too_old[envelope.sender] = now
                 return self._drop("other_version")
             message = peer_messages.decode(frames[1])
         except (ZBrokerError, IndexError):
@@ -278,6 +278,10 @@ class PeerConnections:
             self.identity_conflicts.on_misdirected(handshake.expected_node, name, self._now)
         if name == settings.node:
             self.dropped["own_name"] += 1
+            return False
+        if handshake.feature_level < MIN_LEVEL:
+            self.dropped["other_version"] += 1
+            self.identity_conflicts.too_old[name] = self._now
             return False
         peer = self.by_name.get(name)
         if peer is None:
@@ -383,11 +387,11 @@ class PeerConnections:
         reports = {name: self.handshakes[name].disk for name in self.alive()} | {self._settings.node: self.disk}
         return {name: disk for name, disk in reports.items() if disk is not None}
 
-    def frame_limits(self, members: Container[str]) -> dict[str, FrameLimit]:
-        """Returns the limits of this node, of the live nodes, and of the `members` that were heard before."""
+    def frame_limits(self, members: Container[str]) -> dict[str, int]:
+        """Returns the largest frames of this node, of the live nodes, and of the `members` that were heard before."""
         settings, alive = self._settings, self.alive()
         reported = {name: each.frame_max for name, each in self.handshakes.items() if name in members or name in alive}
-        return frame_limits(settings.node, settings.frame_max, settings.memory_max, reported)
+        return reported | {settings.node: settings.frame_max}
 
     def alive(self) -> list[str]:
         """The linked peers that are there now. A peer stays linked when its process ends, for it may only be slow."""

@@ -29,14 +29,13 @@ from zbroker.core.groups.state import Group
 from zbroker.core.groups.topic_catalog import CatalogTopic, TopicCatalog
 from zbroker.core.groups.validation import check_group
 from zbroker.core.metadata.quorum import MetadataQuorum
-from zbroker.errors import NotReady, UnknownPartition, UnknownTopic, ZBrokerError
+from zbroker.errors import UnknownPartition, UnknownTopic, ZBrokerError
 from zbroker.protocol.messages import (
     CommitOffsets,
     FetchOffsets,
     FindCoordinator,
     GroupHeartbeat,
     ListGroups,
-    ListGroupsReply,
 )
 from zbroker.protocol.peer_messages import Marker, Unfinished
 from zbroker.protocol.unreadable import VOID
@@ -151,25 +150,12 @@ class GroupService(CoordinatorService[GroupShard]):
         requester = Requester(to)
         self._refresh_catalog()
         topic = self._quorum.cluster_state.topic_by_name(TOPIC)
-        if to.client in self._request_channel.releases.first:
-            self._request_channel.reply(to, self._all_groups())
-            return
         if topic is None:
             raise UnknownTopic(f"there is no topic {TOPIC}: no group has been used yet")
         if request.partition >= len(topic.partitions):
             raise UnknownPartition(f"{TOPIC} has {len(topic.partitions)} partitions")
         shard = self._led_shard(topic, request.partition, "the groups")
         shard.handle(requester, request, now, wall)
-
-    def _all_groups(self) -> ListGroupsReply:
-        """The groups of every partition that is led here, which is what the first release's clients ask for."""
-        found = []
-        for shard in self.shards():
-            if shard.coordinator is not None:
-                found += shard.coordinator.listings()
-            elif shard.partition.leads:
-                raise NotReady("this node is still reading the groups that it coordinates")
-        return ListGroupsReply(groups=sorted(found, key=lambda listing: listing.group))
 
     def _handle_when_caught_up(
         self, to: RequestContext, request: CommitOffsets | FetchOffsets, now: int, wall: int

@@ -212,12 +212,12 @@ class HealthMonitor:
         }
         self.facts.topics = self._peers.topic_count
         self.facts.misdirected = {node: sorted(seekers) for node, seekers in conflicts.misdirected.items()}
-        self.facts.first_release = sorted(conflicts.first_release)
+        self.facts.too_old = sorted(conflicts.too_old)
         self.facts.never_joined = {
             name: self._peer_transport.connection_problem(name)
             for name in self._settings.peers
             if nodes and name not in nodes and name not in handshakes and name not in conflicts.foreign_nodes
-            if not self._was_removed(name)
+            if name not in conflicts.too_old and not self._was_removed(name)
         }
 
     def _was_removed(self, node: str) -> bool:

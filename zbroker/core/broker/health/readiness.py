@@ -14,6 +14,7 @@ from zbroker.core.metadata.bootstrap import ClusterBootstrap
 from zbroker.core.metadata.health.node_checks import WRONG_ADDRESS, not_serving_because
 from zbroker.core.metadata.quorum import MetadataQuorum
 from zbroker.core.metadata.raft import restart_check
+from zbroker.protocol.features import MIN_LEVEL
 
 QUORUM_LOSS_ADVICE_MS = 10_000
 """How long a node waits for a majority of the voters before it explains how to continue without one."""
@@ -65,6 +66,11 @@ class Readiness:
             )
         if self.live_controller() is None:
             return self._waiting_for_controller(waited)
+        if 0 < self._quorum.cluster_state.feature_level < MIN_LEVEL and self.live_controller() != node:
+            return (
+                f"feature level {MIN_LEVEL}, to which the controller raises the cluster once all nodes are up; if one "
+                f"is down, upgrade {self.live_controller()}"
+            )
         known = self._quorum.cluster_state.nodes.get(node)
         replaced = self._quorum.cluster_state.replacing_voter == node
         if known is not None and known.disk_id != disk and not replaced:
@@ -92,8 +98,8 @@ class Readiness:
 
     def _connection_problem(self, node: str) -> str:
         """Why a node cannot be reached."""
-        if node in self._peers.identity_conflicts.first_release:
-            return "it runs the first release"
+        if node in self._peers.identity_conflicts.too_old:
+            return "it runs a version before 0.25"
         of_peers = (finding for handshake in self._peers.handshakes.values() for finding in handshake.findings)
         for finding in (*self._peers.findings, *of_peers):
             if (finding.code, finding.subject) == (WRONG_ADDRESS, node):
@@ -158,7 +164,7 @@ class Readiness:
     def quorum_loss_advice(self) -> tuple[str, str]:
         """What to do if a majority of the voters does not answer, and the command if there is one."""
         settings = self._settings
-        if self._peers.identity_conflicts.first_release:
+        if self._peers.identity_conflicts.too_old:
             return "upgrade the other nodes too", ""
         if any(self._peer_transport.connection_problem(node).endswith(KEY_ADVICE) for node in settings.peers):
             return "give all nodes the same key file, and restart the nodes that had a different key", ""

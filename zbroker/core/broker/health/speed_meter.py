@@ -13,7 +13,6 @@ from zbroker.core.broker.cluster.peer_connections import PeerConnections
 from zbroker.core.broker.health.flush_timer import FlushTimer
 from zbroker.core.metadata.controller.slow_nodes import PROBE_BYTES, SAMPLES
 from zbroker.core.metadata.state import ClusterState
-from zbroker.protocol.features import LINKS_LEVEL
 from zbroker.protocol.peer_messages import LinkProbe, LinkProbeReply, ProbeTime, Speeds
 from zbroker.shared.placement.machines import LOCALHOST, plain_host
 
@@ -51,7 +50,7 @@ class SpeedMeter:
     def on_tick(self, state: ClusterState, now: int) -> None:
         """Takes the samples and sends the probe that are due."""
         passed = now - self._sampled_at
-        if passed < INTERVAL_MS or state.feature_level < LINKS_LEVEL or not self._peers.by_name:
+        if passed < INTERVAL_MS or not self._peers.by_name:
             return
         self._sampled_at = now
         self._sample_traffic(passed)

@@ -7,14 +7,13 @@ order, and so do the replies. A message that has no company is sent as it is.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Protocol
 
 import msgspec
 
 from zbroker.core.replication.leader import JOINED_MAX
 from zbroker.protocol.batch import Buffer
-from zbroker.protocol.features import BUNDLES_LEVEL
 from zbroker.protocol.peer_messages import BUNDLE_MAX, AppendEntries, AppendEntriesReply, Bundle, BundleReply, Peer
 
 
@@ -36,24 +35,19 @@ class _HeldAppends(msgspec.Struct):
 class Bundler:
     """Sends the appends and replies of a node's data partitions. Blocks may be nested; the outermost block sends."""
 
-    def __init__(self, send: SendToPeer, feature_level: Callable[[], int]) -> None:
-        """`feature_level` returns the cluster's level. Nothing is held below `BUNDLES_LEVEL`."""
+    def __init__(self, send: SendToPeer) -> None:
         self._send = send
-        self._feature_level = feature_level
         self._depth = 0
-        self._is_holding = False
         self._appends: dict[tuple[str, bool], _HeldAppends] = {}
         self._replies: dict[str, list[AppendEntriesReply]] = {}
 
     def __enter__(self) -> None:
         self._depth += 1
-        self._is_holding = self._is_holding or self._feature_level() >= BUNDLES_LEVEL
 
     def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
         self._depth -= 1
         if self._depth:
             return
-        self._is_holding = False
         if error_type is not None:  # the node ends, and its peers cope with lost messages
             self._appends.clear()
             self._replies.clear()
@@ -64,7 +58,7 @@ class Bundler:
 
     def send_append(self, node: str, message: AppendEntries, batches: Sequence[Buffer], is_bulk: bool = False) -> None:
         """Sends an append to a follower, or holds it."""
-        if not self._is_holding:
+        if not self._depth:
             self._send(node, message, batches, is_bulk)
             return
         size = sum(map(len, batches))
@@ -84,7 +78,7 @@ class Bundler:
 
     def send_reply(self, node: str, reply: AppendEntriesReply) -> None:
         """Sends a reply to a leader, or holds it."""
-        if not self._is_holding:
+        if not self._depth:
             self._send(node, reply)
             return
         held = self._replies.setdefault(node, [])

@@ -5,13 +5,12 @@ Owns which of these requests are not answered yet. Never decides which replicas 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection, Mapping
 
 from zbroker.core.broker.cluster.controller_channel import ControllerChannel, OnResult
 from zbroker.core.broker.partitions.partition import Partition
 from zbroker.core.replication.follower_progress import FollowerProgress
 from zbroker.core.replication.leader import Leader
-from zbroker.protocol.features import LINKS_LEVEL
 from zbroker.protocol.peer_messages import ChangeIsr, ReplaceLeader
 
 Leadership = tuple[str, int, int]
@@ -21,10 +20,7 @@ Leadership = tuple[str, int, int]
 class IsrManager:
     """One node's requests."""
 
-    def __init__(
-        self, node: str, incarnation: int, controller_channel: ControllerChannel, feature_level: Callable[[], int]
-    ) -> None:
-        self._feature_level = feature_level
+    def __init__(self, node: str, incarnation: int, controller_channel: ControllerChannel) -> None:
         self._node, self._incarnation = node, incarnation
         self._controller_channel = controller_channel
         self._confirming: set[Leadership] = set()
@@ -67,8 +63,6 @@ class IsrManager:
 
     def _ineligible(self, followers: Mapping[str, FollowerProgress]) -> list[str]:
         """Returns the followers that wait for permission to discard committed records."""
-        if self._feature_level() < LINKS_LEVEL:
-            return []
         return [node for node, follower in followers.items() if follower.needs_resync]
 
     def _change_isr(

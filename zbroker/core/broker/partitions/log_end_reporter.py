@@ -13,7 +13,6 @@ from zbroker.core.broker.partitions.partition import Partition
 from zbroker.core.broker.partitions.replica_manager import ReplicaManager
 from zbroker.core.metadata.controller.unclean_recovery import reported_log_end
 from zbroker.core.metadata.quorum import MetadataQuorum
-from zbroker.core.metadata.records import UNCLEAN_RECOVERY_LEVEL, VERIFIED_LOGS_LEVEL
 from zbroker.protocol.peer_messages import LogCondition, LogEnd, ReportLogEnds
 
 LOGS_MAX = 1000
@@ -39,9 +38,7 @@ class LogEndReporter:
     def report_new(self, now: int) -> None:
         """Says what the metadata do not have yet: about every 100 ms, and once a node that starts has its logs open."""
         metadata = self._quorum.cluster_state
-        if self._is_reporting or metadata.feature_level < UNCLEAN_RECOVERY_LEVEL:
-            return
-        if not metadata.is_up(self._settings.node):
+        if self._is_reporting or not metadata.is_up(self._settings.node):
             return
         request = ReportLogEnds(incarnation=self._settings.incarnation, logs=[])
         for partition in self._replica_manager.leaderless:
@@ -49,10 +46,9 @@ class LogEndReporter:
             if log_end is None:
                 continue
             request.logs.append(log_end)
-            if metadata.feature_level >= VERIFIED_LOGS_LEVEL:
-                # A leader that may lack tombstones makes every replica that is behind it discard its whole log.
-                is_damaged = partition.replica.is_damaged or partition.log.cleaner.state.is_assumed
-                request.conditions.append(LogCondition(partition.log.last_epoch, is_damaged))
+            # A leader that may lack tombstones makes every replica that is behind it discard its whole log.
+            is_damaged = partition.replica.is_damaged or partition.log.cleaner.state.is_assumed
+            request.conditions.append(LogCondition(partition.log.last_epoch, is_damaged))
             if len(request.logs) == LOGS_MAX:
                 break
         if request.logs:

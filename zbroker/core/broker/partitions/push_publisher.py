@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from zbroker.core.broker.first_release import BATCH_EPOCH, BEACON_EPOCH, EARLY_BATCH_EPOCH, PushForAll
 from zbroker.core.broker.interfaces import ClientTransport
 from zbroker.core.replication.replica import Replica
 from zbroker.protocol.batch import Buffer, read_header
 from zbroker.protocol.frames import subject
+from zbroker.protocol.messages import Push
 
 
 class PushPublisher:
@@ -21,9 +21,7 @@ class PushPublisher:
     def __init__(self, transport: ClientTransport, topic_id: str, topic: str, number: int) -> None:
         self._transport = transport
         self._subject = subject(topic, number)
-        self._head = PushForAll(topic_id=topic_id, partition=number)
-        self.extra_beacons = 0
-        """How many more times batches are followed by a beacon, for a reader of the first release."""
+        self._head = Push(topic_id=topic_id, partition=number)
 
     @property
     def has_subscribers(self) -> bool:
@@ -39,14 +37,8 @@ class PushPublisher:
         head.log_start_offset, head.replicated_end = replica.log.start_offset, -1
         if replica.log.producers.transactions:
             batches = self._hold_back(replica, batches)
-        batch_epoch = EARLY_BATCH_EPOCH if self.extra_beacons else BATCH_EPOCH
         for batch in batches:
-            head.epoch = BEACON_EPOCH if batch is None else batch_epoch
             self._transport.publish(self._subject, head, batch)
-        if head.epoch == EARLY_BATCH_EPOCH and self.extra_beacons:
-            self.extra_beacons -= 1
-            head.epoch = BEACON_EPOCH
-            self._transport.publish(self._subject, head)
 
     def _hold_back(self, replica: Replica, batches: Iterable[Buffer | None]) -> list[Buffer | None]:
         """Ends the head at the last stable offset, and leaves the batches that anybody may read, or else a beacon."""

@@ -39,7 +39,6 @@ from zbroker.core.metadata.state import ClusterState, PartitionState, TopicState
 from zbroker.core.replication.follower_link import FollowerLink
 from zbroker.core.replication.replica import LeaderAndIsr
 from zbroker.errors import MalformedMessage, ZBrokerError
-from zbroker.protocol.features import LAZY_FILES_LEVEL, PACKS_LEVEL, REMOVED_TIMES_LEVEL, SHARED_DAMAGE_LEVEL
 from zbroker.protocol.frames import Frame
 from zbroker.protocol.peer_messages import AppendEntries, AppendEntriesReply, Bundle, BundleReply, unbundle
 from zbroker.shared.topics import GROUPS_TOPIC, QUEUES_TOPIC, TRANSACTIONS_TOPIC
@@ -112,9 +111,7 @@ class ReplicaManager:
         self._all_closed = PartitionCheck(self._by_folder, lambda each: each.state in ("closed", "deleted", "failed"))
         self.checkpoints = CheckpointScheduler(storage, settings.incarnation, settings.checkpoint_round)
         self.checkpoints.add(quorum.replica.log, partial(_metadata_needed_below, quorum))
-        self._isr_manager = IsrManager(
-            settings.node, settings.incarnation, controller_channel, lambda: quorum.cluster_state.feature_level
-        )
+        self._isr_manager = IsrManager(settings.node, settings.incarnation, controller_channel)
         self._subscribed: dict[Partition, None] = {}
         """Partitions that may have subscribers."""
         self._deleting_folders: set[str] = set()
@@ -123,7 +120,6 @@ class ReplicaManager:
         self._awaited: dict[str, list[_AwaitedTopic]] = {}
         """By topic id."""
         self._is_closing = False
-        self._feature_level = 0
         self.pacer = Pacer()
         self.floors = RetentionFloors(settings.node, quorum, peers)
         self._cleanup = CleanupScheduler(quorum, controller_channel, self.floors)
@@ -132,7 +128,7 @@ class ReplicaManager:
         self._settings = settings
         self._quorum = quorum
         self._peers = peers
-        self.bundler = Bundler(peers.send, lambda: quorum.cluster_state.feature_level)
+        self.bundler = Bundler(peers.send)
         self._storage = storage
         self._transport = transport
         self._clock = clock
@@ -174,11 +170,6 @@ class ReplicaManager:
     def apply_metadata(self, changed: Mapping[str, set[int] | None], now: int) -> None:
         """Makes what is kept here be as the metadata say of some topics, or of some partitions of them."""
         metadata = self._quorum.cluster_state
-        if metadata.feature_level > self._feature_level:
-            self._feature_level = metadata.feature_level
-            for partition in self:
-                partition.resume_ticks()
-                self._apply_feature_level(partition)
         for topic_id, numbers in changed.items():
             topic = metadata.topics.get(topic_id)
             if topic is None:
@@ -263,7 +254,10 @@ class ReplicaManager:
         self._by_folder[partition.log.folder] = partition
         self._scheduler.wake(partition)
         self.checkpoints.add(partition.log)
-        self._apply_feature_level(partition)
+        partition.replica.update_settings(shares_damage=True)
+        partition.log.make_lazy()
+        partition.log.retention.remembers_times = True
+        partition.log.packer.tools = self._pack_tools
         partition.open(now)
         return partition
 
@@ -291,16 +285,6 @@ class ReplicaManager:
                     f"its damaged replica of {partition.name} stays out of sync, because the repair would fill the "
                     f"disk; free another {math.ceil(follower.lacking_bytes / (1 << 20))} MiB"
                 )
-
-    def _apply_feature_level(self, partition: Partition) -> None:
-        log = partition.log
-        if self._feature_level >= SHARED_DAMAGE_LEVEL:
-            partition.replica.update_settings(shares_damage=True)
-        if self._feature_level >= LAZY_FILES_LEVEL:
-            log.make_lazy()
-        log.retention.remembers_times = self._feature_level >= REMOVED_TIMES_LEVEL
-        if self._feature_level >= PACKS_LEVEL:
-            log.packer.tools = self._pack_tools
 
     def _link(self, node: str) -> FollowerLink:
         return self.links.setdefault(node, FollowerLink())

@@ -181,7 +181,6 @@ def restore(
     chunk: Frame,
     *,
     previous_end_offset: int,
-    keeps_writers: bool,
     deadline: int,
     respond: Respond,
 ) -> Job:
@@ -191,7 +190,6 @@ def restore(
 
     Args:
         previous_end_offset: the end of the batches that were sent before these.
-        keeps_writers: whether the cluster's feature level allows restored writers.
         deadline: ms, monotonic.
     """
     log, leader = partition.log, _check_restorable(partition)
@@ -223,7 +221,7 @@ def restore(
             )
         header = restamp(
             batch, saved, end_offset=log.end_offset, leader_epoch=log.last_epoch,
-            run_time=partition.run_time(), keeps_writer=keeps_writers,
+            run_time=partition.run_time(),
         )  # fmt: skip
         partition.append_stamped([batch], [header])
     reply = RestoreRecordsReply(partition=partition.number, end_offset=log.end_offset)

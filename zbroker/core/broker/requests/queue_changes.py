@@ -1,7 +1,6 @@
 """Clients' requests to declare and to delete queues, on their way to the controller.
 
-Each is first decided here, on metadata that are as new as the request. So the rights go by what the queue is now, an
-older controller is never sent what it cannot read, and only a request that will succeed raises the feature level.
+Each is first decided here, on metadata that are as new as the request. So the rights go by what the queue is now.
 """
 
 from __future__ import annotations
@@ -18,9 +17,8 @@ from zbroker.core.broker.requests.authorizer import Authorizer
 from zbroker.core.metadata.controller import queues
 from zbroker.core.metadata.quorum import MetadataQuorum
 from zbroker.errors import NotReady, ZBrokerError
-from zbroker.protocol.features import level_of
 from zbroker.protocol.messages import DeclareQueue, DeclareQueueReply, DeleteQueue
-from zbroker.protocol.peer_messages import ControllerRequest, RaiseFeatureLevel
+from zbroker.protocol.peer_messages import ControllerRequest
 from zbroker.shared.security.rights import describable
 
 
@@ -57,13 +55,9 @@ class QueueChanges:
                 self._admin.change_cluster(to, request, now, wall)
             elif not records:
                 self._answer(to, request, now)
-            elif state.feature_level >= (level := level_of(request)):
-                declare()
             else:
-                self._controller.check_controller_knows(level)
-                self._ask(to, RaiseFeatureLevel(level=level), declare, now)
+                self._ask(to, request, partial(self._answer, to, request, now), now)
 
-        declare = partial(self._ask, to, request, partial(self._answer, to, request, now), now)
         self._controller_channel.when_caught_up(partial(self._go_on, to, change), now)
 
     def _ask(self, to: RequestContext, request: ControllerRequest, then: Callable[[], None], now: int) -> None:

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, NamedTuple
 
 from zbroker.core.broker.backlog import Job
 from zbroker.core.broker.cluster.controller_channel import ControllerChannel
@@ -24,7 +24,7 @@ from zbroker.core.broker.cluster.controller_service import ControllerService, De
 from zbroker.core.broker.coordinator.group_service import GroupService
 from zbroker.core.broker.coordinator.queue_service import QueueService
 from zbroker.core.broker.coordinator.transaction_service import TransactionService
-from zbroker.core.broker.first_release import EXTRA_BEACONS
+from zbroker.core.broker.first_release import FirstReleaseClients
 from zbroker.core.broker.interfaces import BrokerSettings, RequestContext
 from zbroker.core.broker.partitions.intake import Intake
 from zbroker.core.broker.partitions.partition import FLOW_TICK_MS, Partition
@@ -71,20 +71,18 @@ from zbroker.errors import (
     UnknownPartition,
     UnknownQueue,
     UnknownTopic,
+    UnsupportedVersion,
     ZBrokerError,
 )
 from zbroker.protocol import frames as wire
 from zbroker.protocol import messages, peer_messages
 from zbroker.protocol.batch import TRANSACTIONAL
-from zbroker.protocol.features import BACKUP_CUTS_LEVEL, LevelNeeded, level_of
+from zbroker.protocol.features import level_of
 from zbroker.protocol.frames import Frame
 from zbroker.protocol.messages import DeleteRecords, Fetch, ListOffsets, Produce, RecoverQuorum, RestoreRecords
 from zbroker.shared.kafka.configs import unpacked_limit
 from zbroker.shared.topics import check_not_internal
 
-RAISE_LEVEL_MS = 1000
-CHECK_OWN_LEVEL = (messages.DeclareQueue, messages.DeleteQueue, messages.PauseCommits, messages.PurgeQueue)
-"""Requests whose handler checks the feature level. Queues raise it only for a change; backups and purges never do."""
 VALIDATION_US = 5000
 """About what it costs to place the partitions of a large topic."""
 METADATA_ERRORS = (UnknownTopic, UnknownQueue, UnknownPartition, TopicChanged, MessageTooLarge, InvalidRecord)
@@ -152,7 +150,7 @@ class RequestHandler:
         self._request_channel = request_channel
         self._reply = request_channel.reply
         self._backlog = request_channel.backlog
-        self._releases = request_channel.releases
+        self._first_release = FirstReleaseClients()
         self._authorizer = authorizer
         self._limits = authorizer.throttle.users
         self._why_closed = why_closed
@@ -171,12 +169,6 @@ class RequestHandler:
 
         def init_producer_id(to: RequestContext, request: messages.InitProducerId, now: int, wall: int) -> None:
             (transactions.handle if request.transactional_id else admin.init_producer_id)(to, request, now, wall)
-
-        def alter_jobs(to: RequestContext, request: messages.AlterJobs, now: int, wall: int) -> None:
-            try:
-                queues.handle(to, request, now, wall)
-            except LevelNeeded as needed:
-                self._raise_feature_level(needed.level, now)
 
         def find_coordinator(to: RequestContext, request: messages.FindCoordinator, now: int, wall: int) -> None:
             service = transactions if request.transactional_id else queues if request.queue else groups
@@ -211,7 +203,7 @@ class RequestHandler:
             messages.Work: Api("group", queues.handle),
             messages.DescribeQueue: Api("group", queues.handle),
             messages.ListJobs: Api("group", queues.handle),
-            messages.AlterJobs: Api("group", alter_jobs),
+            messages.AlterJobs: Api("group", queues.handle),
             messages.PurgeQueue: Api("group", queues.handle),
             # The node and the cluster as they are ---
             messages.Hello: Api("known", admin.hello),
@@ -265,7 +257,7 @@ class RequestHandler:
             peer_messages.AllocateProducerIds: Api(
                 "admin", None, lambda state, node, _: [allocate_producer_ids(state, node)]
             ),
-            peer_messages.RaiseFeatureLevel: Api("admin", None, controller.raise_feature_level),
+            peer_messages.RaiseFeatureLevel: Api("admin", None, lambda *_: ()),
             peer_messages.ReadIndex: Api("admin", None, lambda *_: ()),
         }  # fmt: skip
 
@@ -276,10 +268,9 @@ class RequestHandler:
             number = 0
             try:  # whatever a request holds, at most one reply comes of it
                 envelope, head, bodies = wire.split_request(frames)
-                if client not in self._releases.current:
-                    self._releases.forget_closed(self._clients.addresses())
-                    head, bodies = self._releases.translate_request(client, head, bodies)
                 try:
+                    if client not in self._clients.known:
+                        self._first_release.refuse(client, head)
                     request = wire.decode_request(head)
                 except ZBrokerError:
                     number = wire.correlation_id(head)
@@ -349,10 +340,7 @@ class RequestHandler:
         self._check_frames(bodies, has_batch=isinstance(request, RestoreRecords | messages.ProduceIf))
         self._request_channel.add(to.client, wants_reply=True)
         try:
-            level = self._quorum.cluster_state.feature_level
-            may_raise = level < self._settings.feature_level and not isinstance(request, CHECK_OWN_LEVEL)
-            if may_raise and (needed := level_of(request)) > level:
-                self._raise_feature_level(needed, now)
+            self._check_level(request)
             if isinstance(request, RestoreRecords | messages.ProduceIf) and to.principal.name in self._limits:
                 self._write_in_turn(handle, to, request, bodies[0], now, wall, wants_reply=True)
             elif isinstance(request, messages.Work) and to.principal.name in self._limits:
@@ -437,13 +425,14 @@ class RequestHandler:
 
         add_work(bucket, to, request, now, start=start)
 
-    def _raise_feature_level(self, level: int, now: int) -> NoReturn:
-        """Has the level raised for a request that needs it. The client's next attempt is served."""
-        request = peer_messages.RaiseFeatureLevel(level=level)
-        # This refuses by naming the old nodes. An old controller would not answer at all.
-        self._controller.raise_feature_level(self._quorum.cluster_state, self._settings.node, request)
-        self._controller_channel.ask(request, lambda _: None, now, timeout=RAISE_LEVEL_MS)
-        raise NotReady(f"the cluster is being raised to feature level {level}; try again in a moment")
+    def _check_level(self, request: messages.Request) -> None:
+        """Refuses a request that needs a higher feature level than the cluster has."""
+        level = self._quorum.cluster_state.feature_level
+        if level < self._settings.feature_level and (needed := level_of(request)) > level:
+            raise UnsupportedVersion(
+                f"this needs feature level {needed}; upgrade all nodes, and run `zbroker cluster finish-upgrade`",
+                level=needed,
+            )
 
     def _refuse(self, to: RequestContext, error: ZBrokerError, now: int) -> None:
         """Refuses a request. If that rests on the metadata, only once they are known to be as new as the request."""
@@ -623,7 +612,6 @@ class RequestHandler:
         check_not_internal(partition.topic)
         steps = restore(
             partition, batch, previous_end_offset=request.previous_end_offset, deadline=now + request.timeout,
-            keeps_writers=self._quorum.cluster_state.feature_level >= BACKUP_CUTS_LEVEL,
             respond=partial(self._request_channel.reply, to),
         )  # fmt: skip
         self._add_job(to, partition, len(batch), steps, now, wall, wants_reply=True)
@@ -631,7 +619,7 @@ class RequestHandler:
     def _fetch(self, to: RequestContext, request: Fetch, now: int, _: int) -> None:
         request.max_wait = min(request.max_wait, self._settings.wait_max)
         request.max_bytes = max(1, min(request.max_bytes, self._settings.fetch_max))
-        partition, quota = self._find_to_read(to, request, now), self._replica_manager.fetch_quota
+        partition, quota = self._find_partition(request, now), self._replica_manager.fetch_quota
         respond = partial(self._request_channel.reply, to)
         if to.principal.rate:
             bucket = self._limits[to.principal.name].read
@@ -641,7 +629,7 @@ class RequestHandler:
 
     def _list_offsets(self, to: RequestContext, request: ListOffsets, now: int, wall: int) -> None:
         respond, quota = partial(self._request_channel.reply, to), self._replica_manager.fetch_quota
-        list_offsets(self._find_to_read(to, request, now), request, respond, client=to.client, quota=quota, wall=wall)
+        list_offsets(self._find_partition(request, now), request, respond, client=to.client, quota=quota, wall=wall)
 
     def _delete_records(self, to: RequestContext, request: DeleteRecords, now: int, _: int) -> None:
         partition = self._find_partition(request, now)
@@ -650,12 +638,6 @@ class RequestHandler:
 
     def _describe_producers(self, to: RequestContext, request: messages.DescribeProducers, now: int, _: int) -> None:
         describe_producers(self._find_partition(request, now), request.only_open, partial(self._reply, to))
-
-    def _find_to_read(self, to: RequestContext, request: Fetch | ListOffsets, now: int) -> Partition:
-        partition = self._find_partition(request, now)
-        if self._releases.waits_for_beacons(to.client):
-            partition.publisher.extra_beacons = EXTRA_BEACONS
-        return partition
 
     def _find_partition(self, request: PartitionRequest, now: int) -> Partition:
         """The partition that a request means, kept here, and told the time.

@@ -62,18 +62,15 @@ def saved_batches(chunk: Frame, *, max_length: int) -> Iterator[tuple[memoryview
         at, offset = at + header.size, header.next_offset
 
 
-def restamp(
-    batch: memoryview, saved: BatchHeader, *, end_offset: int, run_time: int, leader_epoch: int, keeps_writer: bool
-) -> BatchHeader:
+def restamp(batch: memoryview, saved: BatchHeader, *, end_offset: int, run_time: int, leader_epoch: int) -> BatchHeader:
     """Makes a saved batch one of another log, in place; its header as it is then.
 
     Args:
         end_offset: where that log ends: a batch beyond it is marked, since only behind compaction offsets have gaps.
         run_time: how long the cluster has been running, ms: retention counts from the restore.
         leader_epoch: the epoch under which it is appended.
-        keeps_writer: whether the cluster's feature level allows restored writers.
     """
-    retire_producer(batch, saved, keeps_writer=keeps_writer)
+    retire_producer(batch, saved)
     gap = COMPACTED if saved.base_offset > end_offset else 0
     stamp(
         batch,

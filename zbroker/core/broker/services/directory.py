@@ -26,7 +26,6 @@ from zbroker.core.metadata.health.service_checks import FailingService, ServiceF
 from zbroker.core.metadata.quorum import MetadataQuorum
 from zbroker.core.metadata.records import ServiceStopped
 from zbroker.protocol import messages
-from zbroker.protocol.features import SERVICE_OUTCOMES_LEVEL, SERVICES_LEVEL
 from zbroker.protocol.peer_messages import DeclaredService, ReadIndex, ServiceGrant, ServiceReport
 
 REPEAT_MS = 1000
@@ -152,13 +151,11 @@ class ServiceDirectory:
             return
         if any(service.one_of for service in own.services):
             self._keep_lease(now)
-        levels = self._peers.feature_levels()
-        self._note_failures(self.host, own.services, levels)
+        self._note_failures(self.host, own.services)
         with_outcomes = replace(own, outcomes=self._failures.outcomes, started=self._failures.started)
         self.on_message(node, self._settings.incarnation, with_outcomes, now)
-        for_older = replace(own, contents={}, outdated=[])
         for peer in self._peers.alive():
-            self._send(peer, with_outcomes if levels[peer] >= SERVICE_OUTCOMES_LEVEL else for_older, now)
+            self._send(peer, with_outcomes, now)
         if self._is_up(node) and self._quorum.leader is not None:
             self.host.on_cluster_ready()
         if own.is_leaving:
@@ -242,15 +239,13 @@ class ServiceDirectory:
     def _is_stopped(self, name: str) -> bool:
         return name in (self._stops or ())
 
-    def _note_failures(self, host: ServiceHost, services: Sequence[DeclaredService], levels: dict[str, int]) -> None:
+    def _note_failures(self, host: ServiceHost, services: Sequence[DeclaredService]) -> None:
         steady: set[str] = set()
         started: set[str] = set()
         for peer in self._reports.keys() & self._peers.alive():
             report = self._reports[peer]
             steady.update(name for name, outcome in report.outcomes.items() if outcome == "steady")
             started.update(report.started)
-            if levels[peer] < SERVICE_OUTCOMES_LEVEL:
-                steady.update(report.held)  # it never reports an outcome, so the finding would never end
         digests = {each.name: each.digest for each in services if each.one_of and not self._is_stopped(each.name)}
         self._failures.update(digests, host.copies(include_output=False), host.failing(), steady, started)
 
@@ -297,8 +292,7 @@ class ServiceDirectory:
         state = self._quorum.cluster_state
         if uptime < START_MS:
             return all(map(self._is_up, (self._settings.node, *self._settings.peers)))
-        older = {node for node, level in self._peers.feature_levels().items() if level < SERVICES_LEVEL}
-        return all(self._is_up(node) for node in state.nodes if state.is_up(node) and node not in older)
+        return all(self._is_up(node) for node in state.nodes if state.is_up(node))
 
     def _grant(self, present: Sequence[str], available: dict[str, int], now: int) -> None:
         holders: dict[str, list[str]] = {}

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 
 from zbroker.core.metadata.records import FeatureLevelRaised, MetadataRecord
 from zbroker.core.metadata.state import ClusterState
 from zbroker.errors import UnsupportedVersion
-from zbroker.protocol.features import BASE_LEVEL
+from zbroker.protocol.features import MIN_LEVEL
 
 
 def raise_level(state: ClusterState, level: int, known: Mapping[str, int]) -> list[MetadataRecord]:
-    """Raises the feature level, because a request needs it.
+    """Raises the feature level, to finish an upgrade.
 
     Args:
         known: the newest level that each node knows, of those that can be asked.
@@ -21,7 +21,7 @@ def raise_level(state: ClusterState, level: int, known: Mapping[str, int]) -> li
     """
     if level <= state.feature_level:
         return []
-    if behind := _nodes_behind(state, level, known):
+    if behind := [node for node in sorted({*state.nodes, *state.voters, *known}) if known.get(node, 0) < level]:
         reasons = (
             f"{node} knows only level {known[node]}: upgrade it"
             if node in known
@@ -34,35 +34,9 @@ def raise_level(state: ClusterState, level: int, known: Mapping[str, int]) -> li
     return [FeatureLevelRaised(level)]
 
 
-def raise_to_base(state: ClusterState, known: Mapping[str, int]) -> list[MetadataRecord]:
-    """Raises a cluster to the level that every release knows. No way back is lost by that."""
-    is_due = 0 < state.feature_level < BASE_LEVEL and not _nodes_behind(state, BASE_LEVEL, known)
-    return [FeatureLevelRaised(BASE_LEVEL)] if is_due else []
+def raise_to_minimum(state: ClusterState) -> list[MetadataRecord]:
+    """Raises a cluster to the lowest level that this version runs at.
 
-
-class FirstLevel:
-    """Finds the feature level of a new cluster: the highest level that all its nodes know.
-
-    A majority creates the cluster, and a node that has not been heard by then may run an older version. The cluster
-    then begins at `BASE_LEVEL`, and the controller that created it raises the level once it hears all nodes.
+    It waits for no node: a node that does not know that level is refused anyway.
     """
-
-    def __init__(self, nodes: Collection[str], own_level: int) -> None:
-        """
-        Args:
-            nodes: the nodes that the configuration names.
-        """
-        self._nodes = nodes
-        self._lowest = own_level
-        """The lowest level that any node has reported, so that an upgrade in the meantime raises nothing."""
-
-    def find(self, state: ClusterState, known: Mapping[str, int]) -> int | None:
-        """Returns the level, or None while a node is not heard."""
-        self._lowest = min(self._lowest, *known.values())
-        if not known.keys() >= {*self._nodes, *state.nodes, *state.voters}:
-            return None
-        return max(self._lowest, BASE_LEVEL)
-
-
-def _nodes_behind(state: ClusterState, level: int, known: Mapping[str, int]) -> list[str]:
-    return [node for node in sorted({*state.nodes, *state.voters, *known}) if known.get(node, 0) < level]
+    return [FeatureLevelRaised(MIN_LEVEL)] if 0 < state.feature_level < MIN_LEVEL else []

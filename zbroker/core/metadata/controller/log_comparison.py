@@ -27,10 +27,9 @@ from zbroker.core.metadata.controller.partition_leaders import choose_leader, le
 from zbroker.core.metadata.controller.quorum_loss import EPOCHS_SKIPPED
 from zbroker.core.metadata.controller.topic_lifecycle import PartitionRef, all_partitions
 from zbroker.core.metadata.controller.unused_epochs import unused_epoch
-from zbroker.core.metadata.records import VERIFIED_LOGS_LEVEL, LeaderChanged, MetadataRecord
+from zbroker.core.metadata.records import LeaderChanged, MetadataRecord
 from zbroker.core.metadata.rollback_protection import ABANDONED
 from zbroker.core.metadata.state import ClusterState, PartitionState, ReplicaLogEnd, cannot_commit
-from zbroker.protocol.features import SHARED_DAMAGE_LEVEL
 
 WAIT_MS = 10_000
 """How long a holder waits for a second replica whose node is down."""
@@ -70,7 +69,7 @@ def _is_given_up(state: ClusterState, node: str) -> bool:
 
 def _is_comparing(state: ClusterState, partition: PartitionState) -> bool:
     """Whether the partition has no leader, and a holder has reported its log."""
-    if state.feature_level < VERIFIED_LOGS_LEVEL or partition.leader is not None:
+    if partition.leader is not None:
         return False
     if partition.in_unclean_recovery and not unclean_recovery.has_lone_replica(state, partition):
         return False
@@ -94,7 +93,7 @@ def _elect(
     topic, number, partition = ref
     reports = _reports(state, partition)
     holders = _holders(state, partition)
-    leader = choose_leader(state, partition, _with_best_log(state, reports, holders), load)
+    leader = choose_leader(state, partition, _with_best_log(reports, holders), load)
     assert leader is not None
     if partition.in_unclean_recovery:
         return unclean_recovery.elect_unclean(state, ref, leader, [leader, *holders])
@@ -108,15 +107,13 @@ def _elect(
     return LeaderChanged(topic.topic_id, number, leader, epoch, isr, elr=elr, unverified=is_unverified)
 
 
-def _with_best_log(state: ClusterState, reports: Mapping[str, ReplicaLogEnd], holders: list[str]) -> list[str]:
+def _with_best_log(reports: Mapping[str, ReplicaLogEnd], holders: list[str]) -> list[str]:
     """Returns the nodes that may lead: the holders with the best log, unless another replica has more."""
     # The end of a damaged log says nothing about the records that it can still read.
     if any(node in holders and not report.is_damaged for node, report in reports.items()):
         reports = {node: report for node, report in reports.items() if not report.is_damaged}
     best = max((report for node, report in reports.items() if node in holders), key=_extent)
     longer = {node: report for node, report in reports.items() if _continues(report, best)}
-    if state.feature_level < SHARED_DAMAGE_LEVEL:  # no follower could copy beyond the damage
-        longer = {node: report for node, report in longer.items() if not report.is_damaged}
     if longer:
         most = max(map(_extent, longer.values()))
         return [node for node, report in longer.items() if _extent(report) == most]

@@ -9,10 +9,10 @@ Every function is pure, as in `topic_lifecycle`. The rules:
 - A drained node leads only partitions that no other node can lead, and a slow node only those that no sound node can.
 - The last replica in the ISR stays there, even if it is dead. A replica that left the ISR before it may lead in its
   place if nothing was committed since (the ELR). So after a stop of all nodes, any of them can start first.
-- From `LINKS_LEVEL` on, that also holds for a replica that left for lag or silence. It stays in the ELR while it
-  follows the leader, unless the leader reports that it has to copy the log again.
-- From feature level 6 on, neither the ELR nor an in-sync replica that has restarted is chosen here: its disk may have
-  lost records. If no other replica is up, the ISR stays as it is, and `log_comparison` elects the leader.
+- That also holds for a replica that left for lag or silence. It stays in the ELR while it follows the leader, unless
+  the leader reports that it has to copy the log again.
+- Neither the ELR nor an in-sync replica that has restarted is chosen here: its disk may have lost records. If no other
+  replica is up, the ISR stays as it is, and `log_comparison` elects the leader.
 - A node that stopped uncleanly leaves the ISR of topics without `fsync: always`. If no replica is left in the ISR,
   `unclean_recovery` begins.
 - A node with a new disk leaves all ISRs. If no other replica is in sync, only the old disk has all committed records.
@@ -32,7 +32,6 @@ from zbroker.core.metadata.controller import unclean_recovery
 from zbroker.core.metadata.controller.topic_lifecycle import PartitionRef, all_partitions, find_partition
 from zbroker.core.metadata.controller.unused_epochs import unused_epoch
 from zbroker.core.metadata.records import (
-    VERIFIED_LOGS_LEVEL,
     DiskTokenRenewed,
     IsrChanged,
     IsrConfirmed,
@@ -43,7 +42,6 @@ from zbroker.core.metadata.records import (
 )
 from zbroker.core.metadata.state import SOUND, ClusterState, PartitionState, cannot_commit
 from zbroker.errors import InvalidRequest, NotLeader, StaleEpoch
-from zbroker.protocol.features import LINKS_LEVEL
 from zbroker.protocol.peer_messages import ChangeIsr, RegisterNode, ReplaceLeader
 
 Reason = Literal["gone", "silent", "stopped", "stalled"]
@@ -130,7 +128,7 @@ def _on_restart(
     """
     topic, _, partition = ref
     isr = partition.isr
-    if isr == [node] and not is_complete and unclean_recovery.may_lose_committed(state, topic):
+    if isr == [node] and not is_complete and unclean_recovery.may_lose_committed(topic):
         return unclean_recovery.start_recovery(ref, min_epoch)
     if node in isr and len(isr) > 1 and not is_complete:
         isr = _without(isr, node)
@@ -140,9 +138,6 @@ def _on_restart(
     if node in isr and is_trusted:
         up.append(node)
     elr = _new_elr(ref, isr)
-    if not up and node in elr and state.feature_level < VERIFIED_LOGS_LEVEL:
-        found = _elect_from_elr(state, ref, isr, elr, returned=node)
-        return [] if found.leader is None else [found]
     if not up and isr == partition.isr and partition.leader is None:
         return []
     avoid = node if partition.leader == node else None
@@ -157,16 +152,12 @@ def _on_disk_replaced(
     topic, _, partition = ref
     if node not in partition.isr or partition.needed_disk is not None:
         return []
-    if (
-        partition.isr == [node]
-        and unclean_recovery.may_lose_committed(state, topic)
-        and len(partition.last_known_isr) > 1
-    ):
+    if partition.isr == [node] and unclean_recovery.may_lose_committed(topic) and len(partition.last_known_isr) > 1:
         return unclean_recovery.start_recovery(ref)
     if partition.isr == [node]:
-        return [_elect_from_elr(state, ref, [node], _new_elr(ref, [node]), disk=had_disk)]
+        return [_change_leader(ref, None, [node], elr=_new_elr(ref, [node]), disk=had_disk)]
     isr = _without(partition.isr, node)
-    elr = _lasting_elr(state, ref, isr, ineligible=[node])
+    elr = _lasting_elr(ref, isr, ineligible=[node])
     if partition.leader not in (node, None):
         return _change_isr(ref, isr, elr=elr)
     up = [each for each in isr if _can_lead(state, partition, each)]
@@ -178,21 +169,18 @@ def fence_node(state: ClusterState, node: str, reason: Reason, after_ms: int = -
     if not state.is_up(node):
         return []
     records: list[MetadataRecord] = [NodeFenced(node, state.nodes[node].incarnation, reason, after_ms)]
-    may_be_eligible = reason in ("gone", "stopped") or state.feature_level >= LINKS_LEVEL
     load = leaderships(state)
     for ref in _replicas_on(state, node):
         _, _, partition = ref
         isr = _without(partition.isr, node) or partition.isr
-        elr = _new_elr(ref, isr, leaving=[node] if may_be_eligible else [])
+        elr = _new_elr(ref, isr, leaving=[node])
         if partition.leader == node:
             up = [each for each in isr if each != node and _can_lead(state, partition, each)]
             if up:
                 leader = choose_leader(state, partition, up, load)
                 records.append(_change_leader(ref, leader, isr, elr=elr))
-            elif state.feature_level >= VERIFIED_LOGS_LEVEL:
-                records.append(_change_leader(ref, None, partition.isr, elr=list(partition.elr)))
             else:
-                records.append(_elect_from_elr(state, ref, isr, elr, without=node))
+                records.append(_change_leader(ref, None, partition.isr, elr=list(partition.elr)))
         elif partition.leader is not None:
             records += _change_isr(ref, isr, elr=elr)
     return records
@@ -207,46 +195,9 @@ def _new_elr(ref: PartitionRef, isr: Sequence[str], *, leaving: Collection[str] 
     return [node for node in partition.replicas if node not in isr and (node in partition.elr or node in added)]
 
 
-def _lasting_elr(
-    state: ClusterState, ref: PartitionRef, isr: Sequence[str], *, ineligible: Collection[str] = ()
-) -> list[str]:
-    """Returns the ELR after a change that fences no node. Below `LINKS_LEVEL`, such a change empties the ELR."""
-    if state.feature_level < LINKS_LEVEL:
-        return []
+def _lasting_elr(ref: PartitionRef, isr: Sequence[str], *, ineligible: Collection[str] = ()) -> list[str]:
+    """Returns the ELR after a change that fences no node."""
     return [node for node in _new_elr(ref, isr, leaving=ref[2].isr) if node not in ineligible]
-
-
-def _elect_from_elr(
-    state: ClusterState,
-    ref: PartitionRef,
-    isr: Sequence[str],
-    elr: Sequence[str],
-    *,
-    without: str | None = None,
-    returned: str | None = None,
-    disk: str | None = None,
-) -> LeaderChanged:
-    """Elects a leader from the ELR, because no in-sync replica is up. The old ISR then joins the ELR.
-
-    Args:
-        without: a node that is about to be fenced.
-        returned: a node that is about to be registered on the disk that it had.
-        disk: the disk with all committed records, if the last in-sync node is up on another one.
-    """
-    _, _, partition = ref
-    up = [
-        node
-        for node in elr
-        if node == returned or (node != without and state.is_up(node))
-        if partition.elr.get(node) == state.nodes[node].disk_id
-    ]
-    leader = choose_leader(state, partition, up)
-    if leader is None or state.feature_level >= VERIFIED_LOGS_LEVEL:
-        return _change_leader(ref, None, isr, elr=elr, disk=disk or partition.needed_disk)
-    lost = disk is not None or partition.needed_disk is not None
-    others = {*elr} if lost else {*elr, *isr}
-    may_lead = [node for node in partition.replicas if node in others - {leader}]
-    return _change_leader(ref, leader, [leader], elr=may_lead)
 
 
 def change_isr(state: ClusterState, leader: str, request: ChangeIsr) -> list[MetadataRecord]:
@@ -268,10 +219,10 @@ def change_isr(state: ClusterState, leader: str, request: ChangeIsr) -> list[Met
             f"not {leader} under {epoch}"
         )
     wanted = sorted(request.isr)
-    elr = _lasting_elr(state, ref, wanted, ineligible=request.ineligible)
+    elr = _lasting_elr(ref, wanted, ineligible=request.ineligible)
     # A leader may lose its power, and its unflushed records, before it learns that the ISR has shrunk. So a replica
     # stays in the last known ISR until the leader confirms the version without it.
-    may_lose = unclean_recovery.may_lose_committed(state, topic)
+    may_lose = unclean_recovery.may_lose_committed(topic)
     if version in (partition.version, partition.version - 1) and wanted == sorted(partition.isr):
         if may_lose and version != partition.version:
             return []
@@ -301,8 +252,8 @@ def _confirm_isr(
     """Notes that the leader is alive with this ISR, so that an unclean recovery need not wait for other replicas."""
     topic, number, partition = ref
     now = {node: state.nodes[node].disk_id for node in isr}
-    lacking = unclean_recovery.may_lose_committed(state, topic) and now | partition.last_known_isr != now
-    if not (lacking or verified or unclean_recovery.has_expiring_elr(state, partition)):
+    lacking = unclean_recovery.may_lose_committed(topic) and now | partition.last_known_isr != now
+    if not (lacking or verified):
         return []
     return [IsrConfirmed(topic.topic_id, number, list(verified))]
 
@@ -326,7 +277,7 @@ def move_leader_off(
     ]
     if partition.leader != node or not others:
         return []
-    return [_hand_over(state, ref, choose_leader(state, partition, others, load))]
+    return [_hand_over(ref, choose_leader(state, partition, others, load))]
 
 
 def replace_leader(state: ClusterState, node: str, request: ReplaceLeader) -> list[MetadataRecord]:
@@ -342,9 +293,9 @@ def replace_leader(state: ClusterState, node: str, request: ReplaceLeader) -> li
         # The leader may have found damage that its report did not show. `log_comparison` decides again.
         return [_change_leader(ref, None, partition.isr, elr=list(partition.elr))]
     if request.successor in up:
-        return [_hand_over(state, ref, request.successor)]
+        return [_hand_over(ref, request.successor)]
     leader = choose_leader(state, partition, up, avoid=partition.leader)
-    return [_hand_over(state, ref, leader)]
+    return [_hand_over(ref, leader)]
 
 
 def elect_preferred_leaders(state: ClusterState) -> list[LeaderChanged]:
@@ -358,7 +309,7 @@ def elect_preferred_leaders(state: ClusterState) -> list[LeaderChanged]:
             continue
         in_sync = first in partition.isr and _can_lead(state, partition, first)
         if leader != first and in_sync and state.leader_rank(first) == SOUND:
-            records.append(_hand_over(state, ref, first))
+            records.append(_hand_over(ref, first))
         elif state.leader_rank(leader) != SOUND:
             records += move_leader_off(state, ref, leader, load, below_rank=state.leader_rank(leader))
     return records
@@ -411,10 +362,10 @@ def choose_leader(
     return leader
 
 
-def _hand_over(state: ClusterState, ref: PartitionRef, leader: str | None) -> LeaderChanged:
+def _hand_over(ref: PartitionRef, leader: str | None) -> LeaderChanged:
     """Changes the leader, and keeps the ISR."""
     isr = ref[2].isr
-    return _change_leader(ref, leader, isr, elr=_lasting_elr(state, ref, isr))
+    return _change_leader(ref, leader, isr, elr=_lasting_elr(ref, isr))
 
 
 def _change_leader(

@@ -14,7 +14,6 @@ from statistics import median_high
 
 from zbroker.core.metadata.records import NodeSlowed, SlowPart
 from zbroker.core.metadata.state import ClusterState
-from zbroker.protocol.features import LINKS_LEVEL
 from zbroker.protocol.peer_messages import ProbeTime, Speeds
 
 SAMPLES = 4
@@ -39,8 +38,6 @@ class SlowNodeJudge:
 
     def decide(self, state: ClusterState, speeds: Mapping[str, Speeds], now: int) -> list[NodeSlowed]:
         """Returns the marks that are due to be set or cleared. `speeds` has the reports of the live nodes."""
-        if state.feature_level < LINKS_LEVEL:
-            return []
         machines = state.machines()
         reporting = sorted(speeds.keys() & machines.keys())
         before = self._differs_since

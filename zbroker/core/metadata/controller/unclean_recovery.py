@@ -42,8 +42,6 @@ import msgspec
 from zbroker.core.metadata.controller.quorum_loss import EPOCHS_SKIPPED
 from zbroker.core.metadata.controller.topic_lifecycle import PartitionRef, all_partitions, find_partition, find_topic
 from zbroker.core.metadata.records import (
-    UNCLEAN_RECOVERY_LEVEL,
-    VERIFIED_LOGS_LEVEL,
     LeaderChanged,
     LogEndReported,
     MetadataRecord,
@@ -52,14 +50,13 @@ from zbroker.core.metadata.records import (
 )
 from zbroker.core.metadata.state import ClusterState, PartitionState, ReplicaLogEnd, TopicState
 from zbroker.errors import InvalidRequest, NotReady
-from zbroker.protocol.features import LINKS_LEVEL
 from zbroker.protocol.messages import AcceptLoss
 from zbroker.protocol.peer_messages import LogCondition, ReportLogEnds
 
 
-def may_lose_committed(state: ClusterState, topic: TopicState) -> bool:
+def may_lose_committed(topic: TopicState) -> bool:
     """Whether a replica of the topic may lose committed records in an unclean stop."""
-    return state.feature_level >= UNCLEAN_RECOVERY_LEVEL and topic.settings.fsync != "always"
+    return topic.settings.fsync != "always"
 
 
 def start_recovery(ref: PartitionRef, min_epoch: int = 0) -> list[MetadataRecord]:
@@ -72,14 +69,9 @@ def needs_isr_confirmation(state: ClusterState, topic: TopicState, partition: Pa
     """Whether the leader should confirm that it is alive, so that a recovery need not wait for replicas out of sync."""
     if partition.leader is None:
         return False
-    if partition.unverified or has_expiring_elr(state, partition):
+    if partition.unverified:
         return True
-    return may_lose_committed(state, topic) and not _is_last_known_isr(state, partition)
-
-
-def has_expiring_elr(state: ClusterState, partition: PartitionState) -> bool:
-    """Returns whether a replica leaves the ELR once the leader confirms: below `LINKS_LEVEL`, any that is up."""
-    return state.feature_level < LINKS_LEVEL and any(state.is_up(node) for node in partition.elr)
+    return may_lose_committed(topic) and not _is_last_known_isr(state, partition)
 
 
 def _is_last_known_isr(state: ClusterState, partition: PartitionState) -> bool:
@@ -96,11 +88,9 @@ def report_log_ends(state: ClusterState, node: str, request: ReportLogEnds) -> l
         InvalidRequest: a log has an epoch that cannot have existed.
     """
     records: list[MetadataRecord] = []
-    if state.feature_level < UNCLEAN_RECOVERY_LEVEL or not state.is_up(node):
+    if not state.is_up(node) or state.nodes[node].incarnation != request.incarnation:
         return records
-    if state.nodes[node].incarnation != request.incarnation:
-        return records
-    conditions = chain(request.conditions, repeat(LogCondition()))  # below level 6 there are none
+    conditions = chain(request.conditions, repeat(LogCondition()))  # a node of 0.25 below level 6 sends none
     for log, condition in zip(request.logs, conditions, strict=False):
         ref = find_partition(state, log.topic_id, log.partition)
         if ref is None:
@@ -109,7 +99,7 @@ def report_log_ends(state: ClusterState, node: str, request: ReportLogEnds) -> l
         if partition.epoch != log.epoch or partition.leader is not None or node not in partition.replicas:
             continue
         newest = max(log.last_epoch, condition.newest_epoch)
-        if state.feature_level >= VERIFIED_LOGS_LEVEL and partition.epoch < newest <= partition.epoch + EPOCHS_SKIPPED:
+        if partition.epoch < newest <= partition.epoch + EPOCHS_SKIPPED:
             records.append(_skip_to_epoch(ref, newest + 1))
             continue
         if log.last_epoch > partition.epoch:
@@ -158,7 +148,7 @@ def counting_replicas(state: ClusterState, partition: PartitionState) -> list[st
 
 def has_lone_replica(state: ClusterState, partition: PartitionState) -> bool:
     """Whether only one of several replicas counts in a recovery, so that `log_comparison` has to finish it."""
-    if state.feature_level < VERIFIED_LOGS_LEVEL or not partition.in_unclean_recovery:
+    if not partition.in_unclean_recovery:
         return False
     return len(counting_replicas(state, partition)) == 1 < len(partition.replicas)
 
@@ -178,7 +168,7 @@ def waiting_for(state: ClusterState, partition: PartitionState) -> list[str]:
 
 def lost_disks(state: ClusterState, partition: PartitionState) -> list[str]:
     """While there is no leader: the nodes that are back, but not on the disks that had the records."""
-    if partition.leader is not None or state.feature_level < UNCLEAN_RECOVERY_LEVEL:
+    if partition.leader is not None:
         return []
     return [node for node in partition.replicas if _has_other_disk(state, partition, node)]
 
@@ -260,7 +250,7 @@ def elect_unclean(state: ClusterState, ref: PartitionRef, leader: str, known: It
     )
 
 
-def accept_loss(state: ClusterState, request: AcceptLoss) -> list[LeaderChanged | UncleanLeaderElected]:
+def accept_loss(state: ClusterState, request: AcceptLoss) -> list[UncleanLeaderElected]:
     """Elects a replica with the records that it has, because an operator accepts the loss of all others.
 
     If the request names no node, the replica with the longest log leads. Only nodes count that are up and do not have
@@ -293,8 +283,6 @@ def accept_loss(state: ClusterState, request: AcceptLoss) -> list[LeaderChanged 
         candidates = [node]
     else:
         raise InvalidRequest(f"{node} cannot lead {name}: it has to be up, and one of {', '.join(partition.replicas)}")
-    if state.feature_level < UNCLEAN_RECOVERY_LEVEL:
-        return [LeaderChanged(topic_id, number, candidates[0], partition.epoch + 1, [candidates[0]], unclean=True)]
     silent = [each for each in candidates if reported_log_end(state, partition, each) is None]
     if silent:
         raise NotReady(
@@ -304,7 +292,7 @@ def accept_loss(state: ClusterState, request: AcceptLoss) -> list[LeaderChanged 
     assert leader is not None
     elected = elect_unclean(state, (topic, number, partition), leader, [leader])
     # A disk that comes back after all has the only copy of the records that are given up.
-    return [msgspec.structs.replace(elected, unverified=state.feature_level >= VERIFIED_LOGS_LEVEL)]
+    return [msgspec.structs.replace(elected, unverified=True)]
 
 
 def _candidates(state: ClusterState, partition: PartitionState, name: str) -> list[str]:
@@ -320,8 +308,6 @@ def _candidates(state: ClusterState, partition: PartitionState, name: str) -> li
 
 def _has_other_disk(state: ClusterState, partition: PartitionState, node: str) -> bool:
     """Whether a node that had the records is back on another disk."""
-    if state.feature_level < UNCLEAN_RECOVERY_LEVEL:
-        return node in partition.isr
     registered = state.nodes.get(node)
     had = partition.last_known_isr.get(node)
     return registered is not None and had is not None and registered.disk_id != had

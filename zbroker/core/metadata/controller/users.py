@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from zbroker.core.metadata.records import ProducerIdReserved, UsersAltered
 from zbroker.core.metadata.state import ClusterState
-from zbroker.errors import InvalidRequest, UnsupportedVersion, UsersChanged
+from zbroker.errors import InvalidRequest, UsersChanged
 from zbroker.protocol.messages import AlterUsers, ReserveProducerId, User
 from zbroker.shared.security.rights import MQTT_FIELDS, check_user
 
@@ -22,14 +22,9 @@ def alter_users(state: ClusterState, request: AlterUsers) -> list[UsersAltered]:
     Raises:
         UsersChanged: the version is not the present one.
         InvalidRequest: a user is malformed, or two have the same key.
-        UnsupportedVersion: an older node has passed on a user that the cluster's feature level does not allow.
     """
     for user in request.users:
         check_user(user)
-        if user.level_of_values > state.feature_level:
-            raise UnsupportedVersion(
-                f"user {user.name} needs feature level {user.level_of_values}; upgrade all nodes, and try again"
-            )
     # An older client drops the newer fields of each user that it reads and writes back.
     kept = (() if request.with_rates else ("rate",)) + (() if request.with_mqtt else MQTT_FIELDS)
     altered = (_keeping(kept, user, state.users.get(user.name, user)) for user in request.users)

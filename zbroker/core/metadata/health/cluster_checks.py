@@ -11,13 +11,13 @@ from msgspec.structs import replace
 from zbroker.base.text import command_line
 from zbroker.base.units import Address, format_size
 from zbroker.core.metadata import cluster_settings
-from zbroker.core.metadata.controller.batch_limit import FrameLimit, advise_limit, describe_limit
+from zbroker.core.metadata.controller.batch_limit import advise_limit, describe_limit, largest_batch
 from zbroker.core.metadata.controller.log_comparison import waiting_for
 from zbroker.core.metadata.controller.node_removal import topics_on
 from zbroker.core.metadata.controller.slow_nodes import CLEAR_AFTER_MS
 from zbroker.core.metadata.controller.voters import missing_voters
 from zbroker.core.metadata.health.problem import DEPLOY, Problem
-from zbroker.core.metadata.state import ClusterState, TopicState
+from zbroker.core.metadata.state import ClusterState
 from zbroker.protocol.peer_messages import Handshake
 from zbroker.shared.kafka.configs import differences
 from zbroker.shared.placement.machines import better_voters, count_machines
@@ -40,7 +40,7 @@ class ClusterFacts(NamedTuple):
         unheard_voters: the voters that do not answer, if the others are too few to elect a controller.
         quorum_loss_advice: what to do in that case, and the command if there is one.
         is_deployed: as in `NodeFacts`.
-        frame_limits: the limits of this node and of the nodes that answer now.
+        frame_limits: the largest frames of this node and of the nodes that answer now.
     """
 
     state: ClusterState
@@ -50,7 +50,7 @@ class ClusterFacts(NamedTuple):
     unheard_voters: Collection[str] = ()
     quorum_loss_advice: tuple[str, str] = ("", "")
     is_deployed: bool = False
-    frame_limits: Mapping[str, FrameLimit] = {}
+    frame_limits: Mapping[str, int] = {}
 
 
 WHY_DOWN = {
@@ -201,12 +201,10 @@ def nodes_slow(facts: ClusterFacts) -> Iterator[Problem]:
 
 
 def frame_too_small(facts: ClusterFacts) -> Iterator[Problem]:
-    """Nodes that do not take a topic's `max_batch`. An assumed limit counts only while the node is out of sync."""
+    """Nodes that do not take a topic's `max_batch`."""
     topics = [topic for topic in facts.state.topics.values() if not is_internal(topic.name)]
     for node, limit in sorted(facts.frame_limits.items()):
-        larger = [topic for topic in topics if topic.settings.max_batch > limit.batch]
-        if limit.is_assumed:
-            larger = [topic for topic in larger if _is_behind(node, topic)]
+        larger = [topic for topic in topics if topic.settings.max_batch > largest_batch(limit)]
         if not larger:
             continue
         needed = max(topic.settings.max_batch for topic in larger)
@@ -214,12 +212,8 @@ def frame_too_small(facts: ClusterFacts) -> Iterator[Problem]:
         yield Problem(
             node,
             f"{describe_limit([node], limit)}, but the max_batch of {names} is up to {format_size(needed)}, so large "
-            f"records fail there. Lower max_batch, or {advise_limit(needed, [limit])}",
+            f"records fail there. Lower max_batch, or {advise_limit(needed)}",
         )
-
-
-def _is_behind(node: str, topic: TopicState) -> bool:
-    return any(node in part.replicas and node not in part.isr for part in topic.partitions)
 
 
 def files_differ(facts: ClusterFacts) -> Iterator[Problem]:

@@ -141,7 +141,7 @@ class NodeFacts(msgspec.Struct, kw_only=True):
         never_joined: nodes in this node's file that never joined the cluster, each with the result of connecting to its
             address.
         misdirected: nodes that other nodes look for at this node's address, each with those other nodes.
-        first_release: nodes that still run the first release.
+        too_old: nodes that run a version before 0.25.
         limit_reached: another system limit that keeps a log from being written; empty if there is none.
         disk_stalled: whether writes do not finish.
         busy_nodes: the nodes that it has lately seen pause again and again, perhaps itself.
@@ -187,7 +187,7 @@ class NodeFacts(msgspec.Struct, kw_only=True):
     is_unused: bool = False
     never_joined: dict[str, str] = {}
     misdirected: dict[str, list[str]] = {}
-    first_release: list[str] = []
+    too_old: list[str] = []
     limit_reached: str = ""
     disk_stalled: bool = False
     busy_nodes: list[str] = []
@@ -296,11 +296,9 @@ def mqtt_filling(facts: NodeFacts) -> Iterator[Problem]:
 
 
 def not_upgraded(facts: NodeFacts) -> Iterator[Problem]:
-    """Nodes of the first release. They run, and count as down."""
-    for node in facts.first_release:
-        yield Problem(
-            node, f"{node} runs the first release of zbroker, which cannot talk to this one. Stop it, and upgrade it"
-        )
+    """Nodes of a version before 0.25. They run, and count as down."""
+    for node in facts.too_old:
+        yield Problem(node, f"{node} runs a version before 0.25, which cannot talk to this one. Upgrade it")
 
 
 def two_of_one_name(facts: NodeFacts) -> Iterator[Problem]:
