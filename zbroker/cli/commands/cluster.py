@@ -30,7 +30,7 @@ from zbroker.cli.formatting import (
 )
 from zbroker.cli.help import epilog
 from zbroker.cli.parsing import SECONDS, NodeName, check_exclusive, json_option, watch_option, with_admin
-from zbroker.cli.terminal import on_terminal, print_info, print_json, print_json_line, print_table, watch
+from zbroker.cli.terminal import on_terminal, print_info, print_json, print_json_line, print_line, print_table, watch
 from zbroker.client.causes import group_by_cause, needs_services
 from zbroker.client.empty_nodes import rebalance_hint
 from zbroker.client.reachability import down_nodes, unreachable_nodes
@@ -458,8 +458,17 @@ def finish_upgrade(admin: Admin) -> None:
 
     An upgraded cluster keeps its feature level, so that you can downgrade to the older version. This command raises the
     level, and cannot be undone. All nodes must be up and upgraded.
+
+    It also lists the topics and queues that lose records by a default of 0.25, with the commands that change that. It
+    changes no setting itself, and may be run again.
     """
+    from zbroker.cli.former_defaults import find_former_defaults
+
     print_info(f"the cluster is at feature level {admin.finish_upgrade()}")
+    for sentence, commands in find_former_defaults(admin.overview(), admin.queues()):
+        print_info(f"{sentence}, run:")
+        for command in commands:
+            print_line(command)
 
 
 @cluster.command("forget-node", epilog=epilog("zbroker cluster forget-node node4"))

@@ -1,0 +1,49 @@
+"""Finds the topics and queues that still have the defaults of 0.25, under which records are lost.
+
+An upgrade changes no setting, since nothing tells whether a user chose a week, which may be a promise to delete.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from zbroker.base.text import command_line, format_count
+from zbroker.client.records import ClusterOverview, QueueDescription
+from zbroker.shared.placement.machines import count_machines, group_by_host
+from zbroker.shared.topics import DEFAULT_REPLICAS, is_internal
+
+FORMER_RETENTION, FORMER_KEEP_DEAD = "7d", "14d"
+
+
+def find_former_defaults(
+    overview: ClusterOverview, queues: Sequence[QueueDescription]
+) -> Iterator[tuple[str, list[str]]]:
+    """Yields a sentence for each kind of loss, and the commands that end it."""
+    topics = [topic for topic in overview.topics if not is_internal(topic.name)]
+    # Celery and Dramatiq name a queue after its first topic. They still get a week, which loses no task.
+    of_tasks = {topic for queue in queues if queue.name in queue.topics for topic in queue.topics}
+    expiring = [
+        topic.name
+        for topic in topics
+        if topic.settings.get("retention") == FORMER_RETENTION and topic.settings.get("cleanup") != "compact"
+        if topic.name not in of_tasks
+    ]
+    if expiring:
+        yield (
+            f"records are deleted after 7 days in {format_count(len(expiring), 'topic')}. To keep them",
+            [command_line("topic alter", *expiring, set="retention=forever")],
+        )
+    forgetful = [queue.name for queue in queues if queue.settings["keep_dead"] == FORMER_KEEP_DEAD]
+    if forgetful:
+        yield (
+            f"dead jobs are deleted after 14 days in {format_count(len(forgetful), 'queue')}. To keep them",
+            [command_line("queue declare", name, set="keep_dead=forever") for name in forgetful],
+        )
+    hosts = {node.name: node.host for node in overview.cluster.nodes}
+    replicas = min(DEFAULT_REPLICAS, count_machines(group_by_host(hosts), hosts))
+    single = [topic.name for topic in topics if topic.settings.get("replicas") == 1]
+    if single and replicas > 1:
+        yield (
+            f"there is only one replica of {format_count(len(single), 'topic')}. To survive the loss of a disk",
+            [command_line("topic alter", *single, replicas=replicas)],
+        )
