@@ -17,6 +17,8 @@ QUEUES_MAX = 1000
 """The most queues that a cluster may have."""
 QUEUE_TOPICS_MAX = 1000
 """The most topics that one queue may have."""
+FOREVER = 100 * 365 * DAY
+"""How `keep_dead=forever` is stored: as the longest time that the setting takes, which every release can read."""
 
 
 class QueueSettings(msgspec.Struct, frozen=True):
@@ -26,7 +28,7 @@ class QueueSettings(msgspec.Struct, frozen=True):
     backoff: int = SECOND
     backoff_max: int = 600 * SECOND
     lease: int = 30 * SECOND
-    keep_dead: int = 14 * DAY
+    keep_dead: int = FOREVER
     hold_retention: Literal["yes", "no"] = "yes"
     start: Literal["earliest", "latest"] = "earliest"
     order: Literal["none", "key"] = "none"
@@ -99,6 +101,8 @@ def check_queue_name(name: str) -> str:
     return name
 
 
+_parse_keep_dead, _format_keep_dead = duration(0, FOREVER, "forever")
+
 SETTINGS: dict[str, Setting] = {
     "attempts": Setting(*whole_number(1, 1000), description="how many attempts of a job may fail before it is dead"),
     "backoff": Setting(
@@ -110,7 +114,11 @@ SETTINGS: dict[str, Setting] = {
     "lease": Setting(
         *duration(SECOND, HOUR), description="how long a worker may be silent before its jobs go to others"
     ),
-    "keep_dead": Setting(*duration(0, 100 * 365 * DAY), description="how long a dead job is kept"),
+    "keep_dead": Setting(
+        lambda text: FOREVER if (ms := _parse_keep_dead(text)) is None else ms,
+        lambda ms: _format_keep_dead(None if ms == FOREVER else ms),
+        description="how long a dead job is kept, unless it is redriven or discarded",
+    ),
     "hold_retention": Setting(
         *choice("yes", "no"),
         description="whether unfinished and dead jobs keep their records beyond the topic's `retention`",

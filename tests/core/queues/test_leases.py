@@ -227,6 +227,18 @@ def test_errors_are_kept_for_so_many_dead_jobs(monkeypatch):
     assert [job.error for job in world.jobs()] == ["bad", "", "worse"]
 
 
+def test_by_default_a_dead_job_can_be_redriven_after_years():
+    world = World()
+    assert world.settings.to_strings()["keep_dead"] == "forever"
+    assert world.settings.changed({"keep_dead": "0s"}).changed({"keep_dead": "forever"}) == world.settings
+    world.produce(b"0")
+    world["a"].work(reject=world["a"].take())
+    world.tick(3650 * 86_400_000, step=365 * 86_400_000)
+    assert (world.floor(), world.counts(), world.jobs()[0].due) == (0, {"dead": 1}, -1)
+    world.alter("redrive", 0)
+    assert len(world["b"].take()) == 1
+
+
 def test_a_dead_job_holds_the_floor_until_it_is_discarded_for_its_age():
     world = World(keep_dead="1h")
     world.produce(b"0", b"1", b"2")

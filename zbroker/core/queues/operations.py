@@ -28,6 +28,7 @@ from zbroker.protocol.messages import (
     Queue,
     QueueCursor,
 )
+from zbroker.shared.queue_settings import FOREVER
 
 LISTED_MAX = 1000
 """The most jobs in one page of a list."""
@@ -187,7 +188,8 @@ def _listing(queue: QueueCoordinator, source: Source, offset: int, *, with_saved
             time -= moment.run_time
             job.state = "dead"
             job.error = source.errors.get(offset, "")
-            job.due = moment.wall + time + ledger.settings.keep_dead
+            if ledger.settings.keep_dead != FOREVER:
+                job.due = moment.wall + time + ledger.settings.keep_dead
         elif flags & KIND == BY_WALL:
             job.due = time
         else:
