@@ -24,7 +24,6 @@ cluster:                         # the same on every machine of a cluster;
   # voters: [node1]              # the nodes that elect the controller
   # session_timeout: 1s          # a node without heartbeats for so long is fenced: 300ms to 60s
   # max_transaction_timeout: 1h  # the longest timeout that a transaction may have: 1s to 7d
-  # max_offsets_retention: 365d  # the longest that an unused group keeps its offsets: 7d or more
 
   # mqtt_routes: {plant/#: readings}   # an example; all other MQTT messages go to the topic mqtt
 

@@ -412,11 +412,9 @@ def test_a_coordinator_whose_clock_is_fast_ends_a_session_that_the_member_still_
 # State that is rebuilt ---
 
 
-def test_committed_offsets_do_not_expire_early_after_a_change_of_coordinator() -> None:
+def test_committed_offsets_do_not_expire_early_after_a_change_of_coordinator(monkeypatch) -> None:
     """In Kafka they did, as a new coordinator counted their age wrongly (its commit 44be5d2221c)."""
-    scenario = Scenario()
-    for machine in scenario.cluster.machines.values():
-        assert machine.broker.settings.offsets_retention == 7 * 86_400_000
+    monkeypatch.setattr("zbroker.core.groups.coordinator.NEARLY_FULL", 0)
     groups = Groups()
     first = groups.join("m1")
     groups.share(first)

@@ -301,10 +301,6 @@ def test_the_three_machines(number: int) -> None:
     assert topics.new_settings({}, read.cluster.topics, nodes=3).min_insync == 2
 
 
-def test_the_longest_retention_of_offsets_is_a_setting_of_at_least_a_week() -> None:
-    text = "node: a\ndata: d\ncluster: {name: c, nodes: {a: '127.0.0.1:5550'}, max_offsets_retention: %s}"
-    cluster = config.loads(text % "30d").cluster
-    assert cluster.max_offsets_retention == 30 * 86_400_000
-    assert cluster.to_strings()["max_offsets_retention"] == "30d"
-    with pytest.raises(ConfigError, match="expected 7d to"):
-        config.loads(text % "6d")
+def test_a_file_with_max_offsets_retention_is_valid_and_means_the_same() -> None:
+    text = "node: a\ndata: d\ncluster: {name: c, nodes: {a: '127.0.0.1:5550'}%s}"
+    assert config.loads(text % ", max_offsets_retention: 30d").cluster == config.loads(text % "").cluster

@@ -310,7 +310,6 @@ def _broker_settings(config: Config, folder: DataFolder, key: KeyFile | None) ->
         rack=own.rack,
         session_timeout=config.cluster.session_timeout,
         max_transaction_timeout=config.cluster.max_transaction_timeout,
-        max_offsets_retention=config.cluster.max_offsets_retention,
         peers=tuple(each.name for each in config.cluster.nodes if each.name != config.node),
         voters=config.cluster.voters,
         advertised=own.advertised,

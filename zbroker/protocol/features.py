@@ -162,6 +162,7 @@ ADDED: dict[str, int] = {
     "TopicAltered.chosen": KEEP_LEVEL,
     "TopicCreated.automatic": KEEP_LEVEL,
     "TopicState.automatic": KEEP_LEVEL,
+    "OffsetValue.first_run_time": KEEP_LEVEL,
 }
 """The level of everything that was added since: of a struct by its name, and of a field as `Struct.field`."""
 

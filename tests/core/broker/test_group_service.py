@@ -325,8 +325,10 @@ def test_a_compacted_log_makes_the_same_state(monkeypatch: pytest.MonkeyPatch) -
 
 
 @pytest.mark.slow
-def test_positions_expire_a_while_after_the_group_became_empty_not_after_a_reload() -> None:
-    simulated = SimulatedNode(offsets_retention=60_000, max_offsets_retention=10 * 60_000)
+def test_a_group_makes_room_a_while_after_it_became_empty_not_after_a_reload(monkeypatch) -> None:
+    monkeypatch.setattr("zbroker.core.groups.coordinator.NEARLY_FULL", 0)
+    monkeypatch.setattr("zbroker.core.groups.expiry.UNUSED_MIN", 10 * 60_000)
+    simulated = SimulatedNode()
     simulated.start()
     simulated.create(partitions=1)
     find(simulated)

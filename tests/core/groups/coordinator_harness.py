@@ -16,6 +16,11 @@ from zbroker.protocol.messages import CommitOffsets, GroupHeartbeat, GroupHeartb
 from zbroker.protocol.peer_messages import Marker
 
 
+def crowd(monkeypatch) -> None:
+    """Lets any group count as too many, so that each one expires as soon as it may."""
+    monkeypatch.setattr("zbroker.core.groups.coordinator.NEARLY_FULL", 0)
+
+
 class CoordinatorHarness:
     """Members are played by the test; `answers` has what each of their requests was answered, by its number."""
 

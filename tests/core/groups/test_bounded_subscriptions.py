@@ -60,7 +60,7 @@ def test_a_full_coordinator_takes_only_what_needs_no_more_memory(monkeypatch):
     harness = CoordinatorHarness(t=2)
     epoch = harness.beat("a", 0, "t").member_epoch
     harness.commit("a", epoch, ("t", 0, 1))
-    monkeypatch.setattr(coordinator, "SHARD_BYTES_MAX", harness.coordinator.state.size)
+    monkeypatch.setattr(coordinator, "SHARD_BYTES_MAX", harness.coordinator.state.readers.size)
     assert isinstance(harness.beat("b", 0, "t"), Overloaded)
     assert isinstance(harness.commit("a", epoch, ("t", 1, 1)), Overloaded)
     assert harness.commit("a", epoch, ("t", 0, 2)).refused == []

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import pytest
-from core.groups.coordinator_harness import CoordinatorHarness, assigned_partitions
+from core.groups.coordinator_harness import CoordinatorHarness, assigned_partitions, crowd
 from core.groups.simulated_group import catalog
 
 from zbroker.core.groups import coordinator as module
 from zbroker.core.groups.coordinator import GroupCoordinator
-from zbroker.core.groups.expiry import OffsetsRetention
 from zbroker.core.groups.sessions import CLOCK_STEP_MAX_MS
 from zbroker.core.groups.topic_catalog import CatalogTopic, TopicCatalog
 from zbroker.errors import DiskFull, GroupNotEmpty, InvalidRequest, MemberFenced, Overloaded, UnknownGroup
@@ -627,20 +626,21 @@ def test_a_group_is_deleted_with_its_positions_once_it_has_no_members() -> None:
 # Expiry ---
 
 RETENTION = 7 * 86_400_000
-A_WEEK = OffsetsRetention(RETENTION, RETENTION)
 
 
-def test_positions_of_a_group_with_members_never_expire() -> None:
+def test_positions_of_a_group_with_members_never_expire(monkeypatch) -> None:
+    crowd(monkeypatch)
     harness = CoordinatorHarness(a=1)
     harness.beat("m1", 0, "a")
     harness.commit("m1", 1, ("a", 0, 5))
-    harness.coordinator.expire_offsets(harness.wall + 100 * RETENTION, A_WEEK)
+    harness.coordinator.expire_offsets(harness.wall + 100 * RETENTION)
     harness._take()
     assert harness.coordinator.state.groups["g"].offsets
 
 
-def test_positions_go_when_the_group_was_empty_for_the_retention_whoever_coordinated_it() -> None:
+def test_a_group_makes_room_once_it_was_empty_for_a_week_whoever_coordinated_it(monkeypatch) -> None:
     """Measured from the recorded moment, not from the reload, nor from the commit (KAFKA 44be5d2221c)."""
+    crowd(monkeypatch)
     harness = CoordinatorHarness(a=1)
     harness.beat("m1", 0, "a")
     harness.commit("m1", 1, ("a", 0, 5))
@@ -648,18 +648,19 @@ def test_positions_go_when_the_group_was_empty_for_the_retention_whoever_coordin
     harness.beat("m1", -1)
     empty_since = harness.wall
     harness.take_over()
-    harness.coordinator.expire_offsets(empty_since + RETENTION - 1, A_WEEK)
+    harness.coordinator.expire_offsets(empty_since + RETENTION - 1)
     harness._take()
     assert harness.coordinator.state.groups["g"].offsets
-    harness.coordinator.expire_offsets(empty_since + RETENTION, A_WEEK)
+    harness.coordinator.expire_offsets(empty_since + RETENTION)
     harness._take()
     assert harness.coordinator.state.groups == {}
     harness.take_over()
     assert harness.coordinator.state.groups == {}
 
 
-def test_a_commit_without_membership_keeps_a_group_that_was_empty_for_long() -> None:
-    """A reset of an old group, or an application that only commits: its offsets stay for the retention from now on."""
+def test_a_commit_without_membership_keeps_a_group_that_was_empty_for_long(monkeypatch) -> None:
+    """A reset of an old group, or an application that only commits: its offsets stay for a week from now on."""
+    crowd(monkeypatch)
     harness = CoordinatorHarness(a=2)
     harness.commit("", -1, ("a", 0, 5), ("a", 1, 5))
     harness.wall += 10 * RETENTION
@@ -667,11 +668,11 @@ def test_a_commit_without_membership_keeps_a_group_that_was_empty_for_long() -> 
     committed = harness.wall
     harness.take_over()
     for later in (100, 1000, RETENTION - 1):
-        harness.coordinator.expire_offsets(committed + later, A_WEEK)
+        harness.coordinator.expire_offsets(committed + later)
         harness._take()
         found = harness.coordinator.state.groups["g"].offsets["id-a"]
         assert {number: each.offset for number, each in found.items()} == {0: 6, 1: 5}
-    harness.coordinator.expire_offsets(committed + RETENTION, A_WEEK)
+    harness.coordinator.expire_offsets(committed + RETENTION)
     harness._take()
     assert harness.coordinator.state.groups == {}
     assert harness.coordinator.result.events == [("group_forgotten", {"group": "g", "offsets": 2})]
@@ -681,9 +682,9 @@ def test_a_group_that_never_committed_goes_too() -> None:
     harness = CoordinatorHarness(a=1)
     harness.beat("m1", 0, "a")
     harness.beat("m1", -1)
-    harness.coordinator.expire_offsets(harness.wall + RETENTION - 1, A_WEEK)
+    harness.coordinator.expire_offsets(harness.wall + RETENTION - 1)
     assert list(harness.coordinator.state.groups) == ["g"]
-    harness.coordinator.expire_offsets(harness.wall + RETENTION, A_WEEK)
+    harness.coordinator.expire_offsets(harness.wall + RETENTION)
     assert harness.coordinator.state.groups == {}
 
 
@@ -692,7 +693,7 @@ def test_positions_go_with_their_topic() -> None:
     harness.beat("m1", 0, "a", "b")
     harness.commit("m1", 1, ("a", 0, 5), ("b", 0, 6))
     harness.set_topics(catalog(a=1))
-    harness.coordinator.expire_offsets(harness.wall, A_WEEK)
+    harness.coordinator.expire_offsets(harness.wall)
     harness._take()
     assert list(harness.coordinator.state.groups["g"].offsets) == ["id-a"]
 

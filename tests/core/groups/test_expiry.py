@@ -1,16 +1,20 @@
 """How long an unused group keeps its offsets, and what its next consumer is told."""
 
 import pytest
-from core.groups.coordinator_harness import CoordinatorHarness
+from core.groups.coordinator_harness import CoordinatorHarness, crowd
 
 from zbroker.core.groups import coordinator, expiry
 from zbroker.core.groups.topic_catalog import CatalogTopic, TopicCatalog
 from zbroker.data.views.definition import Definition, encode_note
-from zbroker.errors import UnknownGroup
+from zbroker.errors import Overloaded, UnknownGroup
 from zbroker.protocol.messages import CommitOffsets, DeleteGroup, DescribeGroup, FetchOffsets, GroupOffset
 
 DAY = 86_400_000
-RETENTION = expiry.OffsetsRetention(7 * DAY, 365 * DAY)
+
+
+@pytest.fixture
+def crowded(monkeypatch):
+    crowd(monkeypatch)
 
 
 def topics(days):
@@ -26,10 +30,9 @@ def unused_group(**days):
     return harness
 
 
-def wait(harness, ms, *, remembers=True):
+def wait(harness, ms):
     harness.wall += ms
-    harness.coordinator.remembers_expiry = remembers
-    harness.coordinator.expire_offsets(harness.wall, RETENTION)
+    harness.coordinator.expire_offsets(harness.wall)
     harness._take()
     return sorted(harness.coordinator.state.groups)
 
@@ -46,19 +49,69 @@ def commit_as(harness, group):
     harness.coordinator.commit(next(harness.numbers), request, harness.wall, harness.wall)
 
 
-@pytest.mark.parametrize(
-    ("days", "lifetime"),
-    [({"a": 1}, 7), ({"a": 90}, 90), ({"a": 1, "b": 30}, 30), ({"a": 1000}, 365), ({"a": None}, 365)],
-)
-def test_offsets_last_as_long_as_their_topics_records_within_the_bounds(days, lifetime):
-    harness = unused_group(**days)
-    assert wait(harness, lifetime * DAY - 1) == ["g"]
-    assert expired(harness) == {}
-    assert wait(harness, 1) == []
-    assert expired(harness) == {name: [0, 1] for name in days}
+@pytest.mark.parametrize("retention", [1, None])
+def test_time_alone_deletes_no_offset(retention):
+    assert wait(unused_group(a=retention), 3650 * DAY) == ["g"]
 
 
-def test_the_next_coordinator_knows_what_has_expired_until_it_is_committed_again():
+@pytest.mark.slow
+@pytest.mark.parametrize("one_offs_a_day", [1, 5])
+def test_ten_years_of_files_and_one_off_groups_push_out_no_reader_and_no_file(monkeypatch, one_offs_a_day):
+    monkeypatch.setattr(coordinator, "SHARD_GROUPS_MAX", 400)
+    harness = unused_group(a=None)
+    for day in range(3650):
+        harness.wall += DAY
+        for name in [f"once:a:{day}.csv", *(f"try-{day}-{number}" for number in range(one_offs_a_day))]:
+            commit_as(harness, name)
+        if day % 365 < 30:  # a month of work, and away for the rest of the year
+            commit_as(harness, "g")
+        if day % 10 == 0:
+            assert "g" in wait(harness, 0)
+    wait(harness, 0)
+    harness.take_over()
+    assert sum(name.startswith("once:") for name in wait(harness, 0)) == harness.coordinator.state.loads.groups == 3650
+    assert harness.coordinator.state.readers.groups == 320
+
+
+@pytest.mark.parametrize(("retention", "makes_room"), [(None, False), (100, False), (30, True)])
+def test_at_their_limit_only_loads_whose_records_have_expired_make_room(monkeypatch, retention, makes_room):
+    monkeypatch.setattr(coordinator, "SHARD_LOADS_MAX", 1)
+    harness = unused_group(a=retention)
+    commit_as(harness, "once:a:old")
+    assert wait(harness, 90 * DAY) == (["g"] if makes_room else ["g", "once:a:old"])
+    if makes_room:
+        commit_as(harness, "once:a:new")
+    with pytest.raises(Overloaded, match=r"1 groups of `produce --once`.*zbroker group delete"):
+        commit_as(harness, "once:a:other")
+    commit_as(harness, "reader")
+
+
+def test_a_group_whose_first_commit_is_not_stored_counts_as_a_reader_of_long_standing(monkeypatch):
+    monkeypatch.setattr(coordinator, "SHARD_GROUPS_MAX", 2)
+    harness = unused_group(a=None)
+    harness.wall += 100 * DAY
+    harness.coordinator.stores_first_run_time = False
+    harness.coordinator.delete(0, DeleteGroup(group="g"))
+    commit_as(harness, "old")
+    harness.coordinator.stores_first_run_time = True
+    commit_as(harness, "old")
+    harness.wall += 50 * DAY
+    commit_as(harness, "try")
+    assert wait(harness, 7 * DAY) == ["old"]
+
+
+def test_only_a_briefly_used_group_is_given_up_after_some_weeks():
+    harness = unused_group(a=None)
+    harness.wall += 2 * DAY
+    commit_as(harness, "g")
+    commit_as(harness, "try")
+    groups, catalog = harness.coordinator.state.groups, harness.coordinator.targets.catalog
+    for days, given_up in [(6, []), (7, ["try"]), (300, ["try"])]:
+        now = harness.wall + days * DAY
+        assert [name for name, group in groups.items() if expiry.is_given_up(group, catalog, now)] == given_up
+
+
+def test_the_next_coordinator_knows_what_has_expired_until_it_is_committed_again(crowded):
     harness = unused_group(a=1)
     wait(harness, 7 * DAY)
     harness.take_over()
@@ -75,7 +128,7 @@ def test_the_next_coordinator_knows_what_has_expired_until_it_is_committed_again
     assert harness.coordinator.state.expired == {}
 
 
-def test_expired_offsets_are_forgotten_with_their_topic_or_group():
+def test_expired_offsets_are_forgotten_with_their_topic_or_group(crowded):
     harness = unused_group(a=1, b=1)
     wait(harness, 7 * DAY)
     harness.set_topics(topics({"a": 1}))
@@ -86,7 +139,7 @@ def test_expired_offsets_are_forgotten_with_their_topic_or_group():
     assert harness.coordinator.state.expired == {}
 
 
-def test_only_the_newest_expired_offsets_are_remembered(monkeypatch):
+def test_only_the_newest_expired_offsets_are_remembered(monkeypatch, crowded):
     monkeypatch.setattr(expiry, "EXPIRED_MAX", 2)
     harness = unused_group(a=1)
     for group in ("c", "b", "a"):
@@ -94,13 +147,6 @@ def test_only_the_newest_expired_offsets_are_remembered(monkeypatch):
         commit_as(harness, group)
     wait(harness, 7 * DAY)
     assert sorted(harness.coordinator.state.expired) == ["a", "b"]
-
-
-def test_an_expiry_that_cannot_be_stored_is_put_off_as_long_as_the_setting_allows():
-    harness = unused_group(a=1)
-    assert wait(harness, 365 * DAY - 1, remembers=False) == ["g"]
-    assert wait(harness, 1, remembers=False) == []
-    assert harness.coordinator.state.expired == {}
 
 
 def test_the_longest_unused_groups_make_room_after_a_week(monkeypatch):
@@ -114,7 +160,7 @@ def test_the_longest_unused_groups_make_room_after_a_week(monkeypatch):
     assert expired(harness) == {"a": [0, 1]}
 
 
-def test_the_group_of_a_stream_app_lasts_as_long_as_the_app():
+def test_the_group_of_a_stream_app_lasts_as_long_as_the_app(crowded):
     harness = unused_group(a=1)
     harness.set_topics(topics({"a": 1, "_streams.g.pipelines": None}))
     assert wait(harness, 1000 * DAY) == ["g"]
@@ -122,7 +168,7 @@ def test_the_group_of_a_stream_app_lasts_as_long_as_the_app():
     assert wait(harness, 0) == []
 
 
-def test_the_group_of_a_view_lasts_as_long_as_the_views_topic():
+def test_the_group_of_a_view_lasts_as_long_as_the_views_topic(crowded):
     harness = unused_group(a=1)
     offset = GroupOffset(topic="a", offset=1, metadata=encode_note(Definition("from a"), 1, 0))
     harness.coordinator.commit(next(harness.numbers), CommitOffsets(group="v", offsets=[offset]), 0, harness.wall)

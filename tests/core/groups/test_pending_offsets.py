@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import pytest
-from core.groups.coordinator_harness import CoordinatorHarness
+from core.groups.coordinator_harness import CoordinatorHarness, crowd
 
 from zbroker.core.groups import pending_offsets
 from zbroker.core.groups.coordinator import GroupCoordinator
-from zbroker.core.groups.expiry import OffsetsRetention
+from zbroker.core.groups.expiry import UNUSED_MIN
 from zbroker.core.groups.state import GroupsState
 from zbroker.errors import GroupNotEmpty, MemberFenced, NotReady
 from zbroker.protocol.messages import CommitOffsetsReply, DeleteGroup, FetchOffsets, TopicPartitions
@@ -40,7 +40,7 @@ def test_they_count_from_the_marker_on_and_nobody_starts_there_before(harness, c
     harness.marker(7, 1, commit=commit)
     harness.take_over()
     assert fetch(harness) == (after, [])
-    assert harness.coordinator.state.size == 200 * len(after)
+    assert harness.coordinator.state.readers.size == 200 * len(after)
 
 
 def test_only_the_marker_of_their_own_transaction_ends_them(harness):
@@ -117,15 +117,16 @@ def test_a_marker_that_was_written_in_part_is_completed_by_its_copy(harness):
             assert fetch(harness) == ({0: 8, 1: 8}, [])
 
 
-def test_their_group_is_neither_reset_nor_deleted_nor_forgotten(harness):
+def test_their_group_is_neither_reset_nor_deleted_nor_forgotten(harness, monkeypatch):
+    crowd(monkeypatch)
     harness.commit("", -1, ("t", 0, 5), within=(7, 1))
     assert isinstance(harness.commit("", -1, ("t", 1, 0), ("t", 0, 0)), NotReady)
     with pytest.raises(GroupNotEmpty, match="open transaction"):
         harness.coordinator.delete("asker", DeleteGroup(group="g"))
-    harness.wall += 5000
-    harness.coordinator.expire_offsets(harness.wall, OffsetsRetention(1000, 1000))
+    harness.wall += 5 * UNUSED_MIN
+    harness.coordinator.expire_offsets(harness.wall)
     harness.marker(7, 1)
-    harness.coordinator.expire_offsets(harness.wall + 999, OffsetsRetention(1000, 1000))
+    harness.coordinator.expire_offsets(harness.wall + UNUSED_MIN - 1)
     assert fetch(harness) == ({0: 5}, [])
-    harness.coordinator.expire_offsets(harness.wall + 1000, OffsetsRetention(1000, 1000))
+    harness.coordinator.expire_offsets(harness.wall + UNUSED_MIN)
     assert harness.coordinator.state.groups == {}

@@ -27,6 +27,7 @@ from zbroker.client.producer.partitioner import partition_of
 from zbroker.client.records import Record
 from zbroker.errors import InvalidRequest, error_from_code
 from zbroker.protocol import messages
+from zbroker.shared.lag import LOAD_PREFIX
 
 LABEL = "zbroker-once"
 """The header `NAME:ROW`. Rows that are sent together all have the number of the first."""
@@ -108,7 +109,7 @@ class Start(NamedTuple):
 
 def group_of(topic: str, name: str) -> str:
     """Returns the group of an input's checkpoint, which is also the transactional id of its loads."""
-    return f"once:{topic}:{name}"
+    return f"{LOAD_PREFIX}{topic}:{name}"
 
 
 def may_be_same_file(name: str, other: str) -> bool:

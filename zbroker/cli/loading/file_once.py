@@ -266,7 +266,7 @@ class OnceSender(RecordSender):
                     self.note(f"{self._checkpoints.name!r} and its records have expired, so all rows are loaded again")
                 yield
                 self._check_end()
-                self._commit()  # also without new rows, so that the checkpoint does not expire
+                self._commit()  # also without new rows, so that the checkpoint counts as used
         except ZBrokerError as error:
             raise self._failure(error) from error
 

@@ -200,9 +200,6 @@ class BrokerSettings(msgspec.Struct, frozen=True, kw_only=True):
     checkpoint_round: int = ROUND_MS
     """How often it is recorded how far the logs are on disk; see `zbroker.core.log.checkpoint_scheduler`."""
     journal: JournalSettings = JournalSettings()
-    offsets_retention: int = 7 * 86_400_000
-    """The least that an unused group keeps its offsets. It keeps them longer if its topics keep their records."""
-    max_offsets_retention: int = 365 * 86_400_000
     software: str = "zbroker"
     feature_level: int = FEATURE_LEVEL
     """The newest feature level that this node knows."""

@@ -39,7 +39,7 @@ from zbroker.core.groups.description import describe, list_entry
 from zbroker.core.groups.doubted_members import DoubtedMembers
 from zbroker.core.groups.records import GroupKey, GroupRecord, GroupValue
 from zbroker.core.groups.sessions import MemberSession, Sessions
-from zbroker.core.groups.state import Group, GroupsState, Member, member_size
+from zbroker.core.groups.state import Group, GroupsState, Member, Usage, member_size
 from zbroker.core.groups.target_assignments import GroupRuntime, TargetAssignments, new_member, with_subscription
 from zbroker.core.groups.topic_catalog import TopicCatalog
 from zbroker.core.groups.validation import check_heartbeat
@@ -68,11 +68,13 @@ MEMBERS_MAX = 5_000
 SHARD_MEMBERS_MAX = 50_000
 """Members of all groups of one partition of the internal topic."""
 SHARD_GROUPS_MAX = 10_000
-"""Groups of one partition of the internal topic."""
+"""Groups of one partition of the internal topic, without those of loads."""
+SHARD_LOADS_MAX = 20_000
+"""Groups of `produce --once` of one partition of the internal topic."""
 SHARD_BYTES_MAX = 64 << 20
-"""Memory of their members and positions. Beyond it, only what needs no more is taken."""
+"""Memory of the members and positions of each of these two kinds. Beyond it, only what needs no more is taken."""
 NEARLY_FULL = 0.8
-"""The share of these two limits beyond which unused groups are kept only for the shortest retention."""
+"""The share of these limits beyond which unused groups make room."""
 COMPARISONS_MAX = 50_000
 """What it may cost to match the different subscriptions of one group; see `TopicCatalog.cost`."""
 STRAY_PARTITIONS_MAX = 1_000
@@ -87,7 +89,7 @@ class GroupCoordinator:
         result: what was decided, for the owner to take after each call.
         keeps_generations: all nodes can read a `ClassicGeneration`; set by the owner.
         keeps_protocol_types: the same for its `protocol_type`.
-        remembers_expiry: the same for an `ExpiredRecord`.
+        stores_first_run_time: the same for `OffsetValue.first_run_time`.
         stores_first_added: the same for `OffsetValue.first_added`.
         spares_reserve: the request at hand may not use the administrators' reserve; set by the owner.
     """
@@ -97,7 +99,7 @@ class GroupCoordinator:
         self.result = CoordinatorResult(state)
         self.keeps_generations = False
         self.keeps_protocol_types = False
-        self.remembers_expiry = False
+        self.stores_first_run_time = True
         self.stores_first_added = True
         self.spares_reserve = False
         self.sessions = Sessions(now)
@@ -170,7 +172,7 @@ class GroupCoordinator:
         if (generation := classic.generation_of(request.classic_members, protocol_type)) != group.classic_generation:
             self.result.check_writable()
             record = GroupRecord(GroupKey(group.name), GroupValue(group.epoch, group.assignor, None, generation))
-            self._check_memory(self.state.growth(record))
+            self._check_memory(group.name, self.state.growth(record))
             self.result.write(record)
 
     def _heartbeat(self, requester: Requester, request: GroupHeartbeat, group: Group, member: Member) -> None:
@@ -243,17 +245,28 @@ class GroupCoordinator:
             raise Overloaded(f"group {name!r} has {there} members, and takes no more")
         self._check_count(len(self.sessions), SHARD_MEMBERS_MAX, "members")
         if group is None and name not in self.targets.runtimes:
-            self._check_count(self._group_count(), SHARD_GROUPS_MAX, "groups")
+            self._check_new_group(name, forming=sum(other not in self.state.groups for other in self.targets.runtimes))
 
-    def _check_count(self, count: int, limit: int, what: str) -> None:
+    def _check_new_group(self, name: str, forming: int = 0) -> None:
+        """Checks that there is room for a group, beside those that are `forming` and have no record yet."""
+        usage = self.state.usage_of(name)
+        what = "groups of `produce --once`" if usage is self.state.loads else "groups"
+        advice = "; delete those that are not needed with `zbroker group delete`"
+        self._check_count(usage.groups + forming, self._groups_max(usage), what, advice)
+
+    def _groups_max(self, usage: Usage) -> int:
+        return SHARD_LOADS_MAX if usage is self.state.loads else SHARD_GROUPS_MAX
+
+    def _check_count(self, count: int, limit: int, what: str, advice: str = "") -> None:
         if count >= limit:
-            raise Overloaded(f"{count} {what} are coordinated here: no more are")
+            raise Overloaded(f"{count} {what} are coordinated here: no more are{advice}")
         if self.spares_reserve and count >= users_share(limit):
             raise Overloaded(f"{count} {what} are coordinated here; {RESERVE_ADVICE}")
 
     def _check_subscription(self, request: GroupHeartbeat, group: Group | None, replaced: Member | None) -> None:
         """That there is memory for a member's subscription, and time to match it whenever the topics change."""
-        self._check_memory(member_size(new_member(request)) - member_size(None if replaced is None else replaced.value))
+        growth = member_size(new_member(request)) - member_size(None if replaced is None else replaced.value)
+        self._check_memory(request.group, growth)
         catalog = self.targets.catalog
         if not catalog.cost(request.subscribed_topics):
             return
@@ -294,16 +307,14 @@ class GroupCoordinator:
             if group is not None and tuple(member.value.subscribed_topics) in dropped:
                 self._expel(self.targets.session(group, member), "its patterns fit too many topics", run_time)
 
-    def _check_memory(self, growth: int) -> None:
+    def _check_memory(self, group: str, growth: int) -> None:
+        size = self.state.usage_of(group).size
         limit = users_share(SHARD_BYTES_MAX) if self.spares_reserve else SHARD_BYTES_MAX
-        if growth > 0 and self.state.size + growth > limit:
+        if growth > 0 and size + growth > limit:
             raise Overloaded(
-                f"the members and offsets that are coordinated here take {self.state.size >> 20} MiB: no more are "
+                f"the members and offsets that are coordinated here take {size >> 20} MiB: no more are "
                 "taken; delete groups that are not needed"
             )
-
-    def _group_count(self) -> int:
-        return len(self.state.groups) + sum(name not in self.state.groups for name in self.targets.runtimes)
 
     def _replace_own_join(self, request: GroupHeartbeat) -> None:
         """Of two requests of one member that both ask to be in the later one counts."""
@@ -408,17 +419,19 @@ class GroupCoordinator:
             self._doubted.before_request(request, run_time)
         group = self.state.groups.get(request.group)
         if group is None:
-            self._check_count(len(self.state.groups), SHARD_GROUPS_MAX, "groups")
+            self._check_new_group(request.group)
         records, refused = offsets.commit(
-            group, request, self.targets.catalog, run_time, wall, stores_first_added=self.stores_first_added
-        )
+            group, request, self.targets.catalog, run_time, wall, stores_first_added=self.stores_first_added,
+            stores_first_run_time=self.stores_first_run_time,
+        )  # fmt: skip
         if request.transaction:
             assert number >= 0, "the transaction's coordinator is asked first"
             records = list(pending_offsets.hold(group, records, request, number))
         elif group is not None and group.pending:
             records += list(pending_offsets.replaced(group, records, request))
-        if self.state.size > users_share(SHARD_BYTES_MAX) // 2:  # one request cannot add the other half
-            self._check_memory(sum(map(self.state.growth, records)))
+        # One request cannot add the other half.
+        if self.state.usage_of(request.group).size > users_share(SHARD_BYTES_MAX) // 2:
+            self._check_memory(request.group, sum(map(self.state.growth, records)))
         self.result.write_commit(records)
         self.result.answer(requester, CommitOffsetsReply(refused=refused))
 
@@ -484,7 +497,7 @@ class GroupCoordinator:
     def _find_group(self, name: str) -> Group:
         group = self.state.groups.get(name)
         if group is None:
-            why = ": it was unused for so long that its offsets have expired" if name in self.state.expired else ""
+            why = ": it was unused, and its offsets have expired to make room" if name in self.state.expired else ""
             raise UnknownGroup(f"there is no group {name!r}{why}")
         return group
 
@@ -534,30 +547,33 @@ class GroupCoordinator:
         else:
             self.targets.answer_pending(session, group, member)
 
-    def expire_offsets(self, run_time: int, retention: expiry.OffsetsRetention) -> None:
-        """Deletes the groups that have been unused for too long, and the offsets in topics that are gone."""
+    def expire_offsets(self, run_time: int) -> None:
+        """Deletes the offsets in topics that are gone, unused groups without offsets, and others if room is needed."""
         if self.result.refusal is not None:
             return
-        catalog, result = self.targets.catalog, self.result
-        deletions = list(expiry.of_deleted_topics(self.state, catalog))
-        remembered = expiry.remember_deleted(deletions, run_time) if self.remembers_expiry else []
-        for record in [*remembered, *deletions]:
-            result.write(record)
-        for unused_for, group in expiry.unused_groups(self.state, catalog, run_time, retention.shortest):
-            lifetime = expiry.lifetime(group, catalog, retention, is_remembered=self.remembers_expiry)
-            if unused_for >= lifetime or self._is_nearly_full():
+        state, catalog = self.state, self.targets.catalog
+        deletions = list(expiry.of_deleted_topics(state, catalog))
+        for record in [*expiry.remember_deleted(deletions, run_time), *deletions]:
+            self.result.write(record)
+        for group in [group for group in state.groups.values() if not group.offsets]:
+            if expiry.may_expire(group, catalog, run_time):
                 self._expire(group, run_time)
-        for record in expiry.beyond_limit(self.state):
-            result.write(record)
+        for usage in filter(self._is_nearly_full, (state.readers, state.loads)):
+            alike = (group for group in state.groups.values() if state.usage_of(group.name) is usage)
+            for group in expiry.in_order_of_expiry(alike, catalog, run_time):
+                if self._is_nearly_full(usage):
+                    self._expire(group, run_time)
+        for record in expiry.beyond_limit(state):
+            self.result.write(record)
 
-    def _is_nearly_full(self) -> bool:
-        """Whether unused groups have to make room, so that they do not keep new groups out for a year."""
-        return max(len(self.state.groups) / SHARD_GROUPS_MAX, self.state.size / SHARD_BYTES_MAX) > NEARLY_FULL
+    def _is_nearly_full(self, usage: Usage) -> bool:
+        """Returns whether unused groups have to make room, so that they do not keep new groups out."""
+        return max(usage.groups / self._groups_max(usage), usage.size / SHARD_BYTES_MAX) > NEARLY_FULL
 
     def _expire(self, group: Group, run_time: int) -> None:
         expired = expiry.remember(group, run_time)
         # These come first: if only a part of the records is stored, no offset is gone without a trace.
-        for remembered in expired if self.remembers_expiry else ():
+        for remembered in expired:
             self.result.write(remembered)
         for record in offsets.delete_group(group):
             self.result.write(record)

@@ -1,22 +1,21 @@
-"""Decides when an unused group expires, and what is remembered of it afterwards.
+"""Decides which unused groups make room when a limit is near, and what is remembered of them afterwards.
 
-A group is in use while it has members or pending offsets, and whenever offsets are committed, also by a reset. Both
-times are recorded, so a change of the coordinator does not matter. An unused group lasts as long as the topic that
-keeps its records longest, within the cluster's bounds. The group of a stream app lasts as long as the app, and
-that of a view as long as the view's topic: only these offsets show that records have expired unread.
+Time alone deletes no offset. A group is in use while it has members or pending offsets, and whenever offsets are
+committed, also by a reset. These times are recorded, so a change of the coordinator does not matter. The group of a
+stream app lasts as long as the app, and that of a view as long as the view's topic: only these offsets show that
+records have expired unread. The group of a load lasts at least as long as the loaded records.
 
 Each expired offset leaves an `ExpiredRecord`, so that the next consumer can tell an expired group from a new group. The
 record stays until the partition is committed again, its topic is deleted, or newer ones push it out.
 
 Offsets that are deleted with their topic leave a single such record for the group, without a topic id. It names no
-topic, since a coordinator that takes over after the deletion does not know the name. Older versions delete the record.
+topic, since a coordinator that takes over after the deletion does not know the name.
 """
 
 from __future__ import annotations
 
 import heapq
 from collections.abc import Iterable, Iterator
-from typing import NamedTuple
 
 from zbroker.core.groups.description import group_by_topic
 from zbroker.core.groups.records import ExpiredRecord, OffsetKey, OffsetRecord, Record
@@ -24,16 +23,13 @@ from zbroker.core.groups.state import Group, GroupsState
 from zbroker.core.groups.topic_catalog import TopicCatalog
 from zbroker.protocol.messages import TopicPartitions
 from zbroker.protocol.view_notes import is_view_note
+from zbroker.shared.lag import LOAD_PREFIX
+from zbroker.shared.topics import DAY, HOUR
 
 EXPIRED_MAX = 20_000
 """Expired offsets that one partition of the internal topic remembers."""
-
-
-class OffsetsRetention(NamedTuple):
-    """The least and the most ms of run time for which the offsets of an unused group are kept."""
-
-    shortest: int
-    longest: int
+UNUSED_MIN = 7 * DAY
+"""No group makes room before it has been unused for so long. New groups are refused instead."""
 
 
 def last_used(group: Group) -> int | None:
@@ -47,35 +43,44 @@ def last_used(group: Group) -> int | None:
     return max(group.empty_since, max(commits, default=group.empty_since))
 
 
-def unused_groups(state: GroupsState, catalog: TopicCatalog, run_time: int, least: int) -> list[tuple[int, Group]]:
-    """Returns the groups that have been unused for `least` ms or more, with that time, the longest unused first."""
-    found = []
-    for group in state.groups.values():
-        used = last_used(group)
-        if used is not None and run_time - used >= least and not _is_kept(group, catalog):
-            found.append((run_time - used, group))
-    return sorted(found, key=lambda pair: -pair[0])
+def _disuse(group: Group, run_time: int) -> float:
+    """Returns for how long a group has been unused, relative to how long it was in use and an hour.
+
+    So a group that was made for one run goes long before a reader of years that has been away for months.
+    """
+    used = last_used(group)
+    if used is None:
+        return 0.0
+    firsts = (value.first_run_time for positions in group.offsets.values() for value in positions.values())
+    return (run_time - used) / (max(0, used - min(firsts, default=used)) + HOUR)
+
+
+def is_given_up(group: Group, catalog: TopicCatalog, run_time: int) -> bool:
+    """Returns whether a group was used so briefly, and so long ago, that nobody is likely to wait for its lag."""
+    return _disuse(group, run_time) >= UNUSED_MIN / HOUR and not _is_kept(group, catalog)
+
+
+def may_expire(group: Group, catalog: TopicCatalog, run_time: int) -> bool:
+    """Returns whether a group may be deleted to make room."""
+    used = last_used(group)
+    if used is None or run_time - used < UNUSED_MIN:
+        return False
+    if group.name.startswith(LOAD_PREFIX):  # without its group, a file would be stored a second time
+        retentions = (catalog.by_id[topic_id].retention for topic_id in group.offsets)
+        return all(retention is not None and run_time - used > retention for retention in retentions)
+    return not _is_kept(group, catalog)
+
+
+def in_order_of_expiry(groups: Iterable[Group], catalog: TopicCatalog, run_time: int) -> list[Group]:
+    """Returns those of some groups that may make room, in the order in which they do."""
+    unused = (group for group in groups if may_expire(group, catalog, run_time))
+    return sorted(unused, key=lambda group: -_disuse(group, run_time))
 
 
 def _is_kept(group: Group, catalog: TopicCatalog) -> bool:
     """Returns whether a group belongs to an app or a view that still exists."""
     notes = (value.metadata for positions in group.offsets.values() for value in positions.values())
     return catalog.has_app(group.name) or (group.name in catalog.by_name and any(map(is_view_note, notes)))
-
-
-def lifetime(group: Group, catalog: TopicCatalog, retention: OffsetsRetention, *, is_remembered: bool) -> int:
-    """Returns the ms for which a group is kept while it is unused.
-
-    Args:
-        is_remembered: whether an expiry can be stored. If not, no consumer would be told, so it is put off.
-    """
-    longest = retention.shortest
-    for topic_id in group.offsets:
-        kept = catalog.by_id[topic_id].retention
-        if kept is None or not is_remembered:
-            return retention.longest
-        longest = max(longest, kept)
-    return min(longest, retention.longest)
 
 
 def remember(group: Group, run_time: int) -> list[ExpiredRecord]:

@@ -110,6 +110,7 @@ class OffsetValue(msgspec.Struct, frozen=True, omit_defaults=True):
         run_time: the cluster's run time when it was committed, ms: its age is counted from there.
         first_added: the topic's partition count at the group's first commit (`added_partitions`); 0 if not stored.
         waits_until: the records below it wait on purpose, as for an archive's next file.
+        first_run_time: the `run_time` of the group's first commit in the partition; -1 if not stored.
     """
 
     offset: int
@@ -123,6 +124,7 @@ class OffsetValue(msgspec.Struct, frozen=True, omit_defaults=True):
     run_time: int = 0
     first_added: int = 0
     waits_until: int = 0
+    first_run_time: int = -1
 
 
 class PendingValue(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -38,6 +38,7 @@ from zbroker.core.groups.records import (
     Record,
 )
 from zbroker.protocol.messages import ClassicGeneration
+from zbroker.shared.lag import LOAD_PREFIX
 from zbroker.shared.topics import TopicIdPartition
 
 K = TypeVar("K")
@@ -100,21 +101,34 @@ class Group(msgspec.Struct):
         return not (self.has_record or self.members or self.offsets or self.pending)
 
 
+class Usage(msgspec.Struct):
+    """How many groups of one kind there are, and about how many bytes their members and positions take."""
+
+    groups: int = 0
+    size: int = 0
+
+
 class GroupsState:
     """All groups of one partition. Read it freely; change it only through `apply`.
 
     Attributes:
         expired: when offsets expired, by the name of their group, which need not exist any more.
-        size: about how many bytes the members and positions take.
+        loads: what the groups of `produce --once` use. They have limits of their own, and so push out no reader.
+        readers: what all other groups use.
     """
 
     def __init__(self) -> None:
         self.groups: dict[str, Group] = {}
         self.expired: dict[str, dict[OffsetKey, int]] = {}
-        self.size = 0
+        self.loads = Usage()
+        self.readers = Usage()
+
+    def usage_of(self, group: str) -> Usage:
+        """Returns the usage in which a group counts."""
+        return self.loads if group.startswith(LOAD_PREFIX) else self.readers
 
     def growth(self, record: Record) -> int:
-        """What a record would add to `size`."""
+        """What a record would add to `Usage.size`."""
         group = self.groups.get(record.key.group)
         if isinstance(record, OffsetRecord):
             before = None if group is None else group.offsets.get(record.key.topic_id, {}).get(record.key.partition)
@@ -134,12 +148,14 @@ class GroupsState:
         if isinstance(record, ExpiredRecord):
             _put(self.expired, record.key.group, record.key, record.value)
             return
-        self.size += self.growth(record)
+        usage = self.usage_of(record.key.group)
+        usage.size += self.growth(record)
         group = self.groups.get(record.key.group)
         if group is None:
             if record.value is None:
                 return
             group = self.groups[record.key.group] = Group(record.key.group)
+            usage.groups += 1
         match record:
             case OffsetRecord():
                 _put(group.offsets, record.key.topic_id, record.key.partition, record.value)
@@ -151,6 +167,7 @@ class GroupsState:
                 _apply_group(group, record)
         if group.is_gone:
             del self.groups[group.name]
+            usage.groups -= 1
 
 
 def _generation_size(group: Group | GroupValue | None) -> int:

@@ -49,18 +49,18 @@ SESSION_TIMEOUT = 1000
 """The default session timeout, in milliseconds."""
 MAX_TRANSACTION_TIMEOUT = 3_600_000
 """The default limit of a transaction's timeout, in milliseconds: Flink asks for an hour."""
-MAX_OFFSETS_RETENTION = 365 * 86_400_000
-"""The default limit of how long an unused group keeps its offsets, in milliseconds."""
 _DURATIONS = {
     "session_timeout": (300, 60_000),  # a short pause of a process must not fence its node
     "max_transaction_timeout": (1000, 7 * 86_400_000),  # an idle id expires after that
-    "max_offsets_retention": (7 * 86_400_000, 36_500 * 86_400_000),  # every group is kept for a week
 }
 """The cluster's durations, with their bounds in milliseconds."""
 _NODE_KEYS = (
     "node", "data", "cluster", "http", "http_hosts", "limits", "kafka", "plain", "mqtt", "services", "dev_services",
 )  # fmt: skip
-_CLUSTER_KEYS = ("name", "nodes", "voters", *_DURATIONS, "topics", "key", "open", "services", "mqtt_routes")
+_CLUSTER_KEYS = (
+    "name", "nodes", "voters", *_DURATIONS, "topics", "key", "open", "services", "mqtt_routes",
+    "max_offsets_retention",  # has no effect, but a file with it stays valid
+)  # fmt: skip
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}", re.ASCII)
 _NAME_EXPECTED = "a name of up to 63 letters, digits, dots, underscores and hyphens"
@@ -108,8 +108,6 @@ class ClusterConfig(msgspec.Struct, frozen=True):
     """Whether a node without keys may listen where other machines reach it."""
     max_transaction_timeout: int = MAX_TRANSACTION_TIMEOUT
     """The longest timeout that a producer may give its transactions, in milliseconds."""
-    max_offsets_retention: int = MAX_OFFSETS_RETENTION
-    """The longest that an unused group keeps its offsets, whatever its topics' retention, in milliseconds."""
     mqtt_routes: tuple[Route, ...] = ()
     """Which topics store which MQTT messages, in the order of the file."""
 
@@ -128,8 +126,6 @@ class ClusterConfig(msgspec.Struct, frozen=True):
             found["session_timeout"] = format_duration(self.session_timeout)
         if self.max_transaction_timeout != MAX_TRANSACTION_TIMEOUT:
             found["max_transaction_timeout"] = format_duration(self.max_transaction_timeout)
-        if self.max_offsets_retention != MAX_OFFSETS_RETENTION:
-            found["max_offsets_retention"] = format_duration(self.max_offsets_retention)
         if self.mqtt_routes:
             found["mqtt_routes"] = routes_text(self.mqtt_routes)
         for name, value in self.topics.items():

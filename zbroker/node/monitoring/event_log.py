@@ -163,7 +163,7 @@ EVENTS: dict[str, tuple[int, str]] = {
     ),
     "group_forgotten": (
         logging.INFO,
-        "group {group} was deleted, with {offsets:#offset}: it had no members and no commits for its retention time",
+        "group {group} was deleted, with {offsets:#offset}: it was unused, and had no offsets or had to make room",
     ),
     "records_deleted": (
         logging.INFO,

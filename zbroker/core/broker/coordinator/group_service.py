@@ -20,10 +20,9 @@ from zbroker.core.broker.interfaces import BrokerSettings, Check, OnMarked, Repo
 from zbroker.core.broker.partitions.partition import Partition
 from zbroker.core.broker.partitions.replica_manager import ReplicaManager
 from zbroker.core.broker.request_channel import RequestChannel
-from zbroker.core.groups import offsets, pending_offsets, stopped_apps
+from zbroker.core.groups import expiry, offsets, pending_offsets, stopped_apps
 from zbroker.core.groups.classic import CLASSIC
 from zbroker.core.groups.coordinator import GroupRequest
-from zbroker.core.groups.expiry import OffsetsRetention
 from zbroker.core.groups.records import TOPIC, OffsetValue
 from zbroker.core.groups.state import Group
 from zbroker.core.groups.topic_catalog import CatalogTopic, TopicCatalog
@@ -40,7 +39,7 @@ from zbroker.protocol.messages import (
 from zbroker.protocol.peer_messages import Marker, Unfinished
 from zbroker.protocol.unreadable import VOID
 from zbroker.protocol.view_notes import is_final_rows_note, summarize_notes
-from zbroker.shared.lag import WAIT_BELIEVED_MS, lag_and_deleted
+from zbroker.shared.lag import LOAD_PREFIX, WAIT_BELIEVED_MS, lag_and_deleted
 
 LAGS_MAX = 10_000
 """Positions for which lag is computed."""
@@ -185,7 +184,6 @@ class GroupService(CoordinatorService[GroupShard]):
             on_loaded=self._on_shard_loaded, on_missing_epoch=self._audit.add, report=self._report,
             had_clean_shutdown=self._had_clean_shutdown,
             check_transaction=lambda *question: self.check_transaction(*question),
-            offsets_retention=OffsetsRetention(self._settings.offsets_retention, self._settings.max_offsets_retention),
             feature_level=lambda: self._quorum.cluster_state.feature_level,
         )  # fmt: skip
 
@@ -254,8 +252,11 @@ class GroupService(CoordinatorService[GroupShard]):
     def lags(self) -> list[GroupLag]:
         """Returns how far groups are behind in the partitions led here, as far as this node knows their offsets."""
         found: list[GroupLag] = []
+        run_time = self._quorum.cluster_clock.run_time
         for shard in self.shards():
             for group in shard.state.groups.values():
+                if group.name.startswith(LOAD_PREFIX) or expiry.is_given_up(group, self._catalog, run_time):
+                    continue  # such groups pile up, and would raise alerts and take the place of the others
                 for topic_id in group.offsets:
                     found += self._lags_in(group, topic_id)
                     if len(found) >= LAGS_MAX:

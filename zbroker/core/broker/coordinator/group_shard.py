@@ -16,13 +16,12 @@ from zbroker.core.broker.coordinator.service import Requester
 from zbroker.core.broker.interfaces import Check, OnMarked, ReportEvent, Response
 from zbroker.core.broker.partitions.partition import Partition
 from zbroker.core.groups.coordinator import GroupCoordinator, GroupRequest
-from zbroker.core.groups.expiry import OffsetsRetention
 from zbroker.core.groups.records import OffsetKey, OffsetRecord, OffsetValue, decode, encode
 from zbroker.core.groups.state import GroupsState
 from zbroker.core.groups.topic_catalog import TopicCatalog
 from zbroker.errors import NotReady, ZBrokerError
 from zbroker.protocol.batch import EncodedRecord
-from zbroker.protocol.features import ADDED, level_of
+from zbroker.protocol.features import ADDED, KEEP_LEVEL, SHARED_DAMAGE_LEVEL, level_of
 from zbroker.protocol.messages import CommitOffsets, CommitOffsetsReply, GroupHeartbeat, GroupHeartbeatReply, ListGroups
 from zbroker.protocol.peer_messages import GROUP, NUMBER_MASK, CheckTransaction, Marker
 
@@ -50,7 +49,6 @@ class GroupShard:
         on_missing_epoch: Callable[[GroupShard, OffsetKey, OffsetValue], None],
         had_clean_shutdown: Callable[[], bool],
         report: ReportEvent,
-        offsets_retention: OffsetsRetention,
     ) -> None:
         """
         Args:
@@ -58,7 +56,6 @@ class GroupShard:
             park: a request is held: it does not count as in flight any more.
             on_loaded: this node coordinates from now on.
             on_missing_epoch: an offset is committed without a leader epoch.
-            offsets_retention: how long the offsets of an unused group are kept.
         """
         self.partition = partition
         self._had_clean_shutdown = had_clean_shutdown
@@ -76,7 +73,6 @@ class GroupShard:
         self._on_loaded = on_loaded
         self._on_missing_epoch = on_missing_epoch
         self._report = report
-        self._offsets_retention = offsets_retention
         self._next_expiration = 0
 
     @property
@@ -163,6 +159,7 @@ class GroupShard:
         coordinator.keeps_generations = self._feature_level() >= ADDED["ClassicGeneration"]
         coordinator.keeps_protocol_types = self._feature_level() >= ADDED["ClassicGeneration.protocol_type"]
         coordinator.stores_first_added = self._feature_level() >= ADDED["OffsetValue.first_added"]
+        coordinator.stores_first_run_time = self._feature_level() >= KEEP_LEVEL
         return coordinator
 
     def _decide(
@@ -197,7 +194,7 @@ class GroupShard:
 
     def _take_decisions(self, coordinator: GroupCoordinator) -> Decisions:
         records, answers = coordinator.result.take()
-        assert level_of(records) <= self._feature_level(), "an older node could not read this"
+        assert level_of(records) <= max(self._feature_level(), SHARED_DAMAGE_LEVEL), "a peer could not read this"
         for record in records:
             if isinstance(record, OffsetRecord) and record.value is not None and record.value.leader_epoch < 0:
                 self._on_missing_epoch(self, record.key, record.value)
@@ -248,6 +245,5 @@ class GroupShard:
         coordinator.on_tick(now, cluster_clock.stamp_at(now))
         if now >= self._next_expiration:
             self._next_expiration = now + EXPIRE_OFFSETS_MS
-            coordinator.remembers_expiry = self._feature_level() >= ADDED["ExpiredRecord"]
-            coordinator.expire_offsets(cluster_clock.run_time, self._offsets_retention)
+            coordinator.expire_offsets(cluster_clock.run_time)
         return self._take_decisions(coordinator)

@@ -89,10 +89,12 @@ class LimitUsage:
 def _group_usages(coordinator: groups.GroupCoordinator, where: str) -> Iterator[_Usage]:
     state = coordinator.state
     command = "zbroker group list"
-    yield _Usage(f"groups in {where}", len(state.groups), groups.SHARD_GROUPS_MAX, command, state.groups)
+    yield _Usage(f"groups in {where}", state.readers.groups, groups.SHARD_GROUPS_MAX, command, state.groups)
+    yield _Usage(f"loads of --once in {where}", state.loads.groups, groups.SHARD_LOADS_MAX, command, state.groups)
     members = len(coordinator.sessions)
     yield _Usage(f"members in {where}", members, groups.SHARD_MEMBERS_MAX, command, state.groups, _count_members)
-    yield _Usage(f"bytes in {where}", state.size, groups.SHARD_BYTES_MAX, command, state.groups, _estimate_bytes)
+    size = max(state.readers.size, state.loads.size)
+    yield _Usage(f"bytes in {where}", size, groups.SHARD_BYTES_MAX, command, state.groups, _estimate_bytes)
 
 
 def _count_members(group: Group) -> int:
