@@ -163,6 +163,8 @@ ADDED: dict[str, int] = {
     "TopicCreated.automatic": KEEP_LEVEL,
     "TopicState.automatic": KEEP_LEVEL,
     "OffsetValue.first_run_time": KEEP_LEVEL,
+    "GroupFloorsRequest": KEEP_LEVEL,  # not stored, so it goes to any node that knows the level
+    "GroupFloorsReply": KEEP_LEVEL,
 }
 """The level of everything that was added since: of a struct by its name, and of a field as `Struct.field`."""
 

@@ -608,6 +608,31 @@ class FloorsWanted(PeerMessage, tag="floors_wanted"):
     queue_id: str
 
 
+class GroupFloorsRequest(PeerMessage, tag="group_floors_request"):
+    """A replica asks how far groups have read some topics; see `zbroker.core.broker.partitions.group_floors`.
+
+    Attributes:
+        asked_at: by the replica's clock. The answer returns it, and so names its question.
+        shard: the partition of `__groups` whose groups are meant. Only its confirmed leader answers.
+    """
+
+    asked_at: int
+    shard: Number
+    topic_ids: list[str]
+
+
+class GroupFloorsReply(PeerMessage, tag="group_floors_reply"):
+    """A coordinator's answer, which it also gives if no group reads those topics.
+
+    Attributes:
+        floors: each with topic id, partition, the lowest committed offset of a leader epoch, and that epoch.
+    """
+
+    asked_at: int
+    shard: Number
+    floors: list[tuple[str, Number, Offset, Epoch]]
+
+
 ControllerRequest = (
     RegisterNode | RenewDiskToken | ChangeIsr | ReplaceLeader | ControlledShutdown | ReportLogEnds
     | AllocateProducerIds | ReadIndex | CreateInternalTopic | RaiseFeatureLevel
@@ -813,7 +838,7 @@ Peer = (
     | VoteRequest | VoteReply | TimeoutNow | InstallSnapshot | InstallSnapshotReply
     | QueueRead | QueueReadReply | WriteMarkers | MarkersWritten | AskCoordinator | CoordinatorAnswer
     | AppendEntries | AppendEntriesReply | Bundle | BundleReply | ForwardedRequest | ForwardedReply
-    | ServiceReport | ServiceGrant | LinkProbe | LinkProbeReply
+    | ServiceReport | ServiceGrant | LinkProbe | LinkProbeReply | GroupFloorsRequest | GroupFloorsReply
 )  # fmt: skip
 """Every message between nodes."""
 

@@ -55,7 +55,7 @@ def test_a_first_commit_may_say_when_its_group_began(harness, fields):
 
 
 def test_below_the_feature_level_the_count_is_a_mark_which_then_stays_for_older_clients(harness):
-    harness.coordinator.stores_first_added = False
+    harness.coordinator.stores_first_added = harness.coordinator.stores_first_run_time = False
     commit(harness)
     set_partitions(harness, 4)
     commit(harness)

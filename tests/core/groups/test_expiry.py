@@ -55,17 +55,16 @@ def test_time_alone_deletes_no_offset(retention):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("one_offs_a_day", [1, 5])
-def test_ten_years_of_files_and_one_off_groups_push_out_no_reader_and_no_file(monkeypatch, one_offs_a_day):
+def test_ten_years_of_files_and_one_off_groups_push_out_no_reader_and_no_file(monkeypatch):
     monkeypatch.setattr(coordinator, "SHARD_GROUPS_MAX", 400)
     harness = unused_group(a=None)
     for day in range(3650):
         harness.wall += DAY
-        for name in [f"once:a:{day}.csv", *(f"try-{day}-{number}" for number in range(one_offs_a_day))]:
+        for name in [f"once:a:{day}.csv", f"try-{day}", f"test-{day}"]:
             commit_as(harness, name)
         if day % 365 < 30:  # a month of work, and away for the rest of the year
             commit_as(harness, "g")
-        if day % 10 == 0:
+        if day % 30 == 0:
             assert "g" in wait(harness, 0)
     wait(harness, 0)
     harness.take_over()

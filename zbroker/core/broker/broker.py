@@ -187,6 +187,7 @@ class Broker:
             ask_leader=self._queue_reads.ask, random=random, report=report,
         )  # fmt: skip
         self.replica_manager.floors.reports = self.queues.reports
+        self.replica_manager.group_floors.answer = self.groups.answer_floors
         self._markers = TransactionMarkers(
             settings.node, self.quorum, channel, self.replica_manager, peers=self.peers, groups=self.groups,
             backlog=self.request_channel.backlog, now=lambda: self._now, wall=self._wall_at,
@@ -373,6 +374,8 @@ class Broker:
                 self._markers.on_written(message)
             case peer_messages.QueueFloors() | peer_messages.FloorsWanted():
                 self.replica_manager.floors.on_message(sender, message)
+            case peer_messages.GroupFloorsRequest() | peer_messages.GroupFloorsReply():
+                self.replica_manager.group_floors.on_message(sender, message, now)
             case peer_messages.ServiceReport() | peer_messages.ServiceGrant():
                 self.services.on_message(sender, incarnation, message, now)
             case peer_messages.AppendEntries():

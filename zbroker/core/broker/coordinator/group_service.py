@@ -6,6 +6,7 @@ Owns what coordinators know of topics. Never decides anything about a group.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
@@ -36,7 +37,7 @@ from zbroker.protocol.messages import (
     GroupHeartbeat,
     ListGroups,
 )
-from zbroker.protocol.peer_messages import Marker, Unfinished
+from zbroker.protocol.peer_messages import GroupFloorsReply, GroupFloorsRequest, Marker, Unfinished
 from zbroker.protocol.unreadable import VOID
 from zbroker.protocol.view_notes import is_final_rows_note, summarize_notes
 from zbroker.shared.lag import LOAD_PREFIX, WAIT_BELIEVED_MS, lag_and_deleted
@@ -138,6 +139,14 @@ class GroupService(CoordinatorService[GroupShard]):
             self._find_shard(group, now).apply_marker(group, marker, done, now, wall)
         except ZBrokerError as error:
             done(error)
+
+    def answer_floors(self, request: GroupFloorsRequest, tell: Callable[[GroupFloorsReply], None], now: int) -> None:
+        """Tells a replica how far the groups of one partition have read. Without an answer, it asks again."""
+        self._refresh_catalog()
+        topic = self._quorum.cluster_state.topic_by_name(TOPIC)
+        if topic is not None and request.shard < len(topic.partitions):
+            with suppress(ZBrokerError):
+                self._led_shard(topic, request.shard, "the groups").tell_floors(request, tell, now)
 
     def pending(self) -> list[tuple[Unfinished, int]]:
         """The transactions that have offsets pending in the groups that are coordinated here, and their numbers."""

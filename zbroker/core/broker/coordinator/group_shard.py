@@ -16,6 +16,7 @@ from zbroker.core.broker.coordinator.service import Requester
 from zbroker.core.broker.interfaces import Check, OnMarked, ReportEvent, Response
 from zbroker.core.broker.partitions.partition import Partition
 from zbroker.core.groups.coordinator import GroupCoordinator, GroupRequest
+from zbroker.core.groups.floors import lowest_offsets
 from zbroker.core.groups.records import OffsetKey, OffsetRecord, OffsetValue, decode, encode
 from zbroker.core.groups.state import GroupsState
 from zbroker.core.groups.topic_catalog import TopicCatalog
@@ -23,7 +24,14 @@ from zbroker.errors import NotReady, ZBrokerError
 from zbroker.protocol.batch import EncodedRecord
 from zbroker.protocol.features import ADDED, KEEP_LEVEL, SHARED_DAMAGE_LEVEL, level_of
 from zbroker.protocol.messages import CommitOffsets, CommitOffsetsReply, GroupHeartbeat, GroupHeartbeatReply, ListGroups
-from zbroker.protocol.peer_messages import GROUP, NUMBER_MASK, CheckTransaction, Marker
+from zbroker.protocol.peer_messages import (
+    GROUP,
+    NUMBER_MASK,
+    CheckTransaction,
+    GroupFloorsReply,
+    GroupFloorsRequest,
+    Marker,
+)
 
 EXPIRE_OFFSETS_MS = 60_000
 
@@ -127,6 +135,18 @@ class GroupShard:
         coordinator.apply_marker(group, marker, self.partition.cluster_clock.stamp_at(now))
         coordinator.result.answer(done, CommitOffsetsReply())
         self._replicated.propose(self._take_decisions(coordinator), wall)
+
+    def tell_floors(self, request: GroupFloorsRequest, tell: Callable[[GroupFloorsReply], None], now: int) -> None:
+        """Tells the lowest offsets once they are committed and this node is confirmed. Raises as `handle` does."""
+        self._replicated.check_loaded()
+        self.partition.wake(now)
+        floors = lowest_offsets(self.state, request.topic_ids, self._catalog())
+
+        def done(error: ZBrokerError | None) -> None:
+            if error is None:
+                tell(GroupFloorsReply(request.asked_at, request.shard, floors))
+
+        self._replicated.answer_when_sure(done, CommitOffsetsReply())
 
     def add_epoch(self, key: OffsetKey, value: OffsetValue, epoch: int, now: int, wall: int) -> None:
         """Stores the leader epoch of an offset that was committed without it, unless the offset has changed."""

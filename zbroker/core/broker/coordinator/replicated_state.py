@@ -200,6 +200,10 @@ class ReplicatedState:
         self._propose(decisions, wall)
         self._respond_committed()
 
+    def answer_when_sure(self, requester: Requester, response: Response) -> None:
+        """Gives an answer for which nothing is appended."""
+        self.propose(([], [(requester, response)]), wall=0)
+
     def _propose(self, decisions: Decisions, wall: int) -> None:
         records, answers = decisions
         if records:

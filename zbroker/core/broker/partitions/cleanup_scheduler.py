@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 from zbroker.core.broker.cluster.controller_channel import ControllerChannel
 from zbroker.core.broker.cluster.controller_service import ControllerResult
+from zbroker.core.broker.partitions.group_floors import GroupFloors
 from zbroker.core.broker.partitions.partition import Partition
 from zbroker.core.broker.partitions.retention_floors import RetentionFloors
 from zbroker.core.metadata.quorum import MetadataQuorum
@@ -34,10 +35,17 @@ class _Compaction(NamedTuple):
 class CleanupScheduler:
     """The deletions and compactions of one node. Leaders decide on deletions, and each replica compacts for itself."""
 
-    def __init__(self, quorum: MetadataQuorum, controller_channel: ControllerChannel, floors: RetentionFloors) -> None:
+    def __init__(
+        self,
+        quorum: MetadataQuorum,
+        controller_channel: ControllerChannel,
+        floors: RetentionFloors,
+        group_floors: GroupFloors,
+    ) -> None:
         self._quorum = quorum
         self._controller_channel = controller_channel
         self._floors = floors
+        self._group_floors = group_floors
         self._is_asking = False
         self._deletions: dict[Partition, int] = {}
         """The offsets below which logs have records to delete, for the next question."""
@@ -52,6 +60,7 @@ class CleanupScheduler:
                 self._delete(partition, start)
             elif start:
                 self._deletions[partition] = start
+        self._group_floors.on_second(partitions, now)
         compaction = self._next_compaction(partitions)
         if compaction is not None and self._cannot_wait(compaction.partition, has_controller):
             self._compact(compaction)
@@ -77,6 +86,7 @@ class CleanupScheduler:
     def forget(self, partition: Partition) -> None:
         """Drops what is noted of a partition that is gone."""
         self._deletions.pop(partition, None)
+        self._group_floors.forget(partition)
 
     def _remove(self, deletions: dict[Partition, int], compaction: _Compaction | None) -> None:
         for partition, start in deletions.items():
@@ -105,24 +115,27 @@ class CleanupScheduler:
             for each in partitions
             if each.log.settings.compact
         ]
-        dirtiest = max(candidates, key=_cleanable_ratio, default=None)
-        return dirtiest if dirtiest is not None and _cleanable_ratio(dirtiest) > 0 else None
+        dirtiest = max(candidates, key=self._cleanable_ratio, default=None)
+        return dirtiest if dirtiest is not None and self._cleanable_ratio(dirtiest) > 0 else None
 
     def _compact(self, compaction: _Compaction) -> None:
         partition = compaction.partition
         # An unclean election may have truncated the log since the question.
         compaction = compaction._replace(committed=min(compaction.committed, partition.last_stable_offset))
-        if self._is_compacting or _cleanable_ratio(compaction) <= 0:
+        if self._is_compacting or self._cleanable_ratio(compaction) <= 0:
             return
         partition.resume_ticks()
-        partition.log.cleaner.start(compaction.committed, compaction.run_time, partition.replica.everyone_has_below)
+        partition.log.cleaner.start(compaction.committed, compaction.run_time, self._tombstones_below(partition))
         self._compacting = partition
 
+    def _tombstones_below(self, partition: Partition) -> int:
+        """Returns the offset from which followers or groups still need a partition's tombstones."""
+        return min(partition.replica.everyone_has_below, self._group_floors.floor_of(partition))
 
-def _cleanable_ratio(compaction: _Compaction) -> float:
-    """Returns how urgent a compaction is; 0 if it is not due."""
-    partition, committed, run_time = compaction
-    at_work = partition.serves or partition.replica.follower is not None
-    if partition.state != "open" or partition.restoring or not at_work:
-        return 0.0
-    return partition.log.cleaner.cleanable_ratio(committed, run_time, partition.replica.everyone_has_below)
+    def _cleanable_ratio(self, compaction: _Compaction) -> float:
+        """Returns how urgent a compaction is; 0 if it is not due."""
+        partition, committed, run_time = compaction
+        at_work = partition.serves or partition.replica.follower is not None
+        if partition.state != "open" or partition.restoring or not at_work:
+            return 0.0
+        return partition.log.cleaner.cleanable_ratio(committed, run_time, self._tombstones_below(partition))

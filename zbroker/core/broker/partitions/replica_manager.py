@@ -17,6 +17,7 @@ from zbroker.core.broker.cluster.peer_connections import PeerConnections
 from zbroker.core.broker.interfaces import BrokerSettings, ClientTransport, ReportEvent
 from zbroker.core.broker.partitions.bundler import Bundler
 from zbroker.core.broker.partitions.cleanup_scheduler import CleanupScheduler
+from zbroker.core.broker.partitions.group_floors import GroupFloors
 from zbroker.core.broker.partitions.isr_manager import IsrManager
 from zbroker.core.broker.partitions.pacer import Pacer
 from zbroker.core.broker.partitions.pack_scheduler import PackScheduler
@@ -122,7 +123,8 @@ class ReplicaManager:
         self._is_closing = False
         self.pacer = Pacer()
         self.floors = RetentionFloors(settings.node, quorum, peers)
-        self._cleanup = CleanupScheduler(quorum, controller_channel, self.floors)
+        self.group_floors = GroupFloors(settings.node, quorum, peers)
+        self._cleanup = CleanupScheduler(quorum, controller_channel, self.floors, self.group_floors)
         self._packs = PackScheduler(free_bytes)
         self._pack_tools = pack_tools
         self._settings = settings

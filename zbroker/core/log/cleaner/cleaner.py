@@ -101,7 +101,7 @@ class Cleaner:
         Args:
             committed: the last stable offset: segments that reach beyond it are not compacted.
             run_time: how long the cluster has been running, ms. `tombstone_grace` is counted in run time.
-            tombstones_below: tombstones from this offset on stay, because followers do not have them yet.
+            tombstones_below: tombstones from this offset on stay, because followers or groups do not have them yet.
         """
         settings = self._log.settings
         if not settings.compact or self.is_running or not self._may_proceed() or run_time < self._retry_at:
@@ -120,8 +120,11 @@ class Cleaner:
 
     def _removable_below(self, run_time: int, tombstones_below: int) -> int:
         """The offset below which tombstones may be removed."""
-        ripe = self.state.tombstones_removable_below(run_time, self._log.settings.tombstone_grace)
-        return min(ripe, tombstones_below)
+        return min(self.ripe_below(run_time), tombstones_below)
+
+    def ripe_below(self, run_time: int) -> int:
+        """Returns the offset below which the grace of all tombstones is over."""
+        return self.state.tombstones_removable_below(run_time, self._log.settings.tombstone_grace)
 
     def start(self, committed: int, run_time: int, tombstones_below: int = 1 << 62) -> None:
         """Begins to compact the sealed segments; ends in `CompactionDone` unless the compaction is aborted.

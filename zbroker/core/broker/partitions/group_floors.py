@@ -1,0 +1,155 @@
+"""Keeps compaction off the tombstones that a group has yet to read.
+
+As in `retention_floors`, coordinators tell floors, none is stored, and every doubt keeps records. But no metadata say
+which groups read a topic, and a group's floor also falls. So a replica asks once a tombstone's grace is over, and needs
+the answer of every partition of `__groups`. Followers ask too, since each replica compacts for itself and may lead.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import NamedTuple
+
+from zbroker.core.broker.cluster.peer_connections import PeerConnections
+from zbroker.core.broker.partitions.partition import Partition
+from zbroker.core.metadata.quorum import MetadataQuorum
+from zbroker.protocol.peer_messages import GroupFloorsReply, GroupFloorsRequest
+from zbroker.shared.mqtt.routes import STATE_TOPIC
+from zbroker.shared.topics import APP_TOPIC_PREFIX, GROUPS_TOPIC, is_bookkeeping
+
+ANSWERS_MS = 5000
+"""How long a question waits for its answers, before it is asked anew."""
+AGAIN_MS = 30_000
+"""How often a partition asks while a group holds its tombstones."""
+NO_FLOOR = 1 << 62
+
+Answer = Callable[[GroupFloorsRequest, Callable[[GroupFloorsReply], None], int], None]
+
+
+class _Question(NamedTuple):
+    """One question to all coordinators.
+
+    Attributes:
+        ripe: the offset below which the grace was over in each partition. The answers say nothing of later tombstones.
+        awaited: the partitions of `__groups` that have not answered.
+        floors: offsets and their leader epochs, by topic id and partition.
+    """
+
+    asked_at: int
+    ripe: dict[Partition, int]
+    awaited: set[int]
+    floors: dict[tuple[str, int], list[tuple[int, int]]]
+
+
+class _Floor(NamedTuple):
+    """What the answers have allowed. `epoch` is that of the record before `offset`, and shows a truncation."""
+
+    offset: int
+    epoch: int
+    ripe: int
+    answered_at: int
+
+
+class GroupFloors:
+    """The floors of one node's compacted partitions.
+
+    Attributes:
+        answer: asks a coordinator on this node, which calls back unless it cannot be sure. Set by the broker.
+    """
+
+    answer: Answer
+
+    def __init__(self, node: str, quorum: MetadataQuorum, peers: PeerConnections) -> None:
+        self._node = node
+        self._quorum = quorum
+        self._peers = peers
+        self._floors: dict[Partition, _Floor] = {}
+        self._due: dict[Partition, int] = {}
+        """As `_Question.ripe`, for the next question."""
+        self._question: _Question | None = None
+
+    def floor_of(self, partition: Partition) -> int:
+        """Returns the offset from which a partition keeps its tombstones for groups."""
+        if not self._waits_for_groups(partition):
+            return NO_FLOOR
+        floor = self._floors.get(partition)
+        return floor.offset if floor is not None and partition.log.epoch_at(floor.offset - 1) == floor.epoch else 0
+
+    def _waits_for_groups(self, partition: Partition) -> bool:
+        """Returns False for zbroker's own topics, which must stay small even if a group's pattern fits them."""
+        name = partition.topic
+        is_own = is_bookkeeping(name) or name == STATE_TOPIC or name.startswith(APP_TOPIC_PREFIX)
+        return not is_own and GROUPS_TOPIC in self._quorum.cluster_state.topic_ids
+
+    def forget(self, partition: Partition) -> None:
+        """Drops what is noted of a partition that is gone."""
+        self._floors.pop(partition, None)
+        self._due.pop(partition, None)
+        if self._question is not None:
+            self._question.ripe.pop(partition, None)
+
+    def on_second(self, partitions: Iterable[Partition], now: int) -> None:
+        """Asks for those of some partitions that have tombstones whose grace is over."""
+        for partition in partitions:
+            if partition.log.settings.compact and partition.state == "open" and self._waits_for_groups(partition):
+                self._note_if_due(partition, now)
+        if self._question is not None and now >= self._question.asked_at + ANSWERS_MS:
+            self._question = None
+        if self._due and self._question is None:
+            self._ask(now)
+
+    def _note_if_due(self, partition: Partition, now: int) -> None:
+        cleaner, floor = partition.log.cleaner, self._floors.get(partition)
+        ripe = cleaner.ripe_below(partition.cluster_clock.run_time)
+        is_answered = floor is not None and floor.ripe == ripe and now < floor.answered_at + AGAIN_MS
+        if ripe > cleaner.state.tombstones_removed_below and not is_answered:
+            self._due[partition] = ripe
+
+    def _ask(self, now: int) -> None:
+        state = self._quorum.cluster_state
+        shards = state.topics[state.topic_ids[GROUPS_TOPIC]].partitions
+        ripe, self._due = self._due, {}
+        self._question = _Question(now, ripe, set(range(len(shards))), {})
+        topic_ids = sorted({partition.topic_id for partition in ripe})
+        for number, shard in enumerate(shards):
+            self._send(shard.leader, GroupFloorsRequest(now, number, topic_ids), now)
+
+    def _send(self, node: str | None, message: GroupFloorsRequest | GroupFloorsReply, now: int) -> None:
+        if node == self._node:
+            self.on_message(node, message, now)
+        elif node is not None:
+            self._peers.send(node, message)
+
+    def on_message(self, sender: str, message: GroupFloorsRequest | GroupFloorsReply, now: int) -> None:
+        """Takes a replica's question, or a coordinator's answer."""
+        if isinstance(message, GroupFloorsRequest):
+            self.answer(message, lambda reply: self._send(sender, reply, now), now)
+            return
+        question = self._question
+        if question is None or question.asked_at != message.asked_at:
+            return
+        for topic_id, number, offset, epoch in message.floors:
+            question.floors.setdefault((topic_id, number), []).append((offset, epoch))
+        question.awaited.discard(message.shard)
+        if not question.awaited:
+            self._question = None
+            for partition, ripe in question.ripe.items():
+                self._due.pop(partition, None)
+                if partition.state == "open":
+                    offset = _read_by_all(
+                        partition, ripe, question.floors.get((partition.topic_id, partition.number), ())
+                    )
+                    self._floors[partition] = _Floor(offset, partition.log.epoch_at(offset - 1), ripe, now)
+
+
+def _read_by_all(partition: Partition, ripe: int, floors: Iterable[tuple[int, int]]) -> int:
+    """Returns the offset below which tombstones are ripe and every group has read them."""
+    log = partition.log
+    # A log can lose its end, and get other records at those offsets.
+    lowest = min(
+        (offset if epoch < 0 else min(offset, log.end_of_epoch(epoch)[1]) for offset, epoch in floors), default=ripe
+    )
+    if lowest >= log.producers.end_before_markers(ripe):  # a client that commits behind its last record stays there
+        return ripe
+    # Whole steps only, since otherwise each commit of a slow group would have the log written again.
+    return max((each.below for each in log.cleaner.state.tombstone_horizons if each.below <= lowest), default=0)
