@@ -117,7 +117,7 @@ class Input:
             if self._buffered >= self.buffer_limit:  # else the next fetch leaves now, before the task computes
                 await scheduler.until(lambda: self._buffered < self.buffer_limit)
             try:
-                await self._fetch(scheduler)
+                await self._fetch(scheduler, skips_deleted=skips_deleted)
             except TOPIC_GONE:
                 raise
             except ZBrokerError as error:
@@ -136,17 +136,14 @@ class Input:
         has_rows = self.planned.is_table or self.planned.topic in progress.read_as_rows
         return has_rows or self.position.offset == self.position.first
 
-    async def _fetch(self, scheduler: Scheduler) -> None:
+    async def _fetch(self, scheduler: Scheduler, *, skips_deleted: bool) -> None:
         wait_ms = FETCH_WAIT_MS if self.end >= 0 else 0
         size = min(FETCH_BYTES, self.buffer_limit)
         # Each batch of a repartition topic has its own serial number.
         group: Grouping[Batch | Run] = join_runs if self.planned.sender is None else single_batches
         reply, batches = await self.partition.fetch_as(group, self.fetched, self._fetched_epoch, size, wait_ms)
-        if self._takes_deletions and self.end < 0 and 0 < self.fetched < reply.tombstones_removed_below:
-            scheduler.host.warn(
-                f"results may still count keys that were deleted from {self.partition.name}, as the app was away for "
-                "longer than the topic's tombstone_grace; a run with --afresh reads the topic again"
-            )
+        if self._takes_deletions and self.error is None:
+            self._check_tombstones(reply.tombstones_removed_below, scheduler, skips_deleted=skips_deleted)
         if wait_ms and reply.replicated_end > reply.high_watermark == self.fetched:
             self._on_held_back(scheduler)
         if self.error is None:
@@ -161,6 +158,24 @@ class Input:
                 reply.last_fetched_epoch,
                 reply.high_watermark,
             )
+
+    def _check_tombstones(self, removed_below: int, scheduler: Scheduler, *, skips_deleted: bool) -> None:
+        """Stops if unread tombstones are gone, which the app's group prevents as long as it has offsets.
+
+        The state has only hashes of some keys, so reading the topic again would not withdraw the deleted rows.
+        """
+        position = self.position
+        if position.excused_below < 0 or self.fetched == position.first:
+            position.excused_below = removed_below
+        if removed_below <= max(self.fetched, position.excused_below):
+            return
+        cause = f"compaction has removed tombstones of {self.partition.name} that the app had not read"
+        if skips_deleted:
+            scheduler.host.warn(f"{cause}, so results may still count deleted keys")
+            position.excused_below = removed_below
+        else:
+            advice = "to read the topic again, start the app with --afresh. A skip keeps the deleted keys"
+            self.error = failure(f"{cause}; {advice}", Skip("input", self.name, self.fetched))
 
     @property
     def _takes_deletions(self) -> bool:

@@ -103,6 +103,8 @@ class Position(msgspec.Struct, array_like=True):
         serials: in a repartition topic, the serial number and the offset of each sender's last batch.
         first: the offset at which the task began; 0 if that is not known.
         earlier: by the ids that the topic had before restores.
+        excused_below: tombstones below it were gone before the task took a record, or were given up by a skip.
+            -1: the next fetch tells.
     """
 
     topic: str
@@ -113,6 +115,7 @@ class Position(msgspec.Struct, array_like=True):
     serials: dict[int, tuple[int, int]] = {}
     first: int = 0
     earlier: dict[str, EarlierTopic] = {}
+    excused_below: int = 0
 
     def is_before(self, start: InputOffset) -> bool:
         """Returns whether the next record is gone from a partition that begins at `start`."""

@@ -420,7 +420,7 @@ class Task:
         if skip is not None and (skip.kind, skip.name) == ("input", name):
             self._host.warn(f"task {self.name} skips to offset {skip.at} of {partition.name}")
             if position is not None and position.topic_id == topic.topic_id:
-                return msgspec.structs.replace(position, offset=skip.at, epoch=-1)
+                return msgspec.structs.replace(position, offset=skip.at, epoch=-1, excused_below=-1)
             return at(skip.at, serials=position.serials if position else {}, first=skip.at)
         if position is not None and position.topic_id == topic.topic_id:
             return position
