@@ -222,7 +222,6 @@ class StreamApp(Relay):
     name = "app"
     title = "stream app"
     promise = Promise.EXACTLY_ONCE
-    group_expires = False
     outcomes: ClassVar = {
         Event.RESTORE: REPORTS_LOST_WRITES,
         Event.NEW_TOPIC: Outcome(

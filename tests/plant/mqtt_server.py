@@ -67,7 +67,6 @@ class MqttSubscriber(MqttDevice, Reader):
     title = "MQTT server: device that subscribes"
     role = "subscribe"
     promise = Promise.AT_LEAST_ONCE
-    group_expires = False
     outcomes: ClassVar = {
         Event.NEW_TOPIC: Outcome(STARTS_AGAIN, says=NEW_TOPIC, is_warning=False),
         Event.AWAY_60_DAYS: Outcome(

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import re
-from typing import ClassVar
 
-from plant.outcomes import Event, Promise
-from plant.part import STARTS_AT_EARLIEST, ZBROKER, Reader
+from plant.outcomes import Promise
+from plant.part import ZBROKER, Reader
 from support.inboxes import Webhook
 
 
@@ -16,7 +15,6 @@ class Notify(Reader):
     name = "notify"
     title = "`zbroker notify --topic`"
     promise = Promise.AT_LEAST_ONCE
-    outcomes: ClassVar = {Event.AWAY_60_DAYS: STARTS_AT_EARLIEST}
 
     def rights(self):
         return {"admin": True}

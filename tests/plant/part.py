@@ -189,12 +189,6 @@ REPORTS_LOST_WRITES = Outcome(
     lost=(Round.UNSAVED,),
     says="has lost acknowledged records",
 )
-EXPIRED = "the offsets of group .* have expired.*`zbroker group reset"
-STARTS_AT_EARLIEST = Outcome(
-    'The group\'s offsets and the oldest records have expired. The part starts at `"earliest"`.',
-    lost=(Round.EARLY,),
-    says=EXPIRED,
-)
 
 
 class Writer(Part):
@@ -225,13 +219,11 @@ class Writer(Part):
 class Reader(Part):
     """A part that is fed through its topic, and as a rule reads it in a group."""
 
-    group_expires = True
     outcomes: ClassVar = {
         Event.AWAY_60_DAYS: Outcome(
-            'The group\'s offsets and the oldest records have expired. The part starts at `"latest"`. '
-            "Its log shows the command that rewinds the group to the remaining records.",
-            lost=(Round.EARLY, Round.MEANWHILE),
-            says=EXPIRED,
+            "The topic's `retention` has deleted the oldest records. The part continues with the remaining records.",
+            lost=(Round.EARLY,),
+            says="no longer in the log|were deleted|out of range",
         ),
     }
 
@@ -256,13 +248,8 @@ class Reader(Part):
             partitions = self.plant.admin.describe_topic(self.name).partitions
             return all(one.start_offset == one.end_offset for one in partitions)
 
-        def has_expired():
-            return self.name not in [group.name for group in self.plant.admin.groups()]
-
         if days > RETENTION_DAYS:
             wait_for(is_empty, PATIENCE, f"retention to empty {self.name}")
-            if self.group_expires:
-                wait_for(has_expired, PATIENCE, f"the group {self.name} to expire")
 
 
 class Relay(Reader):
@@ -278,7 +265,6 @@ class Relay(Reader):
             says="has lost (commits|its last transactions)|OUT_OF_ORDER_SEQUENCE_NUMBER",
             remedy=Part.restart_only,
         ),
-        Event.AWAY_60_DAYS: STARTS_AT_EARLIEST,
     }
 
     def rights(self):

@@ -77,7 +77,6 @@ class PlainFollower(PlainClient, Reader):
     title = "plain port: reader that stores its cursor"
     program = "follow"
     promise = Promise.EXACTLY_ONCE
-    group_expires = False
     outcomes: ClassVar = {
         Event.RESTORE: CONTINUES_WITH_NEW_RECORDS,
         Event.SITE_IMAGE: CONTINUES_WITH_NEW_RECORDS,

@@ -23,7 +23,6 @@ class Panel(Reader):
     title = "dashboard that queries `zbroker sql`"
     promise = Promise.EXACTLY_ONCE
     keeps_order = False
-    group_expires = False
     outcomes: ClassVar = {
         Event.RESTORE: FOLLOWS_LOSS,
         Event.SITE_IMAGE: FOLLOWS_LOSS,

@@ -84,16 +84,14 @@ def put_back(image, node):
 
 
 def let_days_pass(plant, calendar, days):
-    """Returns when a record and a group that last for a week are gone."""
+    """Returns when a record that lasts for a week is gone."""
     admin = plant.admin
     admin.create_topic("week", retention="7d")
     with Producer(plant.servers, key=plant.key) as producer:
         producer.send("week", b"").result()
-    admin.reset_group("week", "earliest", ["week"])
     (plant.folder / "next").write_text(str(days))
     (plant.folder / "next").replace(calendar)
     wait_for(lambda: admin.describe_topic("week").partitions[0].start_offset == 1, PATIENCE, "retention")
-    wait_for(lambda: "week" not in [group.name for group in admin.groups()], PATIENCE, "a group to expire")
 
 
 @contextlib.contextmanager

@@ -27,7 +27,6 @@ class View(Reader):
     title = "view with `--each day` and `--every`"
     promise = Promise.EXACTLY_ONCE
     keeps_order = False
-    group_expires = False
     table = "view.out"
     outcomes: ClassVar = {
         Event.RESTORE: replace(FOLLOWS_LOSS, says="was restored from a backup"),

@@ -94,7 +94,6 @@ class Page(Web, Reader):
     name = "web-out"
     title = "page that follows `zbroker web`"
     promise = Promise.EXACTLY_ONCE
-    group_expires = False
     outcomes: ClassVar = {
         Event.RESTORE: Outcome(
             "The page receives the event `gap`, and continues at the end of the restored records.",

@@ -30,7 +30,6 @@ def reroute(routes):
 
 def let_days_pass(file):
     # Releases run this too, and know only the old names.
-    from zbroker.broker.coordinator import group_shard
     from zbroker.metadata.cluster_clock import ClusterClock
 
     advance = ClusterClock.advance
@@ -40,8 +39,6 @@ def let_days_pass(file):
         advance(clock, now)
 
     ClusterClock.advance = skip_and_advance
-    assert group_shard.EXPIRE_OFFSETS_MS
-    group_shard.EXPIRE_OFFSETS_MS = 200  # the days pass in less time than lies between two of these checks
 
 
 def fail_reads_while(file):
