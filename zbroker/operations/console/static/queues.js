@@ -39,7 +39,7 @@ function Queue({ queue, dead, refresh }) {
     <dl class="figures">
       <${Figure} label="Waiting" note="and ${number(queue.delayed)} delayed">${waiting(queue)}<//>
       <${Figure} label="Leased" note="to ${count(queue.workers, "worker")}">${number(queue.leased)}<//>
-      <${Figure} label="Dead" note="kept for ${queue.settings.keep_dead}"><span class="verdict ${queue.dead > 0 ? "bad" : ""}">${number(queue.dead)}</span><//>
+      <${Figure} label="Dead" note=${queue.settings.keep_dead === "forever" ? "kept until redriven or discarded" : `kept for ${queue.settings.keep_dead}`}><span class="verdict ${queue.dead > 0 ? "bad" : ""}">${number(queue.dead)}</span><//>
       <${Figure} label="Lost" note="records deleted or damaged"><span class="verdict ${queue.lost > 0 ? "bad" : ""}">${number(queue.lost)}</span><//>
     </dl>
     <${Card} title="Dead jobs" aside=${dead?.length > 0 && html`
