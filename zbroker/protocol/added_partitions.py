@@ -3,7 +3,7 @@
 All records of such a partition are new to the group, even if no member was running when they arrived. So the
 coordinator stores the topic's partition count at the group's first commit, and reports it as `first_added`.
 
-Before feature level 10, the count is a *mark* in the metadata of an offset, where older clients write and read it.
+An offset that was stored before feature level 10 has the count as a *mark* in its metadata.
 """
 
 from __future__ import annotations

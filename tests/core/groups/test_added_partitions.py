@@ -2,9 +2,10 @@
 
 import pytest
 from core.groups.coordinator_harness import CoordinatorHarness
+from msgspec.structs import replace
 
+from zbroker.core.groups.records import OffsetRecord
 from zbroker.core.groups.topic_catalog import CatalogTopic, TopicCatalog
-from zbroker.protocol.features import level_of
 from zbroker.protocol.messages import CommitOffsets, FetchOffsets, GroupOffset, TopicPartitions
 
 MARK = "plain: whole from partition 2"
@@ -54,16 +55,11 @@ def test_a_first_commit_may_say_when_its_group_began(harness, fields):
     assert fetch(harness, 3).first_added == 2
 
 
-def test_below_the_feature_level_the_count_is_a_mark_which_then_stays_for_older_clients(harness):
-    harness.coordinator.stores_first_added = harness.coordinator.stores_first_run_time = False
+def test_a_count_that_is_stored_as_a_mark_outlasts_that_mark(harness):
     commit(harness)
+    key, value = harness.records[-1].key, harness.records[-1].value
+    harness.coordinator.result.write(OffsetRecord(key, replace(value, metadata=MARK, first_added=0)))
     set_partitions(harness, 4)
-    commit(harness)
-    assert level_of(harness.records) < 10
-    assert (fetch(harness, 0).metadata, fetch(harness, 3).first_added) == (MARK, 2)
-
-    harness.coordinator.stores_first_added = True
-    commit(harness)
-    assert fetch(harness, 0).metadata == MARK
+    assert fetch(harness, 3).first_added == 2
     commit(harness, metadata="a Kafka client's own")
     assert fetch(harness, 3).first_added == 2

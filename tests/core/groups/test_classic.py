@@ -33,16 +33,14 @@ def test_a_gateway_that_was_replaced_commits_nothing(successor, silence):
     assert isinstance(harness.commit("old", epoch, ("t", 0, 5)), MemberFenced)
 
 
-@pytest.mark.parametrize("all_nodes_know_it", [True, False])
-def test_a_generation_outlasts_gateway_and_coordinator_until_other_members_come(all_nodes_know_it):
+def test_a_generation_outlasts_gateway_and_coordinator_until_other_members_come():
     harness = CoordinatorHarness(t=2)
-    harness.coordinator.keeps_generations = all_nodes_know_it
     epoch = hold(harness, "old", "node1").member_epoch
     harness.beat("old", epoch, classic_members=[GroupMember(member_id="m", instance_id="pod", member_epoch=7)])
     harness.take_over()
     harness.tick(11_000)
     hold(harness, "new", "node2")
-    kept = ClassicGeneration(7, {"m": "pod"}) if all_nodes_know_it else None
+    kept = ClassicGeneration(7, {"m": "pod"})
     assert harness.coordinator.state.groups["g"].classic_generation == kept
     harness.beat("new", -1)
     harness.beat("native", 0, "t")
@@ -51,7 +49,6 @@ def test_a_generation_outlasts_gateway_and_coordinator_until_other_members_come(
 
 def test_members_that_are_between_two_gateways_cannot_undo_a_reset():
     harness = CoordinatorHarness(t=2)
-    harness.coordinator.keeps_generations = True
     epoch = hold(harness, "old", "node1").member_epoch
     harness.beat("old", epoch, classic_members=[GroupMember(member_id="m", member_epoch=7)])
     harness.tick(11_000)
@@ -85,7 +82,6 @@ def crash_all(harness):
 
 def test_no_generation_outlasts_a_crash_of_all_nodes():
     harness = CoordinatorHarness(t=2)
-    harness.coordinator.keeps_generations = True
     epoch = hold(harness, "old", "node1").member_epoch
     harness.beat("old", epoch, classic_members=[GroupMember(member_id="m", member_epoch=7)])
     crash_all(harness)
@@ -95,13 +91,11 @@ def test_no_generation_outlasts_a_crash_of_all_nodes():
 
 
 @pytest.mark.parametrize(
-    ("protocol_type", "all_nodes_know_it", "stays"),
-    [("connect", True, True), ("connect", False, False), ("consumer", True, False), ("", True, False)],
+    ("protocol_type", "stays"),
+    [("connect", True), ("consumer", False), ("", False)],
 )
-def test_only_connects_workers_outlast_a_crash_of_all_nodes(protocol_type, all_nodes_know_it, stays):
+def test_only_connects_workers_outlast_a_crash_of_all_nodes(protocol_type, stays):
     harness = CoordinatorHarness(t=2)
-    harness.coordinator.keeps_generations = True
-    harness.coordinator.keeps_protocol_types = all_nodes_know_it
     epoch = hold(harness, "old", "node1").member_epoch
     harness.beat(
         "old", epoch, classic_members=[GroupMember(member_id="m", member_epoch=7)], protocol_type=protocol_type

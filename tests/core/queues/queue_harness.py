@@ -11,7 +11,6 @@ from zbroker.core.queues.coordinator import QueueCoordinator, QueueView, TopicVi
 from zbroker.core.queues.ledger import Moment
 from zbroker.errors import DataDamaged, Diverged, OffsetOutOfRange, ZBrokerError
 from zbroker.protocol.batch import encode_batch, stamp
-from zbroker.protocol.features import FEATURE_LEVEL
 from zbroker.protocol.messages import (
     AlterJobs,
     DescribeQueue,
@@ -107,7 +106,7 @@ class World:
         }
         self.restoring, self.compacts, self.is_deleted, self.refusal = False, False, False, None
         self.now, self.run_time, self.wall = 1000, 1000, WALL
-        self.feature_level, self.stored_ids = FEATURE_LEVEL, {}
+        self.stored_ids = {}
         self.written, self.events = [], []
         self.answers, self.sent = {}, Counter()
         self.random = random.Random(0)
@@ -150,7 +149,6 @@ class World:
         serial = self.first_serial + len(self.written)
         moment = Moment(self.now, self.wall, self.run_time, self.run_time, serial, self.refusal)
         moment.first_serial = self.first_serial
-        moment.feature_level = self.feature_level
         queue.ledger.begin(moment)
         action()
         queue.advance()

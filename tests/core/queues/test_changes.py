@@ -6,7 +6,6 @@ from core.queues.queue_harness import World, delay
 from zbroker.core.queues import operations
 from zbroker.errors import LimitReached, NotReady
 from zbroker.protocol.chunks import HEADERS_MAX
-from zbroker.protocol.features import LevelNeeded
 from zbroker.protocol.messages import AlterJobs, JobId
 
 
@@ -80,10 +79,6 @@ def test_deleted_records_that_were_read_ahead_are_dropped_within_two_seconds():
 def test_a_discard_of_a_waiting_job_that_is_refused_changes_nothing(monkeypatch):
     world = World()
     world.produce(b"0", b"1")
-    world.feature_level = 5
-    with pytest.raises(LevelNeeded):
-        world.alter("discard", 0)
-    world.feature_level = 6
     monkeypatch.setattr(operations, "DISCARDS_MAX", 1)
     with pytest.raises(LimitReached, match="queue purge"):
         world.alter("discard", 0, 1)

@@ -6,8 +6,7 @@ import pytest
 from core.queues.queue_harness import World, delay
 
 from zbroker.core.queues import purges
-from zbroker.errors import InvalidRequest, NotReady, UnknownQueue, UnsupportedVersion
-from zbroker.protocol.features import PURGE_LEVEL
+from zbroker.errors import InvalidRequest, NotReady, UnknownQueue
 from zbroker.protocol.messages import ListOffsets, PurgeQueue
 
 HOUR = 3_600_000
@@ -244,9 +243,6 @@ def test_a_purge_is_refused_without_a_leader_during_a_restore_and_below_its_leve
     world.restoring = True
     world.update()
     with pytest.raises(InvalidRequest, match="being restored"):
-        send(world)
-    world.feature_level = PURGE_LEVEL - 1
-    with pytest.raises(UnsupportedVersion, match="finish-upgrade"):
         send(world)
 
 

@@ -88,13 +88,13 @@ def test_what_a_job_stores_does_not_grow_with_the_jobs_in_hand():
     assert not world.stored()["id of q"].workers
 
 
-def test_leases_stay_in_one_record_until_all_nodes_read_groups():
+def test_leases_that_are_stored_in_one_record_are_read(monkeypatch):
     world = World()
-    world.feature_level = 5
+    monkeypatch.setattr("zbroker.core.queues.workers.GROUP_LEASES", 1000)
     world.produce(*[b"v"] * 200)
     world["a"].take(100)
     assert {msgspec.msgpack.decode(key)[0] for _, key, _, _ in world.written} == {"cursor", "worker"}
-    world.feature_level = 6
+    monkeypatch.undo()
     world.restart()
     world["a"].take(100)
     world.restart()
@@ -136,7 +136,7 @@ def test_a_restore_brings_back_delayed_and_dead_jobs_and_releases_leased_ones():
     old.produce(b"new", key=b"c")
     cursors, jobs = old.describe(include_cursors=True).cursors, old.jobs("all")
 
-    world = restoring(order="key", start="latest")
+    world = restoring(order="key", start="latest", keep_dead="14d")
     world.alter("restore", cursors=cursors)
     for _ in range(2):
         world.restart()

@@ -87,20 +87,14 @@ class GroupCoordinator:
     Attributes:
         state: the groups; only this coordinator changes it.
         result: what was decided, for the owner to take after each call.
-        keeps_generations: all nodes can read a `ClassicGeneration`; set by the owner.
-        keeps_protocol_types: the same for its `protocol_type`.
-        stores_first_run_time: the same for `OffsetValue.first_run_time`.
-        stores_first_added: the same for `OffsetValue.first_added`.
+        stores_first_run_time: all nodes can keep `OffsetValue.first_run_time`; set by the owner.
         spares_reserve: the request at hand may not use the administrators' reserve; set by the owner.
     """
 
     def __init__(self, state: GroupsState, catalog: TopicCatalog, now: int, *, follows_crash: bool = False) -> None:
         self.state = state
         self.result = CoordinatorResult(state)
-        self.keeps_generations = False
-        self.keeps_protocol_types = False
         self.stores_first_run_time = True
-        self.stores_first_added = True
         self.spares_reserve = False
         self.sessions = Sessions(now)
         self.targets = TargetAssignments(self.result, self.sessions, catalog, self._is_too_costly)
@@ -166,10 +160,10 @@ class GroupCoordinator:
         self.targets.make_due()
 
     def _keep_generation(self, group: Group, request: GroupHeartbeat) -> None:
-        if request.classic_members is None or not self.keeps_generations:
+        if request.classic_members is None:
             return
-        protocol_type = request.protocol_type if self.keeps_protocol_types else ""
-        if (generation := classic.generation_of(request.classic_members, protocol_type)) != group.classic_generation:
+        generation = classic.generation_of(request.classic_members, request.protocol_type)
+        if generation != group.classic_generation:
             self.result.check_writable()
             record = GroupRecord(GroupKey(group.name), GroupValue(group.epoch, group.assignor, None, generation))
             self._check_memory(group.name, self.state.growth(record))
@@ -421,9 +415,8 @@ class GroupCoordinator:
         if group is None:
             self._check_new_group(request.group)
         records, refused = offsets.commit(
-            group, request, self.targets.catalog, run_time, wall, stores_first_added=self.stores_first_added,
-            stores_first_run_time=self.stores_first_run_time,
-        )  # fmt: skip
+            group, request, self.targets.catalog, run_time, wall, stores_first_run_time=self.stores_first_run_time
+        )
         if request.transaction:
             assert number >= 0, "the transaction's coordinator is asked first"
             records = list(pending_offsets.hold(group, records, request, number))

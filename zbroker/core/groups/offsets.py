@@ -29,7 +29,7 @@ from zbroker.errors import (
     UnknownPartition,
     UnknownTopic,
 )
-from zbroker.protocol.added_partitions import first_added_of, format_mark, parse_mark
+from zbroker.protocol.added_partitions import first_added_of
 from zbroker.protocol.messages import CommitOffsets, FetchOffsets, GroupOffset, TopicPartitions
 
 OFFSETS_MAX = 100_000
@@ -45,14 +45,12 @@ def commit(
     run_time: int,
     wall: int,
     *,
-    stores_first_added: bool,
     stores_first_run_time: bool,
 ) -> tuple[list[Record], list[GroupOffset]]:
     """Returns the records of what is committed, and the refused offsets, each with its error.
 
     Args:
-        stores_first_added: all nodes can keep `OffsetValue.first_added`, and so `waits_until`.
-        stores_first_run_time: the same for `OffsetValue.first_run_time`.
+        stores_first_run_time: all nodes can keep `OffsetValue.first_run_time`.
 
     Raises:
         MemberFenced: there is no such member, or it claims an epoch that it was never given. No earlier attempt has
@@ -96,18 +94,12 @@ def commit(
             if topic.topic_id not in counts:
                 known = first_added(group, topic.topic_id) or first_added_of(position)
                 counts[topic.topic_id] = known or len(topic.leaders)
-            count = counts[topic.topic_id]
-            # Older clients read only the mark, so a group that has a mark keeps it.
-            is_marked = not stores_first_added or (stands is not None and parse_mark(stands.metadata))
-            mark = format_mark(count) if is_marked and position.partition == 0 else ""
             first_run_time = run_time if stands is None else stands.first_run_time
             value = OffsetValue(
-                position.offset, position.leader_epoch, position.metadata or mark, wall, said_by, request.commit_number,
-                *_previous_commit(stands, said_by), run_time,
-                first_run_time=first_run_time if stores_first_run_time else -1,
+                position.offset, position.leader_epoch, position.metadata, wall, said_by, request.commit_number,
+                *_previous_commit(stands, said_by), run_time, counts[topic.topic_id], position.waits_until,
+                first_run_time if stores_first_run_time else -1,
             )  # fmt: skip
-            if stores_first_added:
-                value = msgspec.structs.replace(value, first_added=count, waits_until=position.waits_until)
         records.append(OffsetRecord(key, value))
     return records, refused
 

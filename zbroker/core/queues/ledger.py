@@ -12,7 +12,6 @@ from zbroker.core.queues.pace import Pace
 from zbroker.core.queues.records import DEAD, encode
 from zbroker.errors import ZBrokerError
 from zbroker.protocol.batch import EncodedRecord
-from zbroker.protocol.features import FEATURE_LEVEL
 from zbroker.protocol.messages import Reply
 from zbroker.shared.queue_settings import QueueSettings
 
@@ -38,7 +37,6 @@ class Moment(msgspec.Struct, gc=False):
         stamp: an upper bound of the same.
         serial: the end offset of the log of `__queues`, plus `first_serial`.
         refusal: the reason why nothing can be appended at present, or None.
-        feature_level: the cluster's feature level, which determines the kinds of record that all nodes can read.
         first_serial: drawn at random by each new coordinator. Offsets alone would repeat after a disk image.
     """
 
@@ -48,7 +46,6 @@ class Moment(msgspec.Struct, gc=False):
     stamp: int = 0
     serial: int = 0
     refusal: ZBrokerError | None = None
-    feature_level: int = FEATURE_LEVEL
     first_serial: int = 0
 
 

@@ -15,7 +15,6 @@ from zbroker.core.queues.reader import ANSWER_MS, EndCheck, Source
 from zbroker.core.queues.records import BY_RUN_TIME, BY_WALL, DEAD, ENTRY, EXPIRED, KIND, CursorValue
 from zbroker.core.queues.workers import DELAY_MAX
 from zbroker.errors import InvalidRequest, LimitReached, NotReady, UnknownPartition
-from zbroker.protocol.features import QUEUE_CHANGES_LEVEL, LevelNeeded
 from zbroker.protocol.messages import (
     AlterJobs,
     AlterJobsReply,
@@ -207,7 +206,7 @@ def alter_jobs(queue: QueueCoordinator, requester: Requester, request: AlterJobs
     """Begins a change, which is made in slices and then answered.
 
     Raises:
-        ZBrokerError, LevelNeeded: it is refused, and nothing has changed.
+        ZBrokerError: it is refused, and nothing has changed.
     """
     ledger = queue.ledger
     if ledger.moment.refusal is not None:
@@ -260,8 +259,6 @@ def _discard_waiting(
         waiting: the partition of each job that lies after the cursor.
     """
     ledger = queue.ledger
-    if ledger.moment.feature_level < QUEUE_CHANGES_LEVEL:
-        raise LevelNeeded(QUEUE_CHANGES_LEVEL)
     if ledger.discards + len(waiting) > DISCARDS_MAX:
         raise LimitReached(
             f"queue {ledger.name!r} takes at most {DISCARDS_MAX:,} discarded jobs that no worker has reached; run a "

@@ -12,8 +12,7 @@ from collections.abc import Iterator
 from zbroker.core.queues.coordinator import Purge, QueueCoordinator
 from zbroker.core.queues.ledger import Requester
 from zbroker.core.queues.reader import Source
-from zbroker.errors import InvalidRequest, NotReady, UnsupportedVersion
-from zbroker.protocol.features import PURGE_LEVEL
+from zbroker.errors import InvalidRequest, NotReady
 from zbroker.protocol.messages import ListOffsetsReply, PurgeQueue, PurgeQueueReply
 
 TICKETS_KEPT = 64
@@ -30,11 +29,6 @@ def purge(queue: QueueCoordinator, requester: Requester, request: PurgeQueue) ->
     moment = queue.ledger.moment
     if moment.refusal is not None:
         raise moment.refusal
-    if moment.feature_level < PURGE_LEVEL:
-        raise UnsupportedVersion(
-            f"purging a queue needs feature level {PURGE_LEVEL}; run `zbroker cluster finish-upgrade`",
-            level=PURGE_LEVEL,
-        )
     for topic in queue.topics.values():
         if topic.restoring:
             raise InvalidRequest(f"topic {topic.name!r} is being restored; purge the queue when that has ended")

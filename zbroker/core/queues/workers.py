@@ -16,7 +16,6 @@ from zbroker.core.queues.reader import Source
 from zbroker.core.queues.records import BY_RUN_TIME, EXPIRED, Lease, WorkerValue
 from zbroker.errors import InvalidRequest, LimitReached
 from zbroker.protocol.batch import EncodedRecord
-from zbroker.protocol.features import QUEUE_CHANGES_LEVEL
 from zbroker.protocol.messages import Work
 
 WORKERS_MAX = 10_000
@@ -214,8 +213,6 @@ class Workers:
 
     def _group_with_room(self, worker: Worker) -> int:
         groups = worker.groups
-        if groups and self._ledger.moment.feature_level < QUEUE_CHANGES_LEVEL:
-            return 0  # an older node reads no other group
         if groups and len(groups[worker.filling]) < GROUP_LEASES:
             return worker.filling
         for step in range(1, len(groups)):

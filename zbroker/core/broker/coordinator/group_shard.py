@@ -22,7 +22,7 @@ from zbroker.core.groups.state import GroupsState
 from zbroker.core.groups.topic_catalog import TopicCatalog
 from zbroker.errors import NotReady, ZBrokerError
 from zbroker.protocol.batch import EncodedRecord
-from zbroker.protocol.features import ADDED, KEEP_LEVEL, SHARED_DAMAGE_LEVEL, level_of
+from zbroker.protocol.features import KEEP_LEVEL, SHARED_DAMAGE_LEVEL, level_of
 from zbroker.protocol.messages import CommitOffsets, CommitOffsetsReply, GroupHeartbeat, GroupHeartbeatReply, ListGroups
 from zbroker.protocol.peer_messages import (
     GROUP,
@@ -116,8 +116,6 @@ class GroupShard:
                 number = decision & NUMBER_MASK
                 if (request.group, request.producer_id, number) in markers:
                     raise NotReady(f"the transaction of {request.transaction!r} has just ended")
-                if self._feature_level() < ADDED["PendingRecord"]:
-                    raise NotReady("this node has yet to learn that the cluster has transactions")
                 self._decide(requester, request, now, wall, number)
             except ZBrokerError as refused:
                 self._respond(requester, refused)
@@ -176,9 +174,6 @@ class GroupShard:
         assert coordinator is not None
         self.partition.wake(now)
         coordinator.result.refusal = self._replicated.append_error()
-        coordinator.keeps_generations = self._feature_level() >= ADDED["ClassicGeneration"]
-        coordinator.keeps_protocol_types = self._feature_level() >= ADDED["ClassicGeneration.protocol_type"]
-        coordinator.stores_first_added = self._feature_level() >= ADDED["OffsetValue.first_added"]
         coordinator.stores_first_run_time = self._feature_level() >= KEEP_LEVEL
         return coordinator
 

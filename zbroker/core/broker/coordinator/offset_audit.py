@@ -20,7 +20,6 @@ from zbroker.core.groups.records import OffsetKey, OffsetValue
 from zbroker.core.metadata.state import ClusterState
 from zbroker.errors import Diverged, OffsetOutOfRange
 from zbroker.protocol.batch import Buffer
-from zbroker.protocol.features import QUEUES_LEVEL
 from zbroker.protocol.messages import Fetch, FetchReply
 
 if TYPE_CHECKING:
@@ -64,7 +63,7 @@ class OffsetAudit:
         for key, question in list(islice(self._questions.items(), QUESTIONS_PER_TICK)):
             del self._questions[key]
             topic = metadata.topics.get(key.topic_id)
-            if topic is None or question.shard.coordinator is None or metadata.feature_level < QUEUES_LEVEL:
+            if topic is None or question.shard.coordinator is None:
                 continue
             leader = topic.partitions[key.partition].leader if key.partition < len(topic.partitions) else None
             if leader is None or now < question.due:

@@ -133,7 +133,6 @@ class QueueShard:
         serial = self._first_serial + partition.log.end_offset
         moment = Moment(now, self._wall(now), clock.run_time, clock.stamp_at(now), serial, refusal)
         moment.first_serial = self._first_serial
-        moment.feature_level = self._metadata().feature_level
         queue.ledger.begin(moment)
 
     def _commit(self, queue: QueueCoordinator) -> None:

@@ -32,11 +32,9 @@ from zbroker.errors import (
     UnknownPartition,
     UnknownTopic,
     UnknownTransaction,
-    UnsupportedVersion,
     ZBrokerError,
 )
 from zbroker.protocol import messages
-from zbroker.protocol.features import BACKUP_CUTS_LEVEL
 from zbroker.protocol.frames import from_error_reply, to_error_reply
 from zbroker.protocol.peer_messages import GROUP, AskCoordinator, CheckTransaction, CoordinatorAnswer, Question, Target
 from zbroker.shared.topics import TRANSACTIONS_TOPIC, check_not_internal
@@ -167,11 +165,6 @@ class TransactionService(CoordinatorService["TransactionShard"]):
 
     def pause_commits(self, to: RequestContext, request: messages.PauseCommits, now: int, _wall: int) -> None:
         """Pauses or resumes the commits of one partition's ids."""
-        if self._quorum.cluster_state.feature_level < BACKUP_CUTS_LEVEL:
-            raise UnsupportedVersion(
-                f"pausing commits needs feature level {BACKUP_CUTS_LEVEL}; run `zbroker cluster finish-upgrade`",
-                level=BACKUP_CUTS_LEVEL,
-            )
         respond = partial(self._request_channel.reply, to)
         self._shard_at(request.partition).pause_commits(respond, now, resume=request.resume)
 
