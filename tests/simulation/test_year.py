@@ -22,6 +22,7 @@ LIMITS = {
     "zbroker.client.consumer.fetch_merger.MAX_EPOCH_STARTS": 4,
     "zbroker.client.consumer.fetcher.GONE_TOPICS_KEPT": 30.0,  # the simulated seconds of a week's shifts
     "zbroker.client.producer.producer_loop.FORGOTTEN_MAX": 5,
+    "zbroker.core.groups.coordinator.NEARLY_FULL": 0,
     "zbroker.core.groups.expiry.EXPIRED_MAX": 2,
     "zbroker.core.log.cut_off.TAILS_MAX": 1,
     "zbroker.core.log.producer_state.ProducerStates.ROLLBACK_MAX": 2,
