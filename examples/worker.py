@@ -97,7 +97,6 @@ def work(servers: str, topic: str, results: Results, group: str, session: float)
         servers,
         topic,
         group=group,
-        start="earliest",
         session_timeout=session,
         on_assigned=on_assigned,
     )

@@ -1,7 +1,7 @@
 // Writes lines of "KEY VALUE" exactly once, or prints records in that form. See docs/guides/plain.md.
 //
 //   mvn dependency:copy-dependencies
-//   java -cp 'target/dependency/*' Client.java write|read HOST:PORT[,HOST:PORT...] TOPIC [group=G name=N from=earliest]
+//   java -cp 'target/dependency/*' Client.java write|read HOST:PORT[,HOST:PORT...] TOPIC [group=G name=N]
 import static java.nio.charset.StandardCharsets.UTF_8;
 
 import java.io.*;

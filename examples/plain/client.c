@@ -1,7 +1,7 @@
 // Writes lines of "KEY VALUE" exactly once, or prints records in that form. See docs/guides/plain.md.
 //
 //   apt install libzmq3-dev && cc client.c -lzmq -o client
-//   ./client write|read HOST:PORT[,HOST:PORT...] TOPIC [group=G name=N from=earliest]
+//   ./client write|read HOST:PORT[,HOST:PORT...] TOPIC [group=G name=N]
 #include <err.h>
 #include <errno.h>
 #include <stdio.h>

@@ -1,7 +1,7 @@
 // Writes lines of "KEY VALUE" exactly once, or prints records in that form. See docs/guides/plain.md.
 //
 //   apt install cppzmq-dev && c++ -std=c++17 client.cpp -lzmq -o client
-//   ./client write|read HOST:PORT[,HOST:PORT...] TOPIC [group=G name=N from=earliest]
+//   ./client write|read HOST:PORT[,HOST:PORT...] TOPIC [group=G name=N]
 #include <fstream>
 #include <iostream>
 #include <sstream>

@@ -1,7 +1,7 @@
 // Writes lines of "KEY VALUE" exactly once, or prints records in that form. See docs/guides/plain.md.
 //
 //	go build client.go
-//	./client write|read HOST:PORT[,HOST:PORT...] TOPIC [group=G name=N from=earliest]
+//	./client write|read HOST:PORT[,HOST:PORT...] TOPIC [group=G name=N]
 //
 // zmq4 has no CURVE. If the cluster has keys, connect to `zbroker plain --key FILE` on this machine.
 package main

@@ -1,7 +1,7 @@
 // Writes lines of "KEY VALUE" exactly once, or prints records in that form. See docs/guides/plain.md.
 //
 //   npm install
-//   node client.js write|read HOST:PORT[,HOST:PORT...] TOPIC [group=G name=N from=earliest]
+//   node client.js write|read HOST:PORT[,HOST:PORT...] TOPIC [group=G name=N]
 import { readFileSync } from 'node:fs'
 import { createInterface } from 'node:readline'
 import { setTimeout as sleep } from 'node:timers/promises'

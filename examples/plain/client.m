@@ -1,7 +1,7 @@
 % Writes lines of "KEY VALUE" exactly once, or prints records in that form. See docs/guides/plain.md.
 %
 %   apt install octave octave-zeromq
-%   octave-cli client.m write|read HOST:PORT[,HOST:PORT...] TOPIC [group=G name=N from=earliest]
+%   octave-cli client.m write|read HOST:PORT[,HOST:PORT...] TOPIC [group=G name=N]
 pkg load zeromq
 crash_dumps_octave_core(false);
 

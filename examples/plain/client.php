@@ -2,7 +2,7 @@
 // Writes lines of "KEY VALUE" exactly once, or prints records in that form. See docs/guides/plain.md.
 //
 //   apt install php-cli php-zmq
-//   php client.php write|read HOST:PORT[,HOST:PORT...] TOPIC [group=G name=N from=earliest]
+//   php client.php write|read HOST:PORT[,HOST:PORT...] TOPIC [group=G name=N]
 
 class Client
 {

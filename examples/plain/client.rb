@@ -1,7 +1,7 @@
 # Writes lines of "KEY VALUE" exactly once, or prints records in that form. See docs/guides/plain.md.
 #
 #   apt install ruby-ffi-rzmq
-#   ruby client.rb write|read HOST:PORT[,HOST:PORT...] TOPIC [group=G name=N from=earliest]
+#   ruby client.rb write|read HOST:PORT[,HOST:PORT...] TOPIC [group=G name=N]
 require "ffi-rzmq"
 require "yaml"
 

@@ -1,6 +1,6 @@
 //! Writes lines of "KEY VALUE" exactly once, or prints records in that form. See docs/guides/plain.md.
 //!
-//!     cargo run write|read HOST:PORT[,HOST:PORT...] TOPIC [group=G name=N from=earliest]
+//!     cargo run write|read HOST:PORT[,HOST:PORT...] TOPIC [group=G name=N]
 //!
 //! The crate `zeromq` has no CURVE. If the cluster has keys, connect to `zbroker plain --key FILE` on this machine.
 use tokio::time::{sleep, timeout, Duration};

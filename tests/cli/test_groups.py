@@ -47,6 +47,15 @@ def described(*offsets: tuple[int, int, int]) -> GroupDescription:
     ))  # fmt: skip
 
 
+def test_a_new_group_starts_at_the_earliest_record(node: NodeProcess) -> None:
+    well(node, "topic", "create", "orders")
+    with Producer(node.servers) as producer:
+        producer.send("orders", "waiting")
+    assert well(node, "consume", "orders", "--until-end", "--group", "new") == "waiting\n"
+    assert well(node, "consume", "orders", "--until-end", "--group", "late", "--from", "latest") == ""
+    assert well(node, "consume", "orders", "--until-end") == ""
+
+
 def test_a_pace_is_what_was_committed_between_two_commits() -> None:
     before = described((100, 1000, 0), (0, 50, 0), (7, 0, 0), (5, 9, 0))
     after = described((300, 800, 2000), (10, 90, 2000), (7, 0, 0), (5, 9, 0))

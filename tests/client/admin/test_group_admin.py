@@ -241,7 +241,7 @@ def test_a_change_that_is_refused_after_an_unanswered_attempt_may_have_been_made
 
 
 def test_a_partition_added_to_a_stopped_group_has_lag_and_is_reset(admin, node):
-    with Consumer(node.servers, "sales", group="g", until_end=True) as consumer:
+    with Consumer(node.servers, "sales", group="g", start="latest", until_end=True) as consumer:
         assert list(consumer) == []
     admin.alter_topic("sales", partitions=3)
     with Producer(node.servers) as producer:

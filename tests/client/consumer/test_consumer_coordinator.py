@@ -3,14 +3,10 @@
 from __future__ import annotations
 
 from typing import Any
-from unittest.mock import Mock
 
 import pytest
 from client.consumer.member_harness import HERE, THERE, MemberHarness, announced_owned, topic_id, tp
-from support.patience import PATIENCE
 
-from zbroker import TopicPartition
-from zbroker.client.consumer.group_starts import GroupStarts
 from zbroker.client.consumer.offset_committer import OffsetAndEpoch, OffsetCommit
 from zbroker.client.logger import log
 from zbroker.errors import (
@@ -1123,16 +1119,16 @@ def test_a_member_is_told_in_which_of_its_partitions_the_offsets_have_expired(ca
 
 
 @pytest.mark.parametrize(
-    ("topic", "metadata", "start", "warns"),
+    ("topic", "metadata", "start"),
     [
-        ("t", "plain: whole from partition 1", "earliest", False),
-        ("t", "plain: whole from partition 2", "latest", False),
-        ("t", "", "latest", True),
-        ("other", "plain: whole from partition 1", "latest", True),
-        (None, "", "latest", False),
+        ("t", "plain: whole from partition 1", "earliest"),
+        ("t", "plain: whole from partition 2", "latest"),
+        ("t", "", "latest"),
+        ("other", "plain: whole from partition 1", "latest"),
+        (None, "", "latest"),
     ],
 )
-def test_latest_does_not_silently_skip_what_was_added_to_a_stopped_group(topic, metadata, start, warns, caplog):
+def test_latest_does_not_skip_a_partition_that_was_added_to_a_stopped_group(topic, metadata, start):
     member = MemberHarness(start="latest")
     member.join()
     member.answer_heartbeat(2, 1)
@@ -1140,8 +1136,6 @@ def test_latest_does_not_silently_skip_what_was_added_to_a_stopped_group(topic, 
     others = [GroupOffset(topic_id=topic_id(topic), topic=topic, offset=5, metadata=metadata)] if topic else []
     member.answer(FetchOffsets, FetchOffsetsReply(offsets=others))
     assert member.answer(ListOffsets, ListOffsetsReply(offset=3, high_watermark=3, leader_epoch=1)).at == start
-    log.flush(PATIENCE)
-    assert ("--partition 1 --to earliest" in caplog.text) == warns
 
 
 @pytest.mark.parametrize(("stored", "count"), [("", 6), ("plain: whole from partition 2", 2)])
@@ -1190,14 +1184,3 @@ def test_a_topic_that_is_created_again_does_not_keep_its_higher_partition_count(
     member.answer(FetchOffsets, FetchOffsetsReply(offsets=[GroupOffset(topic_id=topic_id(), topic="t", offset=5)]))
     committing(member, p0=6)
     assert member.asked(CommitOffsets).offsets[0].metadata == "plain: whole from partition 2"
-
-
-@pytest.mark.parametrize("was_deleted", [False, True])
-def test_skipped_records_cause_a_warning_if_the_groups_topic_was_deleted(caplog, was_deleted) -> None:
-    fetcher = Mock(start_position=lambda _: "latest", settings=Mock(starts={}, until_end=False))
-    starts = GroupStarts("g", fetcher)
-    starts.on_offsets(FetchOffsetsReply(has_deleted_offsets=was_deleted))
-    assert starts.choose(TopicPartition("t", 0), "id") == "latest"
-    starts.on_start_found(TopicPartition("t", 0), 3)
-    assert log.flush(10)
-    assert ("no offset in t/0" in caplog.text) == was_deleted

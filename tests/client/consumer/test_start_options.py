@@ -146,6 +146,22 @@ def committed(groups: FakeGroups, broker: FakeBroker, offset: int) -> None:
     groups.offsets["t", 0] = GroupOffset(topic_id=broker.ids["t"], topic="t", partition=0, offset=offset)
 
 
+@pytest.mark.parametrize(
+    ("options", "first"), [({"group": "g"}, FIRST), ({"group": "g", "start": "latest"}, END), ({}, END)]
+)
+@pytest.mark.parametrize("is_async", [False, True])
+def test_only_a_group_starts_at_the_earliest_record_by_default(broker, options, first, is_async):
+    async def read_async():
+        async with AsyncConsumer(broker.server, "t", until_end=True, **options) as consumer:
+            return [record.offset async for record in consumer]
+
+    def read_sync():
+        with Consumer(broker.server, "t", until_end=True, **options) as consumer:
+            return [record.offset for record in consumer]
+
+    assert (asyncio.run(read_async()) if is_async else read_sync()) == list(range(first, END))
+
+
 @pytest.mark.parametrize("start", ["latest", "earliest", 0, {("t", 0): 0}])
 def test_a_group_goes_on_with_what_retention_has_left(broker: FakeBroker, groups: FakeGroups, start: Any) -> None:
     """Nothing that is there is skipped; what is gone is in the log as a warning."""

@@ -273,7 +273,7 @@ def test_a_member_commits_its_start_and_each_reply_with_the_epoch(ann, admin, to
         return next((one.offset, one.leader_epoch) for one in admin.committed(topic) if one.partition == 0)
 
     ann.token("produce", topic, "d", "old")
-    cursor = ann.token("consume", topic, f"group={topic}", "max=1")
+    cursor = ann.token("consume", topic, f"group={topic}", "max=1", "from=latest")
     ann.token("produce", topic, "d", "1", "d", "2")
     cursor = ann.token("fetch", cursor)
     assert committed() == (1, 0)
@@ -405,15 +405,12 @@ def test_tokens_outlive_the_node_and_have_each_records_epoch(connect, tmp_path):
         assert 0 == epochs[0] < epochs[1]
 
 
-def test_a_stopped_group_warns_if_it_skips_records_of_a_recreated_topic(ann, admin, topic):
-    for start in ("earliest", "latest"):
-        admin.reset_group(topic + start, "latest", topics=[topic])
-    admin.delete_topic(topic)
-    admin.create_topic(topic, partitions=1)
-    ann.token("produce", ann.token("ticket", topic), "a", "1")
-    assert ann.ask("fetch", ann.token("consume", topic, f"group={topic}earliest", "from=earliest"))[0] == b"ok"
-    reply = ann.ask("fetch", ann.token("consume", topic, f"group={topic}latest"))
-    assert (reply[0], reply[2]) == (b"warning", b"offsets_expired")
+def test_only_a_group_starts_at_the_earliest_record_by_default(ann, topic):
+    ticket = ann.token("produce", ann.token("ticket", topic), "a", "old")
+    starts = {(f"group={topic}1",): b"old", (f"group={topic}2", "from=latest"): b"new", (): b"new"}
+    cursors = {options: ann.token("consume", topic, "max=1", *options) for options in starts}
+    ann.token("produce", ticket, "a", "new")
+    assert {options: ann.read(cursor, 1)[1][0] for options, cursor in cursors.items()} == starts
 
 
 def test_the_short_form_says_once_that_it_leaves_out_further_parts(node, ann, topic):

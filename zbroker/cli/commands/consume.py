@@ -87,7 +87,7 @@ def _read_start(text: str) -> Start:
         "zbroker consume sales --from 2024-05-31T08:00 --until 2024-05-31T09:00",
         "zbroker consume sales --from earliest --until-end --csv > sales.csv",
         "zbroker consume ovens --decode",
-        "zbroker consume sales --group invoices --from earliest",
+        "zbroker consume sales --group invoices",
         "zbroker consume 'sensors.*' --format '%t %v\\n'",
         r"zbroker consume sales clicks --from earliest --format '%t %p %o %T %k %v %h\n'",
     )
@@ -99,7 +99,7 @@ def _read_start(text: str) -> Start:
     metavar="WHERE",
     type=ParsedText(_read_start),
     help="Where to start: earliest, latest, an offset in every partition, a time such as 2024-05-31T12:00, or how long "
-    "ago, such as -1h.  [default: latest]",
+    "ago, such as -1h.  [default: earliest with --group, otherwise latest]",
 )
 @click.option(
     "--last",
@@ -247,7 +247,7 @@ def consume(
             unreadable=unreadable,
             schemas=schemas if reads_fields else None,
         )
-        begin: Any = "latest" if start is None else start
+        begin: Any = start
         if last is not None:
             starts = {one: part.start_offset or 0 for one, part in partitions.items()}
             records, begin = read_last(servers, starts, last, timeout, isolation, unreadable, waits=has_end)

@@ -31,6 +31,7 @@ from zbroker.client.consumer.consumer_settings import (
     check_choice,
     check_names,
     check_seconds,
+    default_start,
     parse_partitions,
     parse_start,
     parse_starts,
@@ -83,7 +84,7 @@ class BaseConsumer(BaseClient, HasValues[Value]):
         *topics: str,
         group: str | None = None,
         instance: str | None = None,
-        start: StartOption | Mapping[tuple[str, int], StartOption] = "latest",
+        start: StartOption | Mapping[tuple[str, int], StartOption] | None = None,
         partitions: Iterable[int | tuple[str, int]] | None = None,
         on_out_of_range: OffsetResetPolicy | None = None,
         until_end: bool = False,
@@ -128,9 +129,9 @@ class BaseConsumer(BaseClient, HasValues[Value]):
             require(partitions is None, "in a group the partitions are assigned: leave them out")
             check_names(group=group, instance=instance, rack=rack)
             check_choice("assignor", assignor, Assignor)
-        default_start, starts = parse_starts(start)
+        common_start, starts = parse_starts(default_start(group) if start is None else start)
         settings = ConsumerSettings(
-            topics=names, partitions=parse_partitions(partitions, topics), start=default_start, starts=starts,
+            topics=names, partitions=parse_partitions(partitions, topics), start=common_start, starts=starts,
             on_out_of_range=on_out_of_range, fetch_bytes=fetch_bytes, buffer_bytes=buffer_bytes,
             request_timeout=request_timeout, until_end=until_end or until is not None, until=parse_until(until),
             grouped=group is not None, isolation=isolation,
@@ -593,7 +594,7 @@ class Consumer(BaseConsumer[Value]):
             `poll` began), `("last", N)` (N offsets before the latest), an offset, a `datetime` (local time if naive), a
             `timedelta` (that long ago), `("time", milliseconds)`, or a dict of such values by (topic, partition).
             Partitions missing from the dict, and partitions created after the first `poll`, start at their first
-            record.
+            record. Defaults to `"earliest"` in a group, and to `"latest"` without one.
         partitions: partition numbers of a single topic, or (topic, number) pairs. Defaults to all partitions. Cannot be
             combined with `group`.
         on_out_of_range: what to do if a position is outside the log. With `"raise"`, every call raises

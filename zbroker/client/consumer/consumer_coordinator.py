@@ -77,7 +77,7 @@ class ConsumerCoordinator:
         self.membership.on_assignment_change = self._on_assignment_change
         self.membership.on_removed = self._on_removed
         self.membership.on_left = self._on_left
-        self._starts = GroupStarts(settings.group, fetcher)
+        self._starts = GroupStarts(fetcher)
         self.committer = OffsetCommitter(
             self.membership, self.locator, fetcher.network, random, self._starts.metadata_of
         )
@@ -300,7 +300,6 @@ class ConsumerCoordinator:
             return
         tp, position = fetcher.tp, OffsetAndEpoch(fetcher.merger.position, fetcher.merger.position_epoch)
         self.subscription.set_start(tp, position)
-        self._starts.on_start_found(tp, position.offset)
         if self.settings.auto_commit:
             self._next_commit_at = 0.0
         elif self.fetcher.start_position(tp) != "earliest" and self.membership.state == "member":

@@ -103,6 +103,11 @@ def check_seconds(**times: Any) -> None:
         require(isinstance(seconds, int | float) and seconds > 0, f"{name} is more than 0 seconds, not {seconds!r}")
 
 
+def default_start(group: str | None) -> Literal["earliest", "latest"]:
+    """Returns where a reader begins that names no start. A group is owed the records that were waiting for it."""
+    return "earliest" if group else "latest"
+
+
 def parse_starts(
     start: StartOption | Mapping[tuple[str, int], StartOption],
 ) -> tuple[StartPosition, dict[TopicPartition, StartPosition]]:

@@ -7,7 +7,7 @@ import secrets
 
 from zbroker.client.admin.operations import Kind, ask
 from zbroker.client.admin.requests import GroupCoordinator
-from zbroker.client.expired_offsets import describe_deletion, describe_expiry
+from zbroker.client.expired_offsets import describe_expiry
 from zbroker.client.network.request_size import split_list
 from zbroker.errors import (
     MemberFenced,
@@ -172,17 +172,7 @@ class Membership:
         expired = {number for one in reply.expired if one.topic_id == cursor.topic_id for number in one.partitions}
         if expired & added:
             return describe_expiry(self._member.group, cursor.topic, sorted(expired & added))
-        if reply.has_deleted_offsets and await self._skips_records(new):
-            return describe_deletion(self._member.group, cursor.topic)
         return ""
-
-    async def _skips_records(self, numbers: list[int]) -> bool:
-        """Returns whether any of these partitions has records before its place."""
-        for number in numbers:
-            offset, *_ = self._cursor.places[number]
-            if offset and offset > await Reader(self._client, self._topic, number).offset_of("earliest"):
-                return True
-        return False
 
     async def _begin(self, number: int) -> None:
         if number < len(self._member.starts):

@@ -8,6 +8,7 @@ from urllib.parse import unquote_to_bytes
 
 import msgspec
 
+from zbroker.client.consumer.consumer_settings import default_start
 from zbroker.errors import InvalidRequest, MalformedMessage, MessageTooLarge
 from zbroker.gateways.plain.tokens import RECORDS_MAX, TIMEOUT_MAX_S, TIMEOUT_MIN_S, Cursor, Ticket, parse_token
 from zbroker.protocol.batch import Headers
@@ -199,10 +200,11 @@ def _options(frames: Sequence[bytes], names: Sequence[str]) -> dict[str, str]:
 def _consume(topic: str, options: Mapping[str, str]) -> Consume:
     if "group" not in options and options.keys() & {"name", "timeout"}:
         raise InvalidRequest("name= and timeout= are for members of a group; add group=, or leave them out")
+    start = default_start(options.get("group"))
     return Consume(
         topic,
         is_long=_is_long(options),
-        from_earliest=_choice(options, "from", "latest", "earliest") == "earliest",
+        from_earliest=_choice({"from": start, **options}, "from", "latest", "earliest") == "earliest",
         records_max=_number(options, "max", 100, 1, RECORDS_MAX),
         group=options.get("group", ""),
         name=options.get("name", ""),
