@@ -13,6 +13,7 @@ from pathlib import Path
 
 from zbroker.base.system.forks import after_fork_in_child
 from zbroker.base.system.locks import lock_file, remove_locked_file
+from zbroker.client.outbox.privacy import PRIVATE, create_lock_file
 
 RETRY_PAUSE = 0.02
 
@@ -33,6 +34,7 @@ class OutboxLock:
     """The lock of one outbox."""
 
     def __init__(self, outbox: Path) -> None:
+        self._outbox = outbox
         self._path = Path(f"{outbox}-lock")
 
     def acquire(self, timeout: float) -> bool:
@@ -45,8 +47,8 @@ class OutboxLock:
         return True
 
     def _try_to_acquire(self) -> bool:
-        # Reading is enough, so a file that another user's killed program has left does no harm.
-        descriptor = os.open(self._path, os.O_RDONLY | os.O_CREAT, 0o644)
+        create_lock_file(self._path, self._outbox)
+        descriptor = os.open(self._path, os.O_RDONLY | os.O_CREAT, PRIVATE)
         try:
             with contextlib.suppress(BlockingIOError, FileNotFoundError):
                 lock_file(descriptor)

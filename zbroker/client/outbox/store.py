@@ -32,6 +32,7 @@ from zbroker.base.system.forks import after_fork_in_child
 from zbroker.client.outbox.contents import Backlog, Batch, Change, Chunk, Refused, SavedRecord
 from zbroker.client.outbox.identity import Identity, OutboxLocation
 from zbroker.client.outbox.lock import OutboxLock
+from zbroker.client.outbox.privacy import create_private, make_private, open_private
 from zbroker.errors import InvalidRequest, UnsupportedVersion
 
 FORMAT = 1
@@ -145,6 +146,7 @@ class OutboxStore:
             with _translating_errors(), contextlib.ExitStack() as on_error:
                 self._take_lock()
                 on_error.callback(self._lock.release)
+                create_private(self.path)
                 self._database = sqlite3.connect(
                     self.path, timeout=LOCK_TIMEOUT, isolation_level=None, check_same_thread=False
                 )
@@ -152,6 +154,7 @@ class OutboxStore:
                 on_error.callback(self.close)
                 self._database.text_factory = bytes.decode  # the default's error for bad UTF-8 has no code
                 self._prepare()
+                make_private(self.path)  # only now: another program's file stays as it is
                 backlogs = self._read_backlogs()
                 on_error.pop_all()
                 return backlogs
@@ -391,7 +394,7 @@ class OutboxStore:
                 self._checkpoint()
 
     def _make_reserve(self) -> None:
-        with self._reserve.open("ab") as file:
+        with open(self._reserve, "ab", opener=open_private) as file:
             kept = min(file.tell(), self._reserve_bytes)
             try:
                 allocate(file.fileno(), self._reserve_bytes + STEP_BYTES)
