@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from datetime import datetime, timedelta
 
 import msgspec
@@ -81,19 +81,33 @@ class CsvWriter:
         names = field_names(rows)
         parts = [self.header(names)]
         self._warn_of(names)
-        size = max(1, CELLS_AT_ONCE // (len(OWN_COLUMNS) + len(self._fields)))
-        for at in range(0, len(rows), size):
-            columns = self._own_columns(listed[at : at + size]) + self._field_columns(rows[at : at + size])
-            lines = map(",".join, zip(*columns, strict=True))
+        for lines in self._lines(listed, rows):
             parts += "\n".join(lines).encode(), b"\n"
         return b"".join(parts)
+
+    @property
+    def width(self) -> int:
+        """The number of fields that have a column."""
+        return len(self._fields)
+
+    def lines_with_all_fields(self, records: Sequence[Record]) -> Iterator[list[str]]:
+        """Adds a column for each new field, and returns the records' rows in parts. Call it before `header`."""
+        rows = [self._fields_of(record) for record in records]
+        self._fields = list(dict.fromkeys([*self._fields, *field_names(rows)]))
+        return self._lines(records, rows)
+
+    def _lines(self, records: Sequence[Record], rows: Sequence[RawFields]) -> Iterator[list[str]]:
+        size = max(1, CELLS_AT_ONCE // (len(OWN_COLUMNS) + len(self._fields)))
+        for at in range(0, len(rows), size):
+            columns = self._own_columns(records[at : at + size]) + self._field_columns(rows[at : at + size])
+            yield list(map(",".join, zip(*columns, strict=True)))
 
     def header(self, names: Iterable[str] = ()) -> bytes:
         """The header, unless it was given before."""
         if self._known is not None:
             return b""
         if not self._is_chosen:
-            self._fields = list(names)
+            self._fields = list(dict.fromkeys([*self._fields, *names]))
         elif missing := [name for name in self._fields if name not in names]:
             self._warn(f"the first records have no field {', '.join(map(shown, missing))}")
         self._known = set(self._fields)
@@ -118,7 +132,7 @@ class CsvWriter:
                 more = ", as are any further ones" if is_last_warning else ""
                 self._warn(
                     f"the field {shown(name)} first appears after the header, and is left out{more}; name all columns "
-                    "with --field, or use --parquet"
+                    "with --field, or add --until-end"
                 )
 
     def _own_columns(self, records: Sequence[Record]) -> list[list[str]]:

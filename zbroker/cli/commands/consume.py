@@ -1,7 +1,8 @@
 """`zbroker consume`: writes topics' records to standard output.
 
 Records that arrive together are written with one call, and at once. A group's offsets are committed up to what was
-written: each poll tells the consumer that the records of the poll before are done.
+written: each poll tells the consumer that the records of the poll before are done. A CSV export with an end writes,
+and commits, only at that end.
 """
 
 from __future__ import annotations
@@ -47,6 +48,8 @@ if TYPE_CHECKING:
     from zbroker.client.admin.admin import Admin
     from zbroker.client.consumer.consumer import Consumer
     from zbroker.client.records import PartitionDescription, Record
+    from zbroker.formats.csv_export import CsvExport
+    from zbroker.formats.csv_output import CsvWriter
     from zbroker.formats.record_format import FormatRecords
     from zbroker.formats.record_table import SchemaOf
     from zbroker.protocol.messages import Isolation, TopicSchema
@@ -66,6 +69,9 @@ MEMBER_CHECK_S = 0.25
 
 DISTANCE_FACTOR = 8
 """How many times further back `--last` reads if it has not found enough records."""
+
+_EARLY_ENDS = (KeyboardInterrupt, ZBrokerError, click.ClickException)
+"""After these, an export still writes the rows that it has."""
 
 TopicPartition = tuple[str, int]
 Schemas = dict[str, "TopicSchema | None"]
@@ -195,7 +201,8 @@ def consume(
     With --csv and --parquet, a row contains the record's key, time (in UTC), partition and offset, and then a column
     for each field of its value. The parts of a ZeroMQ message after the second are in the column _frames of --parquet,
     and among the headers of --json. A window's result that was corrected has only its newest version in --parquet, and
-    in --csv with --until-end or --until and without --group.
+    in --csv with --until-end or --until and without --group. So that every field gets a column, --csv with --until-end,
+    --until or --max writes its rows when the command ends, unless --field names the columns.
     """
     for other in ({"key_separator": separator}, {"null": null}):
         check_exclusive(json=as_json, format=form is not None, csv=as_csv, parquet=parquet, **other)
@@ -223,13 +230,19 @@ def consume(
             _warn_of_expiry(admin, partitions, start, until)
         schemas = _find_schemas(admin, partitions) if reads_fields else {}
         output: AbstractContextManager[FormatRecords]
+        has_end = until_end or until is not None
+        export = None
         if parquet:
             output = _to_parquet(parquet, fields, _may_be_several(topics), flatten, schemas)
         elif as_csv:
-            output = _to_csv(fields, _may_be_several(topics), flatten, schemas.get)
+            writer = _csv_writer(fields, _may_be_several(topics), flatten, schemas.get)
+            if (has_end or max_records) and not fields:
+                from zbroker.formats.csv_export import CsvExport
+
+                export = CsvExport(writer)
+            output = _to_csv(writer, export)
         else:
             output = nullcontext(_decoding(lines, schemas.get) if decode else lines)
-        has_end = until_end or until is not None
         if (parquet or as_csv) and not (fields and all(name.startswith("_") for name in fields)):
             output = _warning_of_foreign_values(output, schemas)
         if parquet or (as_csv and has_end and group is None):  # a group commits only what has been written
@@ -246,6 +259,7 @@ def consume(
             topics=topics,
             unreadable=unreadable,
             schemas=schemas if reads_fields else None,
+            export=export,
         )
         begin: Any = start
         if last is not None:
@@ -267,6 +281,8 @@ def consume(
             until=None if until is None else ("time", until),
             isolation=isolation,
         )
+        if group is not None and export is not None:
+            open_consumer = partial(open_consumer, auto_commit=False, on_revoked=export.drop, on_lost=export.drop)
         read: set[TopicPartition] = set()
         while True:
             with open_consumer() as consumer:
@@ -399,14 +415,13 @@ def _may_be_several(topics: Sequence[str]) -> bool:
     return len(topics) > 1 or is_pattern(topics[0])
 
 
-@contextmanager
-def _to_csv(fields: Sequence[str], with_topic: bool, flatten: bool, schema_of: SchemaOf) -> Iterator[FormatRecords]:
+def _csv_writer(fields: Sequence[str], with_topic: bool, flatten: bool, schema_of: SchemaOf) -> CsvWriter:
     from zbroker.formats.csv_output import CsvWriter
 
     warn = partial(print_error, kind="warning")
     if not fields and terminal.output_file_size():
         warn("the file is not empty, and gets another header, perhaps with other columns; fix the columns with --field")
-    writer = CsvWriter(
+    return CsvWriter(
         fields,
         warn,
         with_topic=with_topic,
@@ -415,8 +430,34 @@ def _to_csv(fields: Sequence[str], with_topic: bool, flatten: bool, schema_of: S
         flatten=flatten,
         schema_of=schema_of,
     )
-    yield _warning_of_parts(writer, "CSV")
+
+
+@contextmanager
+def _to_csv(writer: CsvWriter, export: CsvExport | None) -> Iterator[FormatRecords]:
+    from zbroker.formats.csv_export import TooManyFields
+
+    if export is None:
+        yield _warning_of_parts(writer, "CSV")
+    else:
+        with closing(export):
+            try:
+                yield _warning_of_parts(export, "CSV")
+            except TooManyFields as problem:
+                raise click.ClickException(str(problem)) from None
+            except _EARLY_ENDS:
+                _write_export(export)
+                raise
+            _write_export(export)
     terminal.write(writer.header(), [])  # if there was no record
+
+
+def _write_export(export: CsvExport) -> dict[TopicPartition, int]:
+    """Writes the rows that an export has kept. Returns the offsets behind their records."""
+    ends = dict(export.ends)
+    with closing(export.release()) as parts:
+        for part in parts:
+            terminal.write(part, [])
+    return ends
 
 
 @contextmanager
@@ -539,6 +580,7 @@ class ConsumeLoop:
         has_end: whether the consumer ends by itself. Otherwise it waits for servers as long as they are away.
         topics: what a message on a terminal says that the loop waits for.
         schemas: those that the format reads, by topic. The loop keeps them as new as its consumer's.
+        export: what keeps the format's rows back. The loop writes them before it commits.
     """
 
     def __init__(
@@ -552,7 +594,9 @@ class ConsumeLoop:
         topics: Sequence[str],
         unreadable: UnreadableRecords | None = None,
         schemas: Schemas | None = None,
+        export: CsvExport | None = None,
     ) -> None:
+        self._export = export
         self._schemas = schemas
         self._unreadable = unreadable or UnreadableRecords()
         self.remaining = max_records
@@ -584,17 +628,29 @@ class ConsumeLoop:
             commit: whether to commit the offsets of all records that are written.
         """
         try:
-            self._run(consumer)
+            if commit and self._export is not None:
+                self._run_export(consumer, self._export)
+            else:
+                self._run(consumer)
         except KeyboardInterrupt:
             # The signal may have come within a poll, and nobody has seen the records of that poll.
             records, size, sizes = self._last_write
-            if commit and records and sum(sizes) == size:
+            if commit and records and sum(sizes) == size and self._export is None:
                 _commit_at_exit(consumer, {(one.topic, one.partition): one.offset + 1 for one in records})
             if self._has_end:
                 print_error("the command was stopped before the end, so its output may lack records", kind="warning")
             raise
         if commit:
             consumer.commit()  # closing the consumer would not commit the last records
+
+    def _run_export(self, consumer: Consumer, export: CsvExport) -> None:
+        try:
+            self._run(consumer)
+        except _EARLY_ENDS:
+            if ends := _write_export(export):
+                _commit_at_exit(consumer, ends)
+            raise
+        _write_export(export)
 
     def _run(self, consumer: Consumer) -> None:
         quiet_since = time.monotonic()
