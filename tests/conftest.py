@@ -21,6 +21,7 @@ from support.transitions import check_transitions
 from support.watchdog import Watchdog
 
 from zbroker.base.system.signals import HANG_UP
+from zbroker.client import exit_status
 from zbroker.client.logger import log
 from zbroker.testing.nodes import NodeProcess, running_node, set_test_key
 
@@ -72,6 +73,11 @@ def pytest_configure(config: pytest.Config) -> None:
         config.pluginmanager.register(collection_order.Backwards())
     if forks.is_possible() and not (config.getoption("real_starts") or config.getoption("platform")):
         config.pluginmanager.register(forks.Forks(), "forks")
+
+
+def pytest_unconfigure() -> None:
+    """Keeps the records that tests have left to fail from deciding this process's exit status."""
+    exit_status.fail_after_losses = lambda: None
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:

@@ -27,6 +27,7 @@ from zbroker import (
     BufferFull,
     ClientClosed,
     Consumer,
+    DeliveryTimeout,
     NotReady,
     Producer,
     Record,
@@ -114,7 +115,8 @@ def test_who_waits_for_a_record_in_vain_is_told_why(nowhere: str) -> None:
         time.sleep(0.01)
     with pytest.raises(WaitTimedOut, match=r"keeps trying; no server answers .*refused"):
         delivery.result(0)
-    producer.close(0)
+    with pytest.raises(ClientClosed, match=r"closed; no server answers .*refused"):
+        producer.close(0)
     with pytest.raises(ClientClosed, match=r"closed; no server answers .*refused"):
         delivery.result(0)
 
@@ -184,7 +186,7 @@ def test_ctrl_c_interrupts_what_blocks(call: str, nowhere: str) -> None:
 @pytest.mark.slow
 def test_ctrl_c_is_not_swallowed_by_handlers_of_others(nowhere: str) -> None:
     before = signal.getsignal(signal.SIGINT)
-    with Producer(nowhere, delivery_timeout=0.2) as producer:
+    with pytest.raises(DeliveryTimeout), Producer(nowhere, delivery_timeout=0.2) as producer:
         producer.send("sales", b"x")
     assert signal.getsignal(signal.SIGINT) is before
 
@@ -236,7 +238,8 @@ def test_a_full_buffer_raises_when_told_to(nowhere: str) -> None:
         producer.send("sales", bytes(400_000))
     with pytest.raises(BufferFull, match="buffer_bytes"):
         producer.send("sales", bytes(400_000))
-    producer.close()
+    with pytest.raises(DeliveryTimeout):
+        producer.close()
 
 
 def test_values_keys_and_headers_of_every_kind(topic: NodeProcess) -> None:

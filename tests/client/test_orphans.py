@@ -30,7 +30,6 @@ from zbroker import (
     WaitTimedOut,
 )
 from zbroker.client import base_client
-from zbroker.client.aio import producer as aio
 from zbroker.client.logger import log
 from zbroker.client.producer import producer as producing
 
@@ -193,10 +192,11 @@ def lines(caplog: pytest.LogCaptureFixture) -> list[str]:
 def test_records_that_fail_and_that_nobody_asks_about_are_in_the_log(
     broker: FakeBroker, caplog: pytest.LogCaptureFixture
 ) -> None:
-    with Producer(broker.server) as producer:
+    with pytest.raises(UnknownTopic), Producer(broker.server) as producer:  # noqa: PT012
         for _ in range(3):
             producer.send("sails", b"x")
         producer.send("sails", b"x", on_delivery=lambda *_: None)
+        collect_until(lambda: lines(caplog))
     (line,) = lines(caplog)
     assert line.startswith("3 records sent to 'sails' were not delivered")
     assert "there is no topic 'sails'" in line
@@ -218,12 +218,14 @@ def test_records_that_fail_are_not_in_the_log_where_somebody_has_heard_of_it(
 
 @pytest.mark.slow
 def test_a_delivery_that_is_dropped_after_its_producer_has_closed_is_in_the_log(
-    broker: FakeBroker, caplog: pytest.LogCaptureFixture
+    broker: FakeBroker, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(producing, "EXIT_TIMEOUT", 0.1)
     broker.frozen = True
     producer = Producer(broker.server)
     deliveries = [producer.send("sales", b"x"), producer.send("sales", b"x")]
-    producer.close(0.1)
+    with contextlib.suppress(KeyError), producer:
+        raise KeyError
     assert lines(caplog) == []
     del producer
     deliveries.clear()
@@ -318,7 +320,6 @@ def test_a_with_block_that_an_error_ends_waits_for_a_moment_only(
 ) -> None:
     """The first program that people write, without a node: it does not hide its error for two minutes."""
     monkeypatch.setattr(producing, "EXIT_TIMEOUT", 0.1)
-    monkeypatch.setattr(aio, "EXIT_TIMEOUT", 0.1)
     broker.frozen = True
 
     async def run() -> None:

@@ -18,7 +18,7 @@ a fork                                      finished by the parent. In the child
 `os._exit`, a signal that kills             lost
 =========================================== ==========================================================================
 
-The log says how many records of each topic were given up.
+The log says how many records of each topic were given up. If the program was not told, `exit_status` fails it.
 """
 
 from __future__ import annotations
@@ -40,6 +40,7 @@ import zmq.utils.garbage  # noqa: F401
 
 from zbroker.base.system.forks import after_fork_in_child
 from zbroker.base.units import Address, UnitError, parse_servers
+from zbroker.client import exit_status
 from zbroker.client.latch import client_threads, on_client_thread
 from zbroker.client.logger import log
 from zbroker.client.network.connection import Connection, orphans
@@ -165,6 +166,7 @@ def _after_fork() -> None:
     orphans.clear()
     client_threads.clear()
     unreported.clear()
+    exit_status.losses.clear()
     log.after_fork()
     for client in list(_open_clients):
         client._connection.reset_after_fork()
@@ -184,6 +186,7 @@ def _at_exit(*, flush_logging: bool = False) -> None:
         _end_all(deadline - monotonic())
     except KeyboardInterrupt:  # nobody wants to wait any longer
         _end_all(0.0)
+    exit_status.fail_after_losses()
 
 
 def finish_clients() -> None:

@@ -347,8 +347,9 @@ def test_a_child_that_outlives_its_parent_does_not_keep_the_lock(nowhere, file):
         producer.send("t", b"1").result()
         if os.fork():
             os._exit(0)
+        from pathlib import Path
         from zbroker.client.outbox.lock import OutboxLock
-        print(OutboxLock(sys.argv[2]).acquire(float(sys.argv[3])), flush=True)
+        print(OutboxLock(Path(sys.argv[2])).acquire(float(sys.argv[3])), flush=True)
         os._exit(0)
         """,
         nowhere,
@@ -405,7 +406,7 @@ def test_a_producer_without_an_outbox_imports_nothing_of_it(nowhere):
         from zbroker import AsyncProducer, Producer
 
         producer = Producer(sys.argv[1])
-        producer.send("t", b"1")
+        producer.send("t", b"1", on_delivery=lambda *_: None)
         producer.close(0)
         print(*sys.modules)
         """,

@@ -17,7 +17,7 @@ from support.bridges import stored
 from support.loop_disk import LoopDisk
 from support.patience import PATIENCE
 
-from zbroker import Admin, AsyncProducer, BufferFull, Producer, WaitTimedOut
+from zbroker import Admin, AsyncProducer, BufferFull, ClientClosed, Producer, WaitTimedOut
 from zbroker.backup import backup, restore
 from zbroker.client.outbox.clock_check import ClockCheck
 from zbroker.shared.security.keys import cluster_key
@@ -167,7 +167,8 @@ def test_an_outbox_on_a_full_disk_blocks_and_still_drains_after_a_restart(plant,
                 saved.append((delivery, value))
                 producer._accumulator.expedite_all()
                 wait_for(lambda last=delivery: last.done() or producer._accumulator.full_reason, PATIENCE)
-        producer.close(0)
+        with contextlib.suppress(ClientClosed):  # if a record has found no room
+            producer.close(0)
         expected = [value for delivery, value in saved if delivery.exception(0) is None]
         assert len(expected) >= 30
         if filled_by == "another program":
@@ -182,6 +183,8 @@ def test_an_outbox_on_a_full_disk_blocks_and_still_drains_after_a_restart(plant,
 
 LOGGER = """
 import itertools, os, random, sys, time
+import contextlib
+from zbroker import ClientClosed
 from zbroker import Producer
 from zbroker.client.network.network_client import NetworkClient
 from zbroker.protocol.messages import ProduceReply

@@ -20,6 +20,7 @@ from zbroker import (
     DeliveryTimeout,
     InvalidRequest,
     Producer,
+    UnknownTopic,
     WaitTimedOut,
     ZBrokerError,
 )
@@ -109,12 +110,14 @@ def test_a_line_of_the_client_waits_for_no_handler(broker: FakeBroker) -> None:
         try:
             with handler.lock:  # type: ignore[union-attr]  # as whoever logs has it
                 producer.send("sails", b"is a line in the log")
-                producer.flush(20)
+                wait_for(lambda: producer._accumulator.untold._tallies)
                 assert producer.send("sales", b"of the application").result(20).offset == 0
                 assert lines == []
             assert log.flush(20)
         finally:
             logger.removeHandler(handler)
+        with pytest.raises(UnknownTopic):
+            producer.flush()
     assert len(lines) == 1
     assert lines[0].encode() in broker.values("sales", 0)
 
@@ -141,6 +144,7 @@ def test_who_waits_for_a_callback_that_does_not_return_is_told_of_it(
         with pytest.raises(BufferFull, match=r"on_delivery .* has not returned"):
             producer.send("sales", b"x" * 50)
         go_on.set()
+        delivery.exception(20)
 
 
 def test_a_callback_that_exits_ends_no_thread(broker: FakeBroker) -> None:
@@ -202,7 +206,8 @@ def test_what_is_still_open_when_a_producer_closes_fails(broker: FakeBroker) -> 
     broker.frozen = True
     producer = Producer(broker.server)
     delivery = producer.send("sales", b"x")
-    producer.close(0.1)
+    with pytest.raises(ClientClosed, match="was not delivered"):
+        producer.close(0.1)
     error = delivery.exception(20)
     assert isinstance(error, ClientClosed)
     assert not error.outcome_unknown

@@ -153,7 +153,9 @@ def test_a_failed_batch_aborts_and_the_producer_never_raises_its_own_epoch(fate)
     assert {read_header(body).producer_epoch for _, body in harness.sent} == {0}
     assert not harness.accumulator.incomplete
     failed = [batch for _, delivery in harness.deliveries if (batch := delivery._locate()[0]).error]
-    assert {batch.unreported.count for batch in failed} == {0}, "the log would repeat the transaction's error"
+    assert {len(batch.unreported.failure.indexes) for batch in failed} == {0}, (
+        "the log would repeat the transaction's error"
+    )
     harness.meet(messages.Produce)
     assert harness.commit(harness.begin(b"next")) == "committed"
 

@@ -21,6 +21,7 @@ from zbroker import (
     Admin,
     AsyncConsumer,
     AsyncProducer,
+    ClientClosed,
     Consumer,
     InvalidRequest,
     MemberFenced,
@@ -280,7 +281,8 @@ def test_a_commit_that_takes_too_long_is_not_an_abort(place, closes):
                 stack.enter_context(place.frozen())
             if closes:
                 wait_for(lambda: tx._state.is_sent, PATIENCE)
-                producer.close(0.1)
+                with pytest.raises(ClientClosed, match="may be committed or not"):
+                    producer.close(0.1)
             assert (tx.outcome, raised.value.outcome_unknown) == ("unknown", True)
         if not closes:
             producer.flush(PATIENCE)

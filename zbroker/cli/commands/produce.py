@@ -319,7 +319,7 @@ def produce(
         raise click.UsageError(f"--outbox and --acks {acks} cannot be used together")
     check_file_options(how, is_csv=as_csv, is_jsonl=jsonl, is_parquet=parquet is not None)
     check_separator(separator, null)
-    from zbroker.client.producer.producer import Producer
+    from zbroker.client.producer.producer import TrackedProducer
     from zbroker.client.worker.job import job_headers
     from zbroker.shared.schemas.encodings import has_packed_numbers
 
@@ -344,7 +344,7 @@ def produce(
     file_buffer = max(FILE_BUFFER, 2 * limit) if outbox is None else FILE_BUFFER
     buffer: dict[str, Any] = {"buffer_bytes": file_buffer} if is_file else {}
     connect = partial(
-        Producer, servers, acks=acks, compression=compression, delivery_timeout=delivery_timeout, **buffer
+        TrackedProducer, servers, acks=acks, compression=compression, delivery_timeout=delivery_timeout, **buffer
     )
     sending: dict[str, Any] = {
         "limit": limit,

@@ -15,30 +15,37 @@ from itertools import islice
 WAKE_MAX = 256
 """How many waiting calls are woken for one iteration of the event loop."""
 
+_Key = tuple[asyncio.AbstractEventLoop, str]
 _Line = OrderedDict[object, asyncio.Future[None]]
 """The unfinished calls, oldest first, each with the future that wakes it."""
 
 
 class CallOrder:
-    """A line of calls for each event loop, so that a loop that was stopped holds up no other loop."""
+    """A line of calls for each event loop and topic, so that a stopped loop or a refused topic holds up no other."""
 
     def __init__(self) -> None:
-        self._lines: dict[asyncio.AbstractEventLoop, _Line] = {}
+        self._lines: dict[_Key, _Line] = {}
 
-    def has_calls(self) -> bool:
+    def has_calls(self, topic: str) -> bool:
         """Returns whether a call has its turn or waits for it. If not, a call that never waits needs no turn."""
-        return bool(self._lines) and asyncio.get_running_loop() in self._lines
+        return bool(self._lines) and (asyncio.get_running_loop(), str(topic)) in self._lines
 
-    async def wait(self) -> None:
-        """Waits until the calls that have begun so far have had their turns."""
-        async with self.turn():
-            pass
+    def busy_topics(self) -> list[str]:
+        """Returns the topics that have calls in this event loop."""
+        return [topic for loop, topic in list(self._lines) if loop is asyncio.get_running_loop()]
+
+    async def wait(self, topics: list[str]) -> None:
+        """Waits until the calls for these topics that have begun so far have had their turns."""
+        for topic in topics:
+            async with self.turn(topic):
+                pass
 
     @asynccontextmanager
-    async def turn(self) -> AsyncIterator[None]:
-        """Waits until all earlier calls have left their blocks. Later calls wait until this block is left."""
+    async def turn(self, topic: str) -> AsyncIterator[None]:
+        """Waits until the topic's earlier calls have left their blocks. Later calls wait until this block is left."""
         loop = asyncio.get_running_loop()
-        line = self._lines.setdefault(loop, OrderedDict())
+        key = loop, str(topic)  # `send` has not checked the topic yet
+        line = self._lines.setdefault(key, OrderedDict())
         call = object()
         line[call] = loop.create_future()
         try:
@@ -50,7 +57,7 @@ class CallOrder:
             was_first = next(iter(line)) is call
             del line[call]
             if not line:
-                del self._lines[loop]
+                del self._lines[key]
             elif was_first and not loop.is_closed():
                 _wake_next(line)
 

@@ -4,8 +4,8 @@ It wraps a `Producer`, and never polls a socket itself. The client's thread coll
 loop, and passes them on with one `call_soon_threadsafe` (see `LoopQueue`) instead of one call per record. This works
 with any event loop.
 
-Records are buffered in the order in which their calls began. A call that has to wait before its last record is buffered
-takes a turn in the `CallOrder`, and so does every call that begins meanwhile.
+A topic's records are buffered in the order in which their calls began. A call that has to wait before its last record
+is buffered takes a turn in the `CallOrder`, and so does every call for that topic that begins meanwhile.
 """
 
 from __future__ import annotations
@@ -21,9 +21,16 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from zbroker.client.aio.bridge import LOOP_SLICE, Bridge, task_waiter
 from zbroker.client.aio.call_order import CallOrder
-from zbroker.client.base_client import EXIT_TIMEOUT, wait_for_orphans
+from zbroker.client.base_client import wait_for_orphans
 from zbroker.client.latch import check_timeout
-from zbroker.client.producer.delivery import Delivery, DeliveryGroup, OnDelivery, ProducerBatch, unsettled
+from zbroker.client.producer.delivery import (
+    Delivery,
+    DeliveryGroup,
+    OnDelivery,
+    ProducerBatch,
+    still_being_sent,
+    unsettled,
+)
 from zbroker.client.producer.producer import BATCH_BYTES, BUFFER_BYTES, CLOSE_LINGER, OUTBOX_BYTES, Producer
 from zbroker.client.producer.transaction import (
     SEND_MANY_REFUSALS,
@@ -32,6 +39,7 @@ from zbroker.client.producer.transaction import (
     Transactions,
     split_arguments,
 )
+from zbroker.client.producer.untold_failures import Wait
 from zbroker.client.records import Record, RecordMetadata
 from zbroker.client.serializers import Serializer
 from zbroker.errors import BufferFull, WaitTimedOut
@@ -63,19 +71,44 @@ class AsyncDelivery:
     def __await__(self) -> Generator[Any, None, Any]:
         delivery = self._delivery
         batches = (delivery._batch,) if isinstance(delivery, Delivery) else delivery.batches()
-        yield from _wait_settled(self._bridge, batches).__await__()
-        return delivery.result(0)
+        with Wait() as wait:
+            delivery._watch(wait)
+            late = yield from _wait_settled(self._bridge, batches, monotonic(), None).__await__()
+            if late is not None:
+                what = "the record was" if isinstance(delivery, Delivery) else "some records were"
+                raise still_being_sent(late.owner, what, None)
+            return delivery.result(0)
 
     def __repr__(self) -> str:
         return repr(self._delivery).replace("<Delivery", "<AsyncDelivery", 1)
 
 
-async def _wait_settled(bridge: Bridge, batches: Iterable[ProducerBatch]) -> None:
-    """Waits until every record of these batches has its outcome."""
+async def _wait_settled(
+    bridge: Bridge, batches: Iterable[ProducerBatch], began: float, timeout: float | None
+) -> ProducerBatch | None:
+    """Waits until every record of these batches has its outcome. If the call's time is up, returns a batch without."""
     for batch in unsettled(batches):
-        future, complete = bridge.future()
-        if batch.call_when_settled(complete):
-            await future
+        for pause in batch.pauses(began, timeout):
+            await _wait_for_batch(bridge, batch, pause)
+            if batch.settled():
+                break
+        else:
+            return batch
+    return None
+
+
+async def _wait_for_batch(bridge: Bridge, batch: ProducerBatch, seconds: float | None) -> None:
+    future, complete = bridge.future()
+    if not batch.call_when_settled(complete):
+        return
+    timer = None if seconds is None else future.get_loop().call_later(seconds, complete)
+    try:
+        await future
+    finally:
+        if timer is not None:
+            timer.cancel()
+        if not batch.settled():
+            batch.forget_listener(complete)
 
 
 class AsyncTransaction(BaseTransaction):
@@ -173,7 +206,7 @@ class AsyncProducer:
         batch_bytes: int = BATCH_BYTES,
         compression: Compression = "none",
         buffer_bytes: int = BUFFER_BYTES,
-        delivery_timeout: float = 120.0,
+        delivery_timeout: float | None = None,
         request_timeout: float = 10.0,
         block_on_full: bool = True,
         max_block: float | None = None,
@@ -244,7 +277,7 @@ class AsyncProducer:
         on_delivery: OnDelivery | None = None,
     ) -> AsyncDelivery:
         """Sends a record, and waits only while the buffer is full. `Producer.send` describes the arguments."""
-        if not self._order.has_calls():
+        if not self._order.has_calls(topic):
             try:
                 delivery = self._producer.send(topic, value, key, partition, timestamp, headers, on_delivery)
             except BufferFull:
@@ -255,12 +288,12 @@ class AsyncProducer:
                     await self._yield_to_loop()  # only now, or the next task's record would overtake this record
                 return AsyncDelivery(self._bridge, delivery)
         send = partial(self._producer.send, topic, value, key, partition, timestamp, headers, on_delivery)
-        return AsyncDelivery(self._bridge, await self._send_in_turn(send))
+        return AsyncDelivery(self._bridge, await self._send_in_turn(topic, send))
 
-    async def _send_in_turn(self, send: Callable[[], Delivery]) -> Delivery:
-        """Calls `send` after all earlier calls, and again while the buffer is full."""
+    async def _send_in_turn(self, topic: str, send: Callable[[], Delivery]) -> Delivery:
+        """Calls `send` after the topic's earlier calls, and again while the buffer is full."""
         deadline = self._block_deadline()
-        async with self._order.turn():
+        async with self._order.turn(topic):
             while True:
                 try:
                     return send()
@@ -314,7 +347,7 @@ class AsyncProducer:
     ) -> AsyncDelivery:
         """Sends many records, like `Producer.send_many`. Await the result to get a list of their metadata."""
         deadline = self._block_deadline()
-        async with self._order.turn():
+        async with self._order.turn(topic):
             while not (self._producer._connection.started or wait_for_orphans(0)):
                 if not await self._wait_for_free_bytes(deadline):
                     break  # the next call says why
@@ -349,24 +382,25 @@ class AsyncProducer:
         return True
 
     async def flush(self, timeout: float | None = None) -> None:
-        """Waits until every record sent so far is acknowledged or has failed. Raises `WaitTimedOut` on timeout."""
+        """Waits until every record sent so far is acknowledged or has failed. Raises like `Producer.flush`."""
         check_timeout(timeout)
         self._producer._check_open()
         await self._flush(timeout)
+        self._producer._check_untold()
 
     async def _flush(self, timeout: float | None) -> None:
-        deadline = None if timeout is None else monotonic() + timeout
-        try:
-            if self._order.has_calls():
-                await asyncio.wait_for(self._order.wait(), timeout)
-            batches = self._producer._accumulator.expedite_all()
-            if any(unsettled(batches)):  # without time left, `wait_for` would fail even if nothing is pending
-                remaining = None if deadline is None else deadline - monotonic()
-                await asyncio.wait_for(_wait_settled(self._bridge, batches), remaining)
-        except TimeoutError:
-            raise self._producer._timed_out(timeout) from None
+        producer, began = self._producer, monotonic()
+        if topics := self._order.busy_topics():
+            limit = producer._delivery_timeout if timeout is None and producer._accumulator.keeps_unwatched else timeout
+            try:
+                await asyncio.wait_for(self._order.wait(topics), limit)
+            except TimeoutError:
+                raise producer._timed_out(timeout) from None
+        if await _wait_settled(self._bridge, producer._accumulator.expedite_all(), began, timeout):
+            raise producer._timed_out(timeout)
         if self._transactions is not None:
-            await self._transactions.flush(deadline, is_closing=self._producer._closed_reason is not None)
+            is_closing = producer._closed_reason is not None
+            await self._transactions.flush(producer._commit_deadline(began, timeout), is_closing=is_closing)
 
     async def drain(self, timeout: float | None = None) -> None:
         """Waits until the cluster has committed the outbox's records, like `Producer.drain`."""
@@ -393,9 +427,10 @@ class AsyncProducer:
                 await self._producer._outbox.upload_before_close(task_waiter(), deadline)
             linger = min(CLOSE_LINGER, deadline - monotonic())
         except WaitTimedOut:
-            pass  # records that were not sent are reported in the log
+            pass  # stopping fails the records that were not sent
         finally:
             await asyncio.to_thread(self._producer._stop, linger)
+        self._producer._check_closed()
 
     async def __aenter__(self) -> AsyncProducer:
         return self
@@ -403,7 +438,7 @@ class AsyncProducer:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        await self.close(None if kind is None else EXIT_TIMEOUT)
+        await self.close(self._producer._on_block_left(error))
 
     def __reduce__(self) -> Any:
         return self._producer.__reduce__()

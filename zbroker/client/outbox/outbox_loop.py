@@ -30,6 +30,7 @@ from zbroker.client.outbox.store import OutboxStore, StoreDamaged, StoreFailed
 from zbroker.client.outbox.upload import REMIND_S, TopicUpload, UploadContext
 from zbroker.client.producer.accumulator import Accumulator
 from zbroker.client.producer.delivery import ProducerBatch
+from zbroker.client.producer.expiry import take_expired
 from zbroker.client.producer.failure_reporter import FailureReporter
 from zbroker.client.producer.producer_identity import ProducerIdentity
 from zbroker.client.producer.producer_loop import run_callbacks
@@ -264,9 +265,9 @@ class OutboxLoop(LoopHandler):
             self._unsaved += filter(
                 self._is_savable, [each for each in self._accumulator.seal_all() if each not in known]
             )
-        while self._disk_trouble and self._unsaved and now >= self._unsaved[0].deadline:
+        for batch in take_expired(self._unsaved, now) if self._disk_trouble else ():
             error = DeliveryTimeout(f"the record was not saved within delivery_timeout: {self._disk_trouble}")
-            self._fail(self._unsaved.popleft(), error)
+            self._fail(batch, error)
         return due
 
     def _is_savable(self, batch: ProducerBatch) -> bool:

@@ -7,6 +7,7 @@ here. They take a lock when a batch is opened, sealed or finished, but not for a
 Memory: an open batch reserves the most that it may hold. Once sealed it reserves its real size, and once finished
 nothing. The n-th batch to be open is limited to 1/(8n) of the buffer, so that a thousand partitions can share it and
 none waits for the linger of others. When the buffer is full, `send` waits until a quarter of it is free, or raises.
+A topic that takes no records may fill the buffer for good. So meanwhile, the other topics may overdraw it by its size.
 
 Signals: Python runs a signal's handler between any two calls. The handler may send a record itself, or raise and so end
 the call that it interrupted. Therefore the lock is re-entrant, a new batch has its first records before it becomes
@@ -18,7 +19,7 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence, Set
 from time import monotonic, time
 from typing import cast
 
@@ -32,9 +33,10 @@ from zbroker.client.producer.batch_appender import (
     closed_appender,
     headers_size,
 )
-from zbroker.client.producer.delivery import Appender, Delivery, OnDelivery, ProducerBatch
+from zbroker.client.producer.delivery import EXPIRY_GRACE, Appender, Delivery, OnDelivery, ProducerBatch, blocked_by
 from zbroker.client.producer.lone_records import LoneRecords
 from zbroker.client.producer.partitioner import crc32
+from zbroker.client.producer.untold_failures import UntoldFailures
 from zbroker.client.records import Headers
 from zbroker.errors import (
     BufferFull,
@@ -54,8 +56,10 @@ BATCH_BYTES_MIN = 4 << 10
 OPEN_TIME_DIVISOR = 8
 """A batch stays open for at most `delivery_timeout` divided by this. Its records expire together, so a record that was
 sent a moment ago must not share a batch with one that has waited through an outage."""
-EXPIRY_GRACE = 2.0
-"""Seconds after a batch's deadline by which the client's thread has failed it, unless a callback blocks the thread."""
+KEPT_OVERHEAD = 2 << 10
+"""Bytes that a batch's own objects take. They count once it is kept, since a long outage leaves many small batches."""
+REFUSED_WAKE_INTERVAL = 1.0
+"""Seconds between two wakes of all waiting sends while a topic is refused. No finished batch may come to wake them."""
 CALLBACK_CHECK_INTERVAL = 5.0
 """Seconds between two checks whether a callback blocks the thread."""
 BUFFER_DIVISOR = 8
@@ -104,6 +108,7 @@ class Accumulator:
         record_max: int,
         first_partition: int = 0,
         expedites_lone: bool = False,
+        keeps_unwatched: bool = False,
         clock: Callable[[], float] = monotonic,
         wall_clock: Callable[[], float] = time,
     ) -> None:
@@ -132,6 +137,12 @@ class Accumulator:
         """Why records are not acknowledged, for an error's sentence; empty if nothing is known to be wrong."""
         self.on_unreported: Callable[[str, int, ZBrokerError], None] = lambda *_: None
         """Called with the topic, the number and the error of failed records if nobody has asked for their outcome."""
+        self.untold = UntoldFailures()
+        self.keeps_unwatched = keeps_unwatched
+        """Whether a batch outlasts its deadline if the program would not be told of its failure; see `expiry`."""
+        self.refused_topics: Set[str] = frozenset()
+        """The topics with a partition that takes no records, while the cluster answers."""
+        self._wake_refused_at = 0.0
         self.batch_bytes = batch_bytes
         self.buffer_bytes = buffer_bytes
         self.linger = linger
@@ -248,7 +259,7 @@ class Accumulator:
         with self.lock:
             if batches is not self.batches_of(batches.topic):
                 raise PartitionsChanged
-            if self.free_bytes < size or self.full_reason:
+            if self.free_bytes + self._overdraft(batches.topic) < size or self.full_reason:
                 return None
             firsts = [self._append(batches, None, partition, records, True) for partition, records in shares]
         return cast("list[Delivery]", firsts)
@@ -296,6 +307,10 @@ class Accumulator:
             delivery = self.send_directly(batches.topic, partition, records)
         linger = 0.0 if goes_at_once else self.linger
         return delivery or self._open_batch(batches, partition, records, linger, is_admitted)
+
+    def _overdraft(self, topic: str) -> int:
+        """Returns the bytes that a topic may use beyond the buffer."""
+        return self.buffer_bytes if self.refused_topics and topic not in self.refused_topics else 0
 
     def contains(self, delivery: Delivery) -> bool:
         """Whether a batch that was sealed during an append has the record."""
@@ -348,12 +363,9 @@ class Accumulator:
         if timeout is not None:
             return wait_for(latch, timeout)
         while not wait_for(latch, CALLBACK_CHECK_INTERVAL):
-            function, oldest = self.running_callback, next(iter(list(self.incomplete)), None)
+            function, oldest = self.running_callback, next((b for b in list(self.incomplete) if not b.is_kept), None)
             if function and oldest and self._clock() > oldest.deadline + EXPIRY_GRACE:
-                raise WaitTimedOut(
-                    f"on_delivery {function!r} has not returned within the delivery timeout, and blocks the producer; "
-                    "it must not block: move its work to another thread"
-                )
+                raise WaitTimedOut(blocked_by(function))
         return True
 
     def _deadlock_reason(self) -> str | None:
@@ -425,7 +437,8 @@ class Accumulator:
         """
         share = self.buffer_bytes // (BUFFER_DIVISOR * (len(self._open_batches) + 1))
         limit = max(min(self.batch_bytes, max(share, BATCH_BYTES_MIN), batches.record_max + 1), records.size + 1)
-        if is_admitted and limit > self.free_bytes:
+        overdraft = self._overdraft(batches.topic)
+        if is_admitted and limit > self.free_bytes + overdraft:
             limit = records.size + 1  # no room is left for further records
         batch = self.new_batch(batches.topic, partition if batches.partitions_known else UNKNOWN_PARTITION, limit)
         batch.reserved_bytes = min(limit, self.buffer_bytes)
@@ -433,7 +446,7 @@ class Accumulator:
         batch.appender = BatchAppender(batch)
         delivery = batch.appender.append_prepared(records)
         # From here until the batch is registered everywhere nothing is called, so no signal's handler can run.
-        is_full = self.free_bytes < batch.reserved_bytes or self.full_reason
+        is_full = self.free_bytes + overdraft < batch.reserved_bytes or self.full_reason
         if (is_full and not is_admitted) or not batches.by_partition[partition].sealed:
             return None
         self.free_bytes -= batch.reserved_bytes
@@ -490,6 +503,25 @@ class Accumulator:
             waiting, self._waiters = self._waiters, []
         for waiter in waiting:
             waiter()
+
+    def set_refused(self, topics: Set[str], now: float) -> float | None:
+        """Notes which topics take no records, and lets the other topics' sends go on. Returns when to call again."""
+        with self.lock:
+            is_due = topics != self.refused_topics or now >= self._wake_refused_at
+            self.refused_topics = topics
+            if not is_due:
+                return self._wake_refused_at if self._waiters else None
+            self._wake_refused_at = now + REFUSED_WAKE_INTERVAL
+            waiting, self._waiters = self._waiters, []
+        for waiter in waiting:
+            waiter()
+        return None
+
+    def keep(self, batch: ProducerBatch) -> None:
+        """Exempts a sealed batch from its deadline."""
+        if not batch.is_kept:
+            batch.is_kept = True
+            self.set_reserved_bytes(batch, batch.reserved_bytes)
 
     def take_sealed(self) -> list[ProducerBatch]:
         """The batches that were sealed since the last call, in order."""
@@ -553,7 +585,7 @@ class Accumulator:
                 batch.deadline += seconds
 
     def last_deadline(self) -> float:
-        """When every batch has its outcome at the latest."""
+        """When every batch has its outcome at the latest, unless it is kept."""
         with self.lock:
             return max((batch.deadline for batch in self.incomplete), default=0.0)
 
@@ -624,7 +656,9 @@ class Accumulator:
         return children
 
     def set_reserved_bytes(self, batch: ProducerBatch, size: int) -> None:
-        """Reserves a batch's real size, now that it is encoded."""
+        """Reserves a batch's real size, now that it is encoded or kept."""
+        if batch.is_kept:
+            size += KEPT_OVERHEAD
         with self.lock:
             self.free_bytes += batch.reserved_bytes - size
             batch.reserved_bytes = size
@@ -643,7 +677,8 @@ class Accumulator:
                 if batch.listeners:
                     listeners += batch.listeners
                     batch.listeners = []
-            if self._waiters and (self.free_bytes >= self.buffer_bytes // 4 or not self.incomplete):
+            room = self.free_bytes + (self.buffer_bytes if self.refused_topics else 0)
+            if self._waiters and (room >= self.buffer_bytes // 4 or not self.incomplete):
                 listeners += self._waiters
                 self._waiters = []
         for listener in listeners:

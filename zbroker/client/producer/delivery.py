@@ -12,8 +12,9 @@ divided     nobody: its records went into other batches  `moved_to`
 finished    nobody: all threads may read it              `done`; `error` or `base_offset`
 =========== ============================================ ========================================================
 
-Records never fail silently. If no `on_delivery` was called and nobody asked a `Delivery` before the batch is garbage
-collected, the error goes to the log (`BatchOwner.on_unreported`).
+Records never fail silently. If a record has no `on_delivery` and nobody has asked its `Delivery`, `flush` or `close`
+raises the error (`untold_failures`). If the batch is garbage collected before that, the error also goes to the log
+(`BatchOwner.on_unreported`).
 
 Sealing does not wait for a running append. It sets `sealed` and then copies the values. An appender that adds a record
 and then finds `sealed` False did so before the copy, so the batch has the record. If it finds `sealed` True, it checks
@@ -33,6 +34,7 @@ import msgspec
 
 from zbroker.client.base_client import NotPicklable, unreported
 from zbroker.client.latch import Latch, check_timeout, wait_timed_out
+from zbroker.client.producer.untold_failures import Failure, UntoldFailures, Wait
 from zbroker.client.records import Headers, RecordMetadata
 from zbroker.errors import WaitTimedOut, ZBrokerError, clone_error
 from zbroker.protocol.batch import NO_PRODUCER, decode_records, finish_batch, read_header
@@ -41,6 +43,9 @@ from zbroker.protocol.column_encoder import TimestampRuns, encode_columns, expan
 OnDelivery = Callable[[RecordMetadata | None, ZBrokerError | None], Any]
 Appender = Callable[[bytes, bytes | None, int | None, OnDelivery | None, Headers], "Delivery"]
 """Appends a value with its key, timestamp, callback and headers to one batch; see `batch_appender`."""
+
+EXPIRY_GRACE = 2.0
+"""Seconds after a batch's deadline by which the client's thread has failed it, unless a callback blocks the thread."""
 
 _NO_RUNS = TimestampRuns((), ())
 
@@ -60,6 +65,10 @@ class BatchOwner(Protocol):
     """What a batch needs of the accumulator that it belongs to."""
 
     lock: threading.RLock
+    delivery_timeout: float
+    keeps_unwatched: bool
+    running_callback: OnDelivery | None
+    untold: UntoldFailures
     on_unreported: Callable[[str, int, ZBrokerError], None]
     """Called with the topic, the number and the error of failed records if nobody has asked for their outcome."""
 
@@ -68,6 +77,9 @@ class BatchOwner(Protocol):
 
     def check_wait(self, timeout: float | None) -> None:
         """Refuses a wait that would be a deadlock, or in a forked process."""
+
+    def keep(self, batch: ProducerBatch) -> None:
+        """Exempts a batch from its deadline."""
 
     def expedite(self, batch: ProducerBatch) -> None:
         """Has a batch sent without lingering."""
@@ -85,20 +97,18 @@ class UnreportedFailure:
     It is garbage collected with its batch, when no `Delivery` is left that could be asked, and then reports the rest.
     """
 
-    __slots__ = ("__weakref__", "count", "error", "owner", "topic")
+    __slots__ = ("__weakref__", "failure", "owner")
 
-    def __init__(self, owner: BatchOwner, topic: str, count: int, error: ZBrokerError) -> None:
+    def __init__(self, owner: BatchOwner, failure: Failure) -> None:
         self.owner = owner
-        self.topic = topic
-        self.count = count
-        self.error = error
+        self.failure = failure
+        owner.untold.update(failure)
         unreported.add(self)
 
     def report(self) -> None:
         """Reports the records whose outcome nobody has asked for."""
-        count, self.count = self.count, 0
-        if count > 0:
-            self.owner.on_unreported(self.topic, count, self.error)
+        if count := self.owner.untold.abandon(self.failure):
+            self.owner.on_unreported(self.failure.topic, count, self.failure.error)
 
     __del__ = report
 
@@ -109,10 +119,10 @@ class ProducerBatch:
     __slots__ = (
         "__weakref__", "append_time", "appender", "attempts", "base_offset", "callbacks",
         "chosen_partitions", "clock_ms", "coarse_clock", "count", "deadline", "done", "due_at", "durability", "encoded",
-        "epoch", "error", "expedited", "header_marks", "headers", "keys", "latch", "listeners", "max_bytes",
+        "epoch", "error", "expedited", "header_marks", "headers", "is_kept", "keys", "latch", "listeners", "max_bytes",
         "maybe_appended", "mixed_lengths", "moved_to", "must_check", "next_tick", "opened_at", "owner", "partition",
         "reserved_bytes", "sealed", "send_order", "sequence", "size", "timestamp_marks", "timestamp_runs", "topic",
-        "unreported", "values", "wall_clock",
+        "unreported", "values", "waits", "wall_clock",
     )  # fmt: skip
 
     def __init__(
@@ -156,6 +166,8 @@ class ProducerBatch:
         self.due_at = opened_at
         """When its linger ends."""
         self.deadline = 0.0
+        self.is_kept = False
+        """Whether it is retried beyond its deadline; see `expiry`."""
         self.reserved_bytes = 0
         """Bytes of the buffer that it reserves."""
         self.sealed = False
@@ -168,6 +180,8 @@ class ProducerBatch:
         """By index, the partitions that `send` was given while the topic's partitions were not known."""
         self.callbacks: dict[int, OnDelivery] = {}
         """By index, the records' `on_delivery`."""
+        self.waits: dict[int, Wait] = {}
+        """By index, the last call that has waited for a record."""
 
         self.count = 0
         self.encoded: bytearray | None = None
@@ -196,12 +210,25 @@ class ProducerBatch:
     def fail(self, error: ZBrokerError) -> None:
         """Notes why its records are not delivered. `Accumulator.finish` must follow."""
         self.error = error
-        self.unreported = UnreportedFailure(self.owner, self.topic, self.count, error)
+        untold = set(range(self.count)).difference(self.callbacks)
+        self.unreported = UnreportedFailure(self.owner, Failure(self.topic, error, untold, self.waits))
 
-    def mark_reported(self) -> None:
-        """The application has asked for the outcome."""
+    def mark_reported(self, indexes: Iterable[int]) -> None:
+        """Notes that the application has the outcome of some records."""
         if self.unreported is not None:
-            self.unreported.count = 0
+            self.unreported.failure.indexes.difference_update(indexes)
+            self.owner.untold.update(self.unreported.failure)
+
+    def mark_unreported(self, index: int) -> None:
+        """Notes that a record's `on_delivery` could not be run."""
+        if self.unreported is not None:
+            self.unreported.failure.indexes.add(index)
+            self.owner.untold.update(self.unreported.failure)
+
+    def is_watched(self) -> bool:
+        """Returns whether each record has an `on_delivery`, or a call that waits for it now."""
+        waits = self.waits
+        return all(at in self.callbacks or (at in waits and waits[at].is_active) for at in range(self.count))
 
     def mark_time(self, index: int) -> None:
         """Gives the records from an index on the current time. Ignores a clock that was set back."""
@@ -237,7 +264,7 @@ class ProducerBatch:
             self.owner, self.topic, partition,
             limit=self.max_bytes, opened_at=self.opened_at, wall_clock=self.wall_clock,
         )  # fmt: skip
-        part.deadline, part.expedited = self.deadline, self.expedited
+        part.deadline, part.is_kept, part.expedited = self.deadline, self.is_kept, self.expedited
         part.values = [self.values[index] for index in indexes]
         part.keys = self.keys and [self.keys[index] for index in indexes]
         part.headers = self.headers and [self.headers[index] for index in indexes]
@@ -245,6 +272,8 @@ class ProducerBatch:
         part.maybe_appended = self.maybe_appended
         part.mark_timestamps(0, map(self.timestamp_runs.at, indexes))
         part.callbacks = {at: self.callbacks[index] for at, index in enumerate(indexes) if index in self.callbacks}
+        if waits := self.waits:
+            part.waits = {at: waits[index] for at, index in enumerate(indexes) if index in waits}
         part.seal()
         part.reserved_bytes = self.reserved_bytes * part.count // self.count
         return part
@@ -330,6 +359,27 @@ class ProducerBatch:
                 self.latch = latch  # last, since a signal's handler may run in between
         return owner.wait(latch, timeout)
 
+    def pauses(self, began: float, timeout: float | None) -> Iterator[float | None]:
+        """Yields how long to wait for the batch, and again while a call that began at a monotonic time has time left.
+
+        Without a `timeout`, the deadline ends the wait. A batch may be kept beyond it, so the call has a limit too.
+        """
+        if timeout is not None or not self.owner.keeps_unwatched:
+            yield None if timeout is None else began + timeout - monotonic()
+            return
+        while True:
+            yield max(0.0, self._wait_limit(began) - monotonic())
+            yield EXPIRY_GRACE  # the client's thread fails the batch, or extends its deadline after Ctrl-Z
+            if monotonic() >= self._wait_limit(began):
+                return
+
+    def _wait_limit(self, began: float) -> float:
+        return max(began + self.owner.delivery_timeout, self.deadline)
+
+    def wait_in_call(self, began: float, timeout: float | None) -> bool:
+        """Waits through all `pauses`; True if the batch was finished or divided in time."""
+        return any(map(self.wait, self.pauses(began, timeout)))
+
     def call_when_settled(self, callback: Callable[[], None]) -> bool:
         """Calls `callback` on the client's thread once the batch is finished or divided; False if it is already."""
         self.owner.check_wait(0.0)
@@ -340,6 +390,28 @@ class ProducerBatch:
         if not self.expedited:
             self.owner.expedite(self)
         return True
+
+    def forget_listener(self, callback: Callable[[], None]) -> None:
+        """Undoes `call_when_settled`, so that waits that time out do not pile up during an outage."""
+        with self.owner.lock:
+            if callback in self.listeners:
+                self.listeners.remove(callback)
+
+
+def still_being_sent(owner: BatchOwner, what: str, timeout: float | None) -> WaitTimedOut:
+    """Returns the error of a wait whose time is up. `what` is the subject of its sentence, with the verb."""
+    reason = owner.stall_reason()
+    if timeout is None and (function := owner.running_callback):
+        reason = blocked_by(function)
+    return wait_timed_out(what, owner.delivery_timeout if timeout is None else timeout, reason)
+
+
+def blocked_by(function: OnDelivery) -> str:
+    """Returns the sentence that a callback blocks the client's thread."""
+    return (
+        f"on_delivery {function!r} has not returned within the delivery timeout, and blocks the producer; "
+        "it must not block: move its work to another thread"
+    )
 
 
 def unsettled(batches: Iterable[ProducerBatch]) -> Iterator[ProducerBatch]:
@@ -373,14 +445,15 @@ class Delivery(msgspec.Struct, gc=False, eq=False):
         """Waits up to `timeout` seconds for the delivery, and returns the record's metadata.
 
         Raises:
-            WaitTimedOut: the outcome is not known yet; the producer keeps trying.
+            WaitTimedOut: the outcome is not known yet; the producer keeps trying. Without a `timeout`, this happens
+                after 120 s if the record is retried for longer; see `delivery_timeout` in `Producer`.
             InvalidRequest: called from `on_delivery` or a signal handler, where waiting would deadlock.
             ClientClosed: this is a forked child, and the record is its parent's.
             ZBrokerError: the delivery has failed. If `outcome_unknown` is True, the record may still be in the log.
         """
         batch, index = self._wait(timeout)
         if batch.error is not None:
-            batch.mark_reported()
+            batch.mark_reported((index,))
             raise clone_error(batch.error)
         return batch.metadata(index)
 
@@ -388,8 +461,8 @@ class Delivery(msgspec.Struct, gc=False, eq=False):
         """Waits like `result`, and returns the error, or None if the record was delivered."""
         if timeout is None and self._batch.done and self._batch.error is None:
             return None
-        batch, _ = self._wait(timeout)
-        batch.mark_reported()
+        batch, index = self._wait(timeout)
+        batch.mark_reported((index,))
         return None if batch.error is None else clone_error(batch.error)
 
     def _locate(self) -> tuple[ProducerBatch, int]:
@@ -400,15 +473,23 @@ class Delivery(msgspec.Struct, gc=False, eq=False):
 
     def _wait(self, timeout: float | None) -> tuple[ProducerBatch, int]:
         check_timeout(timeout)
-        deadline: float | None = None
-        while True:
-            batch, index = self._locate()
-            if batch.done:
-                return batch, index
-            if timeout is not None and deadline is None:
-                deadline = monotonic() + timeout
-            if not batch.wait(None if deadline is None else deadline - monotonic()):
-                raise wait_timed_out("the record was", timeout, batch.owner.stall_reason())
+        batch, index = self._locate()
+        if batch.done:
+            return batch, index
+        began = monotonic()
+        with Wait() as wait:
+            while not batch.done:
+                batch.waits[index] = wait
+                if not batch.wait_in_call(began, timeout):
+                    raise still_being_sent(batch.owner, "the record was", timeout)
+                batch, index = self._locate()
+            batch.mark_reported((index,))  # before the wait ends, or another thread's `flush` could raise the error
+        return batch, index
+
+    def _watch(self, wait: Wait) -> None:
+        """Notes that a call waits for the record."""
+        batch, index = self._locate()
+        batch.waits[index] = wait
 
     def __repr__(self) -> str:
         batch, index = self._locate()
@@ -463,19 +544,35 @@ class DeliveryGroup:
         Raises the same errors as `Delivery.result`.
         """
         check_timeout(timeout)
-        deadline = None if timeout is None else monotonic() + timeout
-        for batch in unsettled(self.batches()):
-            if not batch.wait(None if deadline is None else deadline - monotonic()):
-                raise wait_timed_out("some records were", timeout, batch.owner.stall_reason())
+        began = monotonic()
+        with Wait() as wait:
+            self._watch(wait)
+            for batch in unsettled(self.batches()):
+                if not batch.wait_in_call(began, timeout):
+                    raise still_being_sent(batch.owner, "some records were", timeout)
+            return self._collect()
+
+    def _watch(self, wait: Wait) -> None:
+        """Notes that a call waits for all records."""
+        for batch, first, positions in self._parts:
+            indexes = range(first, first + len(positions))
+            if batch.moved_to is None and not batch.done:
+                batch.waits.update(zip(indexes, repeat(wait)))
+            if batch.moved_to is not None:
+                for index in indexes:
+                    Delivery(batch, index)._watch(wait)
+
+    def _collect(self) -> list[RecordMetadata]:
         found: list[Any] = [None] * self._total
         failed: tuple[int, ZBrokerError] | None = None
         for batch, first, positions in self._parts:
             for n, position in enumerate(positions):
                 current, index = Delivery(batch, first + n)._locate()
-                current.mark_reported()
                 if current.error is None:
                     found[position] = current.metadata(index)
-                elif failed is None or position < failed[0]:
+                    continue
+                current.mark_reported((index,))
+                if failed is None or position < failed[0]:
                     failed = (position, current.error)
         if failed is not None:
             raise clone_error(failed[1])
@@ -497,18 +594,18 @@ class DeliveryGroup:
         failed: list[tuple[int, ZBrokerError]] = []
         for batch, first, positions in self._parts:
             if batch.moved_to is None:
-                batch.mark_reported()
                 if batch.done and batch.error is None:
                     delivered += len(positions)
                 elif batch.done and batch.error is not None:
+                    batch.mark_reported(range(first, first + len(positions)))
                     failed += [(position, batch.error) for position in positions]
                 continue
             for n, position in enumerate(positions):
-                current, _ = Delivery(batch, first + n)._locate()
-                current.mark_reported()
+                current, index = Delivery(batch, first + n)._locate()
                 if current.done and current.error is None:
                     delivered += 1
                 elif current.done and current.error is not None:
+                    current.mark_reported((index,))
                     failed.append((position, current.error))
         return delivered, sorted(failed, key=lambda failure: failure[0])
 

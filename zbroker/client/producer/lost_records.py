@@ -21,6 +21,11 @@ def warn_of_loss(tp: tuple[str, int], offset: int, cause: str) -> None:
     log.warning("%s; they are not sent again. %s", describe_loss(tp, offset), cause)
 
 
+def warn_of_repetition(tp: tuple[str, int]) -> None:
+    """Warns that a partition can no longer recognise the records that were in flight when an outage began."""
+    log.warning("%s/%d may get a few records twice, because their first attempt was over 7 days ago", *tp)
+
+
 def warn_if_not_restored(
     metadata: MetadataReply | None, tp: tuple[str, int], offset: int, *, old_id: str, new_id: str
 ) -> None:

@@ -25,7 +25,7 @@ from zbroker.client.base_client import (
     wait_for_orphans,
 )
 from zbroker.client.consumer.consumer import Consumer
-from zbroker.client.latch import check_timeout, wait_timed_out
+from zbroker.client.latch import check_timeout
 from zbroker.client.logger import log
 from zbroker.client.network.connection import Connection
 from zbroker.client.network.metadata import DEFAULT_MAX_BATCH, MetadataCache
@@ -41,7 +41,7 @@ from zbroker.client.producer.arguments import (
 )
 from zbroker.client.producer.batch_appender import BatchEnded
 from zbroker.client.producer.bulk_send import BulkSend
-from zbroker.client.producer.delivery import Appender, Delivery, DeliveryGroup, OnDelivery, unsettled
+from zbroker.client.producer.delivery import Appender, Delivery, DeliveryGroup, OnDelivery, still_being_sent, unsettled
 from zbroker.client.producer.late_attempts import LateAttempts
 from zbroker.client.producer.partitioner import crc32
 from zbroker.client.producer.producer_loop import ProducerLoop
@@ -57,7 +57,7 @@ from zbroker.client.serializers import (
     to_bytes,
 )
 from zbroker.client.waiter import run, thread_waiter
-from zbroker.errors import BufferFull, InvalidRequest, InvalidTopic, WaitTimedOut, ZBrokerError
+from zbroker.errors import BufferFull, ClientClosed, InvalidRequest, InvalidTopic, WaitTimedOut, ZBrokerError
 from zbroker.protocol.batch import MAX_UNCOMPRESSED
 from zbroker.protocol.compression import CODECS, Compression
 from zbroker.protocol.messages import TopicSchema
@@ -68,6 +68,8 @@ if TYPE_CHECKING:
     from zbroker.client.outbox.outbox import Outbox
 
 LINGER_MS = 5
+WAIT_TIMEOUT = 120.0
+"""Seconds after which a wait ends, and a record that is waited for fails, if the program sets no `delivery_timeout`."""
 BATCH_BYTES = 512 * 1024
 BUFFER_BYTES = 64 << 20
 OUTBOX_BYTES = 1 << 30
@@ -107,10 +109,13 @@ class Producer(BaseClient):
             records come one at a time sends them without waiting, unless it has an `outbox` or a `transactional_id`.
         batch_bytes: approximate size of a batch; a larger record is sent alone.
         compression: `"none"`, `"lz4"` or `"zstd"`, for each batch as a whole.
-        buffer_bytes: the size of the buffer for unacknowledged records. `send` waits while it is full.
+        buffer_bytes: the size of the buffer for unacknowledged records. `send` waits while it is full. While a topic
+            takes no records, the other topics may use as much again.
         delivery_timeout: a record fails if it is not acknowledged within this many seconds. If a record shares its
             batch with older records, it can fail up to 1/8 of this time earlier. Time in which the process was stopped
-            (Ctrl-Z) does not count.
+            (Ctrl-Z) does not count. By default, a record is retried for as long as the producer lives. It fails after
+            120 s only if the program is told at once: in a transaction, or if each record of its batch has an
+            `on_delivery` or is being waited for with `result`.
         request_timeout: seconds to wait for a node's answer. After this time, the producer reconnects and sends the
             request again.
         block_on_full: False makes `send` raise `BufferFull` instead of waiting while the buffer is full.
@@ -135,6 +140,7 @@ class Producer(BaseClient):
     """
 
     _is_gapless = False
+    _raises_untold = True
     _late_attempts: LateAttempts | None = None
     _outbox: Outbox | None = None
     _transactions: Transactions | None = None
@@ -148,7 +154,7 @@ class Producer(BaseClient):
         batch_bytes: int = BATCH_BYTES,
         compression: Compression = "none",
         buffer_bytes: int = BUFFER_BYTES,
-        delivery_timeout: float = 120.0,
+        delivery_timeout: float | None = None,
         request_timeout: float = 10.0,
         block_on_full: bool = True,
         max_block: float | None = None,
@@ -162,6 +168,9 @@ class Producer(BaseClient):
         outbox_bytes: int = OUTBOX_BYTES,
     ) -> None:
         expedites_lone = linger_ms is None and outbox is None and transactional_id is None
+        keeps_unwatched = delivery_timeout is None and transactional_id is None
+        if delivery_timeout is None:
+            delivery_timeout = WAIT_TIMEOUT
         if linger_ms is None:
             linger_ms = LINGER_MS
         if transactional_id is not None:
@@ -202,6 +211,7 @@ class Producer(BaseClient):
         self._new_accumulator = partial(
             Accumulator, batch_bytes=batch_bytes, buffer_bytes=buffer_bytes, linger=linger_ms / 1000,
             delivery_timeout=delivery_timeout, record_max=record_max, expedites_lone=expedites_lone,
+            keeps_unwatched=keeps_unwatched,
         )  # fmt: skip
         on_schema = partial(_warn_of_other_encoding, serializer) if isinstance(serializer, str) else None
         self._new_metadata = partial(MetadataCache, addresses, right="write", on_schema=on_schema)
@@ -224,6 +234,8 @@ class Producer(BaseClient):
         settings = self._settings
         random_float = random.Random().random
         self._accumulator = accumulator = self._new_accumulator(first_partition=int(random_float() * 4096))
+        if not self._raises_untold:
+            accumulator.untold.ignore()
         self._topics = accumulator.unlocked_topics
         self._appenders: dict[str, Appender] = accumulator.keyless_appenders
         network = NetworkClient()
@@ -427,7 +439,7 @@ class Producer(BaseClient):
             records: one record or a list. In each partition, these must be the consumer's next uncommitted records.
                 After an abort, pass the same records to a new transaction, or call `poll`, which returns them again.
             timeout: the time limit in seconds, which applies separately to entering the block, to `commit_offsets` and
-                to leaving the block. Defaults to `delivery_timeout`.
+                to leaving the block. Defaults to `delivery_timeout`, or else to 120 s.
 
         Raises:
             TransactionAborted: the transaction had no effect. The producer can begin the next transaction.
@@ -451,21 +463,38 @@ class Producer(BaseClient):
         It also waits for the outcome of a transaction that is being committed. With an outbox, it waits only until the
         records are saved there.
 
+        Args:
+            timeout: the longest wait, in seconds. Defaults to `delivery_timeout`, or else to 120 s.
+
         Raises:
-            WaitTimedOut: records are still pending after `timeout` seconds; the producer keeps trying.
+            WaitTimedOut: the time is up, and the records are still being sent.
             InvalidRequest: called from `on_delivery` or a signal handler, where waiting would deadlock.
+            ZBrokerError: a record has failed that has no `on_delivery`, and nobody has asked its `Delivery`. This is
+                the first such record's error, and `details["undelivered"]` counts all. Each failure is raised once.
         """
         check_timeout(timeout)
         self._check_open()
         self._flush(timeout)
+        self._check_untold()
 
     def _flush(self, timeout: float | None) -> None:
-        deadline = None if timeout is None else monotonic() + timeout
+        began = monotonic()
         for batch in unsettled(self._accumulator.expedite_all()):
-            if not batch.wait(None if deadline is None else deadline - monotonic()):
+            if not batch.wait_in_call(began, timeout):
                 raise self._timed_out(timeout)
         if self._transactions is not None:
-            run(self._transactions.flush, deadline, is_closing=self._closed_reason is not None)
+            is_closing = self._closed_reason is not None
+            run(self._transactions.flush, self._commit_deadline(began, timeout), is_closing=is_closing)
+
+    def _commit_deadline(self, began: float, timeout: float | None) -> float:
+        """Returns until when a `flush` waits for a commit, which has no deadline of its own."""
+        return began + (max(WAIT_TIMEOUT, self._delivery_timeout) if timeout is None else timeout)
+
+    def _check_untold(self) -> None:
+        """Raises a failure that nobody has asked for."""
+        self._accumulator.untold.check()
+        if self._transactions is not None and self._raises_untold:
+            self._transactions.check_unheard()
 
     def drain(self, timeout: float | None = None) -> None:
         """Waits until the cluster has committed all records that were sent so far, or that the outbox had at the start.
@@ -484,7 +513,7 @@ class Producer(BaseClient):
             run(self._outbox.drain, thread_waiter(), timeout, began)
 
     def _timed_out(self, timeout: float | None) -> WaitTimedOut:
-        return wait_timed_out("some records were", timeout, self._accumulator.stall_reason())
+        return still_being_sent(self._accumulator, "some records are still being sent: they were", timeout)
 
     def close(self, timeout: float | None = None) -> None:
         """Waits until all records are acknowledged or have failed, then closes. A second call does nothing.
@@ -493,10 +522,13 @@ class Producer(BaseClient):
         stay for the next start.
 
         Args:
-            timeout: the longest wait, in seconds. Defaults to `delivery_timeout`. After this time, records that are
-                still pending fail with `ClientClosed`. A transaction whose block is still open is aborted.
+            timeout: the longest wait, in seconds. Defaults to `delivery_timeout`, or else to 120 s. After this time,
+                records that are still pending fail with `ClientClosed`. A transaction whose block is still open is
+                aborted.
 
         Raises:
+            ZBrokerError: a record has failed and nobody has asked for its outcome, as in `flush`. The producer is
+                closed all the same.
             InvalidRequest: called from `on_delivery` or a signal handler, where waiting would deadlock.
         """
         deadline, linger = self._begin_close(timeout), 0.0
@@ -515,9 +547,26 @@ class Producer(BaseClient):
                 run(self._outbox.upload_before_close, thread_waiter(), deadline)
             linger = min(CLOSE_LINGER, deadline - monotonic())
         except ZBrokerError:
-            pass  # records that were not sent are reported in the log
+            pass  # stopping fails the records that were not sent
         finally:
             self._stop(linger)
+        self._check_closed()
+
+    def _check_closed(self) -> None:
+        """Raises what a closed producer has lost without telling, also if a callback keeps its thread from ending."""
+        self._check_untold()
+        accumulator = self._accumulator
+        is_unwatched = any(not batch.sealed or not batch.is_watched() for batch in list(accumulator.incomplete))
+        if is_unwatched and not accumulator.untold.is_ignored:
+            raise ClientClosed("the producer was closed while its thread was busy, so records may not be delivered")
+
+    def _on_block_left(self, error: BaseException | None) -> float | None:
+        """Returns the timeout for `close` at the end of `with`. Another exception is not replaced by a failure."""
+        is_success = error is None or (isinstance(error, SystemExit) and not error.code)
+        if not is_success:
+            self._raises_untold = False
+            self._accumulator.untold.ignore()
+        return None if error is None else EXIT_TIMEOUT
 
     def _begin_close(self, timeout: float | None) -> float | None:
         """Refuses new records; returns until when to wait for pending ones, None if the producer was closed before."""
@@ -547,7 +596,7 @@ class Producer(BaseClient):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:  # fmt: skip
-        self.close(None if kind is None else EXIT_TIMEOUT)
+        self.close(self._on_block_left(error))
 
     def _after_fork(self) -> None:
         if self._outbox is None and self._transactions is None:
@@ -573,7 +622,13 @@ class Producer(BaseClient):
         self._connection.start()
 
 
-class GaplessProducer(Producer):
+class TrackedProducer(Producer):
+    """A producer whose owner accounts for each record by itself, so `flush` and `close` raise no failure. Internal."""
+
+    _raises_untold = False
+
+
+class GaplessProducer(TrackedProducer):
     """A producer that appends nothing behind a loss. Internal.
 
     If a partition has lost acknowledged records, has forgotten the producer, or belongs to another topic by now, all

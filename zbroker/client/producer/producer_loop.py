@@ -20,6 +20,7 @@ from zbroker.client.network.network_client import NetworkClient
 from zbroker.client.producer.accumulator import Accumulator, record_too_large
 from zbroker.client.producer.delivery import ProducerBatch
 from zbroker.client.producer.direct_sender import DirectSender
+from zbroker.client.producer.expiry import next_expiry, take_expired
 from zbroker.client.producer.failure_reporter import FailureReporter
 from zbroker.client.producer.late_attempts import LateAttempts
 from zbroker.client.producer.partitioner import crc32
@@ -35,8 +36,8 @@ FORGOTTEN_MAX = 1000
 DELETED_MAX = 10
 """For how many deleted topics it is kept. A restore then still gets a warning, and passing topics leave nothing."""
 SUSPENSION_MAX = 86_400.0
-"""Longest stop of the process, in seconds, that does not count against `delivery_timeout`. Partitions forget a producer
-after days (`LogSettings.producer_expiry`) and would then append a repeated batch twice, so records expire before."""
+"""Longest stop of the process, in seconds, that does not count against `delivery_timeout`. It is far less than
+`PRODUCER_EXPIRY`, after which a partition would append a repeated batch twice."""
 
 
 class ProducerLoop(LoopHandler):
@@ -98,6 +99,8 @@ class ProducerLoop(LoopHandler):
                 dues.append(queue.step(now))
                 if queue.is_empty:
                     del self._active[queue]
+        if context.stalled.reasons or accumulator.refused_topics:
+            dues.append(accumulator.set_refused(context.stalled.refused_topics(), now))
         if self.transactions is not None:
             dues.append(self._step_transactions(self.transactions, now))
         return min([due for due in dues if due is not None], default=None)
@@ -127,8 +130,9 @@ class ProducerLoop(LoopHandler):
     def _is_calm(self) -> bool:
         """Whether nothing waits for metadata or for a partition, and the newest metadata are taken into account."""
         metadata = self.metadata
+        is_stalled = self._context.stalled.reasons or self._accumulator.refused_topics
         return self._seen_updates == metadata.update_count and not (
-            self._awaiting_partitions or metadata.unknown_topics or self._context.stalled.reasons
+            self._awaiting_partitions or metadata.unknown_topics or is_stalled
         )
 
     def lend_sockets(self, send_frames: SendFrames, now: float) -> float | None:
@@ -281,18 +285,18 @@ class ProducerLoop(LoopHandler):
         for topic, batches in list(self._awaiting_partitions.items()):
             view = self.metadata.topics.get(topic)
             found = view is not None and view.leaders
-            while batches and (found or topic in unknown or now >= batches[0].deadline):
+            while batches and (found or topic in unknown):
                 batch = batches.popleft()
                 if topic in unknown:
                     self._context.fail(batch, unknown[topic])
-                elif found and batch.partition >= 0:
+                elif batch.partition >= 0:
                     self._enqueue(batch)
-                elif view is not None and found:
+                elif view is not None:
                     self._partition_records(batch, view)
-                else:
-                    self._context.fail(batch, self._context.timeout_error(batch))
+            for batch in take_expired(batches, now):
+                self._context.fail(batch, self._context.timeout_error(batch))
             if batches:
-                wake_at = earliest(wake_at, batches[0].deadline)
+                wake_at = earliest(wake_at, next_expiry(batches, now))
             else:
                 del self._awaiting_partitions[topic]
         return wake_at
@@ -349,13 +353,12 @@ def run_callbacks(accumulator: Accumulator, batch: ProducerBatch) -> None:
             if type(result) is CoroutineType:
                 result.close()
                 not_run += 1
+                batch.mark_unreported(index)
         except BaseException as error:  # SystemExit, too: other records need this thread
             log.error("on_delivery %r failed; the record itself is as it was", function, cause=error)
     accumulator.running_callback = None
     if not_run:
         log.error("an async on_delivery was not run; pass a plain function, or await the delivery")
-    if batch.unreported is not None:
-        batch.unreported.count -= len(callbacks) - not_run
 
 
 def _no_partition(batch: ProducerBatch, view: TopicView | None) -> ZBrokerError:

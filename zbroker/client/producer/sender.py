@@ -21,7 +21,8 @@ too large       the batch is not in the log                                  div
 misfits of      the batch is not in the log, nor are those after it          the misfits fail; the other records of all
 the schema                                                                   these batches are sent as new batches
 another error   the batch is not in the log, and never will be               failed; *gap*
-none in time    the batch may be in the log if it was sent                   failed; *gap* if it was sent
+none in time    the batch may be in the log if it was sent                   failed; *gap* if it was sent. Or it is
+                                                                             kept, and nothing changes (`expiry`)
 =============== ============================================================ ===========================================
 
 *Epoch bump*: the partition's producer epoch grows by one and sequences begin at 0. The unacknowledged batches, which
@@ -61,8 +62,15 @@ from zbroker.client.network.routed_request import with_unknown_outcome
 from zbroker.client.producer.accumulator import Accumulator
 from zbroker.client.producer.batch_appender import PreparedRecords
 from zbroker.client.producer.delivery import ProducerBatch
+from zbroker.client.producer.expiry import next_expiry, take_expired
 from zbroker.client.producer.late_attempts import LateAttempts
-from zbroker.client.producer.lost_records import DISK_WENT_BACK, LEADER_FAILED, warn_if_not_restored, warn_of_loss
+from zbroker.client.producer.lost_records import (
+    DISK_WENT_BACK,
+    LEADER_FAILED,
+    warn_if_not_restored,
+    warn_of_loss,
+    warn_of_repetition,
+)
 from zbroker.client.producer.misfits import misfit_errors
 from zbroker.client.producer.producer_identity import ProducerIdentity
 from zbroker.client.producer.send_window import SMALL_BATCH_MAX, SendWindow
@@ -93,6 +101,8 @@ CONFIRMATION_PAUSE = 0.1
 """Seconds between them."""
 SLOWED_MIN, SLOWED_MAX = 0.25, 8.0
 """Seconds from one extension of deadlines to the next, and between two answers of a node that slows all the time."""
+PRODUCER_EXPIRY = 7 * 86_400.0
+"""Seconds for which a partition that runs remembers an idle producer (`LogSettings.producer_expiry`)."""
 REPLY_MARGIN = 2.0
 """Seconds that a reply may take in addition to the time that the node was given."""
 
@@ -166,7 +176,7 @@ class SenderContext:
         batch.fail(error)
         self.finished.append(batch)
         if self.transactions is not None and (transaction := self.transactions.current) is not None:
-            batch.mark_reported()  # by the end of the transaction
+            batch.mark_reported(range(batch.count))  # by the end of the transaction
             transaction.abort(error)
 
     def timeout_error(self, batch: ProducerBatch, last: ZBrokerError | None = None) -> DeliveryTimeout:
@@ -260,7 +270,7 @@ class Sender:
         if self.is_empty:
             self._context.stalled.remove(self.tp)
             return None
-        deadline = min((self.unsent or self.unacked)[0].deadline, (self.unacked or self.unsent)[0].deadline)
+        deadline = min(next_expiry(self.unsent or self.unacked, now), next_expiry(self.unacked or self.unsent, now))
         if view is not None and view.topic_id != self.topic_id:
             # The topic was created again. What was sent to the old one is gone, and the new one has no sequences yet.
             self._restart_sequences()
@@ -432,6 +442,8 @@ class Sender:
     # Answers ---
 
     def _on_reply(self, batch: ProducerBatch, outcome: ReplyOrError, now: float) -> None:
+        if batch.maybe_appended and now - batch.opened_at > PRODUCER_EXPIRY:
+            self._warn_if_forgotten(batch, outcome)
         if isinstance(outcome, ZBrokerError):
             if "rate" in outcome.details:
                 self._context.on_slowed(now)
@@ -440,6 +452,12 @@ class Sender:
             if isinstance(outcome, messages.ProduceReply) and outcome.slowed:
                 self._context.on_slowed(now)
             self._on_appended(batch, outcome, now)
+
+    def _warn_if_forgotten(self, batch: ProducerBatch, outcome: ReplyOrError) -> None:
+        """Warns if the partition may have forgotten an earlier attempt. It takes sequence 0 from any producer."""
+        is_taken_as_first = isinstance(outcome, messages.ProduceReply) and batch.sequence == 0 and not outcome.duplicate
+        if is_taken_as_first or isinstance(outcome, UnknownProducer):
+            warn_of_repetition(self.tp)
 
     def _on_appended(self, batch: ProducerBatch, reply: messages.Reply, now: float) -> None:
         """A batch is in the log, or has left the socket if `acks` is none."""
@@ -648,8 +666,7 @@ class Sender:
             self._context.fail(self.unsent.popleft(), with_unknown_outcome(error))
 
     def _expire_batches(self, now: float) -> None:
-        while self.unacked and now >= self.unacked[0].deadline:
-            batch = self.unacked.popleft()
+        for batch in take_expired(self.unacked, now):
             request = self._requests.pop(batch, None)
             self._schema_refusals.pop(batch, None)
             if request is not None:
@@ -657,8 +674,8 @@ class Sender:
                 batch.maybe_appended = True
             self._sequence_gap = self._context.settings.idempotent
             self._expire(batch)
-        while self.unsent and now >= self.unsent[0].deadline:
-            self._expire(self.unsent.popleft())
+        for batch in take_expired(self.unsent, now):
+            self._expire(batch)
 
     def _expire(self, batch: ProducerBatch) -> None:
         # If the leader cannot be reached at all, that explains more than the last error.

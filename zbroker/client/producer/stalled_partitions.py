@@ -61,6 +61,10 @@ class StalledPartitions:
         """Notes that a partition has no records waiting."""
         self.reasons.pop(tp, None)
 
+    def refused_topics(self) -> set[str]:
+        """Returns the topics of these partitions, unless no node answers at all."""
+        return set() if self._metadata.unreachable_reason else {topic for topic, _ in self.reasons}
+
     def describe(self) -> str:
         """Returns the latest of them in a sentence; empty if there is none."""
         if not self.reasons:

@@ -103,6 +103,22 @@ class Transactions:
         if state is not None and (is_closing or state.is_ending):
             await self.settle(state, _time_left(deadline), deadline)
 
+    def note_unheard(self, state: TransactionState) -> None:
+        """Notes that a block was left while its commit went on."""
+        unheard = self.manager.unheard
+        for earlier in list(unheard):
+            if earlier.outcome == "committed":
+                unheard.pop(earlier, None)
+        unheard[state] = None
+
+    def check_unheard(self) -> None:
+        """Raises the error of such a commit if it has failed since, and nobody has asked for its `outcome`."""
+        failed = [state for state in list(self.manager.unheard) if state.error is not None]
+        for state in failed:
+            self.manager.unheard.pop(state, None)
+        if failed:
+            raise _error_of(failed[0], self.manager) from failed[0].error
+
     async def settle(self, state: TransactionState, timeout: float | None, deadline: float | None) -> None:
         """Waits for the outcome of an ending transaction, and then briefly for its markers to reach readers."""
         if not await self.wait(lambda: state.outcome, _time_left(deadline)):
@@ -116,6 +132,32 @@ class Transactions:
             reason = "another thread or task is in a transaction of this producer, which has one at a time"
         sentence = f"after {timeout or 0:g} s, the transaction of {self.manager.transactional_id!r} {what}"
         return WaitTimedOut(f"{sentence}; {reason}" if reason else sentence, outcome_unknown=unknown, trouble=reason)
+
+
+def _error_of(state: TransactionState, manager: TransactionManager) -> ZBrokerError:
+    """Returns the error that says why a transaction is not committed, or may not be."""
+    cause = state.error
+    is_unknown = state.outcome == "unknown"
+    assert cause is not None
+    name = manager.transactional_id
+    fate = "may be committed or not" if is_unknown else "is aborted"
+    if manager.fenced is not None:
+        return ProducerFenced(
+            f"a newer producer has taken the transactional_id {name!r}, or the cluster has lost its last "
+            f"transactions, and this one {fate}. Close this producer; producers that run at the same time need "
+            "different ids",
+            outcome_unknown=is_unknown,
+        )
+    if is_unknown:
+        return type(cause)(f"the transaction of {name!r} {fate}: {cause}", outcome_unknown=True, **cause.details)
+    reason = abort_reason(cause)
+    if reason == "timeout":
+        message = f"{cause}. Keep transactions shorter, or raise transaction_timeout"
+    elif reason == "operator":
+        message = str(cause)
+    else:
+        message = f"the transaction of {name!r} {fate}: {cause}"
+    return TransactionAborted(message, reason=reason)
 
 
 def _time_left(deadline: float | None) -> float | None:
@@ -216,6 +258,7 @@ class BaseTransaction:
         `"unknown"` means that a commit was requested, and the producer does not know the result yet.
         """
         if outcome := self._state.outcome:
+            self._shared.manager.unheard.pop(self._state, None)
             return outcome
         return "unknown" if self._state.wants_commit else "open"
 
@@ -234,7 +277,7 @@ class BaseTransaction:
             if not await shared.wait(lambda: state.done or shared.has_turn(state), self._timeout):
                 raise shared.timed_out("could not begin", self._timeout, unknown=False)
             if state.error is not None:
-                raise self._error() if shared.manager.fenced else clone_error(state.error)
+                raise _error_of(state, shared.manager) if shared.manager.fenced else clone_error(state.error)
             if self._named is not None:
                 self._check_cluster(self._named.consumer)
                 self._named.source.admit_records(self._named.claim)
@@ -260,11 +303,13 @@ class BaseTransaction:
             self._leave(interruption)
             if self.outcome != "aborted":
                 interruption.add_note("This has not aborted the transaction: its `outcome` has the result.")
+            if isinstance(interruption, WaitTimedOut) and state.outcome is None:
+                shared.note_unheard(state)
             raise
         self._leave(error)
         is_fenced = isinstance(error, TransactionAborted) and shared.manager.fenced  # the abort has revealed it
         if state.error is not None and (error is None or is_fenced):
-            raise self._error() from state.error
+            raise _error_of(state, shared.manager) from state.error
 
     async def _finish_input(self) -> None:
         """Checks that the block's offsets cover all of its input, and sends the offsets of the records it names."""
@@ -323,32 +368,6 @@ class BaseTransaction:
                 whose = "sole" if len(own) == 1 else "caller"
             source.on_unnamed_failure(shared.manager.transactional_id, lambda: shared.has_committed, whose)
 
-    def _error(self) -> ZBrokerError:
-        """Returns the error that says why the transaction is not committed, or may not be."""
-        manager = self._shared.manager
-        cause = self._state.error
-        is_unknown = self.outcome == "unknown"
-        assert cause is not None
-        name = manager.transactional_id
-        fate = "may be committed or not" if is_unknown else "is aborted"
-        if manager.fenced is not None:
-            return ProducerFenced(
-                f"a newer producer has taken the transactional_id {name!r}, or the cluster has lost its last "
-                f"transactions, and this one {fate}. Close this producer; producers that run at the same time need "
-                "different ids",
-                outcome_unknown=is_unknown,
-            )
-        if is_unknown:
-            return type(cause)(f"the transaction of {name!r} {fate}: {cause}", outcome_unknown=True, **cause.details)
-        reason = abort_reason(cause)
-        if reason == "timeout":
-            message = f"{cause}. Keep transactions shorter, or raise transaction_timeout"
-        elif reason == "operator":
-            message = str(cause)
-        else:
-            message = f"the transaction of {name!r} {fate}: {cause}"
-        return TransactionAborted(message, reason=reason)
-
     def _begin_call(self, caller: object) -> None:
         """Keeps the transaction from ending until `_end_call`, so that nothing slips into the next one."""
         self._state.calls.add(caller)
@@ -356,7 +375,7 @@ class BaseTransaction:
             self._end_call(caller)
             self._shared.check_process()
             require(self._is_open, "this transaction is not open: use it only within its `with` block")
-            raise self._error()
+            raise _error_of(self._state, self._shared.manager)
 
     def _end_call(self, caller: object) -> None:
         self._state.calls.discard(caller)
@@ -424,7 +443,7 @@ class BaseTransaction:
             raise
         except ZBrokerError as error:
             state.abort(error)
-            raise self._error() from error
+            raise _error_of(self._state, self._shared.manager) from error
 
 
 def _aborted_by(error: BaseException) -> ZBrokerError:

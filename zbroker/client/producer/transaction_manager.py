@@ -100,6 +100,8 @@ class TransactionManager:
         self.transactional_id = transactional_id
         self.producer_id, self.producer_epoch = NO_PRODUCER, -1
         self.line: deque[TransactionState] = deque()
+        self.unheard: dict[TransactionState, None] = {}
+        """Transactions whose block was left before their commit had an outcome, until the program learns it."""
         self.has_begun = False
         """Whether any transaction was put in line."""
         self.fenced: ProducerFenced | None = None

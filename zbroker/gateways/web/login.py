@@ -137,7 +137,8 @@ class Login:
         has_failed = self.error is not None and not isinstance(self.error, ClientClosed)
         was_idle = not self.requests and not has_failed
         for producer in list(self._producers.values()):
-            await producer.close(0)
+            with contextlib.suppress(ZBrokerError):  # each request reports its own records, unless its client has gone
+                await producer.close(0)
         await self.client.close()
         if was_idle:
             self._return_producer_ids()

@@ -12,7 +12,7 @@ from zbroker.base.units import parse_size
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.part_names import BridgeWriter
 from zbroker.client.producer.delivery import Delivery, OnDelivery
-from zbroker.client.producer.producer import BUFFER_BYTES, TIMEOUT_MAX, Producer
+from zbroker.client.producer.producer import BUFFER_BYTES, TIMEOUT_MAX, Producer, TrackedProducer
 from zbroker.client.records import Headers, TopicDescription
 from zbroker.data.bridge.client_links import Upload
 from zbroker.data.bridge.early_buffer import EarlyBuffer
@@ -51,7 +51,7 @@ def open_producer(
     linger_ms: float,
     max_batch: int = 0,
     max_block: float = TICK_S,
-    kind: Callable[..., Producer] = Producer,
+    kind: Callable[..., Producer] = TrackedProducer,
 ) -> Producer:
     """A producer that outlasts outages, and whose `send` raises `BufferFull` after `max_block` seconds."""
     return kind(
