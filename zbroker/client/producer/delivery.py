@@ -478,13 +478,14 @@ class Delivery(msgspec.Struct, gc=False, eq=False):
             return batch, index
         began = monotonic()
         with Wait() as wait:
-            while not batch.done:
+            while True:
                 batch.waits[index] = wait
                 if not batch.wait_in_call(began, timeout):
                     raise still_being_sent(batch.owner, "the record was", timeout)
                 batch, index = self._locate()
-            batch.mark_reported((index,))  # before the wait ends, or another thread's `flush` could raise the error
-        return batch, index
+                if batch.done:
+                    batch.mark_reported((index,))  # within the wait, or another thread's `flush` could raise the error
+                    return batch, index
 
     def _watch(self, wait: Wait) -> None:
         """Notes that a call waits for the record."""

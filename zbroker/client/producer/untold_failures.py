@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import os
 from collections import deque
-from collections.abc import Mapping
 from typing import NamedTuple
 
 from zbroker.client.exit_status import losses
@@ -30,7 +29,7 @@ class Wait:
 class Failure:
     """The records of a failed batch whose outcome the program does not know yet, by their indexes."""
 
-    def __init__(self, topic: str, error: ZBrokerError, indexes: set[int], waits: Mapping[int, Wait]) -> None:
+    def __init__(self, topic: str, error: ZBrokerError, indexes: set[int], waits: dict[int, Wait]) -> None:
         self.topic = topic
         self.error = error
         self.indexes = indexes
