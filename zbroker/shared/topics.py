@@ -503,7 +503,7 @@ SETTINGS: dict[str, Setting] = {
     ),
     "tombstone_grace": Setting(
         *duration(0, 10 * 365 * DAY),
-        description="how long a compacted topic keeps tombstones (null values, which delete a key), "
+        description="the least time for which a compacted topic keeps tombstones (null values, which delete a key), "
         "counted like `retention`",
     ),
     "min_dirty": Setting(
