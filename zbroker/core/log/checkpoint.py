@@ -18,12 +18,17 @@ MAGIC = b"ZBCP"
 
 
 class SegmentInfo(msgspec.Struct, array_like=True, gc=False):
-    """One segment as it was at the checkpoint."""
+    """One segment as it was at the checkpoint.
+
+    `packed_size` and `stays_plain` spare a start the reading of sealed segments. Earlier releases ignore them.
+    """
 
     base_offset: int
     size: int
     last_run_time: int
     max_timestamp: int
+    packed_size: int = 0
+    stays_plain: bool = False
 
 
 class Checkpoint(msgspec.Struct, array_like=True):
@@ -59,14 +64,20 @@ class Checkpoint(msgspec.Struct, array_like=True):
         """The segments as the log knows them; each ends where the next begins, the last at `recovery_point`."""
         ends = [*(info.base_offset for info in self.segments[1:]), self.recovery_point]
         return [
-            Segment(info.base_offset, info.size, end, -1, info.last_run_time, info.max_timestamp)
+            Segment(
+                info.base_offset, info.size, end, -1, info.last_run_time, info.max_timestamp,
+                stays_plain=info.stays_plain,
+            )
             for info, end in zip(self.segments, ends, strict=False)
-        ]
+        ]  # fmt: skip
 
 
 def describe_segments(segments: Iterable[Segment]) -> list[SegmentInfo]:
     """The segments as a checkpoint has them."""
-    return [SegmentInfo(s.base_offset, s.size, s.last_run_time, s.max_timestamp) for s in segments]
+    return [
+        SegmentInfo(s.base_offset, s.size, s.last_run_time, s.max_timestamp, s.packed_size, s.stays_plain)
+        for s in segments
+    ]
 
 
 _decode = msgspec.msgpack.Decoder(Checkpoint).decode

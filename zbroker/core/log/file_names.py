@@ -53,7 +53,7 @@ def offset_of(name: str, suffix: str) -> int | None:
 
 def offsets(listing: list[str], suffix: str) -> list[int]:
     """The offsets of all files with a suffix, in order."""
-    found = (offset_of(name, suffix) for name in listing)
+    found = (offset_of(name, suffix) for name in listing if name.endswith(suffix))
     return sorted(offset for offset in found if offset is not None)
 
 
@@ -64,7 +64,8 @@ def packed_path(plain_path: str) -> str:
 
 def plain_name(name: str) -> str:
     """Returns the plain name for the name of a packed segment, and any other name as it is."""
-    return name if offset_of(name, PACK) is None else name.removesuffix(PACK) + LOG
+    is_packed = name.endswith(PACK) and offset_of(name, PACK) is not None
+    return name.removesuffix(PACK) + LOG if is_packed else name
 
 
 def is_segment(name: str) -> bool:

@@ -247,6 +247,7 @@ class Log:
         self._take_over(found)
         self._epochs_unsaved = not (self.epochs.entries and found.epochs_saved)
         self.checkpointer.on_recovered(found)
+        self.packer.on_recovered(found.opened_packs)
         self.cleaner.reset(found.cleaner_state)
         self.reader.release_indexes()
         self.reader.find_first_batches()
@@ -674,7 +675,9 @@ class Log:
         """Removes segments, which are given by their base offsets, and puts new ones in their place."""
         kept = [segment for segment in self.segments if segment.base_offset not in gone]
         self.segments = sorted([*kept, *new], key=lambda segment: segment.base_offset)
-        self.size = sum(segment.size for segment in self.segments)
+        size = sum(segment.size for segment in self.segments)
+        self.tail.sealed_size += size - self.size
+        self.size = size
         self.reader.forget_segments(gone)
         self.packer.on_segments_replaced()
 

@@ -85,6 +85,7 @@ class RecoveredLog(msgspec.Struct):
         has_files: False for a new log whose folder is left to its first write.
         is_listed: the log is in the `inventory`.
         lost: the content of the file `lost-offsets`.
+        opened_packs: how many packed files had to be read, because the checkpoint does not have their sizes.
     """
 
     epochs: LeaderEpochs
@@ -110,6 +111,7 @@ class RecoveredLog(msgspec.Struct):
     lost: LostOffsets | None = None
     kept_tail_ends: list[int] = []
     has_set_aside: bool = False
+    opened_packs: int = 0
 
 
 class _ScannedSegment(msgspec.Struct):
@@ -188,6 +190,7 @@ class _Recovery:
         self.fsync_failed = file_names.FSYNC_FAILED in self.listing
         self.state = RecoveredLog(self.leader_epochs, ProducerStates(settings.producer_expiry))
         self.sizes: dict[int, int] = {}
+        self.packed_sizes: dict[int, int] = {}
         self.is_checkpoint_saved = False
         self.flushed_below: int | None = None
         self.deleted_segments: list[int] = []
@@ -230,9 +233,18 @@ class _Recovery:
 
     def _measure_segments(self) -> None:
         """Finds the segments' sizes, and how far the packed segments prove that the log had been on disk."""
-        rows = {} if self.checkpoint is None else {row.base_offset: row.size for row in self.checkpoint.segments}
+        rows = {} if self.checkpoint is None else {row.base_offset: row for row in self.checkpoint.segments}
+        # The newest packed file is always read: it shows whether a newer version has written here.
+        trusted_below = min(max(rows, default=-1), max(self.packed, default=-1))
+        stored = watch_lookups(view_of(self.files).stored, optional=None)
         for base in self.bases:
-            path = self._path(base)
+            path, row = self._path(base), rows.get(base)
+            if base in self.packed:
+                self.packed_sizes[base] = stored.size(file_names.packed_path(path))
+                if row is not None and base < trusted_below and row.packed_size == self.packed_sizes[base] > 0:
+                    self.sizes[base] = row.size  # trusted by its size, as a plain file is
+                    continue
+                self.state.opened_packs += 1
             self.sizes[base] = self.files.size(path)
             packed = view_of(self.files).packed(path) if base in self.packed else None
             if packed is None:
@@ -241,12 +253,12 @@ class _Recovery:
             self.recorded_end = max(self.recorded_end, end)
             if packed.is_unreadable:  # it may be whole, and the next checkpoint must not make it shorter
                 self.unreadable.add(path)
-                self.sizes[base] = rows.get(base, self.sizes[base])
+                self.sizes[base] = self.sizes[base] if row is None else row.size
 
     def _note_packed_sizes(self) -> None:
         for segment in self.state.segments:
             if segment.base_offset in self.packed:
-                segment.packed_size = self.files.size(file_names.packed_path(self._path(segment.base_offset)))
+                segment.packed_size = self.packed_sizes[segment.base_offset]
 
     def _cut(self, base: int, size: int) -> None:
         """Truncates a segment's file."""
@@ -383,6 +395,8 @@ class _Recovery:
                 durable_file.remove(self.files, file_names.path(self.folder, base, suffix))
         bases = set(self.bases)
         for name in self.listing:
+            if not name.endswith((file_names.TEMPORARY, file_names.TIMES)):
+                continue
             stem = name.removesuffix(file_names.TEMPORARY)
             is_unfinished = stem != name and file_names.offset_of(stem, file_names.LOG) is not None
             # Older releases delete segments without their time maps.
@@ -795,6 +809,7 @@ class _Recovery:
 
     def _save_checkpoint(self, *, clean: bool) -> bool:
         state = self.state
+        self._note_packed_sizes()
         checkpoint = Checkpoint(
             clean, state.start_offset, state.end_offset, state.last_run_time, state.snapshot,
             describe_segments(state.segments), state.damaged, removed_until=self._removed_until(),

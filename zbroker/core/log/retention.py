@@ -198,11 +198,10 @@ class Retention:
             return False
         if active is not tail.segment:
             return False  # it is being rolled already
-        age = log.settings.segment_age
         return (
             active.end_offset <= log.start_offset
             or (active.end_offset <= high_watermark and self._is_expired(active.last_run_time, run_time))
-            or (age is not None and run_time - active.first_run_time > age)
+            or log.settings.is_too_old(active.size, run_time - active.first_run_time)
         )
 
     def _is_worth_compacting(self) -> bool:

@@ -54,6 +54,7 @@ class Segment(msgspec.Struct, eq=False):
         marked_size: the segment's size before the last write that followed a flush.
         was_unreadable: recovery has met a read error here, so records that count as damaged may be intact.
         packed_size: the size of the file if the segment is packed, else 0.
+        stays_plain: packing was tried, and does not halve the segment.
     """
 
     base_offset: int
@@ -68,6 +69,7 @@ class Segment(msgspec.Struct, eq=False):
     marked_size: int = 0
     was_unreadable: bool = False
     packed_size: int = 0
+    stays_plain: bool = False
 
     def plan_fill(self, write_size: int) -> int:
         """Returns the size to which the first write after a flush fills the file with zeros, or 0 for no filling.

@@ -11,6 +11,11 @@ from zbroker.core.log.storage import Lane
 DAY_MS = 86_400_000
 WRITE_BACK_MS = 30_000
 """After so long, Linux by default writes a changed file to the disk by itself."""
+SMALL_SEGMENT = 1 << 20
+"""A segment below this size is not worth its files and its share of each start."""
+FIRST_SEGMENT = 4 << 20
+SEGMENT_GROWTH = 8
+"""Where segments grow with their log, each has `FIRST_SEGMENT` bytes, or this fraction of the segments before it."""
 
 
 class LogSettings(msgspec.Struct, frozen=True):
@@ -20,6 +25,8 @@ class LogSettings(msgspec.Struct, frozen=True):
         fsync: `always` flushes every write before it counts, `interval` every `fsync_interval`.
         segment_size: a segment is rolled before it grows larger.
         segment_age: a segment is rolled once it is older; None: never by age.
+        spares_small: a small segment is rolled by age only as far as `retention` needs that.
+        grows_segments: a segment is rolled before it is a large part of the log, since it is deleted only as a whole.
         retention: a segment is deleted this long after its last append; None: never by age.
         retention_size: the oldest segments are deleted while the others have at least this size; None: never by size.
         index_interval: bytes of log between two entries of the sparse index.
@@ -39,6 +46,8 @@ class LogSettings(msgspec.Struct, frozen=True):
     fsync_interval: int = 1000
     segment_size: int = 128 << 20
     segment_age: int | None = 7 * DAY_MS
+    spares_small: bool = False
+    grows_segments: bool = False
     retention: int | None = 7 * DAY_MS
     retention_size: int | None = None
     index_interval: int = 16384
@@ -52,6 +61,20 @@ class LogSettings(msgspec.Struct, frozen=True):
     is_replicated: bool = False
     lane: Lane = "write"
     is_restoring: bool = False
+
+    def is_too_old(self, size: int, age: int) -> bool:
+        """Returns whether an active segment of a size is rolled for the age of its first batch."""
+        if self.segment_age is None or age <= self.segment_age:
+            return False
+        if size >= SMALL_SEGMENT or not self.spares_small:
+            return True
+        return self.retention is not None and age > self.retention // 4
+
+    def is_too_large(self, size: int, sealed_size: int) -> bool:
+        """Returns whether an active segment must not grow to a size, behind segments of `sealed_size` in all."""
+        if size > FIRST_SEGMENT and self.grows_segments and size * SEGMENT_GROWTH > sealed_size:
+            return True
+        return size > self.segment_size
 
     @property
     def shares_flushes(self) -> bool:

@@ -52,12 +52,13 @@ class LogTail:
 
     Attributes:
         segment: the active segment, None in a log without segments. `size`: its bytes once everything is written.
+        sealed_size: the bytes of all segments before it, once everything is written.
         writes: the writes that wait, in order. `current`: the write that is under way.
         open_write: the last waiting write, as long as further batches may join it.
         epoch_count: how many entries of the epoch table have to be on disk before the next batch is written.
     """
 
-    __slots__ = ("current", "epoch_count", "open_write", "segment", "size", "writes")
+    __slots__ = ("current", "epoch_count", "open_write", "sealed_size", "segment", "size", "writes")
 
     def __init__(self) -> None:
         self.writes: deque[PendingWrite] = deque()
@@ -71,6 +72,7 @@ class LogTail:
         self.epoch_count = epoch_count
         self.segment = segments[-1] if segments else None
         self.size = 0
+        self.sealed_size = sum(segment.size for segment in segments[:-1])
         if self.segment is not None:
             assert self.segment.index is not None
             self.size = self.segment.size
@@ -148,13 +150,13 @@ class LogTail:
         """Whether the active segment is too large or too old for a batch of this size and run time."""
         if self.segment is None or not self.size:
             return False
-        age = settings.segment_age
-        is_old = age is not None and run_time - self.segment.first_run_time > age
-        return is_old or self.size + size > settings.segment_size
+        is_old = settings.is_too_old(self.size, run_time - self.segment.first_run_time)
+        return is_old or settings.is_too_large(self.size + size, self.sealed_size)
 
     def roll(self, end_offset: int, index_interval: int) -> Segment:
         """Begins a new segment at the log's end. Its first write creates the file."""
         self.segment = Segment(end_offset, end_offset=end_offset, index=Index(end_offset, index_interval))
+        self.sealed_size += self.size
         self.size = 0
         self._add_write(self.segment, end_offset).create = True
         return self.segment

@@ -237,7 +237,10 @@ def test_a_hole_before_a_packed_segment_is_no_torn_write():
 
 
 def test_a_file_of_a_newer_version_is_refused(packed):
-    packed.files.write(packed_path(40), 0, [durable_file.encode(b"ZBPK", bytes(24), version=2)])
+    head = durable_file.encode(b"ZBPK", bytes(24), version=2)
+    packed.files.write(packed_path(0), 0, [head])
+    assert isinstance(packed.read(0).error, UnsupportedVersion)
+    packed.files.write(packed.path(packed.names(".pack")[-1]), 0, [head])
     with pytest.raises(UnsupportedVersion):
         recover(PackedFiles(packed.disk), FOLDER, SETTINGS)
 

@@ -114,15 +114,58 @@ def test_the_format_is_raised_before_a_file_is_written():
     assert packed(world) == []
 
 
-def test_a_segment_that_does_not_shrink_by_half_costs_no_write():
+def test_a_segment_that_does_not_shrink_by_half_is_not_written_and_not_read_again():
     world = with_sealed(0)
     world.fill(40, size=300)
     world.close()
     world.open()
-    operations = world.disk.operations
+    changed = set()
+    world.disk.hook = lambda kind, path: kind == "write" and changed.add(path.rpartition("/")[2])
     assert pack_all(world) == []
-    assert world.disk.operations == operations
+    assert not any(".pack" in name for name in changed)
+    world.crash()
+    world.log.packer.tools = TOOLS
     assert not world.log.packer.has_work
+
+
+def test_a_segment_that_stayed_plain_is_packed_once_a_truncation_has_changed_it():
+    world = with_sealed(0)
+    world.fill(40, size=300)
+    pack_all(world)
+    world.log.truncate("token", 1)
+    world.run()
+    world.appended = world.appended[:1]
+    world.fill(BATCHES, size=1)
+    pack_all(world)
+    assert packed(world) == [0]
+
+
+def files_read_by_a_start(world, end):
+    read, original = set(), world.disk.read
+    end()
+    world.disk.read = lambda path, *where: read.add(path) or original(path, *where)
+    world.open()
+    del world.disk.read
+    return len([path for path in read if path.endswith((".log", ".pack"))])
+
+
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_a_start_does_not_read_the_sealed_segments(is_killed):
+    world = with_sealed(12)
+    pack_all(world)
+    world.checkpoint()
+    for _ in range(2):
+        assert files_read_by_a_start(world, world.run if is_killed else world.close) == 2
+        check(world)
+
+
+def test_only_the_first_start_reads_the_packed_files_of_an_earlier_release(monkeypatch):
+    world = with_sealed(12)
+    pack_all(world)
+    for segment in world.log.segments:
+        segment.packed_size = 0
+    monkeypatch.setattr(packer, "LOOKS_A_CHECKPOINT", 12)
+    assert [files_read_by_a_start(world, world.close) for _ in range(2)] == [13, 2]
 
 
 def test_damage_is_noted_and_leaves_only_its_segment_plain():
@@ -406,6 +449,24 @@ def test_logs_take_turns_unless_a_copy_waits_and_hurry_if_the_disk_is_short():
     assert schedule() == schedule(free=2 * SETTINGS.segment_size) == "abab"
     assert schedule(urgent="b") == "BBaa"
     assert schedule(free=SETTINGS.segment_size) == "ABAB"
+
+
+@pytest.mark.parametrize(("free", "seconds"), [(None, 4), (0, 1)])
+def test_old_segments_that_do_not_shrink_are_read_one_a_second_unless_the_disk_is_short(free, seconds):
+    world = World(None)
+    world.open(SETTINGS)
+    world.fill(5, size=SETTINGS.segment_size // 2)
+    world.crash()
+    world.log.packer.tools = TOOLS
+    partition = FakePartition(log=world.log, state="open", high_watermark=5)
+    scheduler = PackScheduler(lambda: free)
+    for _ in range(seconds):
+        assert world.log.packer.has_work
+        scheduler.offer([partition], 0)
+        while world.log.packer.is_running:
+            world.run()
+            scheduler.on_event(partition, 0)
+    assert not world.log.packer.has_work
 
 
 def test_only_the_urgent_log_skips_the_rest():

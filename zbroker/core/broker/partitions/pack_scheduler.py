@@ -3,6 +3,8 @@
 Packing is urgent for a log whose copy waits for it, and for a log whose disk is nearly full. Such a log goes first, and
 its packed files do not rest. Meanwhile the encoder does not yield the processor. Packing removes no record, so it never
 waits for the controller.
+
+A start may find thousands of old segments that do not shrink. Unless packing is urgent, it reads one of them a second.
 """
 
 from __future__ import annotations
@@ -50,7 +52,10 @@ class PackScheduler:
 
     def on_event(self, partition: Partition, now: int) -> None:
         """Goes on with the next segment if a partition's storage request has ended the present one."""
-        if partition is self._packing and not partition.log.packer.is_running:
+        packer = partition.log.packer
+        if partition is not self._packing or packer.is_running:
+            return
+        if not packer.has_looked_in_vain or any(map(self._is_urgent, self._queue)):
             self.offer((), now)
 
     def forget(self, partition: Partition) -> None:

@@ -25,6 +25,7 @@ finished file rests before it replaces the only other form of its records. Other
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
@@ -49,6 +50,8 @@ RETRY_MS = 1000
 """The pause after a first error. It doubles with each further error, because every try wears the disk."""
 FULL_DISK_RETRY_MAX_MS = 60_000
 REST_MS = 300_000
+LOOKS_A_CHECKPOINT = 100
+"""So many sealed segments that had to be read after a start are worth a checkpoint, which spares the next start."""
 
 
 class PackTools(msgspec.Struct, frozen=True):
@@ -105,6 +108,7 @@ class Packer:
         hurries: something on this node waits for packing, so the next slices are encoded urgently. At `start`, it
             is this log that cannot wait, so no file rests.
         is_ready: a finished file waits for `make_exchange`. The log asks after every write, so this is no property.
+        has_looked_in_vain: the last segment was there at the start, and does not shrink. Thousands may follow.
         saved_bytes: by how much the packed segments are smaller than their plain forms.
     """
 
@@ -115,6 +119,7 @@ class Packer:
         self.is_urgent = False
         self.hurries = False
         self.is_ready = False
+        self.has_looked_in_vain = False
         self.saved_bytes = 0
         self._job: _Job | None = None
         self._waiting: list[Segment] = []
@@ -123,7 +128,11 @@ class Packer:
         """The finished jobs by base offset, the oldest first. Their segments are still waiting."""
         self._discards = 0
         """How many requests to discard a resting file are outstanding."""
-        self._staying_plain: set[int] = set()
+        self._damaged: set[int] = set()
+        """The segments that stay plain until the next start, by base offset."""
+        self._found_below = 0
+        """The segments below this offset were sealed before the start."""
+        self._unsaved_looks = 0
         self._retries: dict[int, _Retry] = {}
         """By base offset, so that a bad block in one segment does not hold up the others."""
         self._full_disk_retry = _Retry()
@@ -132,19 +141,27 @@ class Packer:
 
     def on_sealed(self, segment: Segment) -> None:
         """Notes that a segment has got a successor."""
-        if segment.size and not segment.packed_size:
+        if segment.size and not segment.packed_size and not segment.stays_plain:
             self._waiting.append(segment)
+
+    def on_recovered(self, opened_packs: int) -> None:
+        """Notes which segments were there at the start, and has the sizes saved if many packed files were read."""
+        if opened_packs >= LOOKS_A_CHECKPOINT:
+            self._checkpointer.is_due = True
+        self._found_below = self._log.segments[-1].base_offset if self._log.segments else 0
 
     def on_segments_replaced(self) -> None:
         """Takes over the segments that recovery, a truncation, retention or compaction has left."""
         segments = self._log.segments
         sealed = {segment.base_offset: segment for segment in segments[:-1]}
         self.saved_bytes = sum(segment.size - segment.packed_size for segment in segments if segment.packed_size)
-        self._staying_plain.intersection_update(sealed)
+        self._damaged.intersection_update(sealed)
+        for active in segments[-1:]:  # a truncation may have opened it again
+            active.stays_plain = False
         self._retries = {base: retry for base, retry in self._retries.items() if base in sealed}
         self._waiting = []
         for base, segment in sealed.items():
-            if base not in self._staying_plain:
+            if base not in self._damaged:
                 self.on_sealed(segment)
 
     def on_truncation_refused(self, copies: list[Segment]) -> None:
@@ -209,6 +226,7 @@ class Packer:
         segment = min(due, key=lambda each: each.size, default=None) if self._full_disk_retry.at else next(due, None)
         if segment is None or self.tools is None:
             return False
+        self.has_looked_in_vain = False
         self._job = _Job(segment, PackWriter(log.folder, segment), self.tools)
         self._encode(self._job)
         return True
@@ -301,7 +319,7 @@ class Packer:
         if not isinstance(found, Slice):
             undeleted = merge_ranges(found, self._log.start_offset)  # deleting is how damaged records are given up
             self._log.damaged = merge_ranges([*self._log.damaged, *undeleted])
-            self._leave_plain(job)
+            self._leave_damaged(job)
             return
         job.slices.append(found)
         is_last = found.end.position >= job.segment.size
@@ -331,13 +349,13 @@ class Packer:
     def _on_exchanged(self, job: _Job) -> None:
         job.segment.packed_size = job.packed_size
         self.saved_bytes += job.segment.size - job.packed_size
-        self._waiting = [each for each in self._waiting if each is not job.segment]
+        self._stop_waiting(job.segment)
         self._full_disk_retry = _Retry()
         self._job = None
 
     def _on_error(self, job: _Job, error: OSError | ZBrokerError, now: int) -> LogEvent | None:
         if isinstance(error, DataDamaged):
-            self._leave_plain(job)
+            self._leave_damaged(job)
             return None
         if isinstance(error, DiskFull):
             self._wait_for_room(now)
@@ -351,10 +369,26 @@ class Packer:
         pause = self._full_disk_retry.pause
         self._full_disk_retry = _Retry(now + pause, min(2 * pause, FULL_DISK_RETRY_MAX_MS))
 
-    def _leave_plain(self, job: _Job) -> None:
-        self._staying_plain.add(job.segment.base_offset)
-        self._waiting = [each for each in self._waiting if each is not job.segment]
+    def _leave_damaged(self, job: _Job) -> None:
+        self._damaged.add(job.segment.base_offset)
+        self._stop_waiting(job.segment)
         self._discard(job)
+
+    def _leave_plain(self, job: _Job) -> None:
+        job.segment.stays_plain = True
+        self._stop_waiting(job.segment)
+        self._discard(job)
+        # A new segment's mark is saved with the checkpoint of the next segment. An idle log would never save one.
+        if job.segment.base_offset < self._found_below:
+            self.has_looked_in_vain = True
+            self._unsaved_looks += 1
+            if self._unsaved_looks >= LOOKS_A_CHECKPOINT or not self._waiting:
+                self._unsaved_looks = 0
+                self._checkpointer.is_due = True
+
+    def _stop_waiting(self, segment: Segment) -> None:
+        with contextlib.suppress(ValueError):
+            self._waiting.remove(segment)
 
     def _discard(self, job: _Job) -> None:
         self.is_ready = False
