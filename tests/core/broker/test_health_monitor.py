@@ -86,6 +86,7 @@ def test_of_a_disk_that_fills_it_is_said_how_much_of_it_is_records() -> None:
     simulated.start()
     simulated.create()
     simulated.produce(bytes(3 << 20))
+    pass_time(simulated, 1)
     for second in range(10):
         simulated.broker.disk_space.record((200 - 10 * second) << 20, 1000 * second)
     pass_time(simulated, 2)

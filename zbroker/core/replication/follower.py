@@ -34,6 +34,7 @@ following   the session's probe again                following   acknowledged ag
 following   an append behind a hole                  idle        `gap`
 following   the leader compacted what is to come     idle        `gap`: the next probe tells
 following   log AppendFailed                         idle        `full`
+following   batches beyond its share of the disk     idle        `full`, and so is each probe until there is room
 following   damage is found that the leader lacks    idle        `gap`: the next probe has the records copied again
 any         a probe of a newer session               idle        the older session is over; the probe is looked at
 any         an append of an older session            same        dropped: its leader has moved on
@@ -90,6 +91,7 @@ class Follower:
         keeps_tail: Callable[[int], bool] = lambda _: False,
         run_time: Callable[[], int] = lambda: 0,
         reserved_for_repairs: Callable[[], int] = lambda: 0,
+        lacks_room: Callable[[bool], bool] = lambda _: False,
     ) -> None:
         """A follower of the leader of an epoch.
 
@@ -101,6 +103,7 @@ class Follower:
             keeps_tail: tells whether records from an offset on are copied to `cut_off` when they are discarded.
             run_time: returns the cluster's run time in ms, which is saved with offsets that the leader has lost.
             reserved_for_repairs: returns the sum of `repair_bytes` on this node.
+            lacks_room: tells whether the log has used up its share of the disk, given whether it had so before.
         """
         self.log = log
         self.state: State = "idle"
@@ -114,6 +117,8 @@ class Follower:
         self._keeps_tail = keeps_tail
         self._run_time = run_time
         self._reserved_for_repairs = reserved_for_repairs
+        self._lacks_room = lacks_room
+        self._is_refusing = False
         self._repair_bytes = self.lacking_bytes = 0
         self._leader_damage: list[tuple[int, int]] = []
         self._may_discard = False
@@ -191,6 +196,9 @@ class Follower:
         elif log.full:
             self._follow_start(message)  # what the leader has deleted makes room here too
             self._answer("full")
+        elif self._still_refuses():
+            self._update_watermarks(message)  # the logs have agreed in this epoch
+            self._answer("full")
         elif damaged_at >= 0:
             self._discard_damage(message, damaged_at)
         elif self._has_agreed and base == end == self._accepted_at:
@@ -212,6 +220,11 @@ class Follower:
             self._answer("full_resync", end=base)
         else:
             self._discard(message, base)
+
+    def _still_refuses(self) -> bool:
+        """Returns whether the last batches were refused, and still would be. Accepting the probe would flap the ISR."""
+        self._is_refusing = self._is_refusing and self._lacks_room(True)
+        return self._is_refusing
 
     def _discard_damage(self, message: AppendEntries, damaged_at: int) -> None:
         """Takes the next step to a log that ends before its damage."""
@@ -485,7 +498,8 @@ class Follower:
         if message.base_offset > log.end_offset or self._is_out_of_step(message):
             self._end_session("gap")
             return
-        if log.full:
+        self._is_refusing = bool(frames) and self._lacks_room(False)
+        if log.full or self._is_refusing:
             self._end_session("full")
             return
         try:

@@ -20,6 +20,7 @@ following the same                                 idle      not before a trunca
 leading   `AppendFailed` of batches that were sent idle      `has_resigned`: this epoch may not use those offsets again
 leading   damage is found                          idle      `has_resigned`, if another in-sync replica is up
 leading   an in-sync replica has less damage       idle      `has_resigned`, with that replica as the `successor`
+leading   `resign_for`: the disk has no room       idle      the same
 any       `close`                                  closing   the log is flushed and closed
 closing   `LogClosed`                              closed
 any       `LogFailed`                              failed    the node stops
@@ -102,7 +103,7 @@ class Replica:
         is_overruled: the metadata have lost a change of this partition's ISR or leader, so a leader may have been
             elected from replicas that were no longer in sync. It ends when this log has agreed with a leader's.
         run_time_at: converts a monotonic time to the cluster's run time, both in ms.
-        reserved_for_repairs: see `Follower`.
+        reserved_for_repairs, lacks_room: see `Follower`.
     """
 
     def __init__(
@@ -126,6 +127,7 @@ class Replica:
         self.is_overruled = False
         self.run_time_at: Callable[[int], int] = lambda now: now
         self.reserved_for_repairs: Callable[[], int] = lambda: 0
+        self.lacks_room: Callable[[bool], bool] = lambda _: False
         self._resigned_for: list[tuple[int, int]] = []
         self._rejoin_deadline: int | None = None
         self._high_watermark = 0
@@ -236,7 +238,7 @@ class Replica:
                 known_high_watermark=min(self._high_watermark, self.log.end_offset), unclean=leader_and_isr.unclean,
                 may_be_acknowledged=self.may_be_acknowledged or self._may_be_lost_by_leader,
                 keeps_tail=self._keeps_tail, run_time=lambda: self.run_time_at(self._now),
-                reserved_for_repairs=self.reserved_for_repairs,
+                reserved_for_repairs=self.reserved_for_repairs, lacks_room=self.lacks_room,
             )  # fmt: skip
             settings = self.settings
             ready = AppendEntriesReply(
@@ -282,6 +284,20 @@ class Replica:
             return None
         verified = sorted(self._others_in_sync().difference(self.leader_and_isr.unverified))
         return next((node for node in verified if repairs.has_more(self.leader.followers[node], self.log)), None)
+
+    def successor_among(self, nodes: Collection[str]) -> str | None:
+        """Returns one of the nodes that can lead, if this replica leads and `min_insync` holds without it."""
+        others = self._others_in_sync()
+        if self.leader is None or self.leader_and_isr is None or len(others) < self.settings.min_insync:
+            return None
+        return min(others.difference(self.leader_and_isr.unverified).intersection(nodes), default=None)
+
+    def resign_for(self, successor: str | None) -> None:
+        """Ends the leadership. The owner asks the controller to elect the successor, or any other replica."""
+        self.successor = successor
+        self._end_role()
+        self.state = "idle"
+        self._resign()
 
     def _others_in_sync(self) -> set[str]:
         """Returns the other in-sync replicas that are up. Those that are unverified lead only after a comparison."""
@@ -467,10 +483,7 @@ class Replica:
         if self.log.resend_search is not None and self._has_all_committed:
             self.log.release_resent(self.high_watermark)
         if self.leader is not None and self.log.damaged and self.should_resign():
-            self.successor = self._find_successor()
-            self._end_role()
-            self.state = "idle"
-            self._resign()
+            self.resign_for(self._find_successor())
         if self.leader is not None:
             self.leader.on_tick(now)
             self.leader.advance()

@@ -13,6 +13,7 @@ import msgspec
 
 from zbroker.base.log_limits import LogLimiter, Trouble
 from zbroker.core.broker.cluster.peer_connections import PeerConnections
+from zbroker.core.broker.health import disk_outlook
 from zbroker.core.broker.health.disk_space import DiskSpace
 from zbroker.core.broker.health.disk_stalls import DiskStallDetector
 from zbroker.core.broker.health.dropping_bridges import DroppingBridges
@@ -31,9 +32,9 @@ from zbroker.core.log.journal import frames
 from zbroker.core.log.lost_offsets import recent_losses
 from zbroker.core.metadata.health.checks import CLUSTER_CHECKS, NODE_CHECKS, for_other_nodes, run_checks
 from zbroker.core.metadata.health.cluster_checks import ClusterFacts
+from zbroker.core.metadata.health.disk_checks import ENOUGH_FREE
 from zbroker.core.metadata.health.fault_tolerance import FaultTolerance, fault_tolerance, rack_losses
 from zbroker.core.metadata.health.node_checks import (
-    ENOUGH_FREE,
     DamagedPartition,
     DuplicateName,
     NodeFacts,
@@ -60,6 +61,10 @@ REBOOT_MS = 180_000
 ROLLING_CHANGE_MS = 300_000
 """The same for files that differ, and for the voters that they name: the nodes get new files one after the other."""
 REPORT_AGAIN_MS = 600_000
+DISK_TOPICS_MS = 5000
+"""How often the topics on a disk that fills are measured. That takes a look at every log."""
+HAND_OVER_MS = 4000
+"""How long a leader refuses a topic before it hands over. By then, nodes whose disks are as full have said so."""
 
 
 class _ActiveFinding(msgspec.Struct):
@@ -104,6 +109,7 @@ class HealthMonitor:
         self.dropping_bridges = DroppingBridges()
         self.failed_bridges = FailedBridges()
         self.view_workers = ViewWorkers()
+        self.disk_share = replica_manager.disk_share
         self._settings = settings
         self._quorum = quorum
         self._peers = peers
@@ -114,6 +120,8 @@ class HealthMonitor:
         self._disk_stalls = disk_stalls
         self._report = report
         self._malformed = 0
+        self._disk_topics_due = 0
+        self._refused_since: dict[str, int] = {}
         self._waited_at = -RESTART_MS
         """When this node last waited to serve."""
         self._log_limiter = LogLimiter(REPORT_AGAIN_MS)
@@ -240,20 +248,44 @@ class HealthMonitor:
         if controller is None:
             self._tolerance = FaultTolerance(0, "there is no controller")
 
-    def _update_disk_facts(self) -> None:
-        facts, disk_space = self.facts, self._disk_space
+    def _update_disk_facts(self, now: int) -> None:
+        facts, disk_space, share = self.facts, self._disk_space, self.disk_share
         logs = [self._quorum.replica.log, *self._replica_manager.refused_logs]
         refusals = [log.limit_error for log in logs if log.limit_error]
         # Full although there is room: it is inodes that are missing, and the refusal says so.
         has_free_space = disk_space.free is not None and disk_space.free >= ENOUGH_FREE
         facts.disk_full = not has_free_space and any(isinstance(refusal, DiskFull) for refusal in refusals)
+        facts.disk_full |= bool(share.refused) and share.is_used_up
         limits = [str(refusal) for refusal in refusals if has_free_space or isinstance(refusal, LimitReached)]
         facts.limit_reached = limits[0] if limits else next(self._replica_manager.waiting_repairs(), "")
         facts.disk_stalled = self._disk_stalls.seconds > 0
         facts.disk_free, facts.disk_full_in = disk_space.free, disk_space.full_in
-        # That takes a look at every log, and matters only while the disk fills.
-        is_filling = disk_space.full_in is not None or (disk_space.free is not None and not has_free_space)
-        facts.disk_used = self._replica_manager.total_size() if is_filling else 0
+        refused, free = sorted(share.refused), disk_space.free
+        is_low = free is not None and disk_outlook.is_low(free, share.size)
+        is_filling = disk_space.full_in is not None or (free is not None and not has_free_space)
+        if not (is_low or is_filling or refused or facts.disk_full):
+            facts.disk_topics, self._disk_topics_due = (), now
+        elif now >= self._disk_topics_due or refused != facts.disk_refused:
+            self._disk_topics_due = now + DISK_TOPICS_MS
+            run_time = self._quorum.cluster_clock.run_time
+            facts.disk_topics = disk_outlook.describe_topics(self._replica_manager.logs(), run_time)
+        facts.disk_refused = refused
+        facts.disk_lasts_for = disk_outlook.lasts_for(free or 0, facts.disk_topics) if is_low else None
+
+    def _hand_over_refused(self, now: int) -> None:
+        """Lets nodes with room lead the partitions whose records this node refuses."""
+        self._refused_since = {topic: self._refused_since.get(topic, now) for topic in self.disk_share.refused}
+        topics = {topic for topic, since in self._refused_since.items() if now >= since + HAND_OVER_MS}
+        if not topics:
+            return
+        with_room = [
+            node
+            for node, handshake in self._peers.handshakes.items()
+            if not any(finding.code in ("disk_full", "disk_filling") for finding in handshake.findings)
+        ]
+        for partition in self._replica_manager:
+            if partition.has_refused and partition.topic in topics:
+                partition.hand_over(with_room, now)
 
     def _damaged_partitions(self) -> Iterator[DamagedPartition]:
         for partition in self._replica_manager:
@@ -299,7 +331,8 @@ class HealthMonitor:
         self.facts.waiting_for = waiting_for
         if waiting_for:
             self._waited_at = now
-        self._update_disk_facts()
+        self._update_disk_facts(now)
+        self._hand_over_refused(now)
         floors = self._replica_manager.floors
         self.facts.queues, self.facts.held_partitions = list(floors.reports()), floors.held_partitions()
         self.facts.damaged = sorted(self._damaged_partitions())

@@ -34,6 +34,7 @@ class SavedReports(msgspec.Struct, frozen=True, kw_only=True):
         bridge_drops: each dropping bridge's topic and its last report.
         schema_violations: the topics with recent misfits.
         outbox_clocks: the devices whose clocks differ.
+        disk_baselines: see `DiskShare`. Without them, each restart would give a flood half of what is left.
     """
 
     wall_time: int
@@ -44,6 +45,7 @@ class SavedReports(msgspec.Struct, frozen=True, kw_only=True):
     bridge_drops: list[tuple[str, BridgeDrops]] = []
     schema_violations: list[SavedViolations] = []
     outbox_clocks: list[SavedClock] = []
+    disk_baselines: dict[str, int] = {}
 
 
 class ReportSaver:
@@ -76,6 +78,8 @@ class ReportSaver:
         for clock in saved.outbox_clocks:
             self._health.outbox_clocks.add(clock.owner, clock.writer, clock.lead_ms, saved_at - clock.age_ms)
         self._health.schema_violations.restore(saved.schema_violations, saved_at)
+        if saved.disk_baselines:
+            self._health.disk_share.restore(saved.disk_baselines)
         is_alone = len(self._quorum.cluster_state.nodes) == 1
         if is_alone or self._quorum.cluster_clock.run_time <= saved.run_time + MISSED_MAX_MS:
             self._health.failing_parts.restore(saved.failing_parts, now, saved_at)
@@ -101,6 +105,7 @@ class ReportSaver:
             bridge_drops=self._health.dropping_bridges.to_save(now),
             schema_violations=self._health.schema_violations.to_save(now),
             outbox_clocks=self._health.outbox_clocks.to_save(now),
+            disk_baselines=dict(self._health.disk_share.baselines or {}),
         )
 
     def _outline(self, now: int) -> tuple[object, ...]:
@@ -112,4 +117,5 @@ class ReportSaver:
             {(bridge.topic, bridge.name) for bridge in health.dropping_bridges.dropping(now)},
             {one.topic for one in health.schema_violations.reports(self._quorum.cluster_state, now)},
             {clock.owner for clock in health.outbox_clocks.differing(now)},
+            len(health.disk_share.baselines or ()),
         )

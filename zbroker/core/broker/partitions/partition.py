@@ -24,7 +24,7 @@ any       log Failed                                 failed    waiting requests:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Literal, Protocol
@@ -33,6 +33,7 @@ from zbroker.core.broker.cluster.controller_channel import READ_INDEX_MS
 from zbroker.core.broker.interfaces import ClientTransport, ReportEvent, Respond, Response
 from zbroker.core.broker.linearizable_reads import CONFIRM_TIMEOUT_MS, LinearizableReads, OnConfirmed
 from zbroker.core.broker.partitions import fast_path
+from zbroker.core.broker.partitions.disk_share import DiskShare
 from zbroker.core.broker.partitions.ingest_meter import IngestMeter
 from zbroker.core.broker.partitions.log_reporter import LogReporter
 from zbroker.core.broker.partitions.purgatory import FetchPurgatory, ProducePurgatory, TransactionPurgatory
@@ -63,6 +64,7 @@ from zbroker.core.replication.leader import Leader, LeaderSettings
 from zbroker.core.replication.replica import LeaderAndIsr, Replica
 from zbroker.errors import (
     DataFolderError,
+    DiskFull,
     NotEnoughReplicas,
     NotLeader,
     NotReady,
@@ -96,6 +98,7 @@ FLOW_TICK_MS = 2000
 """How long a partition goes without a tick at most, while records pass through it and nothing else happens."""
 SEGMENT_AGE_MIN_MS = 1000
 """The shortest age at which `retention` has a segment rolled; ms."""
+_DEFAULTS = TopicSettings()
 
 
 def partition_folder(topic_id: str, number: int) -> str:
@@ -113,11 +116,14 @@ def log_settings(settings: TopicSettings, *, restoring: bool = False) -> LogSett
         segment_size = min(segment_size, max(settings.retention_size // 4, SEGMENT_SIZE_MIN))
     if deletes and settings.retention is not None and not restoring:
         segment_age = min(segment_age, max(settings.retention // 4, SEGMENT_AGE_MIN_MS))
+    only_deletes = deletes and not settings.compacts  # a compacted value is erased only from a sealed segment
     return LogSettings(
         fsync=settings.fsync,
         fsync_interval=settings.fsync_interval,
         segment_size=segment_size,
         segment_age=segment_age,
+        spares_small=only_deletes and settings.segment_age == _DEFAULTS.segment_age,
+        grows_segments=only_deletes and settings.segment_size == _DEFAULTS.segment_size,
         retention=settings.retention if deletes else None,
         retention_size=settings.retention_size if deletes else None,
         compact=settings.compacts,
@@ -131,10 +137,9 @@ def log_settings(settings: TopicSettings, *, restoring: bool = False) -> LogSett
 
 def _is_plain_table(settings: TopicSettings) -> bool:
     """Returns whether a topic is a table, whose readers load its whole log, and has no wishes for its segments."""
-    defaults = TopicSettings()
     has_default_segments = (settings.segment_size, settings.segment_age) == (
-        defaults.segment_size,
-        defaults.segment_age,
+        _DEFAULTS.segment_size,
+        _DEFAULTS.segment_age,
     )
     return settings.cleanup == "compact" and settings.partitions == 1 and has_default_segments
 
@@ -175,6 +180,7 @@ class Partition:
         clock: monotonic µs, where the time that is passed along is too coarse.
         allowance: returns the ms that a wait for other nodes is longer at present.
         watermarks: where the committed records ended some time ago.
+        has_refused: it has refused records for its topic's share of the disk, and has not handed over since.
         recent_keys: the keys at the log's end; None until a conditional write has asked for them.
         version: of the partition's metadata, as they were last applied here.
         listener: state built from the records, such as a group coordinator.
@@ -190,8 +196,8 @@ class Partition:
     __slots__ = (
         "__weakref__", "_committed", "_linearizable_reads", "_missed_ticks", "_newest_epoch", "_node", "_on_woken",
         "_restore_replies", "_stop_deadline", "_ticked_end", "_uncommitted_bytes", "_when_caught_up",
-        "allowance", "checker", "clock",
-        "cluster_clock", "due", "error", "fetch_purgatory", "ingest_meter", "is_flowing", "is_idle", "is_internal",
+        "allowance", "checker", "clock", "cluster_clock", "disk_share",
+        "due", "error", "fetch_purgatory", "has_refused", "ingest_meter", "is_flowing", "is_idle", "is_internal",
         "isr_unconfirmed", "leader", "listener", "log", "lost_from", "memory_quota", "name", "now", "number",
         "pending_reads", "produce_purgatory", "publisher", "recent_keys", "replica", "reporter", "restoring", "schema",
         "settings", "state", "topic", "topic_id", "transaction_purgatory", "version", "watermarks",
@@ -213,6 +219,7 @@ class Partition:
         links: Callable[[str], FollowerLink],
         report: ReportEvent,
         memory_quota: MemoryQuota,
+        disk_share: DiskShare,
         cluster_clock: ClusterClock,
         clock: Callable[[], int],
         allowance: Callable[[], int],
@@ -248,6 +255,9 @@ class Partition:
         )  # fmt: skip
         self.replica = Replica(self.log, leader_settings, send=send, answer=answer, links=links)
         self.replica.run_time_at = cluster_clock.stamp_at
+        self.replica.lacks_room = partial(disk_share.refuses_copy, topic)
+        self.disk_share = disk_share
+        self.has_refused = False
         self.leader: Leader | None = None
         self.version = -1
         self.now = 0
@@ -331,6 +341,15 @@ class Partition:
         self.restoring = restoring
         self.log.update_settings(log_settings(settings, restoring=restoring))
         self.replica.update_settings(flushed=settings.fsync == "always", min_insync=settings.min_insync)
+
+    def hand_over(self, nodes: Collection[str], now: int) -> None:
+        """Gives the leadership to one of these nodes, if the partition can take records without this node."""
+        if self.state == "open" and (successor := self.replica.successor_among(nodes)) is not None:
+            self.has_refused = False
+            self.disk_share.handed_over.add(self.topic)
+            self.wake(now)
+            self.replica.resign_for(successor)
+            self._on_replica_changed()
 
     def stop(self, now: int) -> None:
         """Refuses new records, finishes pending ones, then closes the log in order."""
@@ -436,11 +455,25 @@ class Partition:
     def not_enough_replicas_error(self, *, outcome_unknown: bool = False) -> ZBrokerError:
         """Why a request is refused where too few replicas are in sync."""
         isr = [] if self.leader is None else self.leader.isr
+        full = ", ".join(self.full_followers)
         return NotEnoughReplicas(
             f"{self.name} has {len(isr)} replicas in sync ({', '.join(isr)}), and acks=all requires at least "
-            f"{self.settings.min_insync} (min_insync)",
+            f"{self.settings.min_insync} (min_insync){full and f'; there is no room for it on the disk of {full}'}",
             outcome_unknown=outcome_unknown,
         )
+
+    def refuse_for_share(self) -> DiskFull:
+        """Notes that records are refused because the topic has used up its share of the disk. Returns the error."""
+        self.has_refused = True
+        return DiskFull(
+            f"the node's disk is nearly full, and topic {self.topic!r} has used up its share of the rest; free space "
+            "or let a topic keep less (`zbroker cluster status` has the command). The node then takes records again"
+        )
+
+    @property
+    def full_followers(self) -> list[str]:
+        """The followers whose disks refuse this partition's records."""
+        return [] if self.leader is None else [node for node, each in self.leader.followers.items() if each.disk_full]
 
     # Answers that only the present leader may give ---
 
@@ -540,6 +573,7 @@ class Partition:
             self._resume_fetches(batches)
         self.ingest_meter.records += log.end_offset - headers[0].base_offset
         self.ingest_meter.size += size
+        self.disk_share.take(self.topic, log, size)
         if log.written_offset == log.end_offset:
             self._on_written_now()
 
@@ -599,9 +633,11 @@ class Partition:
         is_live = not message.probe and message.high_watermark <= message.base_offset
         if not (self.is_flowing and is_live):
             self.wake(now)
-        written = self.log.written_offset
+        log = self.log
+        written, size = log.written_offset, log.size + log.pending_bytes
         self.replica.on_append_entries(sender, message, batches, now)
-        if self.log.written_offset != written:
+        self.disk_share.take(self.topic, log, log.size + log.pending_bytes - size)
+        if log.written_offset != written:
             self._on_written_now()
         elif self.is_flowing and not batches:  # no tick and no write follows that would note the high watermark
             self._on_replica_changed()
@@ -664,6 +700,7 @@ class Partition:
                 self._refuse_all(error)
             case LogOpened():
                 self._ticked_end = self.log.end_offset
+                self.disk_share.on_opened(self.log)
                 self.watermarks.open(self.log.last_stable_offset(self.log.end_offset), self.clock())
                 self.reporter.on_opened(event)
             case ReadDelayed():

@@ -73,7 +73,12 @@ def produce(
     partition = intake.partition
     settings = partition.settings
     check_room(partition, len(batch))
-    if acks == "all" and len(intake.leader.isr) < settings.min_insync:
+    if partition.disk_share.refuses(partition.topic):
+        intake.append()
+        if not is_in_log(partition, batch):  # the repetition of a stored batch needs no room, and must not fail
+            raise partition.refuse_for_share()
+    # Uncommitted batches stay in memory. A flood that has filled its followers' disks must not fill that too.
+    if len(intake.leader.isr) < settings.min_insync and (acks == "all" or partition.full_followers):
         raise partition.not_enough_replicas_error()
     # Stamped before the checks, so that the header is read only once.
     own, header = stamped(
@@ -236,6 +241,8 @@ def _check_restorable(partition: Partition) -> Leader:
     if not partition.restoring:
         raise InvalidRequest(f"topic {partition.topic!r} is not being restored: it takes records from producers")
     check_room(partition, 0)
+    if partition.disk_share.refuses(partition.topic):
+        raise partition.refuse_for_share()
     if len(leader.isr) < partition.settings.min_insync:
         raise partition.not_enough_replicas_error()
     return leader

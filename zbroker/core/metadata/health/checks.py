@@ -38,13 +38,12 @@ from zbroker.core.metadata.health.cluster_checks import (
     voters_on_other_disks,
     voters_share_machine,
 )
+from zbroker.core.metadata.health.disk_checks import disk_filling, disk_full
 from zbroker.core.metadata.health.limit_checks import limit_used_up
 from zbroker.core.metadata.health.node_checks import (
     WRONG_ADDRESS,
     NodeFacts,
     certificate_ending,
-    disk_filling,
-    disk_full,
     disk_stalled,
     foreign_nodes,
     gateway_failing,
@@ -132,7 +131,7 @@ CLUSTER_CHECKS = (
 
 NODE_CHECKS = (
     Check("waiting", True, "a node was started, and does not serve yet", not_serving),
-    Check("disk_full", True, "a node's disk has no room for records", disk_full),
+    Check("disk_full", True, "a node's disk has no room for records, or for those of one topic", disk_full),
     Check("two_of_one_name", False, "two machines were given one name", two_of_one_name),
     Check("other_cluster", True, "a node was in another cluster before", foreign_nodes),
     Check("never_there", True, "a node of the file was never in the cluster, or was removed", never_there),

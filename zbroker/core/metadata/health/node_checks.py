@@ -12,6 +12,7 @@ from typing import NamedTuple
 import msgspec
 
 from zbroker.core.log import set_aside
+from zbroker.core.metadata.health.disk_checks import TopicSpace
 from zbroker.core.metadata.health.mqtt_outage import MqttOutage
 from zbroker.core.metadata.health.problem import DEPLOY, Problem
 from zbroker.core.metadata.health.queue_report import HeldPartition, QueueReport
@@ -19,9 +20,6 @@ from zbroker.core.metadata.health.service_checks import ServiceFacts
 from zbroker.protocol.messages import BridgeFailure
 from zbroker.shared.mqtt.report import Crowding
 from zbroker.shared.topics import RESTORE_FIRST, is_internal
-
-ENOUGH_FREE = 32 << 20
-"""Bytes with which no write fails for want of room."""
 
 WRONG_ADDRESS = "wrong_address"
 NAMES_SHOWN = 5
@@ -147,7 +145,9 @@ class NodeFacts(msgspec.Struct, kw_only=True):
         busy_nodes: the nodes that it has lately seen pause again and again, perhaps itself.
         disk_free: free bytes on the disk; None if that is not known.
         disk_full_in: ms until the disk is full at the present rate; None if it is not filling up.
-        disk_used: bytes of records on the disk; only known while the disk fills up.
+        disk_lasts_for: ms until a disk with little room is full at last month's growth; None if that is over a year.
+        disk_topics: what the topics take of the disk, the largest first; only known while the disk fills up.
+        disk_refused: the topics that have used up their shares of the disk, sorted.
         set_aside: the folders with records that the node has set aside, each with the name of its topic.
         damaged: the partitions that it leads although records are damaged.
         lost: the partitions in which it has lately skipped records that the leader lacked too.
@@ -193,7 +193,9 @@ class NodeFacts(msgspec.Struct, kw_only=True):
     busy_nodes: list[str] = []
     disk_free: int | None = None
     disk_full_in: int | None = None
-    disk_used: int = 0
+    disk_lasts_for: int | None = None
+    disk_topics: Sequence[TopicSpace] = ()
+    disk_refused: Sequence[str] = ()
     set_aside: dict[str, str] = {}
     damaged: list[DamagedPartition] = []
     lost: list[DamagedPartition] = []
@@ -233,18 +235,6 @@ def not_serving(facts: NodeFacts) -> Iterator[Problem]:
 def not_serving_because(node: str) -> str:
     """The beginning of the sentence about a node that does not serve yet."""
     return f"{node} does not serve yet: it waits for "
-
-
-def disk_full(facts: NodeFacts) -> Iterator[Problem]:
-    """The disk is full."""
-    if facts.disk_full:
-        yield Problem(
-            facts.node,
-            f"the disk of {facts.node} is full: it takes no records until there is room. Free some space, or let "
-            "records expire. Records are deleted a segment at a time, and the newest segment only once all of it has "
-            "expired",
-            "zbroker topic alter TOPIC --set retention=TIME",
-        )
 
 
 def no_keys(facts: NodeFacts) -> Iterator[Problem]:
@@ -472,26 +462,6 @@ def _describe_damage(node: str, damaged: DamagedPartition) -> str:
         f"partition {damaged.number} of {damaged.topic} has damaged records between offsets {damaged.first} and "
         f"{damaged.behind - 1} on {node}. Check that node's disk. If another replica is down, start it. If the "
         "disk has had read errors, the records may be intact: restart the node once the disk reads again."
-    )
-
-
-def disk_filling(facts: NodeFacts) -> Iterator[Problem]:
-    """Finds a disk that will soon be full, or that has so little room that the next new file may fail."""
-    if facts.disk_free is None or facts.disk_full:
-        return
-    if facts.disk_full_in is not None:
-        hours = facts.disk_full_in / 3_600_000
-        when = f"{hours:.0f} hours" if hours >= 2 else f"{max(2, round(60 * hours))} minutes"
-        outlook = f"is full in about {when} at the present rate"
-    elif facts.disk_free < ENOUGH_FREE:
-        outlook = "may refuse records at any moment"
-    else:
-        return
-    yield Problem(
-        facts.node,
-        f"the disk of {facts.node} has {facts.disk_free >> 20:,} MiB left, and {outlook}. Records take "
-        f"{facts.disk_used >> 20:,} MiB of it: have topics keep less, or find out what else is written there",
-        "zbroker topic alter TOPIC --set retention_size=SIZE",
     )
 
 
