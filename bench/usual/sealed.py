@@ -31,6 +31,7 @@ COMMAND = "python -m bench usual --sealed --peers kafka"
 SIZE_COUNT = 20_000
 BACKLOG_COUNT = 400_000
 """Readings of a backlog. They fit into one segment, so packing begins only when the segment is sealed."""
+ONE_SEGMENT = {"partitions": 1, "segment_size": "256MiB"}
 RESTORED_AT_ONCE = 4000
 ACK_PAUSE_S = 0.003
 PATIENCE_S = 120
@@ -51,11 +52,11 @@ def folder_of(environment: Environment, topic: str) -> Path:
 
 
 def seal(environment: Environment, topic: str) -> Callable[[], bool]:
-    """Has the node seal a topic's only segment. Returns a function that tells whether the segment is packed."""
-    plain = folder_of(environment, topic) / f"{0:020}.log"
+    """Has the node seal a topic's last segment. Returns a function that tells whether all segments are packed."""
+    plain = list(folder_of(environment, topic).glob("*.log"))
     with zbroker.Admin(environment.servers.servers) as admin:
         admin.alter_topic(topic, segment_age="1ms")
-    return lambda: not plain.exists()
+    return lambda: not any(map(Path.exists, plain))
 
 
 def sealed_topic(environment: Environment) -> dict[str, Any]:
@@ -93,7 +94,7 @@ def restored_topic(environment: Environment, count: int, reading: Reading, produ
         pieces = [b"".join(batches[at : at + RESTORED_AT_ONCE]) for at in range(0, count, RESTORED_AT_ONCE)]
         environment.shared[count, reading, producers] = pieces
     with BatchClient(environment.servers.servers, PATIENCE_S) as client:
-        topic = client.begin_restore(environment.new_name(), {"partitions": 1}, uuid.uuid4().hex)
+        topic = client.begin_restore(environment.new_name(), ONE_SEGMENT, uuid.uuid4().hex)
         end = 0
         for piece in environment.shared[count, reading, producers]:
             end = client.restore(topic, 0, piece, end)
