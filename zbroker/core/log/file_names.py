@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 LOG = ".log"
 PACK = ".pack"
 """A segment that is stored as packs. The log sees it under its plain name (`packs.view`)."""
@@ -53,8 +55,10 @@ def offset_of(name: str, suffix: str) -> int | None:
 
 def offsets(listing: list[str], suffix: str) -> list[int]:
     """The offsets of all files with a suffix, in order."""
-    found = (offset_of(name, suffix) for name in listing if name.endswith(suffix))
-    return sorted(offset for offset in found if offset is not None)
+    names = f"/{'/'.join(listing)}/"  # a start asks for a dozen suffixes, among thousands of names
+    if f"{suffix}/" not in names:
+        return []
+    return sorted(map(int, re.findall(f"/([0-9]{{{_DIGITS}}}){re.escape(suffix)}(?=/)", names)))
 
 
 def packed_path(plain_path: str) -> str:
@@ -64,8 +68,7 @@ def packed_path(plain_path: str) -> str:
 
 def plain_name(name: str) -> str:
     """Returns the plain name for the name of a packed segment, and any other name as it is."""
-    is_packed = name.endswith(PACK) and offset_of(name, PACK) is not None
-    return name.removesuffix(PACK) + LOG if is_packed else name
+    return name if offset_of(name, PACK) is None else name.removesuffix(PACK) + LOG
 
 
 def is_segment(name: str) -> bool:

@@ -177,16 +177,19 @@ class _Recovery:
         self.checkpoint = checkpoints.load(files, folder)
         self.cleaner_state = cleaner_state.load(files, folder)
         self._finish_interrupted_swap()
-        self.packed = settle(self.files, folder, self.checkpoint)
+        packed, self.listing = settle(self.files, folder, self.checkpoint)
+        self.packed = packed
         """The base offsets of the packed segments."""
         self.recorded_end = 0
         """Everything below this offset had been on disk."""
         if self.checkpoint is not None:
             self.recorded_end = flushed_ends.flushed_below(files, folder, self.checkpoint)
+        if self.checkpoint is not None and self.checkpoint.damaged:
             healed_damage.forget(self.files, folder, self.checkpoint, unreadable)
-        self.listing = files.list(folder)
+            self.listing = files.list(folder)
+        self.known_segments = [] if self.checkpoint is None else self.checkpoint.restore_segments()
         self.leader_epochs, self.epochs_known = self._load_epochs()
-        self.bases = file_names.offsets(self.listing, file_names.LOG)
+        self.bases = sorted(packed.union(file_names.offsets(self.listing, file_names.LOG)))
         self.fsync_failed = file_names.FSYNC_FAILED in self.listing
         self.state = RecoveredLog(self.leader_epochs, ProducerStates(settings.producer_expiry))
         self.sizes: dict[int, int] = {}
@@ -238,15 +241,18 @@ class _Recovery:
         trusted_below = min(max(rows, default=-1), max(self.packed, default=-1))
         stored = watch_lookups(view_of(self.files).stored, optional=None)
         for base in self.bases:
-            path, row = self._path(base), rows.get(base)
-            if base in self.packed:
-                self.packed_sizes[base] = stored.size(file_names.packed_path(path))
-                if row is not None and base < trusted_below and row.packed_size == self.packed_sizes[base] > 0:
-                    self.sizes[base] = row.size  # trusted by its size, as a plain file is
-                    continue
-                self.state.opened_packs += 1
+            if base not in self.packed:
+                self.sizes[base] = stored.size(self._path(base))
+                continue
+            row = rows.get(base)
+            size = self.packed_sizes[base] = stored.size(file_names.path(self.folder, base, file_names.PACK))
+            if row is not None and base < trusted_below and row.packed_size == size > 0:
+                self.sizes[base] = row.size  # trusted by its size, as a plain file is
+                continue
+            self.state.opened_packs += 1
+            path = self._path(base)
             self.sizes[base] = self.files.size(path)
-            packed = view_of(self.files).packed(path) if base in self.packed else None
+            packed = view_of(self.files).packed(path)
             if packed is None:
                 continue
             end = base + 1 if packed.written_end is None else packed.written_end.offset
@@ -335,7 +341,7 @@ class _Recovery:
 
         A disk that loses confirmed writes may bring back an old table, or batches that had been truncated.
         """
-        segments = [] if self.checkpoint is None else self.checkpoint.restore_segments()
+        segments = self.known_segments
         last = next((each for each in reversed(segments) if 0 < each.size <= self.sizes.get(each.base_offset, 0)), None)
         if last is None:
             return True
@@ -394,9 +400,8 @@ class _Recovery:
             for suffix in (*file_names.CACHES, file_names.LOG):
                 durable_file.remove(self.files, file_names.path(self.folder, base, suffix))
         bases = set(self.bases)
-        for name in self.listing:
-            if not name.endswith((file_names.TEMPORARY, file_names.TIMES)):
-                continue
+        suffixes = (file_names.TEMPORARY, file_names.TIMES)
+        for name in [name for name in self.listing if name.endswith(suffixes)]:
             stem = name.removesuffix(file_names.TEMPORARY)
             is_unfinished = stem != name and file_names.offset_of(stem, file_names.LOG) is not None
             # Older releases delete segments without their time maps.
@@ -421,7 +426,7 @@ class _Recovery:
         known, state = self.checkpoint, self.state
         state.in_use = False
         assert known is not None
-        state.segments = known.restore_segments()
+        state.segments = self.known_segments
         state.start_offset, state.end_offset = known.start_offset, known.recovery_point
         state.last_run_time = known.last_run_time
         state.damaged = list(known.damaged)
@@ -460,7 +465,7 @@ class _Recovery:
     def _scan_from_checkpoint(self, known: Checkpoint) -> None:
         state = self.state
         state.start_offset, state.damaged = known.start_offset, list(known.damaged)
-        state.segments = self._sealed_segments(known)
+        state.segments = self._sealed_segments()
         if not self.epochs_known:
             segments = known.restore_segments()
             for header in iter_headers(self.files, self.folder, segments, -1, known.recovery_point):
@@ -472,7 +477,7 @@ class _Recovery:
         time = known.last_run_time
         todo = [(base, 0) for base in self.bases if last is None or base > last.base_offset]
         if last is not None and last.base_offset in self.sizes:
-            if self._has_its_end(known.restore_segments()[-1]):
+            if self._has_its_end(self.known_segments[-1]):
                 todo.insert(0, (last.base_offset, last.size))
                 first = Segment(last.base_offset, last.size, bounds.offset, -1, last.last_run_time, last.max_timestamp)
             else:  # the file has lost a part that had been on disk: only a scan from its start tells how much
@@ -500,13 +505,16 @@ class _Recovery:
         batches = scan(self.files, path, position, segment.size, ScanCursor(offset), payloads=True)
         return not any(isinstance(found, DamagedRange) for found in batches)
 
-    def _sealed_segments(self, known: Checkpoint) -> list[Segment]:
+    def _sealed_segments(self) -> list[Segment]:
         """The checkpoint's sealed segments. Where a file or its end is missing, those offsets are damaged."""
         kept = []
-        for segment in known.restore_segments()[:-1]:
+        for segment in self.known_segments[:-1]:
             size = self.sizes.get(segment.base_offset, -1)
             if size < 0:
                 self.state.damaged.append((segment.base_offset, segment.end_offset))
+                continue
+            if size == segment.size and size % unused_space.PAGE:  # as nearly all are: whole, and without unused space
+                kept.append(segment)
                 continue
             path = self._path(segment.base_offset)
             if not self._has_its_end(segment):

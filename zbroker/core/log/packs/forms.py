@@ -155,13 +155,21 @@ def _move_aside(files: Files, path: str, aside: str) -> None:
 # After a crash ---
 
 
-def settle(files: Files, folder: str, checkpoint: Checkpoint | None) -> set[int]:
-    """Leaves one form of each segment, and no unfinished file. Returns the base offsets of the packed segments."""
-    listing = watch_lookups(view_of(files).stored, optional=None).list(folder)
-    sealed = {} if checkpoint is None else {each.base_offset: each for each in checkpoint.restore_segments()[:-1]}
+def settle(files: Files, folder: str, checkpoint: Checkpoint | None) -> tuple[set[int], list[str]]:
+    """Leaves one form of each segment, and no unfinished file.
+
+    Returns:
+        The base offsets of the packed segments, and the folder's stored names.
+    """
+    stored = watch_lookups(view_of(files).stored, optional=None)
+    listing = stored.list(folder)
     plain = set(file_names.offsets(listing, LOG))
     packed = set(file_names.offsets(listing, PACK))
-    for base in file_names.offsets(listing, PACK + file_names.TEMPORARY):
+    unfinished = file_names.offsets(listing, PACK + file_names.TEMPORARY)
+    if not (unfinished or plain & packed or file_names.offsets(listing, file_names.UNPACKING)):
+        return packed, listing
+    sealed = {} if checkpoint is None else {each.base_offset: each for each in checkpoint.restore_segments()[:-1]}
+    for base in unfinished:
         if base in sealed and base not in plain | packed and _adopt(files, folder, sealed[base]):
             packed.add(base)
     for suffix in (PACK + file_names.TEMPORARY, file_names.UNPACKING):
@@ -180,7 +188,7 @@ def settle(files: Files, folder: str, checkpoint: Checkpoint | None) -> set[int]
             _move_aside(files, other, set_aside.make_folder(files, folder, "start"))
         if kept.endswith(LOG):
             packed.remove(base)
-    return packed
+    return packed, stored.list(folder)
 
 
 def _adopt(files: Files, folder: str, segment: Segment) -> bool:
