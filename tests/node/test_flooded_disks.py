@@ -58,7 +58,7 @@ def test_other_topics_commits_and_jobs_go_on_beside_a_flood_and_the_named_comman
         with Producer(cluster.servers) as producer:
             for _ in range(50):
                 producer.send("sales", os.urandom(5000)).result(PATIENCE)
-        with Consumer(cluster.servers, "sales", group="books", start="earliest", until_end=True) as consumer:
+        with Consumer(cluster.servers, "sales", group="books", until_end=True) as consumer:
             assert sum(1 for _ in consumer) == 50
         assert [each.offset for each in admin.describe_group("books").offsets] == [50]
         with QueueWorker(cluster.servers, "sales", queue="receipts") as worker:
