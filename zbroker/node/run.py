@@ -29,7 +29,7 @@ from zbroker.node import development, systemd
 from zbroker.node.config import Config
 from zbroker.node.disk import data_folder_info
 from zbroker.node.disk.data_folder import DataFolder
-from zbroker.node.disk.disk_monitor import DiskMonitor
+from zbroker.node.disk.disk_monitor import INTERVAL_S, DiskMonitor
 from zbroker.node.disk.file_system_flush import FileSystemFlush
 from zbroker.node.disk.files import RealFiles
 from zbroker.node.disk.pack_process import PackProcess
@@ -56,8 +56,6 @@ STOP_TIMEOUT_MS = 30_000
 LINGER_MS = 1000
 METRICS_AGE_MAX_S = 1.0
 """How old a metrics snapshot may be, and how long an HTTP request waits for a new one."""
-FREE_SPACE_S = 1.0
-"""How often the broker learns how much free space the disk has."""
 SWITCH_INTERVAL_S = 0.0005
 """How long a thread may keep the interpreter while others wait. Python's 5 ms are too long for storage threads."""
 GC_THRESHOLDS = (100_000, 50, 100)
@@ -243,7 +241,8 @@ class _MetricsCache:
             peers,
             disk_monitor,
         )
-        self._free_space_at = 0.0
+        self._disk_check_at = 0.0
+        self._measured: object = None
         self._is_requested = False
         self._refreshed = threading.Event()
         self._refresh()
@@ -260,13 +259,21 @@ class _MetricsCache:
         now = self._ticked_at = time.monotonic()
         if self._disk_monitor.error is not None:
             raise self._disk_monitor.error
-        if now >= self._free_space_at and self._disk_monitor.free is not None:
-            self._free_space_at = now + FREE_SPACE_S
-            self._broker.disk_space.record(self._disk_monitor.free, monotonic_ms())
-            self._broker.health.on_set_aside(self._disk_monitor.set_aside)
-            self._disk_monitor.producers = [len(each.log.producers) for each in self._broker.replica_manager]
+        self._watch_disk(now)
         if self._is_requested or self._metrics.state != self._broker.state:
             self._refresh()
+
+    def _watch_disk(self, now: float) -> None:
+        monitor, replica_manager = self._disk_monitor, self._broker.replica_manager
+        if (measured := monitor.measured) is not None and measured is not self._measured:
+            self._measured = measured
+            self._broker.disk_space.record(measured.free, monotonic_ms())
+            replica_manager.disk_share.measure(measured)
+            self._broker.health.on_set_aside(monitor.set_aside)
+        if now >= self._disk_check_at:
+            self._disk_check_at = now + INTERVAL_S
+            monitor.producers = [len(each.log.producers) for each in replica_manager]
+            monitor.check(replica_manager.disk_share.written())
 
     def _refresh(self) -> None:
         self._is_requested = False

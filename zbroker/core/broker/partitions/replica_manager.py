@@ -17,6 +17,7 @@ from zbroker.core.broker.cluster.peer_connections import PeerConnections
 from zbroker.core.broker.interfaces import BrokerSettings, ClientTransport, ReportEvent
 from zbroker.core.broker.partitions.bundler import Bundler
 from zbroker.core.broker.partitions.cleanup_scheduler import CleanupScheduler
+from zbroker.core.broker.partitions.disk_share import DiskShare
 from zbroker.core.broker.partitions.group_floors import GroupFloors
 from zbroker.core.broker.partitions.isr_manager import IsrManager
 from zbroker.core.broker.partitions.pacer import Pacer
@@ -101,6 +102,7 @@ class ReplicaManager:
         """Those that are tried again once another partition has changed."""
         self.leaderless: dict[Partition, None] = {}
         self.memory_quota = MemoryQuota(settings.memory_max // 2)
+        self.disk_share = DiskShare(self.logs)
         self.fetch_quota = FetchQuota(
             unread_bytes=transport.unread_bytes, per_client=settings.unread_max, total=settings.memory_max // 2
         )
@@ -246,7 +248,7 @@ class ReplicaManager:
             settings=topic.settings, session_timeout=settings.session_timeout,
             storage=self._storage, transport=self._transport,
             send=self.bundler.send_append, answer=self.bundler.send_reply,
-            links=self._link, report=self._report, memory_quota=self.memory_quota,
+            links=self._link, report=self._report, memory_quota=self.memory_quota, disk_share=self.disk_share,
             cluster_clock=self._quorum.cluster_clock, clock=self._clock, on_woken=self._scheduler.wake,
             when_caught_up=self._controller_channel.when_caught_up, allowance=lambda: self._quorum.allowance,
         )  # fmt: skip
@@ -434,6 +436,10 @@ class ReplicaManager:
         """The logs that the disk, or a limit of the system, refuses something; they are never at rest."""
         logs = [partition.log for partition in self._scheduler.awake]
         return [log for log in logs if log.full or log.limit_error]
+
+    def logs(self) -> Iterator[tuple[str, Log]]:
+        """Yields the logs here, each with its topic's name."""
+        return ((partition.topic, partition.log) for partition in self._by_folder.values())
 
     def total_size(self) -> int:
         """Returns the bytes that all logs here take on disk."""
