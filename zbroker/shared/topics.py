@@ -482,12 +482,12 @@ SETTINGS: dict[str, Setting] = {
     ),
     "segment_size": Setting(
         *_size(KIB, 2 * GIB),
-        description="the size at which a new segment file begins; at most a quarter of `retention_size`, or 1MiB",
+        description="the largest size of a segment file; at most a quarter of `retention_size`, or 1MiB",
     ),
     "segment_age": Setting(
         *duration(1, 10 * 365 * DAY),
-        description="the age at which a new segment file begins, counted like `retention`; "
-        "at most a quarter of `retention`",
+        description="the age at which a new segment file begins, by default only if the last has 1MiB; "
+        "counted like `retention`, and at most a quarter of it",
     ),
     "max_batch": Setting(
         *_size(KIB, GIB),
