@@ -594,4 +594,4 @@ def test_the_records_behind_a_bad_block_are_saved(source, saved, monkeypatch):
     monkeypatch.setattr(BatchClient, "read", fail_at_the_start)
     report = backup(source.servers, saved)
     assert report.new_records == 2
-    assert "offsets 0 to 0 of sales/0 were not saved" in report.problems[0]
+    assert "offsets 0 to 0 of sales/0 cannot be read, and were not saved: the disk fails" in report.problems[0]

@@ -28,7 +28,8 @@ from zbroker.errors import (
     TopicChanged,
     ZBrokerError,
 )
-from zbroker.protocol.batch import HEADER_SIZE, encode_batch, stamp
+from zbroker.protocol.batch import HEADER_SIZE, encode_batch, read_header, stamp
+from zbroker.protocol.chunks import Batch
 from zbroker.protocol.messages import GroupOffset, MetadataReply, Partition, Topic
 
 
@@ -75,7 +76,7 @@ class Cluster:
     def committed(self, group: str) -> list[GroupOffset]:
         return [GroupOffset(topic_id="t" * 32, topic="t", offset=self.committed_offset)]
 
-    def read(self, topic: Topic, partition: int, offset: int, epoch: int, *, size: int, packs=False) -> FetchedBatches:
+    def read(self, topic: Topic, partition: int, offset: int, epoch=-1, *, size: int, packs=False) -> FetchedBatches:
         self.reads.append((partition, offset, epoch))
         errors = self.errors.get((partition, offset))
         if errors:
@@ -85,7 +86,8 @@ class Cluster:
         more = offset < self.end
         data = memoryview(batch(offset, self.epoch) if more else b"")
         return FetchedBatches(
-            data, int(more), offset + more, self.epoch, self.epoch, self.end, self.start, self.tombstones
+            data, int(more), offset + more, self.epoch, self.epoch, self.end, self.start, self.tombstones,
+            checked=[Batch(data, 0, read_header(data))] if more else [],
         )  # fmt: skip
 
     def close(self) -> None:
@@ -267,13 +269,13 @@ def test_what_cannot_be_read_is_told_and_the_rest_is_saved(saved: Path) -> None:
     cluster.errors[1, 1] = [ServersUnreachable("nobody leads it")]
     report = run(cluster, saved)
     assert sorted(report.problems) == [
-        "offsets 2 to 3 of t/0 cannot be read, and were not saved: bad disk",
+        "offsets 2 to 3 of t/0 cannot be read, and were not saved: bad disk. Each backup asks for them again",
         "partition t/1 was not saved to its end: nobody leads it",
     ]
     assert [len(values(saved, number)) for number in range(3)] == [3, 1, 5]
     assert manifest(saved).finished == -1
     assert run(cluster, saved).problems == []
-    assert len(values(saved, 1)) == 5
+    assert [len(values(saved, number)) for number in range(3)] == [5, 5, 5]
 
 
 def test_a_silent_node_is_not_waited_for_again_and_again(saved: Path) -> None:

@@ -162,9 +162,8 @@ class AppBackup:
                 raise
             except ZBrokerError as error:
                 self._failed[log.app] = f"{log.topic.name}/{log.number} cannot be read: {error}"
-            for problem in found.problems:
-                if f" {log.topic.name}/" in problem:
-                    self._failed[log.app] = problem
+            for problem in copier.describe_holes(log.topic, log.copy):
+                self._failed[log.app] = problem
 
         run_parallel([partial(copy, log) for log in logs], self._client.close)
 

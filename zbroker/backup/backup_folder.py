@@ -240,6 +240,7 @@ class BackupFolder:
                 last is None
                 or last.plain_size >= FILE_SIZE
                 or not first.continues(last.end_offset)
+                or (partition.holes and partition.holes[-1][1] > last.end_offset)  # or it might pass for compaction's
                 or self._is_damaged(self.path / partition.folder / last.name, last)
             ):
                 base = first.base_offset

@@ -187,6 +187,9 @@ class BackupJob:
                 self._clamp_offsets()
                 folder.save(manifest)
             raise
+        for topic, saved in self._topics.values():
+            for copy in () if saved.deleted else saved.partitions:
+                report.problems += self._copier.describe_holes(topic, copy)
         if cut is not None:
             groups = self._apply_cut(cut, groups or {})
         if groups and lacks_results:

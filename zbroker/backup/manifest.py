@@ -63,6 +63,11 @@ class SavedFile(msgspec.Struct, omit_defaults=True):
     saved_by_packs: int = 0
 
     @property
+    def base_offset(self) -> int:
+        """The offset at which the file's first batch begins."""
+        return int(self.name.partition(".")[0])
+
+    @property
     def plain_size(self) -> int:
         """The size of the file's batches once its packs are rebuilt."""
         return self.size + self.saved_by_packs
@@ -86,6 +91,8 @@ class SavedPartition(msgspec.Struct):
         cut: the time of the cut at which the copy ends, in ms since the epoch, or `OUTSIDE_CUT`. It is 0 if the
             cluster had no transactions, or if an older version saved the partition.
         omitted: the offset ranges of the transactions that were open at the cut. Each range's end is exclusive.
+        holes: the offset ranges that the cluster could not read; see `holes`. None if a release up to 0.25 has written
+            the manifest, since those do not list them.
     """
 
     partition: int
@@ -102,6 +109,7 @@ class SavedPartition(msgspec.Struct):
     removed_until: int | None = None
     cut: int = 0
     omitted: list[tuple[int, int]] = []
+    holes: list[tuple[int, int]] | None = None
 
     def leave_cut(self) -> None:
         """Marks the copy as going beyond its cut, and includes the omitted records, which were committed since."""

@@ -10,6 +10,7 @@ the cluster                                      the copy
 has more records                                 gets them
 has removed old records                          keeps them until they are pruned
 has removed records that were not saved yet      has a gap, which the report names
+cannot read some records                         has a hole, which each run reports and asks for again
 has other records, or ends before the copy does  is set aside until it is pruned, and another copy replaces it
 may have removed tombstones that the copy lacks  is replaced by another copy, since it may have deleted keys
 ================================================ =====================================================================
@@ -19,19 +20,34 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable
+from bisect import bisect_right
+from collections.abc import Callable, Iterator
+from operator import attrgetter, itemgetter
 from typing import NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from zbroker.backup.backup_folder import BackupFolder
+from zbroker.backup.holes import Hole, compacts, holes_of, uncovered
 from zbroker.backup.manifest import Manifest, SavedPartition, SavedTopic
 from zbroker.base.units import parse_duration
 from zbroker.client.admin.batch_client import BatchClient, FetchedBatches
 from zbroker.client.held_back import open_transaction
-from zbroker.errors import DataDamaged, Diverged, LimitReached, NotReady, OffsetOutOfRange, TopicChanged, UnknownTopic
+from zbroker.errors import (
+    BackupError,
+    DataDamaged,
+    Diverged,
+    LimitReached,
+    NotReady,
+    OffsetOutOfRange,
+    TopicChanged,
+    UnknownTopic,
+    ZBrokerError,
+)
 from zbroker.protocol import messages
 from zbroker.protocol.batch import iter_batches, read_header
+from zbroker.protocol.chunks import joined
 from zbroker.protocol.markers import is_blank
 from zbroker.protocol.unreadable import LogGap, find_gap
 
@@ -130,6 +146,17 @@ class PartitionCopier:
         self._report = report
         self._progress = progress
         self._saved_at = time.monotonic()
+        self._asked: set[str] = set()
+        """The folders of the copies whose holes this run has asked for. A failing disk takes long to answer."""
+        self._causes: dict[tuple[str, int], str] = {}
+        """Why a hole cannot be read, by its copy's folder and its first offset."""
+
+    def describe_holes(self, topic: messages.Topic, copy: SavedPartition) -> Iterator[str]:
+        """Yields a sentence for each of a copy's holes."""
+        for first, end in holes_of(copy, is_compacted=compacts(topic.settings)):
+            gap = LogGap("damaged", range(first, end)).describe(f"{topic.name}/{copy.partition}")
+            cause = self._causes.get((copy.folder, first))
+            yield f"{gap}, and were not saved{f': {cause}' if cause else ''}. Each backup asks for them again"
 
     def advance(self, size: int) -> None:
         """Reports progress: `size` more bytes, or 0 if a partition is done."""
@@ -145,6 +172,8 @@ class PartitionCopier:
         difference = ""
         for _ in range(COPIES_MAX):
             try:
+                if copy.folder not in self._asked:
+                    self._ask_for_holes(topic, copy)
                 self._copy(topic, copy)
                 break
             except _LacksTombstones:
@@ -165,6 +194,12 @@ class PartitionCopier:
                 self._report.notes.append(
                     f"the cluster has other records in {topic.name}/{number} than the backup ({difference}): it was "
                     f"saved again, and the old copy stays in {present.folder}"
+                )
+            elif uncovered(copy.holes or (), present.holes or ()):
+                self._manifest.replaced.append(present.folder)
+                self._report.notes.append(
+                    f"{topic.name}/{number} was saved again, and the old copy stays in {present.folder}, since it may "
+                    "have records that the cluster cannot read"
                 )
 
     def extend(self, topic: messages.Topic, copy: SavedPartition, end: PartitionEnd) -> list[tuple[int, int]] | None:
@@ -200,7 +235,6 @@ class PartitionCopier:
         return omitted if copy.end_offset == end.offset and is_same_history else None
 
     def _copy(self, topic: messages.Topic, copy: SavedPartition) -> None:
-        compacts = topic.settings.get("cleanup", "delete") != "delete"
         grace = parse_duration(topic.settings.get("tombstone_grace", 0))
         begun = now_ms()
         target: int | None = None
@@ -216,7 +250,7 @@ class PartitionCopier:
             if copy.files and _lacks_tombstones(copy, chunk, grace):
                 raise _LacksTombstones
             end = max(chunk.high_watermark, chunk.replicated_end)
-            target = end if target is None else max(target, chunk.high_watermark if compacts else 0)
+            target = end if target is None else max(target, chunk.high_watermark if compacts(topic.settings) else 0)
             copy.log_start = chunk.start_offset
             copy.removed_until = chunk.removed_until
             if chunk.next_offset > copy.end_offset:
@@ -251,22 +285,107 @@ class PartitionCopier:
             self._on_removed(name, copy, gap)
         except Diverged:
             raise _HistoryReplaced(f"those before offset {offset} are of another history") from None
-        except DataDamaged as error:
-            if (gap := find_gap(error, offset)) is None:
-                raise
+        except (DataDamaged, LimitReached) as error:
+            following = self._end_of_hole(copy, offset, error)
+            with self.lock:
+                copy.holes = [*(copy.holes or ()), (offset, following)]
+        copy.end_offset, copy.epoch = following, -1
+        return None
+
+    def _end_of_hole(self, copy: SavedPartition, offset: int, error: ZBrokerError) -> int:
+        """Returns where the offsets end that an error makes unreadable. Raises the error if it names none."""
+        if (gap := find_gap(error, offset)) is not None:
             following = gap.offsets.stop
-            self._report.problems.append(f"{gap.describe(name)}, and were not saved: {error}")
-        except LimitReached as error:
+        else:
             # The disk has failed to read for the whole timeout. It may be dying, so the later records are saved.
             first, following = error.details.get("unreadable", (0, 0))
             if not first <= offset < following:
-                raise
-            self._report.problems.append(
-                f"offsets {offset} to {following - 1} of {name} were not saved: {error}. If the disk reads them "
-                "again, back up to a new folder"
-            )
-        copy.end_offset, copy.epoch = following, -1
-        return None
+                raise error
+        self._causes[copy.folder, offset] = str(error).rstrip(".")
+        return following
+
+    def _ask_for_holes(self, topic: messages.Topic, copy: SavedPartition) -> None:
+        """Saves what the cluster can read of a copy's holes by now, and lists the holes that remain."""
+        is_compacted = compacts(topic.settings)
+        asked = holes_of(copy, is_compacted=is_compacted)
+        if is_compacted and copy.holes is None:
+            asked = uncovered([(max(copy.start_offset, copy.log_start), copy.end_offset)], self._saved_ranges(copy))
+        if asked and copy.epoch >= 0:
+            self._check_history(topic, copy)
+        remaining: list[Hole] = []
+        reached = 0
+        for index, (first, end) in enumerate(asked):
+            offset = max(first, reached)
+            while offset < end:
+                try:
+                    # Without packs: a hole may begin or end inside a pack.
+                    chunk = self._client.read(topic, copy.partition, offset, size=CHUNK)
+                except OffsetOutOfRange as error:
+                    if (gap := find_gap(error, offset)) is None:
+                        raise _HistoryReplaced(f"its log ends before offset {offset}") from None
+                    if gap.is_loss and copy.holes is not None:
+                        deleted = LogGap("deleted", range(offset, min(end, gap.offsets.stop)))
+                        name = f"{topic.name}/{copy.partition}"
+                        self._report.notes.append(f"{deleted.describe(name)} before they were saved")
+                    offset = gap.offsets.stop
+                except (DataDamaged, LimitReached) as error:
+                    remaining.append((offset, min(end, self._end_of_hole(copy, offset, error))))
+                    offset = remaining[-1][1]
+                else:
+                    if chunk.next_offset <= offset:  # an open transaction holds the records back
+                        remaining.append((offset, end))
+                        break
+                    # One chunk answers for many of the gaps that compaction has left.
+                    reached = chunk.next_offset if is_compacted else 0
+                    self._fill(copy, chunk, asked[index:] if is_compacted else [(offset, end)], is_compacted)
+                    offset = chunk.next_offset
+        with self.lock:
+            copy.holes = remaining
+        self._asked.add(copy.folder)
+
+    def _check_history(self, topic: messages.Topic, copy: SavedPartition) -> None:
+        """Raises `_HistoryReplaced` if the copy is of another history, whose holes must not get these records."""
+        try:
+            self._client.read(topic, copy.partition, copy.end_offset, copy.epoch, size=1)
+        except Diverged:
+            raise _HistoryReplaced(f"those before offset {copy.end_offset} are of another history") from None
+        except OffsetOutOfRange as error:
+            if find_gap(error, copy.end_offset) is None:
+                raise _HistoryReplaced(f"its log ends before offset {copy.end_offset}") from None
+        except (DataDamaged, LimitReached):
+            pass  # `_copy` makes a hole of it
+
+    def _saved_ranges(self, copy: SavedPartition) -> Iterator[Hole]:
+        """Yields the offsets of each saved batch. A damaged file counts as whole, since a restore names it anyway."""
+        for file in copy.files_from(copy.log_start):
+            try:
+                for piece, _ in self._folder.read(copy, file, CHUNK):
+                    yield from ((header.base_offset, header.next_offset) for _, header in iter_batches(piece))
+            except BackupError:
+                yield file.base_offset, file.end_offset
+
+    def _fill(self, copy: SavedPartition, chunk: FetchedBatches, holes: list[Hole], is_compacted: bool) -> None:
+        """Saves those batches of a chunk that lie in holes, in files of their own."""
+        found = []
+        for batch in chunk.checked:
+            # The log, and so the first hole, may begin inside a batch.
+            at = bisect_right(holes, max(batch.header.base_offset, holes[0][0]), key=itemgetter(0))
+            if at and batch.header.next_offset <= holes[at - 1][1]:
+                found.append(batch)
+        records = sum(batch.header.span for batch in found if not is_blank(batch.header))
+        if is_compacted and (records or (copy.holes is not None and chunk.tombstones > holes[0][0])):
+            raise _LacksTombstones  # the hole may have had tombstones that are gone by now
+        if is_compacted or not found:
+            return
+        batches = joined(found)
+        with self.lock:
+            copy.leave_cut()
+            filling = replace(copy, files=[])
+            self._folder.append(filling, batches, records, found[-1].header.next_offset)
+            copy.files = sorted(copy.files + filling.files, key=attrgetter("name"))
+            self._report.new_bytes += len(batches)
+            self._report.new_records += records
+            self.advance(len(batches))
 
     def _on_removed(self, name: str, copy: SavedPartition, gap: LogGap, /) -> None:
         """Notes that the cluster has removed the records that follow the copy's end."""

@@ -30,6 +30,7 @@ from zbroker.backup.app_logs import app_of, is_registry
 from zbroker.backup.app_restore import AppRestore
 from zbroker.backup.backup_folder import BackupFolder
 from zbroker.backup.cut_restore import abort_open, is_omitted, note_cuts
+from zbroker.backup.holes import describe_holes
 from zbroker.backup.manifest import Manifest, SavedFile, SavedOffset, SavedPartition, SavedTopic
 from zbroker.backup.parallel import run_parallel
 from zbroker.backup.queues import QueueRestore
@@ -101,6 +102,7 @@ class RestoreReport(msgspec.Struct):
         notes: informational messages.
         warnings: with `users`, why the topics are not restored too.
         damaged: with `dry_run`, a message for each file that is damaged or missing.
+        holes: a message for each range of offsets that the backup lacks, because the cluster could not read them.
         refused: with `dry_run`, the reason why the restore would be refused. Empty if it would succeed.
         is_other_cluster: whether the cluster differs from the cluster that was backed up.
         has_originals: whether it is `refused` because the cluster that was backed up still has the topics.
@@ -121,6 +123,7 @@ class RestoreReport(msgspec.Struct):
     is_other_cluster: bool = False
     has_originals: bool = False
     warnings: list[str] = []
+    holes: list[str] = []
 
 
 class _Plan(msgspec.Struct):
@@ -237,6 +240,8 @@ class _RestoreJob:
                 copy.start_offset = max(copy.start_offset, copy.log_start)
         report.notes = list(_note_incomplete_backup(manifest, chosen))
         report.notes += note_cuts(chosen)
+        # An app is saved without holes or not at all, and its copies have other offsets.
+        report.holes = list(describe_holes(topic for topic in chosen if not app_of(topic.name)))
         earlier = list(note_earlier_topics(manifest, patterns, self._folder.path))
         report.notes += earlier
         if dry_run:

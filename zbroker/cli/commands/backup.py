@@ -146,8 +146,8 @@ def restore(
 
     Queues and stream apps continue where they were. With the same cluster key, the users' key files work as before.
 
-    With --dry-run, the exit status is 1 if a file in DIR is damaged. Run this check regularly against the cluster that
-    you back up.
+    The exit status is 1 if DIR lacks records that the cluster could not read; all others are restored. With --dry-run,
+    it is also 1 if a file in DIR is damaged. Run this check regularly against the cluster that you back up.
     """
     from zbroker.backup.advice import RestoreCall
     from zbroker.backup.restore_job import run_restore
@@ -163,7 +163,7 @@ def restore(
     if as_json:
         print_json(report)
     _print_restore(folder, topics, report, dry_run=dry_run)
-    if report.damaged:
+    if report.damaged or report.holes:
         raise SystemExit(1)
 
 
@@ -172,6 +172,8 @@ def _print_restore(folder: Path, names: tuple[str, ...], report: RestoreReport, 
         print_info(sentence)
     for sentence in report.warnings:
         print_error(sentence, "warning")
+    for sentence in report.holes:
+        print_error(sentence)
     topics = sum(topic.state != "done" for topic in report.topics)
     what = (
         f"{format_count(topics, 'topic')} with {format_count(report.records, 'record')}{_apps_and_users(report)}, and "
