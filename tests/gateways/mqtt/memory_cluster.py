@@ -175,6 +175,9 @@ class MemoryCluster:
                     answer(self._metadata(message))
                 case messages.DescribeUsers():
                     answer(messages.DescribeUsersReply(users=list(self.users.values()), version=self.users_version))
+                case messages.CreateTopic():
+                    self.create_topic(message.name, **message.settings)
+                    answer(messages.CreateTopicReply(topic=self.topics[message.name]))
                 case messages.InitProducerId():
                     answer(messages.InitProducerIdReply(producer_id=int(self._new_id(), 16)))
                 case messages.Status():

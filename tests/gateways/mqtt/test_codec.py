@@ -64,7 +64,7 @@ def test_a_publish_comes_back_from_its_record_as_the_oracle_wrote_it(seed):
     for _ in range(300):
         original = random_publish(rng)
         packet = decode(original.write())
-        message = message_of("t/0", Record("t", 0, 0, 5, packet.topic, value_of(packet), headers_of(packet)), True)
+        message = message_of("t/0", Record("t", 0, 0, 5, packet.topic, value_of(packet), headers_of(packet)), "t", True)
         properties = properties_of(message, (), now=5)
         head, tail = encoding.publish_parts(message.topic, message.payload, message.qos, message.retain, properties)
         data = head + (packet.packet_id.to_bytes(2) if packet.qos else b"") + tail

@@ -189,7 +189,7 @@ def test_saved_sessions_have_limited_memory_and_those_that_exist_may_return(new_
 def test_a_refused_message_with_qos_2_does_not_stay_in_its_session(new_rig):
     rig = new_rig(routes={"a": "typed"})
     rig.cluster.alter_topic("typed", schema='{"type": "number"}')
-    rig.cluster.alter_topic("mqtt", max_batch="1KiB")
+    rig.cluster.create_topic("_mqtt.refused.typed", max_batch="1KiB")
     rig.run(0.3)
     client = rig.connect("p", persistent=True)
     client.send(packets.publish("a", "x" * 2000, 2))

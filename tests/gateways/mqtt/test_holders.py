@@ -385,3 +385,55 @@ def test_a_finding_names_the_culprit_from_three_quarters_of_a_limit_on(new_rig):
     }
     rig.connect("logger-0", host=BAD)
     assert findings(rig) == {}
+
+
+# Abandoned sessions ---
+
+
+def pass_days(rig, days):
+    for session in rig.servers["n1"].server.active.parts.presence.absent:
+        session.absent_since -= days * 86_400
+
+
+@pytest.mark.parametrize("old_hosts", [[GOOD] * 4, [f"10.0.2.{number}" for number in range(4)]], ids=["one", "many"])
+def test_abandoned_sessions_make_room_before_those_in_use(new_rig, old_hosts):
+    rig = new_rig(saved_sessions=6)
+    for number, host in enumerate(old_hosts):
+        leave(rig, f"old{number}", host, "news")
+    rig.produce("news", b"unread")
+    pass_days(rig, 400)
+    for name in ("sleeper0", "sleeper1", "new0", "new1"):
+        leave(rig, name, GOOD if len(set(old_hosts)) == 1 or name != "new1" else THIRD)
+    assert sessions(rig) == ["new0", "new1", "old2", "old3", "sleeper0", "sleeper1"]
+    assert "it has been absent for 400 days; waiting messages: 1" in rig.log
+
+
+def test_a_flood_of_sessions_spares_a_device_that_is_away_for_months(new_rig):
+    rig = new_rig(saved_sessions=4)
+    leave(rig, "winter", GOOD)
+    pass_days(rig, 200)
+    for number in range(9):
+        leave(rig, f"flood{number}", BAD)
+    assert sessions(rig) == ["flood6", "flood7", "flood8", "winter"]
+
+
+def test_abandoned_sessions_lock_out_no_device_of_a_host_whose_clients_are_all_connected(new_rig):
+    rig = new_rig(saved_sessions=4)
+    leave(rig, "old", THIRD)
+    pass_days(rig, 8)
+    for number in range(4):
+        rig.connect(f"device{number}", host=GOOD, persistent=True)
+    assert sessions(rig) == [f"device{number}" for number in range(4)]
+
+
+def test_abandoned_sessions_make_room_for_subscriptions(new_rig):
+    rig = new_rig(subscriptions=2)
+    leave(rig, "old0", GOOD, "a")
+    leave(rig, "old1", GOOD, "b")
+    client = rig.connect("new", host=GOOD, persistent=True)
+    client.subscribe("c")
+    rig.produce("c", b"refused")
+    pass_days(rig, 8)
+    client.subscribe("c")
+    rig.produce("c", b"granted")
+    assert (client.payloads(), sessions(rig)) == ([b"granted"], ["new", "old1"])

@@ -12,6 +12,7 @@ from zbroker.errors import RequestTimedOut
 from zbroker.protocol.messages import Fetch
 
 ROUTES = {"plant/#": "readings", "valves/#": "commands"}
+REFUSED = "_mqtt.refused.readings"
 NUMBERS = '{"type": "number"}'
 
 
@@ -180,20 +181,49 @@ def test_an_open_transaction_holds_back_deliveries_but_no_acknowledgement(rig):
     assert client.payloads() == [b"in the transaction", b"behind it"]
 
 
-def test_a_misfit_goes_to_mqtt_and_reaches_nobody(new_rig):
+def test_a_misfit_goes_to_a_topic_of_its_own_and_reaches_nobody(new_rig):
     rig = new_rig(routes=ROUTES)
-    rig.cluster.alter_topic("readings", schema=NUMBERS)
+    rig.cluster.alter_topic("readings", schema=NUMBERS, retention="30d")
+    rig.run(0.3)
     client = rig.connect("a")
     client.subscribe("#")
     payloads = ["1", "warm", "2", "cold"]
     client.send(*(packets.publish("plant/1", one, 1, at, retain=True) for at, one in enumerate(payloads, 1)))
     assert client.payloads() == rig.values("readings") == [b"1", b"2"]
     assert [(packet.kind, packet.packet_id) for packet in client.take()] == [(PUBACK, at) for at in (1, 2, 3, 4)]
-    assert rig.values() == [b"warm", b"cold"]
-    assert b"schema of topic 'readings': the value is not JSON" in rig.records()[0][2]["zbroker.error"]
+    assert (rig.values(), rig.values(REFUSED)) == ([], [b"warm", b"cold"])
+    assert rig.cluster.topics[REFUSED].settings["retention"] == "30d"
+    assert b"schema of topic 'readings': the value is not JSON" in rig.records(REFUSED)[0][2]["zbroker.error"]
     assert rig.counts("dropped_messages_total") == {"schema": 2}
     client.subscribe("plant/1")
     assert client.payloads() == [b"2"]
+
+
+def test_a_misfit_that_cannot_be_kept_is_not_acknowledged_and_disturbs_nobody_else(new_rig):
+    rig = new_rig(routes=ROUTES)
+    rig.cluster.alter_topic("readings", schema=NUMBERS)
+    rig.cluster.create_topic(REFUSED, cleanup="compact")
+    faulty, other = rig.connect("faulty"), rig.connect("other")
+    faulty.send(packets.publish("plant/1", "warm"))
+    assert [packet.kind for packet in faulty.take()] == [packets.DISCONNECT]
+    assert f"{REFUSED} cannot keep it" in rig.log
+    other.publish("plant/2", "2")
+    assert (rig.values(), rig.values("readings")) == ([], [b"2"])
+
+
+@pytest.mark.parametrize("seconds", [0, 11], ids=["before a checkpoint", "after a checkpoint"])
+def test_the_first_refused_will_outlasts_a_fail_over(new_rig, seconds):
+    rig = new_rig(routes=ROUTES)
+    rig.cluster.alter_topic("readings", schema=NUMBERS)
+    watcher = rig.connect("watcher", persistent=True)
+    watcher.subscribe("plant/#")
+    watcher.disconnect()
+    rig.connect("oven", will=Will("plant/oven", "offline")).drop()
+    rig.run(0.2 + seconds)
+    rig.restart()
+    assert rig.connect("watcher", persistent=True).payloads() == [b"offline"]
+    rig.connect("a").publish("plant/1", "warm")
+    assert (rig.values(), rig.values(REFUSED)) == ([], [b"offline", b"warm"])
 
 
 def test_a_late_attempt_of_a_refused_batch_cannot_pass_for_the_next_batch(new_rig, monkeypatch):

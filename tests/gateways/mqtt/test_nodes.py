@@ -243,10 +243,10 @@ def test_messages_are_records_and_misfits_are_set_aside(served):
         producer.send("mqtt", b"open", key="valves/7")
         oven.wait_for("valves/7", b"open")
         assert oven.messages == [("valves/large", large), ("valves/7", b"open")]
-    with Consumer(node.servers, "readings", "mqtt", start="earliest", until_end=True) as consumer:
+    with Consumer(node.servers, "*", start="earliest", until_end=True) as consumer:
         records = [record for record in consumer if record.key == b"plant/oven"]
     found = sorted((record.topic, record.value, "zbroker.error" in dict(record.headers)) for record in records)
-    assert found == [("mqtt", b"warm", True), ("readings", b"1", False), ("readings", b"2", False)]
+    assert found == [("_mqtt.refused.readings", b"warm", True), ("readings", b"1", False), ("readings", b"2", False)]
 
 
 def test_an_open_transaction_delays_no_acknowledgement(served):

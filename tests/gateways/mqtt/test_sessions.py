@@ -231,22 +231,19 @@ def test_disconnect_can_end_a_session(rig):
     assert not rig.connect("s", persistent=True).connack.is_present
 
 
-@pytest.mark.parametrize(("retention", "days"), [("1h", 7), ("30d", 30), ("forever", None)])
-def test_an_absent_session_lasts_for_the_longest_retention_and_a_week_at_least(new_rig, retention, days):
-    rig = new_rig(routes={"b": "other"})
+@pytest.mark.parametrize("version", [4, 5])
+def test_a_session_without_an_expiry_outlasts_any_absence_and_any_retention(rig, version):
     rig.cluster.alter_topic("mqtt", retention="1h")
-    rig.cluster.alter_topic("other", retention=retention)
     rig.run(0.3)
-    client = rig.connect("s", persistent=True)
-    assert client.connack.properties.get(SESSION_EXPIRY) == (days and days * 86_400)
+    client = rig.connect("s", persistent=True, version=version)
+    assert SESSION_EXPIRY not in client.connack.properties
+    client.subscribe("a")
     client.disconnect()
-    presence = rig.servers["n1"].server.active.parts.presence
-    (session,) = presence.absent
-    session.absent_since -= (days or 9999) * 86_400 - 5
+    (session,) = rig.servers["n1"].server.active.parts.presence.absent
+    session.absent_since -= 0xFFFF_FFFF
+    rig.produce("a", b"open")
     rig.run(3)
-    assert presence.absent
-    rig.run(4)
-    assert bool(presence.absent) == (days is None)
+    assert rig.connect("s", persistent=True, version=version).payloads() == [b"open"]
 
 
 def test_an_acknowledgement_of_the_wrong_kind_ends_the_connection_and_keeps_the_message(rig):

@@ -286,7 +286,8 @@ def test_a_message_with_qos_2_is_remembered_by_its_record(new_rig, situation):
     rig.start()
     client = rig.connect("p", persistent=True)
     client.send(packets.publish("a", "unreleased", 2, 2, dup=True), packets.publish("a", "new", 2, 1))
-    stored = [value for topic in ("readings", "mqtt") for value in rig.values(topic) if value != b"x"]
+    topic = "_mqtt.refused.readings" if situation == "misfit" else "readings"
+    stored = [value for value in rig.values(topic) if value != b"x"]
     assert stored == [b"released", b"unreleased", b"new"]
 
 

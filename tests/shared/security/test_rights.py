@@ -177,6 +177,17 @@ def test_a_pattern_matches_only_topics_that_the_user_may_read(lab: Lab, group: s
         consumer.poll(PATIENCE)
 
 
+def test_refused_mqtt_messages_have_the_rights_of_their_topic(lab: Lab) -> None:
+    topic = lab.topic("badges")
+    refused = lab.admin.create_topic(f"_mqtt.refused.{topic}", 1).name
+    lab.raw(lab.key).produce(refused, b"4711")
+    for grant in (topic, "badges*"):
+        with Consumer(None, refused, key=lab.user(read=grant), start="earliest", until_end=True) as consumer:
+            assert [record.value for record in consumer] == [b"4711"]
+    stranger = lab.user(read=["mqtt", "_mqtt", f"{topic}.*"], write=topic)
+    assert lab.raw(stranger).ask(m.Fetch(topic=refused)).code == "forbidden"
+
+
 def test_the_readable_part_of_a_pattern_is_exact() -> None:
     def words(letters: str, longest: int) -> list[str]:
         return ["".join(word) for size in range(longest + 1) for word in itertools.product(letters, repeat=size)]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from functools import partial
-from math import inf
 
 from zbroker.base.counts import Counts
 from zbroker.base.units import Address
@@ -24,13 +23,11 @@ from zbroker.gateways.mqtt.wire.reasons import Reason, Refusal
 from zbroker.protocol.messages import User
 from zbroker.shared.mqtt.routes import STATE_TOPIC, routed_topics
 from zbroker.shared.security.rights import literal_patterns
-from zbroker.shared.topics import DAY
 
 SAVE_S = 1.0
 CHECKPOINT_S = 10.0
 TIME_SAVE_S = 600.0
 """How often an idle server saves the active time, while that counts for an absent session."""
-ABSENCE_MIN_MS = 7 * DAY
 STANDBY_PORTS_MAX = 64
 DRAIN_S = 1.0
 """For how long a stopping server waits for the commit of the messages that it has read."""
@@ -134,12 +131,9 @@ class Active:
         """Takes the present users, and the present settings of topics."""
         parts = self.parts
         topics = self._directory.topics
-        routed = [topics[name] for name in routed_topics(parts.log.routing.routes)]
-        for topic in routed:
-            parts.log.update(topic)
+        for name in routed_topics(parts.log.routing.routes):
+            parts.log.update(topics[name])
         parts.saver.writer.max_batch = settings_of(topics[STATE_TOPIC]).max_batch
-        retentions = [settings_of(topic).retention or inf for topic in routed]
-        parts.presence.absence_max = max(ABSENCE_MIN_MS, *retentions) / 1000
         if self._directory.users != parts.accounts.users:  # any wrong password brings a refresh
             self._on_users_changed()
         self._forgetting.on_directory_changed()

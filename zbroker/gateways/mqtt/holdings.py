@@ -164,6 +164,14 @@ def described(holder: Holder) -> str:
     return f"{client}user {user}{host}"
 
 
+def majority_in(holdings: Holdings) -> Holder:
+    """Returns the host or else the user that has more than half of the total; `()` if there is none."""
+    holder = holdings.largest()[:2]
+    while holder and 2 * holdings.of(holder) <= holdings.total:
+        holder = holder[:-1]
+    return holder
+
+
 def culprit_in(holdings: Holdings) -> Holder:
     """Returns the largest user, narrowed to a host and a client for as long as these have most of the user's amount."""
     holder = holdings.largest()

@@ -13,7 +13,7 @@ from zbroker.gateways.mqtt.wire.fields import is_text, is_topic
 from zbroker.gateways.mqtt.wire.properties import Property, encode_property
 from zbroker.protocol.batch import Headers
 from zbroker.shared.mqtt.filters import BYTES_MAX
-from zbroker.shared.mqtt.routes import DEFAULT_TOPIC
+from zbroker.shared.mqtt.routes import DEFAULT_TOPIC, refused_topic
 
 PREFIX = "mqtt."
 QOS, RETAIN, EXPIRY, UTF8 = "mqtt.qos", "mqtt.retain", "mqtt.expiry", "mqtt.utf8"
@@ -47,7 +47,7 @@ class Message(msgspec.Struct, gc=False):
     Attributes:
         expiry: seconds from the timestamp on.
         sender: the token of the session that has published it, if the record names one.
-        is_stray: it is a will that did not fit its topic's schema, and so lies in the topic `mqtt`.
+        is_stray: it is a will that did not fit its topic's schema, and so lies among the refused messages.
     """
 
     ref: Ref
@@ -108,13 +108,19 @@ def value_of(packet: Publish) -> bytes | None:
     return None if packet.retain and not packet.payload else packet.payload
 
 
-def message_of(place: str, record: Record, is_own: bool) -> Message:
-    """Returns a record's message. `is_own` says whether an MQTT server has written the record's batch."""
+def message_of(place: str, record: Record, topic: str, is_own: bool) -> Message:
+    """Returns a record's message.
+
+    Args:
+        topic: the topic to which its key routes.
+        is_own: whether an MQTT server has written the record's batch.
+    """
     message = Message((place, record.offset), record.timestamp, record.key, record.value or b"", record.headers)
     if record.headers:
         read_headers(message, is_own)
         # A producer id can be forged. The writers of a route must not reach other routes by that.
-        message.is_stray &= record.topic == DEFAULT_TOPIC
+        # Servers up to 0.25 have stored stray wills in `mqtt`, where they may still wait for a session.
+        message.is_stray = message.is_stray and record.topic in (refused_topic(topic), DEFAULT_TOPIC)
     return message
 
 

@@ -14,9 +14,10 @@ from zbroker.gateways.mqtt.sessions.accounts import Accounts
 from zbroker.gateways.mqtt.sessions.parts import Parts
 from zbroker.gateways.mqtt.sessions.restoring import Restoring
 from zbroker.gateways.mqtt.snapshot import FORMAT, POSITIONS_KEY, Claim, Era, Offsets, Positions
-from zbroker.gateways.mqtt.store.directory import Directory, settings_of
+from zbroker.gateways.mqtt.store.directory import Directory, describe, settings_of
 from zbroker.gateways.mqtt.store.log import Log, Partition
 from zbroker.gateways.mqtt.store.reading import fetch
+from zbroker.gateways.mqtt.store.refused import is_usable
 from zbroker.gateways.mqtt.store.requests import NamedPartition, Requests
 from zbroker.gateways.mqtt.store.reservation import reserve
 from zbroker.gateways.mqtt.store.resumption import find_divergence
@@ -26,7 +27,8 @@ from zbroker.gateways.mqtt.store.table import Table
 from zbroker.gateways.mqtt.store.writer import Writer
 from zbroker.gateways.reading.positions import Position
 from zbroker.protocol.messages import Topic
-from zbroker.shared.mqtt.routes import STATE_TOPIC, routed_topics
+from zbroker.shared.mqtt.routes import STATE_TOPIC, original_topic, refused_topic, routed_topics
+from zbroker.shared.topics import NAME_MAX
 
 if TYPE_CHECKING:
     from zbroker.shared.mqtt.settings import MqttSettings
@@ -85,19 +87,19 @@ class TakeOver:
         return parts
 
     async def _topics(self) -> list[Topic]:
-        """Returns the routed topics, and those that were routed and may still have waiting messages."""
+        """Returns the routed topics, those that may still have waiting messages, and those with refused messages."""
         routed = routed_topics(self._settings.routes)
-        topics = [self._directory.topics[name] for name in routed]
-        if former := {_topic_in(place) for place in self._saved.positions}.difference(routed):
-            found = (await self._directory.describe(former)).topics
-            topics += [topic for topic in found if not (topic.restoring or settings_of(topic).compacts)]
-        return topics
+        saved = {_topic_in(place) for place in self._saved.positions}
+        refused = {refused_topic(name) for name in (*routed, *saved) if name == original_topic(name)}
+        others = {name for name in (saved | refused).difference(routed) if len(name) <= NAME_MAX}
+        found = (await describe(self._requests, others)).topics
+        return [*(self._directory.topics[name] for name in routed), *filter(is_usable, found)]
 
     async def _open(self, partition: Partition) -> None:
         """Fences a partition, and finds where to read on."""
         writer, follower = partition
         name = writer.place.name
-        topic = writer.place.topic
+        topic = original_topic(writer.place.topic)  # its refused messages may have got a topic since the last save
         saved = self._saved
         was_routed = topic in routed_topics(saved.routes) and any(_topic_in(one) == topic for one in saved.positions)
         if was_routed or topic in routed_topics(self._settings.routes):
@@ -173,7 +175,7 @@ class TakeOver:
         follower.on_records = on_records
         await follower.catch_up(end)
         follower.on_records = parts.delivering.on_records
-        follower.end = None if writer.place.topic in routed_topics(self._settings.routes) else end
+        follower.end = None if original_topic(writer.place.topic) in routed_topics(self._settings.routes) else end
         # Behind an open transaction, the server's own records are committed all the same.
         offset = follower.offset
         while offset < end and restoring.wants_receipts:

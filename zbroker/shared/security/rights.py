@@ -1,8 +1,8 @@
 """What a user may do. Pure.
 
 A right is given on a name, or on all names with a prefix (`sensors.*`). Rights only allow, and nothing denies. A prefix
-never covers an internal topic. The rights `publish` and `subscribe` are given on MQTT filters, and only the MQTT server
-looks at them.
+never covers an internal topic. A right on a topic covers the MQTT messages that its schema has refused. The rights
+`publish` and `subscribe` are given on MQTT filters, and only the MQTT server looks at them.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from zbroker.protocol.frames import CLUSTER_SUBJECT
 from zbroker.protocol.messages import User
 from zbroker.protocol.mqtt_patterns import CLIENT, filled, without_literal_patterns
 from zbroker.shared.mqtt.filters import covers, matches, overlap, written_filter_problem
+from zbroker.shared.mqtt.routes import REFUSED_PREFIX, original_topic
 from zbroker.shared.security.passwords import hash_problem
 from zbroker.shared.topics import GROUPS_TOPIC, TRANSACTIONS_TOPIC, is_internal
 
@@ -59,7 +60,17 @@ def may(user: User, right: Right, name: str) -> bool:
     grants = getattr(user, right)
     if user.admin or name in grants:
         return True
-    return (right == "group" or not is_internal(name)) and name.startswith(_prefixes(grants))
+    if right == "group":
+        return name.startswith(_prefixes(grants))
+    if name.startswith(_prefixes(grants)) and not is_internal(name):
+        return True
+    return name.startswith(REFUSED_PREFIX) and _covers_original(grants, name)
+
+
+def _covers_original(grants: tuple[str, ...], refused: str) -> bool:
+    """Returns whether a grant covers the topic whose refused messages a topic has."""
+    topic = original_topic(refused)
+    return topic in grants or topic.startswith(_prefixes(grants))
 
 
 @lru_cache(maxsize=4096)
@@ -113,7 +124,13 @@ def describable(user: User) -> Callable[[str], bool]:
     if user.group:
         names |= {GROUPS_TOPIC, TRANSACTIONS_TOPIC}
     prefixes = _prefixes(grants)
-    return lambda topic: topic in names or (topic.startswith(prefixes) and not is_internal(topic))
+
+    def is_known(topic: str) -> bool:
+        if topic in names or (topic.startswith(prefixes) and not is_internal(topic)):
+            return True
+        return topic.startswith(REFUSED_PREFIX) and _covers_original(grants, topic)
+
+    return is_known
 
 
 def may_subscribe(user: User, subject: bytes) -> bool:

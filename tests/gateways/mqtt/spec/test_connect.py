@@ -231,7 +231,6 @@ def test_a_clean_start_forgets_the_former_session_and_leaves_none(rig, connect, 
 @rules(v4="4.1.0-2", v5="4.1.0-1")
 def test_a_connected_session_does_not_expire(rig, connect, listen):
     clients = [listen("a"), listen("a", 1, "s", persistent=True, properties={SESSION_EXPIRY: 1})]
-    rig.servers["n1"].server.active.parts.presence.absence_max = 1
     rig.run(3)
     connect().publish("a", "1")
     assert [client.payloads() for client in clients] == [[b"1"], [b"1"]]

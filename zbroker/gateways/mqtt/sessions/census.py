@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from typing import NamedTuple
 
 from zbroker.gateways.mqtt.holdings import Holder, Holdings
@@ -40,6 +41,8 @@ class Census:
         self._entries: dict[bytes, _Entry] = {}
         self._queues: dict[Holder, tuple[dict[Session, None], dict[Session, None]]] = {}
         """A host's absent sessions, the oldest first. Those found to have waiting messages are in the second dict."""
+        self._by_absence: dict[Holder, OrderedDict[Session, None]] = {}
+        """The absent sessions of everybody, of each user and of each host, the oldest first."""
         self._absent_sizes = Holdings()
         self._absent_by_holder: dict[Holder, dict[Session, None]] = {}
         """Long client ids with the same beginning have one holder."""
@@ -57,6 +60,8 @@ class Census:
         if is_absent:
             self._queues.setdefault(entry.holder[:2], ({}, {}))[0][session] = None
             self._absent_by_holder.setdefault(entry.holder, {})[session] = None
+            for length in range(3):
+                self._by_absence.setdefault(entry.holder[:length], OrderedDict())[session] = None
 
     def discard(self, key: bytes) -> None:
         """Ceases to count a key."""
@@ -64,6 +69,10 @@ class Census:
             return
         self._count(entry, -1)
         if entry.is_absent:
+            for holder in (entry.holder[:length] for length in range(3)):
+                del self._by_absence[holder][entry.session]
+                if not self._by_absence[holder]:
+                    del self._by_absence[holder]
             del self._absent_by_holder[entry.holder][entry.session]
             if not self._absent_by_holder[entry.holder]:
                 del self._absent_by_holder[entry.holder]
@@ -78,6 +87,10 @@ class Census:
         if (entry := self._entries.get(key)) is not None and entry.size != size:
             self._add_size(entry, size - entry.size)
             self._entries[key] = entry._replace(size=size)
+
+    def longest_absent(self, holder: Holder) -> Session | None:
+        """Returns the session that has been absent longest, of a user, of a host, or with `()` of all."""
+        return next(iter(self._by_absence.get(holder, ())), None)
 
     def most_dispensable(self, holder: Holder) -> Session | None:
         """Returns a host's oldest absent session without waiting messages, or else its oldest. None if it has none."""

@@ -114,8 +114,6 @@ class Connection:
         }
         if not connect.client_id:
             properties[Property.ASSIGNED_CLIENT_ID] = client_id
-        if connect.properties.get(Property.SESSION_EXPIRY, 0) > parts.presence.absence_max:
-            properties[Property.SESSION_EXPIRY] = int(parts.presence.absence_max)
         return encoding.connack(connect.version, is_present, properties)
 
     def _accept(self, connack: bytes) -> None:

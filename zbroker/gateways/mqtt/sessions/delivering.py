@@ -70,7 +70,7 @@ class Delivering:
                 (session,) = targets
                 if self._sending.send_simple(session, targets[session], place, record):
                     continue
-            message = message_of(place, record, is_own)
+            message = message_of(place, record, topic, is_own)
             if topic != record.topic and not message.is_stray:  # whoever writes one topic must not reach all devices
                 if topic != DEFAULT_TOPIC and not is_own and targets:
                     self._on_misrouted(record, topic)

@@ -111,7 +111,7 @@ class Loading:
 
     def _message_of(self, place: str, record: Record, is_own: bool) -> Message | None:
         topic = self._log.routing.at(place, record.offset)[record.key]
-        message = message_of(place, record, is_own) if topic else None
+        message = message_of(place, record, topic, is_own) if topic else None
         return message if message is not None and (topic == record.topic or message.is_stray) else None
 
     def _finish(self, session: Session) -> None:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from math import inf
-
 from zbroker.base.units import Address
 from zbroker.gateways.mqtt.clock import RunClock
 from zbroker.gateways.mqtt.limits import Limits
@@ -36,7 +34,6 @@ class Presence:
     Attributes:
         sessions: by key.
         absent: those without a connection.
-        absence_max: the seconds after which any absent session ends.
     """
 
     def __init__(
@@ -45,8 +42,8 @@ class Presence:
     ) -> None:  # fmt: skip
         self.sessions: dict[bytes, Session] = {}
         self.absent: dict[Session, None] = {}
-        self.absence_max = inf
-        self.admission = Admission(changes, log.requests.events, limits, self.discard)
+        self.admission = Admission(changes, log.requests.events, limits, clock, self.discard)
+        subscriptions.give_up_abandoned = self.admission.give_up_abandoned
         self._twins = Twins(changes.saver, log.requests.events, clock)
         self._host = log.requests.tasks.host
         self._log = log
@@ -107,7 +104,7 @@ class Presence:
             self._delivering.drain(share)
 
     def expire(self) -> None:
-        """Ends the sessions that have been absent for too long."""
+        """Ends the sessions that have been absent for their expiry interval."""
         now = self._clock.now()
         for session in [session for session in self.absent if self._has_expired(session, now)]:
             self._end_expired(session)
@@ -121,9 +118,9 @@ class Presence:
         self._changes.census.discard(session.key)
 
     def _has_expired(self, session: Session, now: float) -> bool:
-        if session.absent_since is None:
+        if session.absent_since is None or session.expiry == FOREVER:
             return False
-        return now - session.absent_since >= min(inf if session.expiry == FOREVER else session.expiry, self.absence_max)
+        return now - session.absent_since >= session.expiry
 
     def _end_expired(self, session: Session) -> None:
         if count := session.waiting_count:

@@ -21,7 +21,7 @@ from zbroker.gateways.mqtt.snapshot import (
     SavedSession,
     SavedSubscription,
 )
-from zbroker.shared.mqtt.routes import routed_topics
+from zbroker.shared.mqtt.routes import original_topic, routed_topics
 
 
 def encode_value(parts: Parts, key: bytes) -> bytes | None:
@@ -42,7 +42,7 @@ def positions_of(parts: Parts) -> Positions:
     positions = {}
     topic_ids = {}
     for name, (writer, follower) in parts.log.partitions.items():
-        if writer.place.topic in topics or any(name in era.ends for era in routing.eras):
+        if original_topic(writer.place.topic) in topics or any(name in era.ends for era in routing.eras):
             position = follower.position
             positions[name] = position.offset, position.fingerprint, position.since
             topic_ids[writer.place.topic] = writer.place.topic_id

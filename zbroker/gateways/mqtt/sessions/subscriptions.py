@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from zbroker.gateways.mqtt.events import Events, shown
 from zbroker.gateways.mqtt.holdings import Holder, Holdings, culprit_in, described
 from zbroker.gateways.mqtt.limits import Limits
@@ -39,12 +41,14 @@ class Subscriptions:
         shares: the shared subscriptions, by key.
         counts: the subscriptions of each holder.
         sizes: the memory that each holder's subscriptions would take if they shared nothing with others.
+        give_up_abandoned: see `Admission`.
     """
 
     def __init__(self, tree: Tree, log: Log, changes: Changes, events: Events, limits: Limits) -> None:
         self.counts = Holdings()
         self.sizes = Holdings()
         self.shares: dict[bytes, Share] = {}
+        self.give_up_abandoned: Callable[[Holdings, str], bool] = lambda _holdings, _problem: False
         self._size = 0
         self._tree = tree
         self._log = log
@@ -127,15 +131,26 @@ class Subscriptions:
         session.link.was_forbidden = True
         self._events.log("forbidden", (name, topic_filter), f"forbidden: {forbidden(name, 'subscribe', topic_filter)}")
 
+    def _make_room(self, topic_filter: bytes) -> None:
+        """Gives up abandoned sessions while a further subscription would exceed a limit."""
+        limits = self._limits
+        while self.count >= limits.subscriptions:
+            if not self.give_up_abandoned(self.counts, f"the server has {limits.subscriptions:,} subscriptions"):
+                break
+        while self.size + _size_of(topic_filter) > limits.subscription_bytes:
+            if not self.give_up_abandoned(self.sizes, f"subscriptions take {limits.subscription_bytes >> 20} MiB"):
+                break
+
     def _exceeded_limit(self, session: Session, topic_filter: bytes) -> str:
         limits = self._limits
-        if not self.counts.admits(session.holder, 1, limits.subscriptions):
-            culprit = described(culprit_in(self.counts))
-            return f"the MQTT server has {limits.subscriptions:,} subscriptions, and {culprit} holds most"
         if topic_filter.count(b"/") >= limits.filter_levels:
             return f"a filter has at most {limits.filter_levels} levels"
         if session.filter_bytes + len(topic_filter) > self._changes.saver.writer.record_max // 4:
             return f"its filters have a quarter of the max_batch of the topic {STATE_TOPIC}; use wildcards"
+        self._make_room(topic_filter)
+        if not self.counts.admits(session.holder, 1, limits.subscriptions):
+            culprit = described(culprit_in(self.counts))
+            return f"the MQTT server has {limits.subscriptions:,} subscriptions, and {culprit} holds most"
         if not self.sizes.admits(session.holder, _size_of(topic_filter), limits.subscription_bytes, self.size):
             culprit = described(culprit_in(self.sizes) or session.holder)
             return f"all subscriptions take {limits.subscription_bytes >> 20} MiB of memory, and {culprit} holds most"

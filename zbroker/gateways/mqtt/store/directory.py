@@ -30,6 +30,17 @@ def settings_of(topic: Topic) -> TopicSettings:
     return TopicSettings(**known)  # type: ignore[arg-type]
 
 
+async def describe(requests: Requests, names: Iterable[str]) -> MetadataReply:
+    """Returns metadata with those of some topics that exist."""
+    wanted = sorted(names)
+    while True:
+        reply: MetadataReply = await requests.ask(Metadata(topics=wanted))
+        if all(topic.error in (None, UnknownTopic.code) for topic in reply.topics):
+            reply.topics = [topic for topic in reply.topics if topic.error is None]
+            return reply
+        await requests.tasks.sleep(RETRY_PAUSE_S)
+
+
 class Directory:
     """Follows the cluster's metadata.
 
@@ -84,18 +95,8 @@ class Directory:
         wanted = self._wanted = self._begun + 1
         await self._refreshed.until(lambda: self._finished >= wanted)
 
-    async def describe(self, names: Iterable[str]) -> MetadataReply:
-        """Returns metadata with those of some topics that exist."""
-        wanted = sorted(names)
-        while True:
-            reply: MetadataReply = await self._requests.ask(Metadata(topics=wanted))
-            if all(topic.error in (None, UnknownTopic.code) for topic in reply.topics):
-                reply.topics = [topic for topic in reply.topics if topic.error is None]
-                return reply
-            await self._requests.tasks.sleep(RETRY_PAUSE_S)
-
     async def _refresh(self) -> None:
-        reply = await self.describe([STATE_TOPIC, *self._routed])
+        reply = await describe(self._requests, [STATE_TOPIC, *self._routed])
         if self.has_keys:
             described = await self._requests.ask(DescribeUsers())
             self.users = {user.name: user for user in described.users}

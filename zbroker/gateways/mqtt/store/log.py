@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from zbroker.client.periods import stamps_records
 from zbroker.client.producer.partitioner import partition_of
-from zbroker.errors import InvalidRecord, ZBrokerError
+from zbroker.errors import InvalidRecord, ProducerFenced, ZBrokerError
 from zbroker.gateways.mqtt.cache import Cache
 from zbroker.gateways.mqtt.events import shown
 from zbroker.gateways.mqtt.messages import ERROR, TRUE, WILL, record_size
@@ -17,16 +17,20 @@ from zbroker.gateways.mqtt.store.directory import settings_of
 from zbroker.gateways.mqtt.store.follower import Follower
 from zbroker.gateways.mqtt.store.order import Order
 from zbroker.gateways.mqtt.store.origins import Origins
-from zbroker.gateways.mqtt.store.requests import NamedPartition, Requests
+from zbroker.gateways.mqtt.store.refused import provide_refused_topic
+from zbroker.gateways.mqtt.store.requests import RETRY_PAUSE_S, TOPIC_GONE, NamedPartition, Requests
 from zbroker.gateways.mqtt.store.routing import Routing
 from zbroker.gateways.mqtt.store.writer import Write, Writer
-from zbroker.gateways.mqtt.tasks import Resignation
+from zbroker.gateways.reading.positions import Position
 from zbroker.protocol.messages import ProduceReply, Topic
-from zbroker.shared.mqtt.routes import DEFAULT_TOPIC, routed_topics
+from zbroker.shared.mqtt.routes import original_topic, refused_topic, routed_topics
+
+OPEN_ATTEMPTS = 50
+"""The nodes hear of a new topic one after the other."""
 
 
 class Partition(NamedTuple):
-    """A partition that is routed, or was routed and still has waiting messages."""
+    """A partition that is routed, has a routed topic's refused messages, or still has waiting messages."""
 
     writer: Writer
     follower: Follower
@@ -54,21 +58,31 @@ class Log:
         self._writers: dict[str, list[Writer]] = {}
         self.writer_of: Cache[bytes, Writer] = Cache(self._find_writer, lambda mqtt_topic, _writer: len(mqtt_topic))
         self._waiting_for_room: list[Callable[[], None]] = []
+        self._topics: dict[str, Topic] = {}
+        self._set_aside_for: dict[str, list[Write]] = {}
+        """By routed topic, the refused messages that wait until their topic is open."""
         for topic in topics:
-            self._writers[topic.name] = [self._open(topic, number, claim) for number in range(len(topic.partitions))]
-            self.update(topic)
+            self._add(topic, self._new_partitions(topic))
 
-    def _open(self, topic: Topic, number: int, claim: Claim) -> Writer:
-        writer = Writer(self.requests, NamedPartition(topic.name, topic.topic_id, number), claim, 0)
-        follower = Follower(self.requests, writer, claim.producer_id, self._order)
+    def _new_partitions(self, topic: Topic) -> list[Partition]:
+        return [self._new_partition(topic, number) for number in range(len(topic.partitions))]
+
+    def _new_partition(self, topic: Topic, number: int) -> Partition:
+        writer = Writer(self.requests, NamedPartition(topic.name, topic.topic_id, number), self.claim, 0)
+        follower = Follower(self.requests, writer, self.claim.producer_id, self._order)
         writer.on_committed = partial(self._on_committed, follower)
         writer.on_refused = partial(self._on_refused, follower, topic.name)
         follower.on_done = self._on_done
-        self.partitions[writer.place.name] = Partition(writer, follower)
-        return writer
+        return Partition(writer, follower)
+
+    def _add(self, topic: Topic, partitions: list[Partition]) -> None:
+        self._writers[topic.name] = [partition.writer for partition in partitions]
+        self.partitions.update({partition.writer.place.name: partition for partition in partitions})
+        self.update(topic)
 
     def update(self, topic: Topic) -> None:
         """Takes the settings of a topic."""
+        self._topics[topic.name] = topic
         for writer in self._writers.get(topic.name, ()):
             writer.max_batch = settings_of(topic).max_batch
             self.partitions[writer.place.name].follower.has_append_times = stamps_records(topic)
@@ -137,21 +151,64 @@ class Log:
             write.run = None
             run.uncommitted -= 1
             run.find_awaited()  # or a client whose messages are all refused would leave an endless chain of runs
-        if not isinstance(error, InvalidRecord):
-            write.error = str(error)
-            self._on_done([write])
-        elif topic == DEFAULT_TOPIC:
-            raise Resignation(f"the topic {DEFAULT_TOPIC} has got a schema")
+        if isinstance(error, InvalidRecord) and topic == original_topic(topic):
+            self._set_aside(topic, write, str(error))
         else:
-            self._set_aside(write, str(error))
+            self._fail([write], str(error))
         follower.resume()
 
-    def _set_aside(self, write: Write, cause: str) -> None:
-        """Writes a message that does not fit its topic's schema to `mqtt`. There, only a will reaches subscribers."""
-        sentence = f"an MQTT message for {shown(write.key)} is set aside in the topic {DEFAULT_TOPIC}: {cause}"
+    def _fail(self, writes: list[Write], error: str) -> None:
+        for write in writes:
+            write.error = error
+        self._on_done(writes)
+
+    def _set_aside(self, topic: str, write: Write, cause: str) -> None:
+        """Keeps a message that does not fit its topic's schema. Only a will still reaches subscribers."""
+        name = refused_topic(topic)
+        sentence = f"an MQTT message for {shown(write.key)} is set aside in the topic {name}: {cause}"
         self.requests.events.on_dropped("schema", write.key, sentence, count=0 if write.is_will else 1)
         self.size -= write.size
         write.headers += ((ERROR, cause.encode()), (WILL, TRUE)) if write.is_will else ((ERROR, cause.encode()),)
         write.size = record_size(write.key, write.value, write.headers)
-        writers = self._writers[DEFAULT_TOPIC]
-        self.append(writers[partition_of(write.key, len(writers))], write)
+        self.size += write.size
+        if name in self._writers:
+            self._append_refused(name, write)
+        elif topic in self._set_aside_for:
+            self._set_aside_for[topic].append(write)
+        else:
+            self._set_aside_for[topic] = [write]
+            self.requests.tasks.spawn(self._write_set_aside(topic))
+
+    def _append_refused(self, name: str, write: Write) -> None:
+        writers = self._writers[name]
+        writers[partition_of(write.key, len(writers))].append(write)
+
+    async def _write_set_aside(self, topic: str) -> None:
+        """Writes the waiting messages. If their topic cannot be opened, they fail, and so are not acknowledged."""
+        name = refused_topic(topic)
+        for attempts_left in reversed(range(OPEN_ATTEMPTS)):
+            try:
+                await self._open_refused(topic)
+                break
+            except ProducerFenced:
+                raise
+            except ZBrokerError as error:
+                if not (attempts_left and isinstance(error, TOPIC_GONE)):
+                    cause = f"it does not fit the schema of the topic {topic}, and {name} cannot keep it: {error}"
+                    self._fail(self._set_aside_for.pop(topic), cause)
+                    return
+            await self.requests.tasks.sleep(RETRY_PAUSE_S)
+        for write in self._set_aside_for.pop(topic):
+            self._append_refused(name, write)
+
+    async def _open_refused(self, topic: str) -> None:
+        refused = await provide_refused_topic(self.requests, self._topics[topic])
+        partitions = self._new_partitions(refused)
+        for writer, follower in partitions:
+            await writer.fence()
+            follower.begin_at(Position(writer.end))
+            follower.on_records = self.partitions[self._writers[topic][0].place.name].follower.on_records
+        self._add(refused, partitions)
+        for writer, follower in partitions:
+            self.requests.tasks.spawn(writer.run())
+            self.requests.tasks.spawn(follower.run())
