@@ -50,6 +50,7 @@ def test_one_devices_record_keeps_no_other_out_of_the_table(servers, admin, topi
     def findings():
         return [one for one in admin.cluster().findings if f"zbroker.refused.{topic}" in one.sentence]
 
+    query(sqlite_url, f"create table {topic} (n integer)")
     command = (f"topic:{topic}", f"sql:{sqlite_url}", "--table", topic, "--group", topic)
     status, said = run(*command, "--retry")
     assert (status, "nothing is retried" in said) == (1, True), said
@@ -86,6 +87,7 @@ def test_one_devices_flood_is_a_warning(kind, servers, admin, topic, errors, sql
             push.send_multipart(message)
     else:
         fill(servers, topic, values, keys)
+        query(sqlite_url, f"create table {topic} (n integer)")
         end = (f"topic:{sink}",) if kind == "copy" else (f"sql:{sqlite_url}", "--table", topic)
         bridge(f"topic:{topic}", *end, "--group", topic, *options)
     (finding,) = wait_for(findings, PATIENCE, "the finding")
@@ -97,6 +99,7 @@ def test_the_rights_that_the_errors_name_suffice_for_the_bridges_own_topic(sqlit
         return "bridge_failing" in {one.code for one in node.admin.cluster().findings}
 
     cluster_key(tmp_path / "cluster.key").write()
+    query(sqlite_url, "create table t (n integer)")
     with running_node(tmp_path / "node", key=tmp_path / "cluster.key") as node:
         node.admin.create_topic("t")
         node.admin.add_user("db", tmp_path / "db.key", read="t", group="db")
@@ -131,6 +134,7 @@ def test_the_rights_that_the_errors_name_suffice_for_the_bridges_own_topic(sqlit
 
 
 def test_a_retried_record_does_not_replace_a_newer_row(servers, topic, errors, url, load):
+    query(url, f"create table {topic} (n integer)")
     fill(servers, topic, as_json({"n": 1}, {"n": "two"}, {"n": 3}), [b"k"] * 3)
     assert load("--errors-to", errors, "--upsert")[0] == 0
     query(url, f"alter table {topic} rename column n to former")

@@ -40,6 +40,11 @@ def show(servers, topic):
     return show
 
 
+def create(url, topic, columns="article numeric, qty numeric, zbroker_row text"):
+    """Creates the table, since the bridge's own would take every row."""
+    query(url, f"create table {topic} ({columns})")
+
+
 def table(url, topic):
     return {str(article): qty for article, qty in query(url, f"select article, qty from {topic}")}
 
@@ -57,7 +62,14 @@ def make_text(url, topic):
             connection.commit()
 
 
+def test_the_bridges_own_table_lacks_no_row(topic, show, url, load):
+    show((1001, 5), ("A-17", 2), (1002, 3), ("A-17", 4))
+    assert load()[0] == 0
+    assert query(url, f"select count(*), sum(qty) from {topic}")[0] == (3, 12)
+
+
 def test_other_rows_are_delivered_and_the_row_follows_a_changed_column(admin, topic, show, url, load):
+    create(url, topic)
     show((1001, 5), ("A-17", 2), (1002, 3))
     for _ in range(2):
         status, said = load()
@@ -75,18 +87,17 @@ def test_other_rows_are_delivered_and_the_row_follows_a_changed_column(admin, to
 @pytest.mark.parametrize(
     ("columns", "options"),
     [
-        (None, ()),
-        (None, ("--upsert", "article")),
+        ("article numeric, qty numeric check (qty > 0), zbroker_row text", ()),
+        ("article numeric primary key, qty numeric check (qty > 0)", ("--upsert", "article")),
         ("article bigint, qty bigint check (qty > 0)", ()),
         ("article bigint primary key, qty bigint check (qty > 0)", ()),
     ],
 )
 def test_a_row_that_stops_fitting_is_deleted_until_it_is_replaced(columns, options, topic, show, url, load):
-    if columns:
-        query(url, f"create table {topic} ({columns})")
+    create(url, topic, columns)
     show((1001, 5), (1002, 3))
     assert load(*options)[0] == 0
-    show((1001, -1 if columns else "many"), ("A-17", 2), (1002, 4))
+    show((1001, -1), ("A-17", 2), (1002, 4))
     for _ in range(2):
         assert "lacks 2 rows" in load(*options)[1]
         assert table(url, topic) == {"1002": 4}
@@ -98,6 +109,7 @@ def test_a_row_that_stops_fitting_is_deleted_until_it_is_replaced(columns, optio
 
 @pytest.mark.parametrize("options", [(), ("--upsert",)])
 def test_a_plain_tombstone_ends_the_wait(options, servers, topic, show, url, load):
+    create(url, topic)
     show((1001, 5), ("A-17", 2))
     assert load(*options)[0] == 1
     with Producer(servers) as producer:
@@ -110,6 +122,7 @@ def test_a_plain_tombstone_ends_the_wait(options, servers, topic, show, url, loa
 
 def test_a_chosen_topic_for_errors_still_gets_the_row(servers, admin, topic, show, url, load):
     errors = admin.create_topic(f"{topic}.errors").name
+    create(url, topic)
     show((1001, 5), ("A-17", 2))
     assert load("--errors-to", errors)[0] == 0
     assert [record.key for record in stored(servers, errors)] == [b"A-17"]
@@ -117,6 +130,7 @@ def test_a_chosen_topic_for_errors_still_gets_the_row(servers, admin, topic, sho
 
 def test_a_row_whose_old_version_cannot_be_deleted_is_an_ordinary_misfit(topic, show, sqlite_url, run):
     command = f"topic:{topic}", f"sql:{sqlite_url}", "--table", topic, "--group", topic, "--until-end"
+    create(sqlite_url, topic)
     show((1001, 5))
     assert run(*command)[0] == 0
     query(sqlite_url, f"create trigger keep before delete on {topic} begin select raise(abort, 'keep it'); end")
@@ -131,6 +145,7 @@ def test_a_row_that_the_database_cannot_list_is_an_ordinary_misfit(topic, show, 
     query(postgres.url, f"create schema {topic} authorization {topic}")
     query(postgres.url, str(CreateTable(VERSIONS)).replace(VERSIONS.name, f"{topic}.{VERSIONS.name}"))
     url = postgres.url.replace("ada", topic) + f"?options=-csearch_path%3D{topic}"
+    create(url, topic)
     show((1001, 5), ("A-17", 2))
     status, said = run(f"topic:{topic}", f"sql:{url}", "--table", topic, "--group", topic, "--until-end")
     assert status == 1
@@ -142,6 +157,7 @@ def test_an_idle_bridge_adds_the_row_unless_another_bridge_has_gone_on(later, se
     monkeypatch.setattr(left_out, "RETRY_PAUSE_S", 0)
     monkeypatch.setattr(left_out, "PAUSE_PER_RETRY_S", 0)
     rows = [(1001, 5), ("A-17", 2), later]
+    create(url, topic)
     show(*rows)
     records = stored(servers, topic)
     with open_sink(servers, topic, url) as overtaken:
@@ -158,6 +174,7 @@ def test_an_idle_bridge_adds_the_row_unless_another_bridge_has_gone_on(later, se
 def test_a_row_that_cannot_be_read_for_a_while_is_tried_again(reason, servers, topic, show, sqlite_url, monkeypatch):
     monkeypatch.setattr(left_out, "RETRY_PAUSE_S", 0)
     monkeypatch.setattr(left_out, "PAUSE_PER_RETRY_S", 0)
+    create(sqlite_url, topic)
     show((1001, 5), ("A-17", 2))
     with open_sink(servers, topic, sqlite_url) as sink:
         write_all(sink, stored(servers, topic))
@@ -175,6 +192,7 @@ def test_the_finding_names_the_row_and_outlasts_a_restart(admin, topic, show, sq
         return [one for one in found if one.code == "bridge_failing" and topic in one.sentence]
 
     command = f"topic:{topic}", f"sql:{sqlite_url}", "--table", topic, "--group", topic
+    create(sqlite_url, topic)
     show((1001, 5), ("A-17", 2))
     first = bridge(*command)
     wait_for(findings, PATIENCE)

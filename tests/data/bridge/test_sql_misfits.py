@@ -90,7 +90,11 @@ def test_every_record_ends_up_as_a_row_or_in_the_error_topic(mode, seed, servers
     aside = reasons(servers, errors)
     deletions = [at for at, value in enumerate(values) if value is None and mode == "upsert" and at not in aside]
     assert sorted([*rows, *aside, *deletions]) == list(range(len(values)))
-    assert min(len(rows), len(aside)) > 10
+    assert len(rows) > 10
+    if mode == "own table":
+        assert len(aside) > 10
+    else:  # only a key that is too long for an index, or a value that is too deep to be written as JSON
+        assert [at for at in aside if len(keys[at]) < 3000 and values[at] not in RAW] == []
     assert [record.value for record in stored(servers, errors)] == [values[offset] for offset in sorted(aside)]
 
 
@@ -297,6 +301,7 @@ def test_a_column_that_the_owner_has_widened_takes_the_next_record(servers, topi
 
 def test_a_slow_error_topic_gets_each_record_once_and_holds_no_lock(servers, topic, errors, url, monkeypatch):
     fill(servers, topic, [b'{"n":0}', b'{"n":1}', b"online", b'{"n":3}'])
+    query(url, f"create table {topic} (n integer)")
     records = stored(servers, topic)
 
     def time_out(*_):
@@ -317,6 +322,7 @@ def test_a_slow_error_topic_gets_each_record_once_and_holds_no_lock(servers, top
 def test_a_record_that_the_error_topic_refuses_is_named(servers, admin, topic, sqlite_url, run):
     errors = admin.create_topic(f"{topic}.errors", max_batch="64KiB").name
     fill(servers, topic, [b"x" * 100_000])
+    query(sqlite_url, f"create table {topic} (n integer)")
     options = ("--table", topic, "--group", topic, "--until-end", "--errors-to", errors)
     status, said = run(f"topic:{topic}", f"sql:{sqlite_url}", *options)
     assert status == 1

@@ -76,6 +76,7 @@ def two_columns_each(monkeypatch):
 
 @pytest.mark.usefixtures("two_columns_each")
 def test_a_keys_limit_outlasts_the_bridge_and_a_schema_lifts_it(servers, admin, topic, errors, url, load):
+    query(url, f"create table {topic} (_key text)")
     admin.set_schema(topic, {"properties": {"declared": {}}})
     fill(servers, topic, as_json({"e0": 1}, {"e1": 1}, {"e2": 1}), [b"bad"] * 3)
     assert load("--errors-to", errors)[0] == 0
@@ -97,7 +98,8 @@ def test_a_first_record_cannot_use_up_the_columns(servers, topic, errors, url, l
     status, said = load("--errors-to", errors)
     assert status == 0
     assert "one key may add at most" in said
-    assert query(url, f"select _key from {topic}") == [("good",)]
+    assert query(url, f"select _key from {topic} order by _offset") == [("bad",), ("good",)]
+    assert columns_of(url, topic)[4:] == ["_misfits", "bar"]
 
 
 @pytest.mark.usefixtures("two_columns_each")
@@ -109,4 +111,4 @@ def test_the_limit_holds_without_the_rights_for_the_list(servers, topic, errors,
     fill(servers, topic, as_json({"e0": 1}, {"e1": 1}, {"e2": 1}), [b"bad"] * 3)
     options = ("--table", "t", "--group", topic, "--until-end", "--errors-to", errors)
     assert run(f"topic:{topic}", f"sql:{url}", *options)[0] == 0
-    assert columns_of(url, "t")[4:] == ["e0", "e1"]
+    assert columns_of(url, "t")[4:] == ["e0", "e1", "_misfits"]

@@ -255,9 +255,8 @@ def test_a_running_bridge_notices_a_column_that_has_begun_to_round(servers, topi
         query(postgres.url, f"alter table {topic} alter n type integer")
         monkeypatch.setattr(sql, "monotonic", lambda: time.monotonic() + sql.COLUMNS_KEPT_S)
         write_all(sink, [fraction])
-    (refused,) = stored(servers, f"zbroker.refused.{topic}")
-    assert b"holds whole numbers" in dict(refused.headers)["zbroker.error"]
-    assert query(postgres.url, f"select n from {topic} order by n") == [(1,), (2,)]
+    rows = query(postgres.url, f"select n, _misfits from {topic} order by _offset")
+    assert rows == [(1, None), (2, None), (None, '{"n":1.5}')]
 
 
 def test_a_trigger_sees_the_rows_in_order(servers, topic, url, load):

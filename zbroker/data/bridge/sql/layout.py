@@ -144,7 +144,9 @@ def rules_of(dialect: sa.Dialect) -> Rules:
     """Returns how a database treats columns."""
     name_max = dialect.max_identifier_length
     if dialect.name == "postgresql":
-        return Rules(name_max, 1600, ignores_case=False, system_columns=_SYSTEM_COLUMNS, has_long_numbers=True)
+        return Rules(
+            name_max, 1600, ignores_case=False, system_columns=_SYSTEM_COLUMNS, has_long_numbers=True, has_nul=False
+        )
     return Rules(name_max, 2000, ignores_case=True, has_nan=False, has_blob_numbers=dialect.name == "sqlite")
 
 

@@ -1,11 +1,12 @@
 """How records become the rows of a table: which column a field has, and which values a column takes. Pure.
 
-The bridge never rounds or cuts a value to make it fit. What does not fit raises `Misfit`, and what the database will
-round gets a warning.
+The bridge never rounds or cuts a value to make it fit, and what the database will round gets a warning. In a table that
+a bridge has created, a value that does not fit goes to the column `_misfits`. In any other table, it raises `Misfit`.
 """
 
 from __future__ import annotations
 
+import contextlib
 import json
 import math
 import re
@@ -24,6 +25,7 @@ from zbroker.formats.record_json import NAME_MAX, VALUE, fields_of, flatten, ren
 from zbroker.formats.record_table import SchemaOf, no_schema
 from zbroker.formats.row_versions import is_withdrawal, row_in, shown_key
 from zbroker.formats.values import why_no_message
+from zbroker.shared.schemas.foreign_values import format_of
 
 if TYPE_CHECKING:
     from zbroker.client.records import Record
@@ -39,6 +41,8 @@ OFFSET = "_offset"
 TOPIC = "_topic"
 ROW = "zbroker_row"
 """The id of a window's result, in a table that keeps only the newest version of such a result."""
+MISFITS = "_misfits"
+"""A JSON object with the fields that no column holds, as in an archive. It is added at the first such field."""
 OWN_COLUMNS: dict[str, Kind] = {KEY: "text", TIMESTAMP: "time", PARTITION: "integer", OFFSET: "integer"}
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 MS_IN_1970 = range(365 * 86_400_000)
@@ -96,7 +100,8 @@ class Rules:
         system_columns: names that no column can have.
         has_nan: whether it can store NaN.
         has_long_numbers: whether a column of the kind `number` holds decimals, and whole numbers of more than 64 bits.
-        has_blob_numbers: whether such a column also takes a BLOB, and sorts it behind all numbers.
+        has_blob_numbers: whether such a column also takes text and BLOBs, and sorts them behind all numbers.
+        has_nul: whether text may contain the character NUL.
     """
 
     name_max: int
@@ -106,12 +111,14 @@ class Rules:
     has_nan: bool = True
     has_long_numbers: bool = False
     has_blob_numbers: bool = False
+    has_nul: bool = True
 
 
 class Row(NamedTuple):
     """A record's values by column, the columns that the table lacks for it, and for `--upsert` those of its nulls.
 
     With a `misfit`, it is the withdrawal that stands in for a view's row, which does not fit for that reason.
+    `set_aside` says why the first of its fields in `MISFITS` is there. A new column may be a key's column as text.
     """
 
     record: Record
@@ -119,6 +126,7 @@ class Row(NamedTuple):
     new_columns: dict[str, Column]
     null_columns: Sequence[str] = ()
     misfit: str = ""
+    set_aside: str = ""
 
 
 def fold(name: str) -> str:
@@ -132,6 +140,7 @@ class Columns:
     Args:
         known: the columns that the table has.
         warn: called with a record, a column's name, and what happens to the record's value there.
+        is_own: whether a bridge has created the table, or will. Nobody has chosen its types then.
         with_topic: whether rows name their topic.
         flattens: whether the fields of nested objects get columns of their own.
         key: the fields that identify a row, for `--upsert`.
@@ -150,6 +159,7 @@ class Columns:
         rules: Rules,
         warn: Callable[[Record, str, str], None],
         *,
+        is_own: bool = False,
         with_topic: bool = False,
         flattens: bool = False,
         key: Sequence[str] = (),
@@ -179,6 +189,13 @@ class Columns:
         self._reserved = frozenset((*own, *self._own_names, *rules.system_columns))
         if with_row:
             self._reserved |= {ROW, self.name_of(ROW)}
+        self._misfits_name = self.name_of(MISFITS)
+        self._width_max = rules.width_max
+        self._keeps_misfits = is_own and known.get(self._misfits_name, Column("text")).kind == "text"
+        if self._keeps_misfits:
+            self._reserved |= {MISFITS, self._misfits_name}
+            self._width_max -= self._misfits_name not in known
+        self._sets_nul_aside = self._keeps_misfits and not rules.has_nul
 
     def name_of(self, field: str) -> str:
         """Returns the column that has the field's name, or else that name as the database folds it."""
@@ -228,8 +245,12 @@ class Columns:
             values[names[4]] = record.topic
         return Row(record, values, {})
 
-    def row(self, record: Record) -> Row:
-        """Converts a record. Raises `Misfit`."""
+    def row(self, record: Record, denied: Mapping[str, str] | None = None) -> Row:
+        """Converts a record. Raises `Misfit`.
+
+        Args:
+            denied: the columns that may not be added, each with the reason.
+        """
         if record.headers and is_withdrawal(record.headers):
             record = msgspec.structs.replace(record, value=None)  # its value is never written, so it need not fit
         row = self._own_values(record)
@@ -240,17 +261,36 @@ class Columns:
                 row.new_columns[ROW] = Column("text")
         fields = self._fields_of(record)
         folded_names: set[str] = set()
+        misfits: dict[str, Any] = {}
         for field, value in fields.items():
             if value is None:
                 continue
             name = field
             column = self._columns.get(field)
-            if column is None or field in row.values:
-                name = self._place(field, fields, row, folded_names)
-                column = self._columns.get(name) or row.new_columns[name]
-            if not column.is_writable:
-                raise Misfit(f"the bridge may not write the column of the field {field!r}")
-            row.values[name] = self._cell(record, field, value, column)
+            try:
+                if column is None or field in row.values:
+                    name, column = self._place(field, fields, row, folded_names)
+                if not column.is_writable:
+                    raise Misfit(f"the bridge may not write the column of the field {field!r}")
+                if denied and name in denied:
+                    raise Misfit(denied[name])
+                row.values[name] = self._cell(record, field, value, column)
+            except Misfit as misfit:
+                if not self._takes(record, field):
+                    raise
+                if self.name_of(field) in self.names_of(self._key) and self.name_of(field) not in row.values:
+                    self._put_key(row, field, value, misfit)
+                else:
+                    misfits[field] = value
+                    row = row._replace(set_aside=row.set_aside or str(misfit))
+            else:
+                if name not in self._columns:
+                    row.new_columns[name] = column
+                    folded_names.add(fold(name))
+        if misfits:
+            row.values[self._misfits_name] = _as_json(next(iter(misfits)), misfits)
+            if self._misfits_name not in self._columns:
+                row.new_columns[MISFITS] = Column("text")
         if self._key:
             self._check_key(row)
         elif not (record.headers and row_in(record.headers)):
@@ -260,17 +300,39 @@ class Columns:
         nulls = self.names_of([field for field, value in fields.items() if value is None])
         return row._replace(null_columns=[name for name in nulls if name in self._columns])
 
+    def _takes(self, record: Record, field: str) -> bool:
+        """Returns whether a record makes a row although a field does not fit.
+
+        A value that lacks its schema does not: from the topic for errors, it can be retried once it can be decoded.
+        """
+        if not self._keeps_misfits or field != VALUE:
+            return self._keeps_misfits
+        schema = self._schema_of(record.topic)
+        return not (why_no_message(record.value or b"", schema) or format_of([record.value], schema))
+
+    def _put_key(self, row: Row, field: str, value: Any, misfit: Misfit) -> None:
+        """Puts a value of `--upsert` that does not fit into its column as text, since it identifies the row."""
+        name = self.name_of(field)
+        column = self._columns.get(name)
+        # As text, a stored float or time would differ from the same value in a later record.
+        if column is None or not column.is_writable or column.kind not in ("boolean", "integer", "number"):
+            raise misfit
+        row.values[name] = text = self._cell(row.record, field, value, Column("text"))
+        if not self._rules.has_blob_numbers:
+            row.new_columns[name] = Column("text")
+            return
+        with contextlib.suppress(ValueError):
+            float(text)
+            row.values[name] = text.encode()  # SQLite would round such text to a double
+
     def _fields_of(self, record: Record) -> dict[str, Any]:
         fields = rename_reserved(fields_of(record.value, self._schema_of(record.topic)), self._reserved)
         if self._flattens:
             return dict(flatten(fields, name_max=min(self._rules.name_max, NAME_MAX)))
         return fields
 
-    def _place(self, field: str, fields: Mapping[str, Any], row: Row, folded_names: set[str]) -> str:
-        """Returns the column of a field that has none of its exact name.
-
-        A new column is noted in the row, and by its folded name in `folded_names`.
-        """
+    def _place(self, field: str, fields: Mapping[str, Any], row: Row, folded_names: set[str]) -> tuple[str, Column]:
+        """Returns the column of a field that has none of its exact name. `folded_names` are the row's new columns."""
         rules = self._rules
         if not field or "\0" in field or len(field.encode()) > rules.name_max:
             raise Misfit(f"the field {field[:80]!r} needs a name of 1 to {rules.name_max} bytes, without NUL")
@@ -281,8 +343,8 @@ class Columns:
         elif name in row.values or name in fields:
             name = field
         if name in self._columns:
-            return name
-        if len(self._columns) + len(row.new_columns) >= rules.width_max:
+            return name, self._columns[name]
+        if len(self._columns) + len(row.new_columns) >= self._width_max:
             raise Misfit(f"the field {field!r} needs a new column, and a table has at most {rules.width_max}")
         if field == VALUE and (cause := why_no_message(row.record.value or b"", self._schema_of(row.record.topic))):
             raise Misfit(cause)
@@ -298,9 +360,7 @@ class Columns:
                 f"its value is not a JSON object or number, and there is no text column {VALUE}: "
                 f"{_shown(fields[field])}"
             )
-        row.new_columns[name] = Column(kind)
-        folded_names.add(fold(name))
-        return name
+        return name, Column(kind)
 
     def _check_key(self, row: Row) -> None:
         is_tombstone = row.record.value is None
@@ -317,6 +377,8 @@ class Columns:
         kind = column.kind
         found = type(value)
         if found is str and kind == "text":
+            if self._sets_nul_aside and "\0" in value:
+                raise Misfit(f"the field {field!r} has the character NUL, which this database cannot store")
             return value
         if column.is_array:
             return self._array_cell(record, field, value, column)

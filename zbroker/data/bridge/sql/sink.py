@@ -1,4 +1,4 @@
-"""The sink `sql:`: each record becomes one row, or goes to the topic for errors.
+"""The sink `sql:`: each record becomes one row, or goes to the topic for errors. `rows` decides what fits.
 
 Rows and positions are written in one transaction. The database does not say which of a transaction's rows it refuses.
 So after a refusal, transactions begin again with one row, double while they succeed and halve when they fail. A record
@@ -44,6 +44,7 @@ from zbroker.data.bridge.sql.removals import Removals
 from zbroker.data.bridge.sql.restored_views import RestoredViews
 from zbroker.data.bridge.sql.row_versions import RowVersions
 from zbroker.data.bridge.sql.rows import (
+    MISFITS,
     ROW,
     TIMESTAMP,
     Column,
@@ -105,8 +106,8 @@ class Batch:
 
     @property
     def has_misfits(self) -> bool:
-        """Whether any record does not fit."""
-        return bool(self.misfits) or self.has_left_out
+        """Whether any record or value does not fit."""
+        return bool(self.misfits) or any(row.misfit or row.set_aside for row in self.rows)
 
 
 class ErrorTopicIsSlow(Exception):
@@ -268,6 +269,7 @@ class SqlSink(Sink):
         self._note_commit(batch)
         self._omitted.check(done)
         self._warn_of_debezium(batch)
+        self._warn_of_set_aside(batch)
         if len(done) == len(records):
             self._limit = None
         elif len(batch.rows) == self._limit:
@@ -285,6 +287,7 @@ class SqlSink(Sink):
         with self._database.transaction() as connection:
             self._table.read(connection, for_updates=bool(self._key))
             self._versions.read(connection)
+            is_own = self._table.is_own(connection)
         if self._versions.has_ids or self._versions.uses_primary_key:
             self._prepare_updates()
         if self._table.name != name:  # it has been created under its folded name, which has positions of its own
@@ -294,6 +297,7 @@ class SqlSink(Sink):
             self._table.columns,
             rules_of(self._database.dialect),
             self._warn_of_value,
+            is_own=is_own,
             with_topic=is_pattern(settings.source.address),
             flattens=settings.flatten,
             key=self._key,
@@ -355,6 +359,11 @@ class SqlSink(Sink):
         warning = f"{describe(place_of(record))}: the field {name!r} {what}"
         self._job.warn_seldom(f"column {name}", warning, VALUE_WARNING_S)
 
+    def _warn_of_set_aside(self, batch: Batch) -> None:
+        if row := next((row for row in batch.rows if row.set_aside), None):
+            warning = f"{describe(place_of(row.record))} has a value in the column {MISFITS}: {row.set_aside}"
+            self._job.warn_seldom(MISFITS, warning, VALUE_WARNING_S)
+
     def _warn_of_debezium(self, batch: Batch) -> None:
         """Warns of values that fit the table, and yet make it differ from the table that Debezium reads."""
         records = [row.record for row in batch.rows]
@@ -400,7 +409,7 @@ class SqlSink(Sink):
                 raise Misfit(reason)
             row = columns.row(record)
             if row.new_columns:
-                self._check_share(row, columns)
+                row = self._within_share(row, columns)
         except Misfit as misfit:
             if not self._left_out.takes(record):
                 raise
@@ -408,25 +417,31 @@ class SqlSink(Sink):
             return columns.row(withdrawal)._replace(misfit=str(misfit))
         return row
 
-    def _check_share(self, row: Row, columns: Columns) -> None:
-        """Raises `Misfit` if a row's key may not add the columns that the row needs."""
+    def _within_share(self, row: Row, columns: Columns) -> Row:
+        """Returns a row without the new columns if its key may not add them. Raises `Misfit` if it needs them."""
         names = self._names_in_share(row)
         if not names:
-            return
+            return row
         if self._shares is None:
             with self._database.transaction() as connection:
                 keys = self._added.read(connection)
             width_max = rules_of(self._database.dialect).width_max
             present = self._table.columns | columns.missing
             self._shares = Shares(keys, present, width_max)
-        self._shares.check(_key_of(row), names)
+        try:
+            self._shares.check(_key_of(row), names)
+        except Misfit as misfit:
+            denied = set(names).difference(columns.names_of(self._key))
+            return columns.row(row.record, dict.fromkeys(denied, str(misfit)))
+        return row
 
     def _names_in_share(self, row: Row) -> list[str]:
         """Returns those of a row's new columns that count against its key."""
         if row.record.key is None:
             return []
         declared = self._declared_in(self._schema_of(row.record.topic))
-        return [name for name in row.new_columns if name != ROW and name not in declared]
+        added = (name for name in row.new_columns if name not in self._table.columns)
+        return [name for name in added if name not in (ROW, MISFITS) and name not in declared]
 
     def _deletes_nothing(self, record: Record) -> bool:
         """A tombstone must not create the table, since it lacks the fields that the primary key may need."""
@@ -458,8 +473,10 @@ class SqlSink(Sink):
                 self._change_at = monotonic() + CHANGE_PAUSE_S
                 raise self._waiting_for_lock(batch) from None
             raise
-        if batch.added and before:
-            self._job.say(f"added {_listed(batch.added)} to table {self._table.name!r}")
+        if before and (added := {name: one for name, one in batch.added.items() if name not in before}):
+            self._job.say(f"added {_listed(added)} to table {self._table.name!r}")
+        for name in sorted(batch.added.keys() & before.keys()):
+            self._job.say(f"changed the column {name!r} of table {self._table.name!r} to text, for a value of --upsert")
         return True
 
     def _explain_refusal(self, refusal: Refused) -> str:

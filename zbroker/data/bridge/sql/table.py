@@ -119,6 +119,13 @@ class Table:
         """Returns whether a bridge has created the table to keep only the newest version of a window's result."""
         return self._has_index(connection, TIME_INDEX)
 
+    def is_own(self, connection: sa.Connection) -> bool:
+        """Returns whether a bridge of any version has created the table, or will create it."""
+        return not self.exists or self._is_marked(connection)
+
+    def _is_marked(self, connection: sa.Connection) -> bool:
+        return self._has_index(connection, TIME_INDEX.removesuffix("s"))
+
     def _has_index(self, connection: sa.Connection, prefix: str) -> bool:
         schema, name = _split(self.name)
         with warnings.catch_warnings():
@@ -207,7 +214,7 @@ class Table:
 
     def give_identity_if_own(self, connection: sa.Connection) -> None:
         """Gives the table a replica identity if a bridge of any version has created it."""
-        if self._has_index(connection, TIME_INDEX.removesuffix("s")):
+        if self._is_marked(connection):
             schema, name = _split(self.name)
             give_identity(connection, name, schema)
 
@@ -230,7 +237,10 @@ class Table:
         return f"CREATE INDEX {index} ON {table} ({self._quote(column)})"
 
     def add_columns(self, connection: sa.Connection, columns: Mapping[str, Column]) -> None:
-        additions = [f"ADD COLUMN {definition}" for definition in self._definitions(columns)]
+        """Adds columns. One that the table has already becomes text, which only PostgreSQL needs."""
+        new = {name: column for name, column in columns.items() if name not in self.columns}
+        additions = [f"ADD COLUMN {definition}" for definition in self._definitions(new)]
+        additions += [f"ALTER COLUMN {self._quote(name)} TYPE TEXT" for name in columns if name not in new]
         if additions and self._dialect.name == "postgresql":  # one round trip, while readers wait
             additions = [", ".join(additions)]
         for addition in additions:
