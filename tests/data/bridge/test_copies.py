@@ -121,11 +121,10 @@ def test_missing_rights_are_found_at_the_start_and_end_a_running_bridge(servers,
         assert f"offset 1 of {topic}/0 was not copied: user hall1 may not write" in uplink.said
 
 
-@pytest.mark.parametrize(("source", "sink"), [("30d", "30d"), ("forever", "forever"), ("1h", "7d")])
-def test_a_new_sink_gets_the_longer_retention(source, sink, admin, name, run):
-    admin.create_topic(name, retention=source)
+def test_a_new_sink_keeps_its_records_for_ever(admin, name, run):
+    admin.create_topic(name, retention="30d")
     run(f"topic:{name}", "topic:{topic}.copy", "--group", name, "--until-end")
-    assert admin.describe_topic(f"{name}.copy").settings["retention"] == sink
+    assert admin.describe_topic(f"{name}.copy").settings["retention"] == "forever"
 
 
 @pytest.mark.parametrize(("start", "first"), [((), 0), (("--from", 2), 2), (("--from", "-1h"), 0)])

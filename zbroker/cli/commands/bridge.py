@@ -150,8 +150,9 @@ class _Command(SectionedCommand):
     "start",
     metavar="WHERE",
     type=START,
-    help="Where to start without a position: earliest, latest, an offset, a time, or how long ago, such as -1h.  "
-    "[default: latest; earliest for the sinks topic:, sql: and parquet:]",
+    help="Where to start without a position: earliest, latest, an offset, a time, or how long ago, such as -1h. With "
+    "--group, a sink of MQTT or ZeroMQ needs it once if the topic has records.  [default: earliest with --group, else "
+    "latest]",
 )
 @click.option(
     "--until",

@@ -24,6 +24,7 @@ from zbroker.data.bridge.inbound.source import Source
 from zbroker.data.bridge.inbound.topic_retry import retry_into_topic
 from zbroker.data.bridge.inbound.topic_writer import TopicWriter, describe_for_writing, sink_cluster
 from zbroker.data.bridge.outbound.empty_period import explain_empty_period
+from zbroker.data.bridge.outbound.first_start import choose_start
 from zbroker.data.bridge.outbound.other_members import has_abandoned_partitions
 from zbroker.data.bridge.outbound.shared_group import watching_group
 from zbroker.data.bridge.outbound.source_watch import watching_source
@@ -221,9 +222,10 @@ def _run_out_of_topics(job: BridgeRun, admin: BatchClient) -> None:
             _warn_of_no_topic(job)
         ParquetSink(job, admin).run()
         return
+    start = job.persist(lambda: choose_start(settings, admin, topics), "cluster")
     read: set[TopicPartition] = set()
     while True:
-        read.update(_deliver(job, admin, topics))
+        read.update(_deliver(job, admin, topics, start))
         if job.stopping.is_set() or job.unfinished:
             return
         if settings.group is None:
@@ -236,7 +238,7 @@ def _run_out_of_topics(job: BridgeRun, admin: BatchClient) -> None:
             job.pace = Pace(settings.speed)  # the first clock has passed their records
 
 
-def _deliver(job: BridgeRun, admin: BatchClient, topics: list[str]) -> list[TopicPartition]:
+def _deliver(job: BridgeRun, admin: BatchClient, topics: list[str], start: Any) -> list[TopicPartition]:
     """Delivers records until the end, or until the job is stopped. Returns the partitions that the bridge had then."""
     settings = job.settings
     sink = _new_sink(job, admin)
@@ -244,11 +246,8 @@ def _deliver(job: BridgeRun, admin: BatchClient, topics: list[str]) -> list[Topi
         wait_for_sink(job, lambda: sink.open(topics))
         if not topics:
             _warn_of_no_topic(job)
-        start: Any = settings.start
         if isinstance(sink, PubSink) and settings.last_values:
             start = sink.load_last_values() or "earliest"
-        elif start is None:
-            start = "earliest" if sink.keeps_positions else "latest"
         reader = TopicReader(job, admin, sink, start, lambda: _warn_if_missing(job, admin))
     except (Stopped, ZBrokerError):
         sink.close()

@@ -57,7 +57,6 @@ from zbroker.errors import (
     is_schema_refusal,
 )
 from zbroker.protocol import messages
-from zbroker.shared.topics import TopicSettings, parse_setting
 
 COPIED_SETTINGS = ("cleanup", "max_batch")
 SINK_CHANGED = (OutOfOrderSequence, UnknownTopic)
@@ -177,10 +176,6 @@ class TopicSink(Sink):
     def _create(self, name: str, source: messages.Topic) -> None:
         count = len(source.partitions)
         settings = {one: source.settings[one] for one in COPIED_SETTINGS}
-        # The copies are the positions, so they have to last as long as their originals.
-        default = self._admin.metadata().settings.get("topics.retention", TopicSettings().to_strings()["retention"])
-        if _retention_ms(source.settings["retention"]) > _retention_ms(default):
-            settings["retention"] = source.settings["retention"]
         try:
             self._admin.create_topic(name, count, **settings)  # type: ignore[arg-type]
         except TopicExists:
@@ -440,8 +435,3 @@ class TopicSink(Sink):
         for delivery in self._deliveries:
             if delivery is not None:
                 delivery.exception()  # or the producer would log them as lost
-
-
-def _retention_ms(text: str | int) -> float:
-    milliseconds = parse_setting("retention", text)
-    return inf if milliseconds is None else float(milliseconds)

@@ -38,8 +38,8 @@ KEEP_ALIVE_S = 120
 """What the broker is told. It is long, since a broker may count only whole packets as a sign of life."""
 PING_INTERVAL_S = 15.0
 """Also the least time that a ping's answer may take without any progress."""
-SESSION_EXPIRY_S = 7 * 86_400
-"""How long the broker collects messages for a bridge that is away."""
+SESSION_EXPIRY_S = 0xFFFF_FFFF
+"""MQTT's number for a session that never expires. The broker collects messages however long the bridge is away."""
 WINDOW = 1000
 """The most messages that wait for an acknowledgement, in each direction."""
 
