@@ -1,30 +1,31 @@
-"""When `--upsert` warns that a table may keep the rows of deleted keys."""
+"""What `--upsert` does about the rows of keys whose tombstones it has missed."""
 
-from types import SimpleNamespace
-from unittest.mock import Mock
-
-import pytest
 from support.bridges import fill
+from support.patience import PATIENCE
+from support.sql import rows_of
 
-from zbroker import TopicPartition
-from zbroker.data.bridge.sql import stale_rows
-from zbroker.protocol.messages import Topic
+from zbroker.client.admin.batch_client import BatchClient
+from zbroker.client.admin.partition_history import find_topic
+from zbroker.testing.nodes import wait_for
 
 
-@pytest.mark.parametrize("is_running", [False, True])
-def test_only_tombstones_that_were_removed_ahead_of_written_rows_cause_a_warning(monkeypatch, is_running):
-    monkeypatch.setattr(stale_rows, "CHECK_INTERVAL_S", 0)
-    job, admin = Mock(), Mock()
-    positions = Mock(topics={"t": Topic(name="t", settings={"cleanup": "compact"})}, is_recreated=lambda _: False)
-    checker = stale_rows.StaleRows(job, admin, positions)
-    for position, removed_below, warnings in [(None, 9, 0), (5, 9, 0), (20, 20, 0), (20, 21, 1), (20, 21, 1)]:
-        positions.next_offset.return_value = position
-        admin.read.return_value.tombstones = removed_below
-        if is_running or position is None:
-            checker.check_progress([SimpleNamespace(topic="t", partition=0, offset=30)])
-        else:
-            checker.check_starts([TopicPartition("t", 0)])
-        assert job.warn_seldom.call_count == warnings
+def test_a_bridge_whose_group_was_deleted_deletes_the_keys_whose_tombstones_are_gone(servers, admin, topic, url, load):
+    admin.alter_topic(topic, cleanup="compact,delete", segment_age="1ms", min_dirty=1, tombstone_grace="0s")
+    fill(servers, topic, [b"1", b"2", b"3", b"4"], [b"expired", b"deleted", b"kept", b"changed"])
+    assert load("--upsert")[0] == 0
+    admin.delete_records(topic, 0, 1)
+    admin.delete_group(topic)
+    fill(servers, topic, [None, b"5"], [b"deleted", b"changed"])
+    with BatchClient(servers, PATIENCE) as client:
+        found = find_topic(client, topic)
+        wait_for(lambda: client.read(found, 0, 4, size=1).tombstones > 4, PATIENCE, "the tombstone to go")
+    status, said = load("--upsert")
+    assert (status, "warning" in said, "deleted 1 key" in said) == (0, False, True)
+    assert [(row["_key"], row["_offset"]) for row in rows_of(url, topic)] == [
+        ("expired", 0),
+        ("kept", 2),
+        ("changed", 5),
+    ]
 
 
 def test_a_recreated_topic_causes_one_warning(servers, admin, topic, load):

@@ -172,6 +172,12 @@ class Positions:
         own = (topic, settings.errors_to, own_topic(settings))  # a retry has its position in the topic for errors
         return any(name not in own for name in self._topic_names.values())
 
+    def has_only(self, tp: TopicPartition, *, with_topic: bool) -> bool:
+        """Returns whether no other topic has written rows that look like a partition's, as far as positions show."""
+        topic_id = self.topics[tp.topic].topic_id
+        is_alone = with_topic or not self.has_other_topic(tp.topic)
+        return is_alone and all(one.topic_id == topic_id for one in self._loaded_of(tp))
+
     def have_gone_back(self, connection: sa.Connection) -> bool:
         """Returns whether the database has an earlier position than this bridge knows, as after its restore.
 

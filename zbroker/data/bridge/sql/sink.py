@@ -129,7 +129,7 @@ class SqlSink(Sink):
         self.write_interval_s = SQLITE_WRITE_INTERVAL_S if self._database.dialect.name == "sqlite" else 0.0
         self._table = Table(job.settings.table, self._database.dialect, Ages(admin))
         self._positions = retried or Positions(job, admin)
-        self._stale_rows = StaleRows(job, admin, self._positions)
+        self._stale_rows = StaleRows(job, admin, self._database, self._table, self._positions)
         self._restored_views = RestoredViews(job, admin, self._database, self._table, self._positions)
         self._is_retry = retried is not None
         self._filled = FilledColumns(job, self._table)

@@ -1,17 +1,28 @@
-"""Warns if a table with `--upsert` may keep the rows of keys that its topic no longer has."""
+"""Deletes the rows of a table with `--upsert` whose tombstones were removed before the bridge read them.
+
+The bridge's group holds its tombstones. So this is for a table that is behind its group, as after a restore of the
+database, or whose group was deleted.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import suppress
 from math import inf
 from time import monotonic
 
+import sqlalchemy as sa
+
+from zbroker.base.text import format_count
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.records import Record, TopicPartition
+from zbroker.client.topic_patterns import is_pattern
+from zbroker.data.archive.log_reader import LogReader
 from zbroker.data.bridge.endpoint import BridgeRun
-from zbroker.data.bridge.sql.positions import POSITIONS, Positions
-from zbroker.errors import ZBrokerError
+from zbroker.data.bridge.sql.database import Database
+from zbroker.data.bridge.sql.positions import REFILL, Positions
+from zbroker.data.bridge.sql.rows import KEY, OFFSET, PARTITION, TOPIC, key_text
+from zbroker.data.bridge.sql.table import KEYS_AT_ONCE, Table
+from zbroker.errors import NotReady, ZBrokerError
 
 CHECK_INTERVAL_S = 60.0
 WARNING_S = 3600.0
@@ -20,13 +31,18 @@ WARNING_S = 3600.0
 class StaleRows:
     """Compares a table's positions with its topics."""
 
-    def __init__(self, job: BridgeRun, admin: BatchClient, positions: Positions) -> None:
+    def __init__(
+        self, job: BridgeRun, admin: BatchClient, database: Database, table: Table, positions: Positions
+    ) -> None:
         self._job = job
         self._admin = admin
+        self._database = database
+        self._table = table
         self._positions = positions
+        self._with_topic = is_pattern(job.settings.source.address)
         self._checked_at: dict[tuple[str, int], float] = {}
-        self._removed_below: dict[tuple[str, int], int] = {}
-        """By topic id and partition. Tombstones that were gone before the first row was written leave no rows."""
+        self._removed_below: dict[tuple[str, int], tuple[int, int]] = {}
+        """By topic id and partition: the tombstones that have left no rows, and the table's position at that time."""
 
     def check_starts(self, partitions: Sequence[TopicPartition]) -> None:
         """Checks what has happened while no bridge was reading these partitions."""
@@ -50,17 +66,57 @@ class StaleRows:
         topic = self._positions.topics[tp.topic]
         if "compact" not in str(topic.settings["cleanup"]):
             return
-        with suppress(ZBrokerError):  # the bridge's consumer reports a partition that cannot be read
-            removed_below = self._admin.read(topic, tp.partition, fetch_offset, size=1).tombstones
-            known = self._removed_below.get((topic.topic_id, tp.partition), 0)
-            self._removed_below[topic.topic_id, tp.partition] = max(known, removed_below)
-            position = self._positions.next_offset(tp)
-            if position and removed_below > max(position, known):
-                self._warn(tp, f"the bridge is further behind in {tp.topic}/{tp.partition} than `tombstone_grace`")
+        try:
+            fetched = self._admin.read(topic, tp.partition, fetch_offset, size=1)
+        except ZBrokerError:
+            return  # the bridge's consumer reports a partition that cannot be read
+        position = self._positions.next_offset(tp) or 0
+        known, known_at = self._removed_below.get((topic.topic_id, tp.partition), (0, 0))
+        if position < known_at:  # the database was restored
+            known = 0
+        if position and fetched.tombstones > max(position, known):
+            self._delete_stale(tp, range(fetched.start_offset, position))
+        self._removed_below[topic.topic_id, tp.partition] = max(known, fetched.tombstones), position
+
+    def _delete_stale(self, tp: TopicPartition, offsets: range) -> None:
+        """Deletes the rows from some offsets whose keys the partition lacks. Retention has not reached these."""
+        cause = f"compaction has removed tombstones of {tp.topic}/{tp.partition} that the bridge had not read"
+        if not self._positions.has_only(tp, with_topic=self._with_topic):
+            self._warn(tp, cause)  # nothing says which rows are this topic's
+            return
+        schema, _, name = self._table.name.rpartition(".")
+        table = sa.table(name, *map(sa.column, (KEY, OFFSET, PARTITION, TOPIC)), schema=schema or None)
+        rows = sa.and_(
+            sa.cast(table.c[PARTITION], sa.BigInteger) == tp.partition,
+            sa.cast(table.c[OFFSET], sa.BigInteger).between(offsets.start, offsets.stop - 1),
+            table.c[TOPIC] == tp.topic if self._with_topic else sa.true(),
+        )
+        with self._database.transaction() as connection:
+            if not self._table.find(connection):
+                return
+            keys = set(connection.scalars(sa.select(table.c[KEY]).where(rows, table.c[KEY].is_not(None))))
+        if (stale := self._absent(tp, offsets.start, keys)) is None:
+            self._warn(tp, cause)
+        elif stale:
+            with self._database.transaction() as connection:
+                for at in range(0, len(stale), KEYS_AT_ONCE):
+                    connection.execute(table.delete().where(rows, table.c[KEY].in_(stale[at : at + KEYS_AT_ONCE])))
+            self._job.say(f"{cause}; deleted {format_count(len(stale), 'key')} from table {self._table.name!r}")
+
+    def _absent(self, tp: TopicPartition, start: int, keys: set[str]) -> list[str] | None:
+        """Reads a partition again, and returns those of some keys that it lacks; None if damage hides records."""
+        log = LogReader(self._admin, self._positions.topics[tp.topic], tp.partition, start, lambda _offsets: None)
+        end = start + 1
+        while keys and log.offset < end:
+            before = log.offset
+            for records in log.pieces(end):
+                keys.difference_update(key_text(record.key) for record in records)
+            if log.offset == before:
+                raise NotReady(f"{tp.topic}/{tp.partition} cannot be read from offset {before} yet")
+            # Compaction may have removed a record because of a later one.
+            end = max(end, log.stable_end if before == start else min(log.compacted_below, log.stable_end))
+        return None if log.damage_end else sorted(keys)
 
     def _warn(self, tp: TopicPartition, cause: str) -> None:
-        warning = (
-            f"{cause}, so table {self._job.settings.table!r} may keep rows of deleted keys; to refill it, stop the "
-            f"bridge, drop the table and delete its rows in {POSITIONS.name}"
-        )
+        warning = f"{cause}, so table {self._job.settings.table!r} may keep rows of deleted keys; {REFILL}"
         self._job.warn_seldom(f"stale rows of {tp.topic}", warning, WARNING_S)
