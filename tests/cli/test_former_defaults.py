@@ -22,7 +22,8 @@ def test_the_listed_commands_lift_the_former_defaults_and_nothing_else(tmp_path)
         admin.declare_queue("celery.celery", "celery.celery", keep_dead="1d")
         found = commands(node.servers)
         assert found == [
-            "topic alter photos sales --set retention=forever",
+            "topic alter sales --set retention=forever",
+            "topic alter celery.celery photos --set retention=forever",
             "queue declare resize --set keep_dead=forever",
         ]
         assert admin.describe_topic("sales").settings["retention"] == "7d"

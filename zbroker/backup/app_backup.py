@@ -110,7 +110,7 @@ class AppBackup:
         """Adds apps' internal topics. Their copies get folders that the manifest does not name yet."""
         for topic in topics:
             before = self._manifest.topic(topic.topic_id)
-            saved = SavedTopic(topic.name, topic.topic_id, dict(topic.settings))
+            saved = SavedTopic(topic.name, topic.topic_id, dict(topic.settings), automatic=topic.automatic)
             for number in range(len(topic.partitions)):
                 known = before.partitions[number:] if before else []
                 name = next_folder(known[0].folder) if known else partition_folder(topic.name, topic.topic_id, number)

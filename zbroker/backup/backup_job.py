@@ -273,7 +273,7 @@ class BackupJob:
             saved = SavedTopic(topic.name, topic.topic_id, {})
             self._manifest.topics.append(saved)
         saved.settings, saved.kafka_configs = dict(topic.settings), dict(topic.kafka_configs)
-        saved.ancestors = ancestors_of(topic)
+        saved.ancestors, saved.automatic = ancestors_of(topic), topic.automatic
         saved.schema, saved.protobuf = topic.json_schema, topic.protobuf
         self._topics[topic.topic_id] = topic, saved
         for part in topic.partitions:

@@ -128,6 +128,7 @@ class SavedTopic(msgspec.Struct):
     Attributes:
         deleted: whether the cluster has deleted the topic since it was saved.
         ancestors: the topics from which the saved topic was itself restored.
+        automatic: the settings that followed the number of nodes.
     """
 
     name: str
@@ -139,6 +140,7 @@ class SavedTopic(msgspec.Struct):
     ancestors: tuple[Ancestor, ...] = ()
     schema: TopicSchema | None = None
     protobuf: ProtobufSchema | None = None
+    automatic: tuple[str, ...] = ()
 
 
 class SavedOffset(msgspec.Struct, omit_defaults=True):

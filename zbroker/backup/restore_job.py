@@ -177,7 +177,8 @@ def restore(
         users: restore all saved users that the cluster lacks, even users that were removed on purpose. In the cluster
             that was backed up, no topics are restored unless you pass `topics`. In another cluster, none are
             restored if topics of the same names are in the way, and the report's warnings say so.
-        replicas: how many nodes keep each partition. Defaults to the topic's original number of replicas, or to the
+        replicas: how many nodes keep each partition. By default, a topic that followed its cluster follows this one.
+            Any other gets its original number of replicas, or the
             number of nodes if the cluster has fewer nodes.
         dry_run: only read and check the files of the backup, or the files of the given `topics`. The report lists
             damaged files. It also says what would be restored, or why the restore would be refused.
@@ -486,7 +487,8 @@ class _RestoreJob:
 
     def _create_topic(self, plan: _Plan, manifest: Manifest) -> messages.Topic:
         """Makes a topic, or finds the one that was begun. Until it is opened, it accepts its largest saved batch."""
-        settings = dict(plan.topic.settings)
+        automatic = _automatic_settings(plan.saved, self._call.replicas)
+        settings = {name: value for name, value in plan.topic.settings.items() if name not in automatic}
         largest = self._checks[plan.saved.topic_id].largest_batch
         if largest > parse_size(settings["max_batch"]):
             settings["max_batch"] = largest
@@ -537,6 +539,11 @@ def _offsets_in(manifest: Manifest, topic_ids: set[str]) -> dict[str, list[Saved
     return groups
 
 
+def _automatic_settings(saved: SavedTopic, replicas: int | None) -> tuple[str, ...]:
+    """Returns the settings that a restore leaves to the cluster, so that the topic goes on following it."""
+    return saved.automatic if replicas is None and "replicas" in saved.automatic else ()
+
+
 def _plan_topic(saved: SavedTopic, present: messages.Topic | None, nodes: int, replicas: int | None) -> _Plan:
     """How to restore a topic.
 
@@ -546,7 +553,8 @@ def _plan_topic(saved: SavedTopic, present: messages.Topic | None, nodes: int, r
     if present is not None:
         replicas = int(present.settings["replicas"])  # chosen when the topic was made
     settings = dict(saved.settings)
-    copies = min(int(saved.settings["replicas"]), nodes) if replicas is None else replicas
+    wanted = REPLICAS if _automatic_settings(saved, replicas) else int(saved.settings["replicas"])
+    copies = min(wanted, nodes) if replicas is None else replicas
     settings["replicas"] = copies
     # A topic with one replica has min_insync=1. With three replicas, that would acknowledge records that only one has.
     insync = 2 if int(saved.settings["replicas"]) == 1 else int(saved.settings["min_insync"])

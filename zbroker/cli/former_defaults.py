@@ -20,19 +20,17 @@ def find_former_defaults(
 ) -> Iterator[tuple[str, list[str]]]:
     """Yields a sentence for each kind of loss, and the commands that end it."""
     topics = [topic for topic in overview.topics if not is_internal(topic.name)]
-    # Celery and Dramatiq name a queue after its first topic. They still get a week, which loses no task.
-    of_tasks = {topic for queue in queues if queue.name in queue.topics for topic in queue.topics}
     expiring = [
         topic.name
         for topic in topics
         if topic.settings.get("retention") == FORMER_RETENTION and topic.settings.get("cleanup") != "compact"
-        if topic.name not in of_tasks
     ]
-    if expiring:
-        yield (
-            f"records are deleted after 7 days in {format_count(len(expiring), 'topic')}. To keep them",
-            [command_line("topic alter", *expiring, set="retention=forever")],
-        )
+    of_queues = {name for queue in queues for name in queue.topics}
+    if names := [name for name in expiring if name not in of_queues]:
+        yield f"records are deleted after 7 days in {format_count(len(names), 'topic')}. To keep them", _keep(names)
+    if names := [name for name in expiring if name in of_queues]:
+        loss = f"finished jobs are deleted after 7 days in {format_count(len(names), 'topic')}"
+        yield f"{loss}, which suits Celery and Dramatiq. To keep them for other readers", _keep(names)
     forgetful = [queue.name for queue in queues if queue.settings["keep_dead"] == FORMER_KEEP_DEAD]
     if forgetful:
         yield (
@@ -47,3 +45,7 @@ def find_former_defaults(
             f"there is only one replica of {format_count(len(single), 'topic')}. To survive the loss of a disk",
             [command_line("topic alter", *single, replicas=replicas)],
         )
+
+
+def _keep(topics: Sequence[str]) -> list[str]:
+    return [command_line("topic alter", *topics, set="retention=forever")]

@@ -249,6 +249,9 @@ class Topic(msgspec.Struct, omit_defaults=True, kw_only=True):
         default=None, name="schema"
     )
     protobuf: Annotated[ProtobufSchema | None, Meta(description="in place of `schema`, if values are Protobuf")] = None
+    automatic: Annotated[
+        tuple[str, ...], Meta(description="those of `replicas` and `min_insync` that follow the number of nodes")
+    ] = ()
 
     @property
     def schema(self) -> TopicSchema | None:

@@ -186,3 +186,12 @@ def test_a_program_exits_with_0_only_if_it_was_told_of_its_losses(broker, tmp_pa
     assert done.returncode == status, done.stderr
     assert status == 0 or "not delivered" in done.stderr
     assert ((tmp_path / "file").read_text(), "an earlier hook" in done.stderr) == ("buffered", True)
+
+
+def test_a_dropped_producer_keeps_no_records_and_so_no_thread(broker, short_waits):
+    producer = Producer(broker.server)
+    delivery, connection = producer.send("full", b"x"), producer._connection
+    with pytest.warns(ResourceWarning):
+        del producer
+    assert connection.join(PATIENCE)
+    assert isinstance(delivery.exception(), ClientClosed)

@@ -57,6 +57,19 @@ def test_little_room_alone_is_no_finding(log):
     assert not list(disk_filling(facts_of(t=log)))
 
 
+@pytest.mark.parametrize("limit", [{"retention": 1826 * DAY_MS}, {"retention_size": 1 << 40}])
+def test_a_topic_far_below_its_limit_grows_although_it_has_lost_records(limit):
+    assert list(disk_filling(facts_of(t=log_of(30, 900, start=5, **limit))))
+
+
+def test_small_segments_before_a_large_one_are_not_worth_a_size_limit():
+    log = log_of(1, 997)
+    log.segments.append(Segment(1001, 120 * MIB, last_run_time=NOW))
+    log.size = log.stored_size = 123 * MIB
+    (problem,) = disk_filling(facts_of(1, t=log))
+    assert problem.command == "zbroker topic delete-records t --before latest"
+
+
 def test_the_command_for_a_flood_spares_the_larger_topic():
     facts = facts_of(readings=log_of(20), camera=log_of(2400, 998))
     facts.disk_full_in = 600_000

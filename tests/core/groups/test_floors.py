@@ -24,6 +24,12 @@ def test_the_lowest_offset_of_each_epoch_counts():
     assert floors(harness) == [("id-a", 0, 7, 1), ("id-a", 0, 8, 2)]
 
 
+def test_an_offset_beyond_any_log_does_not_spoil_the_answer():
+    harness = CoordinatorHarness(a=1)
+    commit(harness, "x", 2**63 - 1, leader_epoch=1)
+    assert floors(harness) == [("id-a", 0, 2**62, 1)]
+
+
 def test_a_pending_offset_raises_no_floor_and_an_added_partition_is_held_from_its_start():
     harness = CoordinatorHarness(a=2)
     harness.commit("", -1, ("a", 0, 5))

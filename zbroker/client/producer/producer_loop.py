@@ -70,6 +70,7 @@ class ProducerLoop(LoopHandler):
         self._failure_reporter = FailureReporter(lambda by: accumulator.wake(by))
         accumulator.on_unreported = self._failure_reporter.add
         self._winding_down = False
+        self._wound_down_at = 0.0
         if self.transactions is not None:
             self.transactions.on_end = self._end_senders
         self.direct_sender: DirectSender | None = None
@@ -175,11 +176,18 @@ class ProducerLoop(LoopHandler):
                 if batch.callbacks:
                     run_callbacks(self._accumulator, batch)
 
-    def wind_down(self, _now: float) -> bool:
-        """Sends what is left without lingering; True once every batch is finished."""
+    def wind_down(self, now: float) -> bool:
+        """Sends what is left without lingering; True once every batch is finished, or has had its time.
+
+        Batches are kept only while their producer lives. Threads that never end would keep new producers waiting.
+        """
+        accumulator = self._accumulator
         if not self._winding_down:
             self._winding_down = True
-            self._accumulator.expedite_all()
+            self._wound_down_at = now + accumulator.delivery_timeout
+            accumulator.expedite_all()
+        elif accumulator.keeps_unwatched and now >= self._wound_down_at:
+            return True
         in_transaction = self.transactions is not None and self.transactions.line
         return not (self._active or self._awaiting_partitions or self._accumulator.incomplete or in_transaction)
 

@@ -10,6 +10,9 @@ from zbroker.core.groups.topic_catalog import TopicCatalog
 from zbroker.protocol.view_notes import is_final_rows_note
 from zbroker.shared.lag import LOAD_PREFIX
 
+OFFSET_MAX = 1 << 62
+"""The largest offset that nodes send each other. A group may commit a larger one."""
+
 
 def lowest_offsets(
     state: GroupsState, topic_ids: Iterable[str], catalog: TopicCatalog
@@ -26,7 +29,7 @@ def lowest_offsets(
         for topic_id in filter(wanted.__contains__, group.offsets):
             for number, offset, epoch in _positions(group, topic_id, catalog):
                 place = topic_id, number, epoch
-                lowest[place] = min(offset, lowest.get(place, offset))
+                lowest[place] = min(offset, lowest.get(place, OFFSET_MAX))
     return [(topic_id, number, offset, epoch) for (topic_id, number, epoch), offset in lowest.items()]
 
 

@@ -34,7 +34,7 @@ def add(state, names):
 
 def start_copies(state, disks=None, session_timeout=1000):
     disks = dict.fromkeys(state.nodes, DiskReport()) if disks is None else disks
-    for topic_id in automatic_replicas.growing_topics(state):
+    for topic_id in automatic_replicas.growing_topics(state, disks):
         apply(state, automatic_replicas.grow_topic(state, topic_id, disks, session_timeout))
 
 
@@ -135,6 +135,14 @@ def test_copies_that_fit_a_disk_only_one_at_a_time_do_not_both_begin():
     start_copies(state, disks)
     start_copies(state, disks)
     assert [counts(state, name)[0] for name in ("t", "u", "small")] == [2, 1, 2]
+
+
+def test_one_small_disk_does_not_keep_a_topic_from_the_other_node():
+    state = nodes("a")
+    create(state)
+    add(state, "bc")
+    start_copies(state, {"a": DiskReport(GIB, [("t", 0, 20 * GIB)]), "b": DiskReport(GIB), "c": DiskReport(99 * GIB)})
+    assert state.topics["t"].partitions[0].target == ["a", "c"]
 
 
 def test_no_copy_begins_before_all_nodes_have_reported_their_disks():

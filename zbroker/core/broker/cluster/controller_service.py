@@ -93,6 +93,8 @@ COMPARISON_MS = 1000
 SPEED_CHECK_MS = 1000
 GROWTH_CHECK_MS, GROWTH_STEP = 2000, 10
 """How often the controller looks for topics that lack replicas, and how many of them it plans in one tick."""
+GROWTH_PAUSE_MS = 500
+"""By how much each such topic puts the next look off. Thousands may wait for room for years."""
 TRANSFER_RETRY_MS = 30_000
 """How often a slow or leaving controller asks another voter to take over. Nothing is decided during an attempt."""
 REPLACED_MS = 30_000
@@ -353,8 +355,8 @@ class ControllerService:
     def _grow_topics(self, draft: ClusterState, now: int) -> None:
         """Adds replicas to a few of the topics that follow the cluster. Each plan sees the copies before it."""
         if not self._growing and now >= self._next_growth_check and len(draft.nodes) > 1:
-            self._next_growth_check = now + GROWTH_CHECK_MS
-            self._growing = automatic_replicas.growing_topics(draft)
+            self._growing = automatic_replicas.growing_topics(draft, self._peers.reported_disks())
+            self._next_growth_check = now + GROWTH_CHECK_MS + len(self._growing) * GROWTH_PAUSE_MS
         step, self._growing = self._growing[:GROWTH_STEP], self._growing[GROWTH_STEP:]
         for topic_id in step:
             disks, timeout = self._peers.reported_disks(), self._settings.session_timeout

@@ -261,12 +261,16 @@ class GroupService(CoordinatorService[GroupShard]):
     def lags(self) -> list[GroupLag]:
         """Returns how far groups are behind in the partitions led here, as far as this node knows their offsets."""
         found: list[GroupLag] = []
-        run_time = self._quorum.cluster_clock.run_time
+        run_time, topics = self._quorum.cluster_clock.run_time, self._quorum.cluster_state.topics
         for shard in self.shards():
             for group in shard.state.groups.values():
-                if group.name.startswith(LOAD_PREFIX) or expiry.is_given_up(group, self._catalog, run_time):
-                    continue  # such groups pile up, and would raise alerts and take the place of the others
+                if group.name.startswith(LOAD_PREFIX):
+                    continue
+                # Such groups pile up, and would raise alerts. Their lag matters only where it holds tombstones.
+                is_given_up = expiry.is_given_up(group, self._catalog, run_time)
                 for topic_id in group.offsets:
+                    if is_given_up and not (topic_id in topics and topics[topic_id].settings.compacts):
+                        continue
                     found += self._lags_in(group, topic_id)
                     if len(found) >= LAGS_MAX:
                         return found

@@ -7,6 +7,7 @@ hours, which also sees other programs' files.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from itertools import accumulate
 
 from zbroker.core.log.log import Log
 from zbroker.core.log.settings import DAY_MS, FIRST_SEGMENT
@@ -50,9 +51,13 @@ def lasts_for(free: int, topics: Iterable[TopicSpace]) -> int | None:
 
 
 def _monthly_growth(log: Log, run_time: int) -> int:
+    if not log.segments:
+        return 0
     settings = log.settings
-    has_limit = settings.retention is not None or settings.retention_size is not None
-    if has_limit and log.start_offset:
+    is_full = settings.retention_size is not None and log.size >= settings.retention_size
+    # A segment spans up to a quarter of the retention, and is deleted only as a whole.
+    is_old = settings.retention is not None and run_time - log.segments[0].last_run_time >= settings.retention // 2
+    if log.start_offset and (is_full or is_old):
         return 0  # as much goes as comes
     if settings.compact:  # its newest segments mostly replace older records
         return log.stored_size * MONTH_MS // max(run_time, MONTH_MS)
@@ -83,6 +88,8 @@ def _freeing_command(topic: str, logs: list[Log]) -> str:
     if largest.settings.compact or sum(log.stored_size for log in logs) < 2 * FIRST_SEGMENT:
         return ""
     kept_mib = largest.size // 2 >> 20
-    if kept_mib and largest.size - largest.segments[0].size >= kept_mib << 20:
+    deleted = accumulate(segment.size for segment in largest.segments)
+    freed = max((size for size in deleted if largest.size - size >= kept_mib << 20), default=0)
+    if kept_mib and freed >= largest.size // 4:
         return f"zbroker topic alter {topic} --set retention_size={kept_mib}MiB"
     return f"zbroker topic delete-records {topic} --before latest"  # a segment is deleted only as a whole

@@ -506,4 +506,5 @@ def _describe_topic(state: ClusterState, topic: TopicState) -> messages.Topic:
         name=topic.name, topic_id=topic.topic_id, partitions=partitions, settings=topic.settings.to_strings(),
         restored_from=topic.restored_from, restoring=topic.restoring, insync_later=topic.pending_min_insync,
         kafka_configs=topic.kafka_configs, ancestors=topic.ancestors, json_schema=topic.schema, protobuf=topic.protobuf,
+        automatic=topic.automatic,
     )  # fmt: skip

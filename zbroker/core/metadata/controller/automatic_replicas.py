@@ -7,6 +7,7 @@ as in `topic_lifecycle`.
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Mapping
 
 from msgspec.structs import replace
@@ -42,8 +43,14 @@ def grow_internal_topics(state: ClusterState) -> list[MetadataRecord]:
     ]
 
 
-def growing_topics(state: ClusterState) -> list[str]:
-    """Returns the ids of the users' topics that should get further replicas now."""
+def growing_topics(state: ClusterState, disks: Mapping[str, DiskReport]) -> list[str]:
+    """Returns the ids of the users' topics that should get further replicas now.
+
+    Args:
+        disks: the reports of the nodes that serve.
+    """
+    if not _have_reported(state, disks):
+        return []
     return [
         topic.topic_id
         for topic in state.topics.values()
@@ -54,35 +61,37 @@ def growing_topics(state: ClusterState) -> list[str]:
 def grow_topic(
     state: ClusterState, topic_id: str, disks: Mapping[str, DiskReport], session_timeout: int
 ) -> list[MetadataRecord]:
-    """Adds replicas to a user's topic, unless they would fill a disk or give a node too many partitions.
+    """Adds as many replicas to a user's topic as fill no disk, and give no node too many partitions.
 
-    Such a topic waits. The finding `one_copy` then has a command, whose refusal names the obstacle.
-
-    Args:
-        disks: the reports of the nodes that serve.
+    A topic without room waits. The finding `one_copy` then has a command, whose refusal names the obstacle.
     """
     topic = state.topics.get(topic_id)
-    if topic is None or "replicas" not in topic.automatic or not (settings := _grown_settings(state, topic)):
+    if topic is None or "replicas" not in topic.automatic or not _have_reported(state, disks):
         return []
-    if any(state.why_unusable(node) is None and node not in disks for node in state.nodes):
-        return []
-    try:
-        records = change_topic(state, topic, settings, usage=_disk_usage(state, topic, disks))
-        check_partition_limit(state, records, session_timeout)
-    except (InvalidRequest, InvalidSetting):
-        return []
-    return records
+    usage = _disk_usage(state, topic, disks)
+    most = DEFAULT_REPLICAS
+    while settings := _grown_settings(state, topic, most):
+        with contextlib.suppress(InvalidRequest, InvalidSetting):
+            records = change_topic(state, topic, settings, usage=usage)
+            check_partition_limit(state, records, session_timeout)
+            return records
+        most = settings.replicas - 1
+    return []
 
 
-def _grown_settings(state: ClusterState, topic: TopicState) -> TopicSettings | None:
+def _have_reported(state: ClusterState, disks: Mapping[str, DiskReport]) -> bool:
+    return all(node in disks or state.why_unusable(node) for node in state.nodes)
+
+
+def _grown_settings(state: ClusterState, topic: TopicState, most: int = DEFAULT_REPLICAS) -> TopicSettings | None:
     """Returns the settings with as many replicas as a new topic gets, if that is more and the copy can begin."""
-    if topic.settings.replicas >= DEFAULT_REPLICAS or topic.restoring:
+    if topic.settings.replicas >= most or topic.restoring:
         return None
     is_own = is_internal(topic.name)
     defaults = {} if is_own else parse_settings(state.topic_defaults or {})
-    most = defaults.get("replicas", DEFAULT_REPLICAS)
-    assert isinstance(most, int)
-    replicas = usual_replicas(state, min(most, DEFAULT_REPLICAS))
+    default = defaults.get("replicas", most)
+    assert isinstance(default, int)
+    replicas = usual_replicas(state, min(most, default))
     if replicas <= topic.settings.replicas:
         return None
     for partition in topic.partitions:
