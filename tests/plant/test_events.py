@@ -14,7 +14,7 @@ import psutil
 import pytest
 from plant.outcomes import Event, Round
 from plant.view import View
-from released.releases import COMMITS, Release
+from released.releases import LAST, Release
 from support.patience import PATIENCE
 from support.segments import used_size_of_file
 
@@ -383,7 +383,7 @@ def pack_behind_the_readers(plant):
 
 @pytest.mark.long
 def test_nodes_and_then_parts_are_upgraded_from_the_last_release(plant, tmp_path_factory):
-    release = Release(COMMITS[-1], tmp_path_factory.mktemp("release"))
+    release = Release(LAST, tmp_path_factory.mktemp("release"))
     version = release.python("-c", "import zbroker; print(zbroker.__version__)").stdout.strip()
     plant.run_code_in(release.folder)
     plant.open()

@@ -13,12 +13,17 @@ from zbroker.testing.nodes import NodeProcess
 MACHINE = Path(__file__).parents[1] / "plant/programs/machine"
 
 
+def clock_at(time_ms):
+    """Returns a context in which new processes start with a clock that shows this time."""
+    paths = [str(MACHINE), *filter(None, [os.environ.get("PYTHONPATH")])]
+    behind_s = int(time.time()) - time_ms // 1000
+    return patch.dict(os.environ, PYTHONPATH=os.pathsep.join(paths), PLANT_CLOCK_BEHIND=str(behind_s))
+
+
 @contextmanager
 def node_at(time_ms, folder, **options):
     """Runs a node whose clock shows this time at its start."""
-    paths = [str(MACHINE), *filter(None, [os.environ.get("PYTHONPATH")])]
-    behind_s = int(time.time()) - time_ms // 1000
     with closing(NodeProcess(folder, **options)) as node:
-        with patch.dict(os.environ, PYTHONPATH=os.pathsep.join(paths), PLANT_CLOCK_BEHIND=str(behind_s)):
+        with clock_at(time_ms):
             node.start(PATIENCE)
         yield node

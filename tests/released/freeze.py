@@ -1,4 +1,4 @@
-"""Writes the files in `data/` for the newest release, with that commit's own code. They never change afterwards.
+"""Writes the folders in `data/` for the newest release, with that commit's own code. They never change afterwards.
 
 PYTHONPATH=tests python -m released.freeze COMMIT
 """
@@ -13,10 +13,8 @@ from pathlib import Path
 
 from released.releases import HERE, Release
 
-LISTS = ("wire", "public", "answers")
-"""The programs `list_NAME.py`, whose output is kept. `modules` and `pickles` are for a release before modules move."""
 WRITERS = ("shop", "depot", "bakery", "mill", "garage", "kiln", "dairy", "market", "laundry")
-"""The programs that leave files. `fleet`, `cellar` and `orchard` rely on the one release that each was written for."""
+"""The programs that leave files. `fleet`, `cellar`, `orchard` and `write_state` were written for certain releases."""
 
 
 def anonymous(member: tarfile.TarInfo) -> tarfile.TarInfo:
@@ -27,10 +25,6 @@ def anonymous(member: tarfile.TarInfo) -> tarfile.TarInfo:
 
 def freeze(commit: str, folder: Path) -> None:
     release = Release(commit, folder)
-    for name in LISTS:
-        file = HERE / f"data/{name}-{commit}.txt"
-        if not file.exists():
-            file.write_text(release.python(HERE / f"programs/list_{name}.py").stdout)
     for program in WRITERS:
         file = HERE / f"data/{program}-{commit}.tar.gz"
         if not file.exists():

@@ -5,7 +5,10 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
+from unittest.mock import patch
 
 from support.tools import missing, need
 
@@ -15,17 +18,19 @@ THIRD = "f7217dc"
 FOURTH = "183117b"
 FIFTH = "5d30de6"
 SIXTH = "69b785e"
+"""Version 0.9.5."""
 SEVENTH = "abe1519"
 EIGHTH = "64ce33d"
 NINTH = "2dcfcbe"
 TENTH = "da8c413"
 ELEVENTH = "357d5fc"
-"""Only what it has added is frozen: packs, views and their names."""
+"""Only what it has added is frozen: packs and views."""
 TWELFTH = "80a94cd"
-"""Version 0.22.0, the last release whose packages all stood at the top of `zbroker/`."""
+"""Version 0.22.0."""
 THIRTEENTH = "20d0610"
 """Version 0.25.0."""
-COMMITS = (FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH, TENTH, TWELFTH, THIRTEENTH)
+LAST = "644840c"
+"""Version 0.25.1. Its programs and nodes run beside this version's. Of the others, only stored data counts."""
 HERE = Path(__file__).parent
 
 
@@ -47,6 +52,12 @@ class Release:
         if archive.returncode:
             missing(f"commit {commit} is not here; a shallow clone needs `git fetch --unshallow`")
         subprocess.run([need("tar"), "-x"], cwd=self.folder, input=archive.stdout, check=True)
+
+    @contextmanager
+    def for_children(self) -> Iterator[None]:
+        """Makes the processes that start meanwhile run this release."""
+        with patch.dict(os.environ, self.variables):
+            yield
 
     def python(self, *arguments: object, given: str = "") -> subprocess.CompletedProcess[str]:
         """Runs Python with this release until it ends, which it must do without an error."""

@@ -1,9 +1,15 @@
 """The data folders in `data/`, which the released commits wrote."""
 
+import json
+import struct
 import tarfile
+from contextlib import contextmanager
 from pathlib import Path
 
+from released.clocks import node_at
 from released.releases import HERE
+
+from zbroker.protocol import batch
 
 
 def files_of(commit, case):
@@ -23,3 +29,23 @@ def unpack(commit, case, target):
 def snapshot_of(folder):
     """All files below a folder, to see whether anything changes."""
     return {path.relative_to(folder): path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+
+
+def extract(name, commit, target):
+    with tarfile.open(HERE / f"data/{name}-{commit}.tar.gz") as archive:
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Python 3.11.0 has no filters
+        archive.extractall(target)
+    return target
+
+
+@contextmanager
+def resumed_node(folder, **options):
+    """Runs a node on a folder of `write_state.py`, at the time when the release stopped."""
+    with node_at(json.loads((folder / "kept.json").read_text())["time"], folder, **options) as node:
+        yield node
+
+
+def in_first_layout(current):
+    """Returns a batch as the first release stored it: without the run time and the flush mark."""
+    head = bytes(current[:76] + current[84 : batch.HEADER_CRC_AT])
+    return head + struct.pack("<I", batch.crc32c(head)) + current[batch.HEADER_SIZE :]

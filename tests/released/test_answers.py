@@ -1,4 +1,4 @@
-"""SQL over nested and mixed records has the answers and the types that the releases gave."""
+"""SQL over nested and mixed records has the answers and the types that 0.25.1 gave."""
 
 from __future__ import annotations
 
@@ -6,12 +6,9 @@ import json
 
 import pytest
 from released.programs import list_answers
-from released.releases import HERE, THIRTEENTH, TWELFTH
+from released.releases import HERE, LAST
 
 from zbroker.testing.nodes import running_node
-
-CORRECTED = {TWELFTH: {"select count(*) from t where len(tags) > 2": [["0"]]}, THIRTEENTH: {}}
-"""The rows of the statements whose released answer was wrong. `len` counted the letters of the list's JSON."""
 
 
 @pytest.fixture(scope="module")
@@ -21,8 +18,6 @@ def servers(tmp_path_factory):
         yield node.servers
 
 
-@pytest.mark.parametrize("commit", CORRECTED)
-def test_each_statement_has_its_released_answer(servers, commit):
-    answers = json.loads((HERE / f"data/answers-{commit}.txt").read_text())
-    expected = answers | {sql: answers[sql] | {"rows": rows} for sql, rows in CORRECTED[commit].items()}
-    assert {sql: list_answers.answer(servers, sql) for sql in answers} == expected
+def test_each_statement_has_its_released_answer(servers):
+    answers = json.loads((HERE / f"data/answers-{LAST}.txt").read_text())
+    assert {sql: list_answers.answer(servers, sql) for sql in answers} == answers

@@ -13,6 +13,7 @@ from released.releases import (
     FIFTH,
     FOURTH,
     HERE,
+    LAST,
     NINTH,
     SECOND,
     SEVENTH,
@@ -22,11 +23,10 @@ from released.releases import (
     THIRTEENTH,
     TWELFTH,
 )
+from released.stored import extract, resumed_node
 
-from zbroker import Admin, Producer
+from zbroker import Admin
 from zbroker.backup import backup, restore
-from zbroker.shared.security.keys import cluster_key
-from zbroker.streams import App
 from zbroker.testing.nodes import running_node
 
 pytestmark = [
@@ -47,7 +47,8 @@ pytestmark = [
         NINTH,
         TENTH,
         TWELFTH,
-        THIRTEENTH,
+        pytest.param(THIRTEENTH, marks=pytest.mark.long),
+        LAST,
     ]
 )
 def expected(request, tmp_path):
@@ -76,12 +77,11 @@ def test_an_app_goes_on_with_its_state(expected, tmp_path, state):
 
 
 @pytest.mark.tools
-@pytest.mark.parametrize("commit", [pytest.param(SECOND, marks=pytest.mark.long), TENTH])
-def test_a_release_saves_restores_and_reads_batches_with_restored_writers(install, commit, tmp_path):
+def test_the_last_release_saves_restores_and_reads_batches_with_restored_writers(install, tmp_path):
     with running_node(tmp_path / "node") as node, Admin(node.servers) as admin:
 
         def run(*words):
-            return install(commit).python("-m", "zbroker", *words, "--servers", node.servers).stdout
+            return install(LAST).python("-m", "zbroker", *words, "--servers", node.servers).stdout
 
         sales = Sales(node.servers, tmp_path)
         sales.run("ab")
@@ -94,19 +94,10 @@ def test_a_release_saves_restores_and_reads_batches_with_restored_writers(instal
         assert sales.run(without="b") == {"a": 1}
 
 
-@pytest.mark.tools
-def test_a_backup_of_the_second_release_says_what_it_lacks(install, tmp_path, monkeypatch):
-    cluster_key(key := tmp_path / "cluster.key").write()
+def test_a_backup_of_the_second_release_says_what_it_lacks(tmp_path, monkeypatch):
+    key = extract("words", SECOND, tmp_path) / "cluster.key"
     monkeypatch.setenv("ZBROKER_KEY", str(key))
-    app = App("words", state_dir=tmp_path / "state")
-    app.stream("lines", str).to("copies")
-    with running_node(tmp_path / "old", key=key) as old, running_node(tmp_path / "new", key=key) as new:
-        with Admin(old.servers) as admin, Producer(old.servers) as producer:
-            for topic in ("lines", "copies"):
-                admin.create_topic(topic)
-            producer.send("lines", b"one")
-        app.run(old.servers, until_end=True)
-        install(SECOND).python("-m", "zbroker", "backup", tmp_path / "saved", "--servers", old.servers)
+    with resumed_node(tmp_path, key=key) as old, running_node(tmp_path / "new", key=key) as new:
         lacks_app, lacks_users = restore(new.servers, tmp_path / "saved").notes
         assert "stream app words cannot go on where it was" in lacks_app
         assert "the backup lacks the users" in lacks_users

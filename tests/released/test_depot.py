@@ -11,7 +11,20 @@ import subprocess
 import paho.mqtt.client as paho
 import pytest
 from released.programs import depot
-from released.releases import EIGHTH, FIFTH, FOURTH, HERE, NINTH, SEVENTH, SIXTH, TENTH, THIRD, THIRTEENTH, TWELFTH
+from released.releases import (
+    EIGHTH,
+    FIFTH,
+    FOURTH,
+    HERE,
+    LAST,
+    NINTH,
+    SEVENTH,
+    SIXTH,
+    TENTH,
+    THIRD,
+    THIRTEENTH,
+    TWELFTH,
+)
 from support.bridges import BridgeProcess, Mosquitto, numbers, query, run_mqtt_until, stored, values
 from support.patience import PATIENCE
 
@@ -39,6 +52,7 @@ only_the_folder = pytest.mark.parametrize("origin", ["data"])
         pytest.param(TENTH, marks=pytest.mark.long),
         pytest.param(TWELFTH, marks=pytest.mark.long),
         pytest.param(THIRTEENTH, marks=pytest.mark.long),
+        LAST,
     ]
 )
 def commit(request):
@@ -138,7 +152,7 @@ def test_a_sql_sink_goes_on_at_its_stored_position(servers, admin, tmp_path):
     assert query(f"sqlite:///{tmp_path}/depot.db", "select n from readings order by n") == [(n,) for n in range(8)]
 
 
-@pytest.mark.parametrize("commit", [THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH, TENTH, TWELFTH, THIRTEENTH])
+@pytest.mark.parametrize("commit", [LAST])
 @pytest.mark.long
 def test_the_release_and_this_version_take_turns_at_the_same_sinks(commit, servers, install, tmp_path):
     for ends in (depot.sql_sink(tmp_path), depot.COPY):

@@ -6,10 +6,10 @@ import pytest
 from released.folder_contents import contents
 from released.releases import FIRST, SECOND
 from released.stored import snapshot_of, unpack
-from support.patience import PATIENCE
 
 from zbroker import Admin, Consumer, Producer
-from zbroker.testing.nodes import ClusterProcesses, NodeProcess, wait_for
+from zbroker.protocol.features import MIN_LEVEL
+from zbroker.testing.nodes import ClusterProcesses, wait_for
 
 
 def newest_of_each_key(rows):
@@ -42,57 +42,11 @@ def test_a_folder_opens_whole_and_goes_on(tmp_path, commit, case):
             assert [record.value for record in consumer] == [b"new"]
         cluster.admin.alter_topic("tiny", retention="1d")
         cluster.wait_until_healed()
+        assert cluster.admin.cluster().feature_level == MIN_LEVEL
         if case.endswith("stopped"):
             assert not any("all replicas crashed" in node.said() for node in cluster.nodes.values())
         for node in cluster.nodes.values():
-            identity = json.loads((node.data / "node.json").read_text())
-            assert identity["format"] == (2 if commit == FIRST else 1), "the second release can have its folder back"
             assert ("migrated" in node.said()) == (commit == FIRST)
-
-
-@pytest.mark.keyless("the first release had none")
-@pytest.mark.long
-def test_a_node_that_was_left_on_the_first_release_is_named(tmp_path, install, monkeypatch):
-    cluster = ClusterProcesses(unpack(FIRST, "3-stopped", tmp_path), 3, session_timeout="5s")
-    first, second, left = cluster.nodes.values()
-    settings = json.loads(left.config.read_text())
-    del settings["cluster"]["open"]
-    left.config.write_text(json.dumps(settings))
-
-    def findings():
-        return [(finding.code, finding.subject) for finding in cluster.admin.cluster().findings]
-
-    try:
-        with monkeypatch.context() as patch:
-            for name, value in install(FIRST).variables.items():
-                patch.setenv(name, value)
-            left.spawn()
-        first.spawn()
-        wait_for(lambda: "node3 runs the first release" in first.said(), PATIENCE, "the reason in the log")
-        second.start(PATIENCE)
-        wait_for(lambda: ("not_upgraded", "node3") in findings(), PATIENCE, "the finding")
-        left.stop()
-        left.start(PATIENCE)
-        wait_for(lambda: ("not_upgraded", "node3") not in findings(), PATIENCE, "the finding to end")
-    finally:
-        cluster.close()
-
-
-@pytest.mark.tools
-@pytest.mark.keyless("the first release had none")
-def test_a_client_names_a_node_of_the_first_release(tmp_path, install, monkeypatch, caplog):
-    node = NodeProcess(tmp_path)
-    settings = json.loads(node.config.read_text())
-    del settings["cluster"]["open"]
-    node.config.write_text(json.dumps(settings))
-    for name, value in install(FIRST).variables.items():
-        monkeypatch.setenv(name, value)
-    try:
-        with Admin(node.start().servers) as admin:
-            admin.topics()
-            wait_for(lambda: "runs zbroker's first release" in caplog.text, PATIENCE, "the warning")
-    finally:
-        node.kill()
 
 
 @pytest.mark.keyless("the first release had none")

@@ -5,7 +5,7 @@ import sqlite3
 
 import msgspec
 import pytest
-from released.releases import HERE, SECOND
+from released.releases import HERE, LAST, SECOND
 from released.shared_names import shared_names
 from released.stored import snapshot_of, unpack
 
@@ -15,38 +15,19 @@ from zbroker.core.log import durable_file
 from zbroker.core.metadata.raft import snapshot_file
 from zbroker.errors import DataFolderError, UnsupportedVersion
 from zbroker.node.disk.data_folder import DataFolder
-from zbroker.protocol.features import ADDED, BASE_LEVEL
+from zbroker.protocol.features import ADDED, MIN_LEVEL
 from zbroker.shared.security.keys import cluster_key, read_key
 from zbroker.streams.task.progress import FORMAT
 from zbroker.streams.worker.sqlite_store import SqliteStore
 
-SENT_ONLY_TO_NODES_THAT_KNOW_IT = {"RaiseFeatureLevel", "RaiseFeatureLevel.level"}
-NOT_STORED_AND_SAFE_TO_IGNORE = {
-    "Handshake.wall_time",
-    "Handshake.late_drops",
-    "Handshake.late_causes",
-    "Handshake.frame_max",
-    "Handshake.mqtt",
-    "Handshake.lacking_bytes",
-    "Handshake.unserved_views",
-    "AppendEntriesReply.damaged",
-    "ReplaceLeader.successor",
-    "AlterTopic.disk_usage",
-    "ReassignPartitions.disk_usage",
-    "DiskUsage",
-    "DiskUsage.free",
-    "DiskUsage.other_topics",
-    "DiskUsage.partitions",
-}
 
-
-def test_all_that_nodes_share_is_known_to_the_second_release_or_has_a_feature_level():
-    released = set((HERE / "data" / f"{SECOND}-shared-names.txt").read_text().split())
-    today = shared_names(with_level=ADDED) - SENT_ONLY_TO_NODES_THAT_KNOW_IT - NOT_STORED_AND_SAFE_TO_IGNORE
+def test_all_that_nodes_share_is_known_to_0_25_or_has_a_feature_level():
+    released = set((HERE / f"data/shared-names-{LAST}.txt").read_text().split())
+    today = shared_names(with_level=ADDED)
     assert released - today == set(), "stored data and older nodes still use these"
     without_level = {name for name in today - released if ADDED.keys().isdisjoint((name, name.partition(".")[0]))}
     assert without_level == set(), "see zbroker/protocol/features.py"
-    assert all(level > BASE_LEVEL for level in ADDED.values())
+    assert all(level > MIN_LEVEL for level in ADDED.values())
 
 
 def test_a_newer_folder_is_refused_before_a_byte_is_written(tmp_path):

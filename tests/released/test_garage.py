@@ -8,7 +8,7 @@ import shutil
 import pytest
 from client.outbox.devices import logged
 from released.programs import garage
-from released.releases import EIGHTH, HERE, NINTH, SEVENTH, SIXTH, TENTH, THIRTEENTH, TWELFTH
+from released.releases import EIGHTH, HERE, LAST, NINTH, SEVENTH, SIXTH, TENTH, THIRTEENTH, TWELFTH
 from support.bridges import stored
 from support.mqtt_devices import connected, publish, subscribe
 from support.patience import PATIENCE
@@ -22,12 +22,14 @@ pytestmark = [
     pytest.mark.filterwarnings("ignore:Python 3.14 will:DeprecationWarning"),
 ]
 COUNT_BATCHES = """
-from zbroker.log.producer_state import decode
+from zbroker.core.log.producer_state import decode
 print(sum(len(known) for body in input().split() for known in decode(bytes.fromhex(body)).producers.values()))
 """
 
 
-@pytest.fixture(params=[SIXTH, SEVENTH, EIGHTH, NINTH, TENTH, TWELFTH, THIRTEENTH])
+@pytest.fixture(
+    params=[SIXTH, SEVENTH, EIGHTH, NINTH, TENTH, TWELFTH, pytest.param(THIRTEENTH, marks=pytest.mark.long), LAST]
+)
 def commit(request):
     return request.param
 
@@ -71,12 +73,13 @@ def test_an_outbox_is_uploaded_once_and_keeps_its_refused_record(commit, node, t
     warnings = logged(caplog)
     assert len(warnings) == (0 if commit == SIXTH else 1)
     assert all("has 2 records saved in another" in warning for warning in warnings)
-    # The release can have its file back.
-    refused = json.loads(install(commit).python("-m", "zbroker", "outbox", outbox, "--refused").stdout)
+    # The last release can have the file back.
+    refused = json.loads(install(LAST).python("-m", "zbroker", "outbox", outbox, "--refused").stdout)
     assert (refused["value"], refused["partition"]) == ("refused", 9)
 
 
-def test_the_release_reads_a_producer_snapshot_that_has_an_outbox(commit, node, tmp_path, install):
+@pytest.mark.parametrize("commit", [LAST])
+def test_the_last_release_reads_a_producer_snapshot_that_has_an_outbox(commit, node, tmp_path, install):
     with Producer(node.servers, outbox=tmp_path / "new.db") as producer:
         producer.send("trips", "new")
         producer.drain(PATIENCE)

@@ -1,4 +1,4 @@
-"""The thirteenth release's purged queue, Celery tasks, views and left-out row go on.
+"""A release's purged queue, Celery tasks, views and left-out row go on.
 
 Each test runs on the release's data folder, and on a cluster that is restored from its backup.
 """
@@ -12,7 +12,7 @@ import pytest
 from kombu import Connection, Queue
 from released.clocks import node_at
 from released.programs import laundry, market
-from released.releases import HERE, THIRTEENTH
+from released.releases import HERE, LAST, THIRTEENTH
 from support.bridges import query, stored
 from support.patience import PATIENCE
 
@@ -26,10 +26,10 @@ pytestmark = [
 ]
 
 
-@pytest.fixture
-def kept(tmp_path, monkeypatch):
+@pytest.fixture(params=[pytest.param(THIRTEENTH, marks=pytest.mark.long), LAST])
+def kept(request, tmp_path, monkeypatch):
     monkeypatch.setenv("ZBROKER_STATE_DIR", str(tmp_path / "state"))
-    shutil.unpack_archive(HERE / f"data/laundry-{THIRTEENTH}.tar.gz", tmp_path)
+    shutil.unpack_archive(HERE / f"data/laundry-{request.param}.tar.gz", tmp_path)
     return json.loads((tmp_path / "kept.json").read_text())
 
 

@@ -12,7 +12,7 @@ from typing import NamedTuple
 import pytest
 from released.clocks import node_at
 from released.programs import cellar, market, orchard
-from released.releases import HERE, THIRTEENTH, TWELFTH
+from released.releases import HERE, LAST, THIRTEENTH, TWELFTH
 from support.bridges import query, stored, values
 
 from zbroker import Producer
@@ -41,7 +41,7 @@ class Site(NamedTuple):
         return query(f"sqlite:///{self.folder}/market.db", "select article, qty from bestsellers order by article")
 
 
-@pytest.fixture(params=[TWELFTH, pytest.param(THIRTEENTH, marks=pytest.mark.long)])
+@pytest.fixture(params=[TWELFTH, pytest.param(THIRTEENTH, marks=pytest.mark.long), LAST])
 def commit(request):
     return request.param
 

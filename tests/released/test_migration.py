@@ -3,6 +3,7 @@
 import errno
 import json
 import random
+import re
 import shutil
 import tracemalloc
 from collections import Counter
@@ -11,8 +12,8 @@ from unittest.mock import ANY
 
 import pytest
 from msgspec import msgpack
-from released.releases import FIRST, SECOND
-from released.stored import files_of, snapshot_of, unpack
+from released.releases import FIRST, HERE, LAST, SECOND
+from released.stored import extract, files_of, in_first_layout, snapshot_of, unpack
 
 from zbroker.core.groups import records as group_records
 from zbroker.core.log import checkpoint, durable_file, file_names, recovery
@@ -30,7 +31,6 @@ from zbroker.node.disk.migration import records
 from zbroker.node.disk.migration.segments import STAGED
 from zbroker.protocol import first_batch
 from zbroker.protocol.batch import encode_batch, stamp
-from zbroker.testing.nodes import NodeProcess, wait_for
 from zbroker.testing.simulator.disk import PowerLost, SimulatedDisk
 
 LOG = "topics/t/0"
@@ -165,40 +165,18 @@ def test_a_folder_on_which_the_second_release_failed_to_start_is_migrated(folder
     assert (folder / "metadata/cluster-id").read_bytes() == cluster
 
 
-@pytest.mark.keyless("the first release had none")
-@pytest.mark.parametrize("was_killed", [False, True])
-def test_metadata_that_the_second_release_has_cut_are_refused(tmp_path, install, monkeypatch, was_killed):
-    def spawn(commit):
-        with monkeypatch.context() as patch:
-            for name, value in install(commit).variables.items():
-                patch.setenv(name, value)
-            return node.spawn()
-
-    def log_size():
-        return sum(path.stat().st_size for path in node.data.glob("metadata/*.log"))
-
-    node = NodeProcess(tmp_path)
-    settings = json.loads(node.config.read_text())
-    del settings["cluster"]["open"]
-    node.config.write_text(json.dumps(settings))
-    try:
-        spawn(FIRST).wait_until_serving().stop()
-        spawn(FIRST).wait_until_serving()
-        node.kill() if was_killed else node.stop()
-        whole = log_size()
-        spawn(SECOND)
-        wait_for(lambda: not node.running, 40, "the second release to give up")
-    finally:
-        node.kill()
-    assert (0 < log_size() < whole) == was_killed
-    if was_killed:
-        before = snapshot_of(node.data) | {Path("lock"): ANY}
+@pytest.mark.parametrize("case", ["stopped", "killed"])
+def test_metadata_that_the_second_release_has_cut_are_refused(tmp_path, case):
+    """The second release was started on these folders of the first. It cut the metadata log of the killed node."""
+    data = extract("cut", SECOND, tmp_path) / case
+    if case == "killed":
+        before = snapshot_of(data) | {Path("lock"): ANY}
         with pytest.raises(DataFolderError, match=r"450fbdc. was started on it, .* remove .*/cluster-id"):
-            DataFolder(node.data, "node1")
-        assert snapshot_of(node.data) == before
-        (node.data / "metadata/cluster-id").unlink()
-    DataFolder(node.data, "node1").close()
-    assert json.loads((node.data / "node.json").read_text())["format"] == 2
+            DataFolder(data, "node1")
+        assert snapshot_of(data) == before
+        (data / "metadata/cluster-id").unlink()
+    DataFolder(data, "node1").close()
+    assert json.loads((data / "node.json").read_text())["format"] == 2
 
 
 def test_topics_on_another_disk_stay_there_and_other_files_are_left_alone(folder, tmp_path):
@@ -224,7 +202,7 @@ def old_batches(first, behind):
     for offset in range(first, behind):
         batch = encode_batch([(0, None, b"x" * 1392, ())], base_timestamp=5, max_timestamp=5)
         stamp(batch, base_offset=offset, append_time=1000 + offset, run_time=0, leader_epoch=1)
-        batches.append(first_batch.to_first(batch))
+        batches.append(in_first_layout(batch))
     assert {len(batch) for batch in batches} == {SIZE}
     return b"".join(batches)
 
@@ -391,3 +369,12 @@ def test_rare_metadata_records_keep_their_meaning(old, new):
 def test_records_of_groups_keep_every_field(key, old, new):
     key = msgpack.encode(key)
     assert group_records.decode(key, records.group_record(key, msgpack.encode(old))).value == new
+
+
+@pytest.mark.parametrize("codec", range(3))
+def test_a_batch_gets_todays_layout(codec):
+    first, current = (
+        bytes.fromhex(re.search(rf"^batch {codec} (\w+)", (HERE / "data" / name).read_text(), re.M)[1])
+        for name in (f"batches-{FIRST}.txt", f"wire-{LAST}.txt")
+    )
+    assert (first_batch.to_current(first), in_first_layout(current)) == (current, first)

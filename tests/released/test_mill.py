@@ -8,7 +8,7 @@ import shutil
 import msgspec
 import pytest
 from released.programs import mill
-from released.releases import EIGHTH, FIFTH, HERE, NINTH, SEVENTH, SIXTH, TENTH, THIRTEENTH, TWELFTH
+from released.releases import EIGHTH, FIFTH, HERE, LAST, NINTH, SEVENTH, SIXTH, TENTH, THIRTEENTH, TWELFTH
 from support.bridges import stored
 from support.inboxes import Webhook
 from support.patience import PATIENCE
@@ -40,6 +40,7 @@ DAY = 86_400_000
         pytest.param(TENTH, marks=pytest.mark.long),
         pytest.param(TWELFTH, marks=pytest.mark.long),
         pytest.param(THIRTEENTH, marks=pytest.mark.long),
+        LAST,
     ]
 )
 def commit(request):
@@ -72,7 +73,9 @@ def test_the_journal_tickets_and_cursors_continue(commit, kept, tmp_path):
         assert mill.ask_plain(node.plain, "produce", newest, "k", "d")[1] == "0 3"
         assert read_with(node, kept["cursor"], 3) == ["b", "c", "d"]
         # In the other releases' folders, this member's session had ended, so its last reply comes again.
-        expected = ["b", "c", "d"] if commit in (SIXTH, EIGHTH, TENTH, TWELFTH, THIRTEENTH) else ["a", "b", "c", "d"]
+        expected = (
+            ["b", "c", "d"] if commit in (SIXTH, EIGHTH, TENTH, TWELFTH, THIRTEENTH, LAST) else ["a", "b", "c", "d"]
+        )
         assert read_with(node, kept["member"], len(expected)) == expected
 
 

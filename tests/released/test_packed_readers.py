@@ -1,4 +1,4 @@
-"""Every reader gets the same records from a real packed topic: this version as packs, the last release as batches."""
+"""Every reader gets the same records from a real packed topic."""
 
 import json
 import os
@@ -10,7 +10,7 @@ from unittest.mock import patch
 
 import msgspec
 import pytest
-from released.releases import TENTH
+from released.releases import LAST
 from support.packed_topics import wait_until_packed
 from support.patience import PATIENCE
 
@@ -140,30 +140,27 @@ def test_a_kafka_client_reads_through_the_gateway(packed, topic, start, limit):
 
 
 @pytest.mark.tools
-def test_the_last_release_reads_and_saves_the_original_batches(packed, install, tmp_path):
+def test_the_last_release_reads_and_saves_packs(packed, install, tmp_path):
     program = (
         "import msgspec, sys, zbroker, zbroker.backup\n"
         "zbroker.backup.backup(sys.argv[1], sys.argv[2], ['sensor'])\n"
         "with zbroker.Consumer(sys.argv[1], 'sensor', start=77, until_end=True) as consumer:\n"
         "    print(list(map(msgspec.structs.astuple, consumer)))"
     )
-    assert install(TENTH).python("-c", program, packed.node.servers, tmp_path).stdout == f"{packed.sensor[77:]}\n"
-    before, after = (saved(folder).topics[0].partitions[0].files for folder in (packed.plain_backup, tmp_path))
-    assert before == after
+    assert install(LAST).python("-c", program, packed.node.servers, tmp_path).stdout == f"{packed.sensor[77:]}\n"
+    (before,), (after,) = (saved(folder).topics[0].partitions[0].files for folder in (packed.plain_backup, tmp_path))
+    assert after.size < after.plain_size == before.size
 
 
-@pytest.mark.tools
-def test_only_a_backup_with_packs_has_a_new_format_and_older_nodes_take_it(packed, install, tmp_path):
-    folder, released = tmp_path / "saved", install(TENTH).variables
+def test_a_backup_keeps_packs_and_is_restored_whole(packed, tmp_path):
+    folder = tmp_path / "saved"
     assert backup(packed.node.servers, folder, ["sensor"]).records == COUNT
-    assert (saved(packed.plain_backup).format, saved(folder).format) == (1, manifest.FORMAT)
     (plain,), (file,) = (saved(each).topics[0].partitions[0].files for each in (packed.plain_backup, folder))
     assert 5 * file.size < file.plain_size == plain.size
     assert command(packed.node, "log", "show", next(folder.rglob("*.log")), "--records").stdout.count("oven") == COUNT
-    with patch.dict(os.environ, released), running_node(tmp_path / "old") as old:
-        assert f"has format {manifest.FORMAT}" in command(old, "restore", folder).stderr
-        assert restore(old.servers, folder).records == COUNT
-        assert read(old) == packed.sensor
+    with running_node(tmp_path / "new") as new:
+        assert restore(new.servers, folder).records == COUNT
+        assert read(new) == packed.sensor
 
 
 def test_a_backup_that_is_pruned_inside_a_pack_is_restored_and_packed_again(packed, tmp_path):

@@ -6,6 +6,7 @@ from itertools import count
 import pytest
 from released.programs import doors
 from released.releases import EIGHTH, SEVENTH, TENTH
+from released.stored import extract
 
 from zbroker.protocol.batch import read_header
 from zbroker.protocol.chunks import Batch
@@ -27,10 +28,9 @@ def upgraded(case, topics):
 
 
 @pytest.mark.parametrize("commit", [SEVENTH, EIGHTH, TENTH])
-def test_pending_alarms_come_neither_early_nor_late(commit, install, tmp_path, monkeypatch):
+def test_pending_alarms_come_neither_early_nor_late(commit, tmp_path, monkeypatch):
     monkeypatch.setattr(simulation, "TICKS_IN_FULL", 1)
-    install(commit).python(doors.__file__, tmp_path / "topics")
-    stored = pickle.loads((tmp_path / "topics").read_bytes())
+    stored = pickle.loads((extract("doors", commit, tmp_path) / "topics.pickle").read_bytes())
     for case in doors.CASES:
         with upgraded(case, stored[case]) as test:
             doors.send(test, "brief", 0)

@@ -1,4 +1,4 @@
-"""The clients and examples of each released commit, against today's nodes."""
+"""The clients and examples of 0.25.1, against today's nodes."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import sys
 
 import msgspec
 import pytest
-from released.releases import COMMITS, HERE
+from released.releases import HERE, LAST
 from support.tools import missing, need
 
 from zbroker import Consumer, Producer
@@ -25,10 +25,10 @@ def cluster(tmp_path_factory):
         yield cluster
 
 
-@pytest.fixture(params=COMMITS)
-def release(request, install, monkeypatch):
-    monkeypatch.delenv("ZBROKER_KEY", raising=False)  # the first release has no keys
-    return install(request.param)
+@pytest.fixture
+def release(install, monkeypatch):
+    monkeypatch.delenv("ZBROKER_KEY", raising=False)  # the cluster has none
+    return install(LAST)
 
 
 def values(cluster, topic):
@@ -36,7 +36,6 @@ def values(cluster, topic):
         return [record.value for record in consumer]
 
 
-@pytest.mark.long_cases("450fbdc", "f7217dc", "183117b", "5d30de6")
 def test_the_python_client_does_everything_and_sees_what_todays_sees(release, cluster):
     name = f"client-{release.commit}"
     done = release.python(HERE / "programs/use_client.py", cluster.servers, name)
@@ -61,7 +60,6 @@ def test_the_python_client_does_everything_and_sees_what_todays_sees(release, cl
     assert about["version"] > 0
 
 
-@pytest.mark.long_cases("450fbdc", "f7217dc", "183117b", "5d30de6")
 def test_the_command_line(release, cluster):
     name = f"cli-{release.commit}"
 
@@ -110,7 +108,6 @@ def printing(command, file, **options):
             process.kill()
 
 
-@pytest.mark.long_cases("450fbdc", "f7217dc", "183117b", "5d30de6", "8316e9e")
 def test_live_readers_go_on_through_a_change_of_leaders(release, cluster, tmp_path):
     name, folder = f"live-{release.commit}", release.folder / "examples/node"
     if subprocess.run([need("npm"), "ci"], cwd=folder, capture_output=True).returncode:

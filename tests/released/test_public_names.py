@@ -1,4 +1,4 @@
-"""Nothing disappears that a released commit has offered: names, arguments, flags, YAML keys, routes and metrics."""
+"""Nothing disappears that the manual of 0.25.1 shows: names, arguments, flags, YAML keys, routes and metrics."""
 
 from __future__ import annotations
 
@@ -6,33 +6,9 @@ import subprocess
 import sys
 
 import pytest
-from released.releases import COMMITS, ELEVENTH, FIRST, HERE
+from released.releases import HERE, LAST
 
 pytestmark = [pytest.mark.slow, pytest.mark.smoke]
-
-
-REORDERED = ("zbroker.NodeDescription()", "zbroker.PartitionDescription()", "zbroker.UnhealthyPartition()")
-"""Results into whose middle the second release has put a field. Only its order can hold, and the names of both."""
-
-TAKE_A_CONSUMER_FIRST = ("zbroker.Producer.transaction()", "zbroker.AsyncProducer.transaction()")
-"""Their first argument has another name now. That it still takes a timeout is tested with the transactions."""
-
-
-SEND_OPTIONS = "partition timestamp headers on_delivery"
-SPELLED_OUT = {
-    "zbroker.AsyncProducer()": (
-        "acks linger_ms batch_bytes compression buffer_bytes delivery_timeout request_timeout block_on_full max_block "
-        "serializer key_serializer key client_id transactional_id transaction_timeout"
-    ),
-    "zbroker.AsyncProducer.send_and_wait()": SEND_OPTIONS,
-    "zbroker.AsyncProducer.send_many()": SEND_OPTIONS,
-    "zbroker.Transaction.send()": SEND_OPTIONS,
-    "zbroker.Transaction.send_many()": f"{SEND_OPTIONS} timestamps",
-    "zbroker.AsyncTransaction.send()": SEND_OPTIONS,
-    "zbroker.AsyncTransaction.send_many()": f"{SEND_OPTIONS} timestamps",
-    "zbroker.testing.nodes.running_node()": "port topics limits http log_format name cluster key kafka",
-}
-"""Functions that took `**options` in a release, with the keyword arguments that they must still accept."""
 
 
 def parse(listing):
@@ -56,18 +32,8 @@ def today():
     return parse(done.stdout)
 
 
-@pytest.mark.parametrize("commit", [*COMMITS, ELEVENTH])
-def test_everything_of_a_release_is_still_there(commit, today):
-    released = parse((HERE / f"data/public-{commit}.txt").read_text())
-    if commit == FIRST:
-        for thing in REORDERED:
-            released[thing] = {word for word in released[thing] if ":" not in word}
-    for thing, options in SPELLED_OUT.items():
-        if "**" in released.get(thing, ()):
-            released[thing].remove("**")
-            released[thing] |= {f"{option}=" for option in options.split()}
-    for thing in released.keys() & TAKE_A_CONSUMER_FIRST:
-        released[thing] = {word.replace("0:timeout", "0:consumer") for word in released[thing]}
+def test_everything_is_still_there(today):
+    released = parse((HERE / f"data/public-{LAST}.txt").read_text())
     assert lost(released, today) == []
 
 

@@ -1,4 +1,4 @@
-"""Nodes of an older release and of today in one cluster, under load."""
+"""Nodes of 0.25.1 and of today in one cluster, under load."""
 
 from __future__ import annotations
 
@@ -10,10 +10,13 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from released.releases import EIGHTH, FIFTH, HERE, NINTH, SECOND, SEVENTH, SIXTH, TENTH, THIRTEENTH, TWELFTH
+from released.folder_contents import contents
+from released.releases import HERE, LAST, SECOND
+from released.stored import unpack
 
 import zbroker
 from zbroker import Admin, Consumer, Producer
+from zbroker.protocol.features import FEATURE_LEVEL, MIN_LEVEL
 from zbroker.testing import journals
 from zbroker.testing.members import MemberProcess
 from zbroker.testing.nodes import ClusterProcesses, wait_for
@@ -104,14 +107,16 @@ class Load:
         self._threads.shutdown()
 
 
-@pytest.fixture(params=[SECOND, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH, TENTH, TWELFTH, THIRTEENTH])
-def old(request, install):
-    return install(request.param).folder
+@pytest.fixture
+def old(install):
+    return install(LAST).folder
 
 
 @pytest.fixture
-def cluster(old, tmp_path):
-    """Three nodes of the older release."""
+def cluster(request, old, tmp_path):
+    """Three nodes of 0.25.1. With a parameter, they start on that frozen folder."""
+    if hasattr(request, "param"):
+        unpack(*request.param, tmp_path)
     with contextlib.closing(MixedCluster(tmp_path, session_timeout="5s")) as cluster:
         for name in cluster.nodes:
             cluster.spawn(name, old)
@@ -140,7 +145,6 @@ def join(cluster, tmp_path):
         yield start
 
 
-@pytest.mark.long_cases(SECOND, FIFTH)
 def test_nodes_are_upgraded_one_by_one_and_go_back_again(cluster, old, load, join):
     member = join("reader")
     for code in (TODAY, old):
@@ -149,8 +153,33 @@ def test_nodes_are_upgraded_one_by_one_and_go_back_again(cluster, old, load, joi
             load.goes_on()
             cluster.bring_back(name, code)
         cluster.admin.create_topic(f"after-{len(cluster.admin.topics())}")
+        assert cluster.admin.cluster().feature_level == MIN_LEVEL
     load.finish()
     assert len(cluster.admin.topics()) == 3
+    wait_for(lambda: cluster.admin.describe_group("books").lag == 0, 60, "the group to commit all")
+    assert journals.missing([member.journal()], cluster.admin.offsets("load")) == []
+
+
+@pytest.mark.parametrize("cluster", [(SECOND, "3-stopped")], indirect=True, ids=["level-2"])
+def test_a_cluster_at_level_2_rises_to_the_minimum_although_its_controller_is_upgraded_last(cluster, load, join):
+    def stored():
+        found = contents(cluster.servers)
+        del found["records"]["table"]  # compaction goes on
+        return found
+
+    member, before, controller = join("reader"), stored(), cluster.controller()
+    assert cluster.admin.cluster().feature_level == 2
+    for name in sorted(cluster.nodes, key=lambda name: name == controller):
+        assert cluster.controller() == controller
+        assert cluster.stop(name) == 0
+        load.goes_on()
+        cluster.bring_back(name, TODAY)
+        assert cluster.admin.cluster().feature_level == MIN_LEVEL
+        load.goes_on()
+    cluster.admin.finish_upgrade()
+    assert cluster.admin.cluster().feature_level == FEATURE_LEVEL
+    load.finish()
+    assert stored() == before
     wait_for(lambda: cluster.admin.describe_group("books").lag == 0, 60, "the group to commit all")
     assert journals.missing([member.journal()], cluster.admin.offsets("load")) == []
 
@@ -160,7 +189,7 @@ def test_a_mixed_cluster_survives_snapshots_fail_overs_and_rebalances(cluster, o
     members = [join("first")]
 
     cluster.kill("node1")
-    assert cluster.is_sent_a_snapshot("node1", TODAY)  # by a controller of the older release
+    assert cluster.is_sent_a_snapshot("node1", TODAY)  # by a controller of 0.25.1
     members.append(join("second"))
 
     cluster.kill("node2")  # one node of each is left, and neither commits without the other

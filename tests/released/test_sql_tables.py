@@ -6,38 +6,36 @@ import subprocess
 import sys
 
 import pytest
+from released.programs.write_state import READING, sql_bridge
 from released.releases import THIRD
+from released.stored import extract, resumed_node
 from support.bridges import Postgres, fill, query
-from support.patience import PATIENCE
 from support.sql import as_json
-
-from zbroker import Admin
-from zbroker.testing.nodes import running_node
+from support.tools import need
 
 pytestmark = pytest.mark.keyless(reason="the bridges run without a key")
 
 
-@pytest.fixture(scope="module", params=["sqlite", pytest.param("postgres", marks=pytest.mark.tools)])
-def url(request, tmp_path_factory):
-    if request.param == "sqlite":
-        yield f"sqlite:///{tmp_path_factory.mktemp('database')}/plant.db"
+@pytest.fixture(params=["sqlite", pytest.param("postgres", marks=[pytest.mark.tools, pytest.mark.long])])
+def folder(request, tmp_path):
+    return extract("tables", THIRD, tmp_path) / request.param
+
+
+@pytest.fixture
+def url(folder):
+    if folder.name == "sqlite":
+        yield f"sqlite:///{folder}/plant.db"
         return
     with Postgres() as server:
+        load = [need("psql"), "-v", "ON_ERROR_STOP=1", "-f", folder / "plant.sql", server.url]
+        subprocess.run(load, check=True, capture_output=True)
         yield server.url
 
 
 @pytest.fixture
-def servers(tmp_path):
-    with running_node(tmp_path, topics={"fsync": "never"}) as node:
-        with Admin(node.servers, PATIENCE) as admin:
-            admin.create_topic("readings")
+def servers(folder):
+    with resumed_node(folder) as node:
         yield node.servers
-
-
-def bridge(servers, url, table, *options):
-    """Returns Python's arguments for a bridge that runs to the end of the topic."""
-    ends = ["topic:readings", f"sql:{url}", "--table", table, "--group", table, "--until-end"]
-    return ["-m", "zbroker", "bridge", *ends, "--servers", servers, *options]
 
 
 def run(arguments):
@@ -47,15 +45,11 @@ def run(arguments):
     return done.stderr
 
 
-@pytest.mark.long_cases("postgres")
-def test_later_rows_fill_the_same_columns(servers, url, install):
-    arguments = bridge(servers, url, "History")
-    reading = {"deviceId": "plug", "n": 1, "celsius": 0.5, "open": True, "door": {"a": [1]}}
-    fill(servers, "readings", as_json(reading), [b"oven"])
-    install(THIRD).python(*arguments)
+def test_later_rows_fill_the_same_columns(servers, url):
+    arguments = sql_bridge(servers, url, "History")
     (old,) = query(url, 'select * from "History"')
 
-    fill(servers, "readings", as_json(reading), [b"oven"])
+    fill(servers, "history", as_json(READING), [b"oven"])
     run(arguments)
     first, second = query(url, 'select * from "History" order by _offset')
     assert first == old
@@ -63,16 +57,13 @@ def test_later_rows_fill_the_same_columns(servers, url, install):
     assert query(url, 'select _key, _offset from "History" order by _timestamp') == [("oven", 0), ("oven", 1)]
 
 
-@pytest.mark.long_cases("postgres")
-def test_upsert_resets_the_releases_columns_and_keeps_later_ones(servers, url, install):
-    arguments = bridge(servers, url, "Latest", "--upsert")
-    fill(servers, "readings", as_json(*[{"n": 1, "alarm": "hot"}] * 3), [b"a", b"b", b"c"])
-    install(THIRD).python(*arguments)
+def test_upsert_resets_the_releases_columns_and_keeps_later_ones(servers, url):
+    arguments = sql_bridge(servers, url, "Latest")
     query(url, 'alter table "Latest" add note text')
     assert "if a record lacks their fields: 'n', 'alarm';" in run(arguments)
 
     query(url, """update "Latest" set note = 'new seal'""")
-    fill(servers, "readings", [b'{"n": 2}', None, b'{"n": 3}'], [b"a", b"b", b"d"])
+    fill(servers, "latest", [b'{"n": 2}', None, b'{"n": 3}'], [b"a", b"b", b"d"])
     run(arguments)
     assert query(url, 'select _key, n, alarm, note from "Latest" order by _key') == [
         ("a", 2, None, "new seal"),

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import duckdb
 import pytest
-from released.releases import TWELFTH, Release
+from released.releases import LAST, Release
 from services.plant_files import set_services
 from support.command_line import CommandLine
 from support.patience import PATIENCE
@@ -309,7 +309,7 @@ def test_a_views_commits_are_not_logged_as_changes_but_a_reset_is(tmp_path):
 @pytest.mark.long
 @pytest.mark.timeout(300)
 def test_only_dead_and_hung_workers_are_missed(site, start, tmp_path, tmp_path_factory):
-    release = Release(TWELFTH, tmp_path_factory.mktemp("release"))
+    release = Release(LAST, tmp_path_factory.mktemp("release"))
 
     def run(name, *options, **more):
         return start(f"{site.v}-{name}", *options, **more)[0]

@@ -1,4 +1,4 @@
-"""Share consumers in clusters whose nodes fail, or are too old."""
+"""Share consumers in clusters whose nodes fail."""
 
 import contextlib
 import os
@@ -9,8 +9,6 @@ from pathlib import Path
 import pytest
 from gateways.kafka.kafka_clients import RawClient, RawShare, batch, gateway_pid, share_consumer
 from gateways.kafka.programs import java, running
-from released.releases import SECOND, Release
-from released.test_rolling_upgrade import TODAY, MixedCluster
 from support.patience import PATIENCE
 
 from zbroker import Producer
@@ -89,29 +87,3 @@ def test_no_job_is_lost_while_every_node_fails_in_turn(tmp_path, fault):
         assert {int(line.split()[0]) for line in deliveries} == set(sent)
         assert Counter(deliveries).most_common(1)[0][1] == 1, "a job is repeated only as another attempt"
         assert not [node.name for node in cluster.nodes.values() if "Traceback" in node.log.read_text()]
-
-
-@pytest.mark.long
-@pytest.mark.tools
-@pytest.mark.processes
-@pytest.mark.keyless("it is about feature levels")
-def test_a_member_is_refused_beside_an_old_node_and_joins_once_it_is_upgraded(tmp_path):
-    def join():
-        return wait_for(try_joining, PATIENCE)
-
-    def try_joining():
-        # While one of the two nodes is down, the gateway has no controller, and turns its clients away.
-        with contextlib.suppress(EOFError, ConnectionError), RawClient(cluster.nodes["node1"].kafka) as raw:
-            return raw.ask("ShareGroupHeartbeat", group_id="g", member_id="m", subscribed_topic_names=["jobs"])
-
-    (tmp_path / "old").mkdir()
-    with contextlib.closing(MixedCluster(tmp_path, 2, session_timeout="5s", kafka={})) as cluster:
-        cluster.spawn("node1", TODAY)
-        cluster.spawn("node2", Release(SECOND, tmp_path / "old").folder)
-        wait_for(cluster._all_serve, PATIENCE)
-        refusal = wait_for(lambda: (reply := join()).error_code != Code.COORDINATOR_NOT_AVAILABLE and reply, PATIENCE)
-        assert (refusal.error_code, "node2" in refusal.error_message) == (Code.UNSUPPORTED_VERSION, True)
-        wait_for(lambda: refusal.error_message in cluster.nodes["node1"].said(), PATIENCE)
-        cluster.stop("node2")
-        cluster.bring_back("node2", TODAY)
-        wait_for(lambda: join().error_code == 0, PATIENCE)

@@ -1,7 +1,6 @@
 """The life of a plant under `zbroker cluster deploy`, on machines with a real systemd and a real sshd."""
 
 import re
-import shutil
 
 import pytest
 from support.bridges import query, row_count
@@ -15,8 +14,7 @@ from zbroker.testing.nodes import wait_for
 pytestmark = [pytest.mark.long, pytest.mark.keyless("`cluster init` makes the key"), pytest.mark.timeout(3600)]
 
 GUIDE = ROOT / "docs/guides/plant.md"
-DEPLOYING_RELEASE = "5d30de64"
-LAST_RELEASE = "80a94cd5"
+LAST_RELEASE = "644840c5"
 
 
 @pytest.fixture(scope="module")
@@ -233,36 +231,6 @@ def test_two_commands_bring_a_plant_back_while_its_devices_write(tmp_path, new_w
         assert "Nothing to do" in plant.deploy()
 
 
-def test_a_folder_of_the_first_deploying_release_is_upgraded_and_rolled_back(tmp_path, new_wheels):
-    checkout = released(DEPLOYING_RELEASE, EXTRAS)
-    with fresh_plant(tmp_path) as plant:
-        plant.use_example_of(checkout)
-        describe, services, deploy, *_ = plant.blocks(checkout / "docs/plant.md")
-        plant.variables["PYTHONPATH"] = str(checkout)
-        plant.run(describe)
-        plant.append("cluster.yaml", services)
-        plant.use_wheels(checkout / "wheels")
-        plant.run(deploy)
-        plant.variables["PYTHONPATH"] = str(ROOT)
-        assert "Nothing to do" in plant.deploy()
-        shutil.copy(ROOT / "examples/plant/resources.yaml", plant.home / "plant")
-        keep_the_bridges_user(plant)
-        plant.use_wheels(new_wheels)
-        with plant.without_the_app():
-            output = plant.deploy("--yes")
-        assert "~ topic readings" in output
-        new_rights = [f"user archive: {right} zbroker.refused.archive" for right in ("manage", "read", "write")]
-        assert re.findall("(?:user|key of|test message).*", output) == new_rights
-        assert "return to zbroker" in plant.deploy("--rollback")
-        plant.assert_alarm_limit(240)
-
-        plant.deploy()
-        refusal = plant.deploy("--rollback", fails=True)
-        assert "this zbroker knows up to 3" in refusal
-        assert "Nothing has changed on the nodes" in refusal
-        plant.assert_alarm_limit(240)
-
-
 def test_the_last_release_is_upgraded_and_rolled_back_without_touching_its_code(tmp_path, new_wheels):
     """A running node imports some modules at their first use, so new code must go to another place."""
     checkout = released(LAST_RELEASE, EXTRAS)
@@ -287,7 +255,7 @@ def test_the_last_release_is_upgraded_and_rolled_back_without_touching_its_code(
             "Type=notify" in each.run(f"systemctl cat zbroker-{name}").stdout for name, each in plant.machines.items()
         )
         plant.assert_alarm_limit(240)
-        assert "return to zbroker 0.22.0" in plant.deploy("--rollback")
+        assert "return to zbroker 0.25.1" in plant.deploy("--rollback")
         plant.assert_alarm_limit(240)
 
 

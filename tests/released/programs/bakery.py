@@ -19,10 +19,10 @@ from pathlib import Path
 
 from zbroker import Admin, KeyValueTable, Producer
 from zbroker.backup import backup
-from zbroker.notify.context import Context, NotifySettings
-from zbroker.notify.destination import Destination
-from zbroker.notify.shared_ledger import SavedSilences, ledger_topic
-from zbroker.notify.silence import Silence
+from zbroker.operations.notify.context import Context, NotifySettings
+from zbroker.operations.notify.destination import Destination
+from zbroker.operations.notify.shared_ledger import SavedSilences, ledger_topic
+from zbroker.operations.notify.silence import Silence
 from zbroker.testing.nodes import running_node, wait_for
 from zbroker.testing.web import WebProcess
 

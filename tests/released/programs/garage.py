@@ -15,7 +15,7 @@ import tempfile
 from pathlib import Path
 
 from zbroker import Producer
-from zbroker.security.keys import cluster_key
+from zbroker.shared.security.keys import cluster_key
 from zbroker.testing.nodes import free_ports, running_node
 
 sys.path.append(str(Path(__file__).parents[2]))  # a release runs this program without `tests` on its path

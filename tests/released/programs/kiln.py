@@ -15,7 +15,7 @@ from zbroker import Consumer, Producer
 from zbroker.backup import backup
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.protocol.messages import BridgeDrops, PartOutcomes, ReportOutcomes
-from zbroker.security.keys import cluster_key
+from zbroker.shared.security.keys import cluster_key
 from zbroker.streams import App, count, tumbling
 from zbroker.testing.nodes import wait_for
 

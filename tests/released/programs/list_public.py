@@ -1,4 +1,4 @@
-"""Prints what programs and scripts can rely on in whichever release runs it, a line each: `THING: WORD …`.
+"""Prints what the manual offers to programs and scripts in whichever release runs it, a line each: `THING: WORD …`.
 
 A release keeps the promises of another if it has all of that one's things, each with all of its words.
 """
@@ -16,8 +16,13 @@ import yaml
 from samples import sample
 
 import zbroker
-from zbroker import config
 from zbroker.cli.root import cli
+from zbroker.core.metadata.health import checks
+from zbroker.node import config
+from zbroker.node.config import services
+from zbroker.node.monitoring import event_log, http, metrics
+from zbroker.shared.kafka import metrics as gateway_metrics
+from zbroker.streams.worker import metrics as worker_metrics
 
 PACKAGE = Path(zbroker.__file__).parent
 MODULES = {
@@ -36,22 +41,14 @@ MODULES = {
     "zbroker.testing.simulator.history": "History check",
     "zbroker.testing.clients": "SimulatedAdmin SimulatedConsumer SimulatedProducer",
     "zbroker.testing.history": "History check",
-    "zbroker.cli": "main",
+    "zbroker.formats.row_versions": "newest_versions row_in replaced_in",
 }
 """The public names of each module; None: its `__all__`."""
+NOT_IN_THE_MANUAL = {"ZBROKER_SERVICE_REPORTS", "ZBROKER_TEST_KEY", "level_of_values"}
 
 
 def say(thing, words=()):
-    print(f"{thing}:", *words)
-
-
-def find(*names):
-    """The first of these modules that the release has."""
-    for name in names:
-        path = PACKAGE.joinpath(*name.split(".")[1:])
-        if path.with_suffix(".py").exists() or (path / "__init__.py").exists():
-            return importlib.import_module(name)
-    return None
+    print(f"{thing}:", *(word for word in words if word not in NOT_IN_THE_MANUAL))
 
 
 def arguments(function):
@@ -86,8 +83,7 @@ def list_class(path, kind):
 
 def list_python():
     for name, public in MODULES.items():
-        if (module := find(name)) is None:
-            continue
+        module = importlib.import_module(name)
         names = module.__all__ if public is None else [one for one in public.split() if hasattr(module, one)]
         if name == "zbroker.errors":
             names += [one for one, value in vars(module).items() if inspect.isclass(value) and hasattr(value, "code")]
@@ -106,7 +102,7 @@ def list_command(path, command):
     for place, one in enumerate(one for one in command.params if isinstance(one, click.Argument)):
         words += [f"argument{place}", *(f"{place}={choice}" for choice in getattr(one.type, "choices", ()))]
     for one in command.params:
-        if isinstance(one, click.Option):
+        if isinstance(one, click.Option) and not one.hidden:
             flags = [*one.opts, *one.secondary_opts]
             words += [*flags, *(f"{flags[0]}={choice}" for choice in getattr(one.type, "choices", ()))]
     say(f"$ {path}", words)
@@ -118,7 +114,7 @@ def list_command(path, command):
 
 def list_yaml():
     """Puts an unknown key at each place, and notes which keys the parser has compared it with."""
-    item = getattr(config, "YamlValue", None) or config.Item
+    item = config.YamlValue
     fields, known = item.fields, []
 
     def noting(self, names, **options):
@@ -127,8 +123,6 @@ def list_yaml():
 
     item.fields = noting
     for place in ("", "limits", "kafka", "cluster", "cluster.topics", "cluster.nodes.a"):
-        if place == "kafka" and "kafka" not in config.Config.__struct_fields__:
-            continue
         file = inner = {"node": "a", "data": "d", "cluster": {"name": "c", "nodes": {"a": {"address": "localhost:7"}}}}
         for key in filter(None, place.split(".")):
             inner = inner.setdefault(key, {})
@@ -138,25 +132,19 @@ def list_yaml():
         except zbroker.ZBrokerError:
             assert known, place
             say(f"YAML {place}".strip(), known)
-    if services := find("zbroker.node.config.services", "zbroker.config.services"):
-        say("YAML services.a", services.KEYS)
+    say("YAML services.a", services.KEYS)
 
 
 def list_http():
-    source = inspect.getsource(find("zbroker.node.monitoring.http", "zbroker.node.listeners.http", "zbroker.node.http"))
+    source = inspect.getsource(http)
     texts = [node.value for node in ast.walk(ast.parse(source)) if isinstance(node, ast.Constant)]
     say("routes of a node", sorted({text for text in texts if re.fullmatch(r"/\w+", str(text))}))
-    if console := find("zbroker.operations.console.app", "zbroker.console.app"):
-        routes = console.Console(None, None, None)._app.routes
-        say("routes of the console", [f"{max(route.methods - {'HEAD'})}{route.path}" for route in routes])
-    families = find("zbroker.node.monitoring.metrics", "zbroker.node.metrics").families
+    families = metrics.families
     for family in families(sample(next(iter(get_type_hints(families).values())))):
         say(f"metric {family.samples[0].name}", [family.type, *family.samples[0].labels])
-    if worker := find("zbroker.streams.worker.metrics"):
-        say("metrics of a worker", worker.METRICS)
-    if gateway := find("zbroker.shared.kafka.metrics", "zbroker.kafka_shared.metrics", "zbroker.kafka_metrics"):
-        for name, (_, label) in gateway.METRICS.items():
-            say(f"metric zbroker_kafka_{name}", label.split())
+    say("metrics of a worker", worker_metrics.METRICS)
+    for name, (_, label) in gateway_metrics.METRICS.items():
+        say(f"metric zbroker_kafka_{name}", label.split())
 
 
 def openapi_words(part, description, followed=()):
@@ -187,8 +175,6 @@ def openapi_words(part, description, followed=()):
 
 def list_web():
     """Prints the request and each response of every route of `zbroker web`."""
-    if not find("zbroker.gateways.web", "zbroker.web"):
-        return
     description = yaml.safe_load(next(PACKAGE.glob("**/web/openapi.yaml")).read_bytes())
     for path, methods in description["paths"].items():
         shared = methods.pop("parameters", [])
@@ -200,10 +186,8 @@ def list_web():
 
 
 def list_codes():
-    log = find("zbroker.node.monitoring.event_log", "zbroker.node.event_log", "zbroker.node.logs")
-    say("events of the log", getattr(log, "EVENTS", None) or log.SENTENCES)
-    if checks := find("zbroker.core.metadata.health.checks", "zbroker.metadata.health.checks"):
-        say("findings", [check.code for check in (*checks.CLUSTER_CHECKS, *checks.NODE_CHECKS)])
+    say("events of the log", event_log.EVENTS)
+    say("findings", [check.code for check in (*checks.CLUSTER_CHECKS, *checks.NODE_CHECKS)])
 
 
 list_python()

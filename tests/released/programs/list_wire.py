@@ -3,20 +3,14 @@
 Each is there with a value in every field, and with none but the required ones. Then its defaults follow, as JSON.
 """
 
-import importlib
-import inspect
 import json
-import pkgutil
 from typing import get_args
 
 import msgspec
 from samples import sample, with_defaults
 
-from zbroker import protocol
 from zbroker.protocol import batch, messages
-
-(peers,) = (one.name for one in pkgutil.iter_modules(protocol.__path__) if one.name.startswith("peer"))
-peers = importlib.import_module(f"zbroker.protocol.{peers}")
+from zbroker.protocol import peer_messages as peers
 
 for way, kinds in {
     "request": get_args(messages.Request),
@@ -39,6 +33,5 @@ for codec in range(3):
     made = batch.encode_batch(
         records, base_timestamp=10, max_timestamp=15, codec=codec, producer_id=2, producer_epoch=3, base_sequence=4
     )
-    stamp = {"base_offset": 6, "append_time": 20, "leader_epoch": 7, "run_time": 0}
-    batch.stamp(made, **{name: stamp[name] for name in stamp.keys() & inspect.signature(batch.stamp).parameters})
+    batch.stamp(made, base_offset=6, append_time=20, leader_epoch=7, run_time=0)
     print("batch", codec, made.hex())

@@ -17,13 +17,13 @@ import zmq
 
 from zbroker import Admin, Consumer, Producer
 from zbroker.backup import backup
-from zbroker.config.cluster_folders import parse_node, write_folders
-from zbroker.deploy import model, survey
-from zbroker.deploy.folder import Folder
-from zbroker.deploy.package import Package
-from zbroker.log.journal import frames
+from zbroker.core.log.journal import frames
+from zbroker.node.config.cluster_folders import parse_node, write_folders
 from zbroker.node.disk.files import RealFiles
-from zbroker.security.keys import KeyPair, cluster_key
+from zbroker.operations.deploy import model, survey
+from zbroker.operations.deploy.folder import Folder
+from zbroker.operations.deploy.package import Package
+from zbroker.shared.security.keys import KeyPair, cluster_key
 from zbroker.testing.nodes import running_node, wait_for
 
 sys.path.append(str(Path(__file__).parents[2]))  # a release runs this program without `tests` on its path

@@ -29,8 +29,7 @@ def reroute(routes):
 
 
 def let_days_pass(file):
-    # Releases run this too, and know only the old names.
-    from zbroker.metadata.cluster_clock import ClusterClock
+    from zbroker.core.metadata.cluster_clock import ClusterClock
 
     advance = ClusterClock.advance
 

@@ -3,8 +3,8 @@
 import sys
 
 import zbroker
-from zbroker.metadata.quorum import MetadataQuorum
-from zbroker.metadata.raft.snapshot_manager import SnapshotManager, SnapshotSettings
+from zbroker.core.metadata.quorum import MetadataQuorum
+from zbroker.core.metadata.raft.snapshot_manager import SnapshotManager, SnapshotSettings
 
 install = SnapshotManager.install
 
