@@ -14,8 +14,6 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
-from zbroker.protocol.features import BASE_LEVEL
-
 PROTOCOL_VERSION = 1
 FEATURES = ("queues", "produce_if", "transactions", "queue_changes", "schemas", "mqtt", "protobuf", "purge_queue")
 """What a node names in `hello`, and nodes of older releases do not."""
@@ -1597,8 +1595,9 @@ class StatusReply(Message, tag_field="op", tag="status"):
         dict[str, list[PartitionStats]],
         Meta(description="by topic id, for readable topics; unlike in `stats`, the leadership is not confirmed first"),
     ] = {}
-    feature_level: Annotated[int, Meta(description="the newest feature level that the node knows")] = BASE_LEVEL
-    cluster_feature_level: Annotated[int, Meta(description="the feature level that the cluster uses")] = BASE_LEVEL
+    # Defaults are not sent, and a cluster of 0.25 may be at level 2. So these two defaults cannot change.
+    feature_level: Annotated[int, Meta(description="the newest feature level that the node knows")] = 2
+    cluster_feature_level: Annotated[int, Meta(description="the feature level that the cluster uses")] = 2
     client_list: Annotated[
         list[Client] | None, Meta(description="all for an administrator, else the user's own; nil from an older node")
     ] = None

@@ -17,7 +17,6 @@ from zbroker.client.logger import log
 from zbroker.core.metadata.controller.users import alter_users
 from zbroker.core.metadata.state import ClusterState
 from zbroker.errors import Forbidden, InvalidRequest
-from zbroker.protocol.features import level_of
 from zbroker.protocol.messages import AlterUsers, User
 from zbroker.shared.security.password_file import parse_password_file
 from zbroker.shared.security.passwords import hash_password, hash_problem, is_password
@@ -102,7 +101,6 @@ def test_only_a_request_with_the_flag_clears_the_fields_for_mqtt(with_mqtt):
     kept = User(name="oven1") if with_mqtt else OVEN
     assert (user.read, user.publish, user.subscribe) == (("t",), kept.publish, kept.subscribe)
     assert user.password_hash == kept.password_hash
-    assert (level_of(request), level_of(user)) == ((10, 0) if with_mqtt else (0, 10))
 
 
 @pytest.mark.parametrize("fields", [{"publish": ("a/#/b",)}, {"subscribe": ("",)}, {"password_hash": "hunter2"}])

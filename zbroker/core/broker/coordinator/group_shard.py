@@ -22,7 +22,7 @@ from zbroker.core.groups.state import GroupsState
 from zbroker.core.groups.topic_catalog import TopicCatalog
 from zbroker.errors import NotReady, ZBrokerError
 from zbroker.protocol.batch import EncodedRecord
-from zbroker.protocol.features import KEEP_LEVEL, SHARED_DAMAGE_LEVEL, level_of
+from zbroker.protocol.features import KEEP_LEVEL, MIN_LEVEL, level_of
 from zbroker.protocol.messages import CommitOffsets, CommitOffsetsReply, GroupHeartbeat, GroupHeartbeatReply, ListGroups
 from zbroker.protocol.peer_messages import (
     GROUP,
@@ -209,7 +209,7 @@ class GroupShard:
 
     def _take_decisions(self, coordinator: GroupCoordinator) -> Decisions:
         records, answers = coordinator.result.take()
-        assert level_of(records) <= max(self._feature_level(), SHARED_DAMAGE_LEVEL), "a peer could not read this"
+        assert level_of(records) <= max(self._feature_level(), MIN_LEVEL), "a peer could not read this"
         for record in records:
             if isinstance(record, OffsetRecord) and record.value is not None and record.value.leader_epoch < 0:
                 self._on_missing_epoch(self, record.key, record.value)
