@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import importlib
 
-from zbroker.base import old_names as _old_names
 from zbroker.version import __version__
 
 TYPE_CHECKING = False  # importing `typing` would take longer than all the rest
@@ -183,13 +182,9 @@ _MODULES = {
     "to_pandas": "data.queries.frames",
 }
 
-_old_names.serve_old_names()
-
 
 def __getattr__(name: str) -> Any:
     """Loads a public name on its first use (PEP 562); every error class is one too."""
-    if name in _old_names.NEW_NAMES:  # such a module used to become an attribute once any part had imported it
-        return importlib.import_module(f"zbroker.{name}")
     if name not in __all__:
         raise AttributeError(f"module 'zbroker' has no attribute {name!r}")
     module = _MODULES.get(name, "errors")

@@ -597,6 +597,4 @@ def error_from_code(
 
 
 from_wire = error_from_code
-"""The name of `error_from_code` in the first release."""
-BY_CODE = ERRORS_BY_CODE
-"""The name of `ERRORS_BY_CODE` in the first release."""
+"""Another public name of `error_from_code`."""

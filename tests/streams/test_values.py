@@ -14,11 +14,13 @@ from fractions import Fraction
 from ipaddress import IPv4Address, ip_interface, ip_network
 from pathlib import Path, PureWindowsPath
 
+import msgpack
 import msgspec
 import pytest
 from streams.apps import values
 from support.tools import missing
 
+from zbroker.base.units import Address
 from zbroker.streams import App, AppFailed, InvalidApp, codec, count, least, mean, tumbling
 
 
@@ -216,3 +218,11 @@ def test_time_zone_applies_to_times_without_a_zone(given, utc):
 def test_an_unusable_time_zone_is_refused(time, zone, message):
     with pytest.raises(InvalidApp, match=message):
         App("app").stream("in", time=time, time_zone=zone)
+
+
+def test_a_stored_class_of_zbroker_is_found_in_its_new_module_beside_a_namesake():
+    namesake = type("Address", (Address,), {"__module__": "__main__"})
+    stored = msgpack.unpackb(codec.pack(Address("oven", 7)))
+    _, content = msgpack.unpackb(stored.data)
+    released = msgpack.ExtType(stored.code, msgpack.packb(["zbroker.units:Address", content]))
+    assert type(codec.unpack(msgpack.packb(released))) is Address is not namesake

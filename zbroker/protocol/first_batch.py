@@ -1,4 +1,4 @@
-"""Batches in the layout of the first release (commit 8316e9e), for its data folders and its clients.
+"""Batches in the layout of the first release (commit 8316e9e), for its data folders.
 
 That header has 88 bytes: it lacks `run_time` and the flush mark. Bytes 0 to 75 and the payload are as they are today,
 so the producer's CRC holds in both layouts. Both say version 1; only the header's CRC tells them apart.
@@ -17,8 +17,6 @@ from zbroker.protocol.batch import BatchHeader, Buffer, crc32c
 HEADER_SIZE = 88
 
 _SHARED = 76
-_STAMP_END_AT = 84
-"""Where today's layout has the leader epoch and the stamp's attributes, which take 8 bytes."""
 _CRC_AT = 84
 _U32 = struct.Struct("<I")
 _NO_RUN_TIME, _NO_MARK = bytes(8), bytes(4)
@@ -56,17 +54,10 @@ def to_current(first: Buffer) -> bytes:
     if len(view) < HEADER_SIZE:
         raise InvalidBatch(f"a batch has a header of {HEADER_SIZE} bytes, and only {len(view)} are there")
     head = b"".join((view[:_SHARED], _NO_RUN_TIME, view[_SHARED:_CRC_AT]))
-    return b"".join((head, _carry_crc(head, view, _CRC_AT), _NO_MARK, view[HEADER_SIZE:]))
+    return b"".join((head, _carry_crc(head, view), _NO_MARK, view[HEADER_SIZE:]))
 
 
-def to_first(current: Buffer) -> bytes:
-    """A batch of today's layout in the first one. A header whose CRC was wrong does not get a right one."""
-    view = memoryview(current)
-    head = b"".join((view[:_SHARED], view[_STAMP_END_AT : batch.HEADER_CRC_AT]))
-    return b"".join((head, _carry_crc(head, view, batch.HEADER_CRC_AT), view[batch.HEADER_SIZE :]))
-
-
-def _carry_crc(new_head: bytes, old: memoryview, crc_at: int) -> bytes:
+def _carry_crc(new_head: bytes, old: memoryview) -> bytes:
     """The CRC of a new header, wrong in the same bits as the old one is."""
-    error = crc32c(old[:crc_at]) ^ _U32.unpack_from(old, crc_at)[0]
+    error = crc32c(old[:_CRC_AT]) ^ _U32.unpack_from(old, _CRC_AT)[0]
     return _U32.pack(crc32c(new_head) ^ error)

@@ -30,7 +30,6 @@ from zoneinfo import ZoneInfo
 import msgpack
 import msgspec
 
-from zbroker.base.old_names import new_name
 from zbroker.errors import SerializationError
 from zbroker.streams.pydantic_types import adapter, is_field_type, is_model, is_secret
 from zbroker.streams.values import TEXT_TYPES, from_numpy, is_numpy
@@ -328,7 +327,11 @@ def _find_class(name: str) -> type:
         if kind.__qualname__ == qualified
         and (issubclass(kind, (Enum, *TEXT_TYPES)) or is_field_type(kind) or _fields_of(kind) is not None)
     ]
-    for wanted in (new_name(module), "__main__"):
+    if module.startswith("zbroker."):
+        # Releases have moved zbroker's own modules between packages. A class of the program never stands for theirs.
+        named = [kind for kind in named if kind.__module__.startswith("zbroker.")]
+        named = [kind for kind in named if kind.__module__.split(".")[-1] == module.split(".")[-1]] or named
+    for wanted in (module, "__main__"):
         there = [kind for kind in named if kind.__module__ == wanted]
         named = [kind for kind in there if _in_module(kind) is kind] or there[-1:] or named
     named = [kind for kind in named if not kind.__module__.startswith("zbroker.")] or named
