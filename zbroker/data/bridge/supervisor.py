@@ -6,6 +6,7 @@ import threading
 from collections.abc import Callable
 from time import monotonic
 
+from zbroker.client.network.backoff import Backoff
 from zbroker.data.bridge.endpoint import BridgeRun
 
 FIRST_PAUSE_S = 1.0
@@ -79,16 +80,15 @@ class Supervisor:
                     job.say(f"{name}: the bridge works again")
 
     def _keep_running(self, name: str) -> None:
-        pause = FIRST_PAUSE_S
+        pauses = Backoff(lambda: 0.0, FIRST_PAUSE_S, PAUSE_MAX_S, growth=2.0)
         try:
             while True:
                 began_at = monotonic()
                 if not self._run_once(name):
                     return
                 if monotonic() >= began_at + PAUSE_MAX_S:
-                    pause = FIRST_PAUSE_S
-                self.over.wait(pause)
-                pause = min(2 * pause, PAUSE_MAX_S)
+                    pauses.reset()
+                self.over.wait(pauses.next())
                 with self._lock:
                     if self.over.is_set():
                         return

@@ -15,6 +15,7 @@ import threading
 from collections.abc import Iterable, Iterator
 
 from zbroker.client.admin.admin import Admin
+from zbroker.client.network.backoff import Backoff
 from zbroker.client.part_names import BRIDGE, BRIDGE_READER_PREFIX
 from zbroker.client.records import MemberDescription
 from zbroker.client.topic_patterns import matches
@@ -88,7 +89,7 @@ def watching_group(job: BridgeRun, admin: Admin) -> Iterator[None]:
 
 def _watch(job: BridgeRun, admin: Admin, group: str, ended: threading.Event) -> None:
     known: set[str] = set()
-    pause = FIRST_PAUSE_S
+    pauses = Backoff(lambda: 0.0, FIRST_PAUSE_S, LONGEST_PAUSE_S, growth=2.0)
     while True:
         try:
             found = rivals(job.settings, admin.describe_group(group).members)
@@ -102,6 +103,5 @@ def _watch(job: BridgeRun, admin: Admin, group: str, ended: threading.Event) -> 
                 "part of the records; if both are to get all records, give each its own --group"
             )
         known = found
-        if ended.wait(pause):
+        if ended.wait(pauses.next()):
             return
-        pause = min(2 * pause, LONGEST_PAUSE_S)
