@@ -10,7 +10,7 @@ COPY zbroker /source/zbroker
 RUN pip install --no-cache-dir "/source${EXTRAS:+[$EXTRAS]}" \
     && rm -r /source \
     && useradd --uid 5550 --no-create-home zbroker \
-    && install -d -o zbroker -g zbroker /data
+    && install -d -m 700 -o zbroker -g zbroker /data
 
 USER zbroker
 VOLUME /data

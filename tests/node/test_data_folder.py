@@ -245,10 +245,13 @@ def test_records_that_are_set_aside_as_packs_are_reported(tmp_path: Path) -> Non
     folder.close()
 
 
-def test_a_new_folder_is_for_its_owner_alone_and_an_old_one_keeps_its_mode(tmp_path: Path) -> None:
+def test_a_folder_is_for_its_owner_alone_unless_it_was_given_to_a_group(tmp_path: Path) -> None:
     shared = tmp_path / "shared"
     shared.mkdir()
     shared.chmod(0o750)
-    for folder, mode in ((tmp_path / "new", 0o700), (shared, 0o750)):
+    usual = tmp_path / "usual"
+    usual.mkdir()
+    usual.chmod(0o755)
+    for folder, mode in ((tmp_path / "new", 0o700), (usual, 0o700), (shared, 0o750)):
         DataFolder(folder, "node1").close()
         assert folder.stat().st_mode & 0o777 == mode

@@ -16,6 +16,7 @@ from random import SystemRandom
 
 import msgspec
 
+from zbroker.base.private_folders import make_private
 from zbroker.base.system import files as system
 from zbroker.base.system.flush import flush, flush_folder
 from zbroker.base.system.locks import lock_file
@@ -73,6 +74,7 @@ class DataFolder:
         try:
             path.mkdir(mode=0o700, parents=True, exist_ok=True)
             data_folder_info.read_identity(path, node)  # first, so that a foreign folder gets no lock file
+            make_private(path)
             self._lock = system.open_file(path / LOCK, os.O_RDWR | os.O_CREAT, 0o644)
         except OSError as error:
             raise DataFolderError(
