@@ -79,11 +79,10 @@ def test_delete_lists_writers_and_readers_and_deletes_nothing_if_a_name_is_misty
     ]
 
 
-def test_alter_says_what_a_shorter_retention_deletes_and_does_not_ask(node, monkeypatch):
+def test_alter_says_what_a_shorter_retention_deletes_and_asks_no_script(node):
     def alter(topic, setting):
         return zbroker(f"topic alter {topic} --set {setting} --servers", node.servers).splitlines()[1:]
 
-    monkeypatch.setattr("zbroker.cli.terminal.can_ask", lambda: True)
     node.admin.create_topics(["by-age", "by-size"])
     node.admin.create_topic("table", cleanup="compact")
     with Producer(node.servers) as producer:
@@ -98,3 +97,20 @@ def test_alter_says_what_a_shorter_retention_deletes_and_does_not_ask(node, monk
     )
     assert "warning" not in alter("table", "retention_size=1MiB")[-1]
     assert "of table are deleted for good" in alter("table", "cleanup=delete")[-1]
+
+
+def test_alter_asks_on_a_terminal_only_if_records_would_go(node, monkeypatch):
+    questions = []
+    monkeypatch.setattr("zbroker.cli.terminal.can_ask", lambda: True)
+    monkeypatch.setattr("click.confirm", lambda question, **_: questions.append(question))  # answers no
+    node.admin.create_topics(["empty", "precious"])
+    with Producer(node.servers) as producer:
+        producer.send("precious", bytes(2 << 20))
+    zbroker("topic alter empty precious --set retention=1d --servers", node.servers)
+    assert not questions
+    zbroker("topic alter empty precious --set retention_size=1MiB --servers", node.servers, status=1)
+    assert ["of precious are deleted for good" in question for question in questions] == [True]
+    assert node.admin.describe_topic("empty").settings["retention_size"] != "1MiB"
+    zbroker("topic alter empty precious --set retention_size=1MiB --yes --servers", node.servers)
+    assert len(questions) == 1
+    assert node.admin.describe_topic("precious").settings["retention_size"] == "1MiB"

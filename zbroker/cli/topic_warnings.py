@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from zbroker.base.text import format_count
 from zbroker.base.units import format_duration
@@ -89,29 +89,36 @@ def _unarchived(overview: ClusterOverview, name: str) -> Iterator[str]:
 # A shorter retention ---
 
 
-def retention_warnings(servers: str, timeout: float, name: str, changes: Mapping[str, Any]) -> list[str]:
+class RetentionWarnings(NamedTuple):
+    """Sentences on the records that new settings delete, or may delete, and on the views that they stop."""
+
+    records: list[str]
+    views: list[str]
+
+
+def retention_warnings(servers: str, timeout: float, name: str, changes: Mapping[str, Any]) -> RetentionWarnings:
     """Returns what some new settings delete of a topic, and which views they stop. Call it before the change."""
+    records, views = warnings = RetentionWarnings([], [])
     if changes.keys().isdisjoint(RETENTION_SETTINGS):
-        return []
-    warnings: list[str] = []
+        return warnings
     try:
         with BatchClient(servers, timeout) as client:
             topic = next((one for one in client.topics() if one.name == name), None)
             if topic is None:
-                return []
+                return warnings
             after = {**topic.settings, **changes}
             age, size = (_lower(*pair) for pair in zip(_limits(topic.settings), _limits(after), strict=True))
             if age is None and size is None:
-                return []
+                return warnings
             overview = client.overview(groups=True)
             for measured in (one for one in overview.topics if one.name == name):
-                warnings += _deleted_by_size(measured, size) if size is not None else ()
-                warnings += _deleted_by_age(client, measured, age) if age is not None else ()
-            warnings += stopped_views(overview.groups, topic, after)
+                records += _deleted_by_size(measured, size) if size is not None else ()
+                records += _deleted_by_age(client, measured, age) if age is not None else ()
+            views += stopped_views(overview.groups, topic, after)
             if overview.groups_missing:
-                warnings.append(f"a node does not answer, so further views of {name} may stop")
+                views.append(f"a node does not answer, so further views of {name} may stop")
     except ZBrokerError as error:
-        warnings.append(f"the change may delete records of {name}, and stop its views; which is not known: {error}")
+        records.append(f"the change may delete records of {name}, and stop its views; which is not known: {error}")
     return warnings
 
 

@@ -326,6 +326,7 @@ def _count_records(parts: Iterable[PartitionDescription]) -> int:
 @click.option("--partitions", type=WholeNumber(1), help="New number of partitions. It can only grow.")
 @click.option("--replicas", type=WholeNumber(1), help="New number of replicas of each partition.")
 @_set_option
+@yes_option
 @with_admin
 def alter(
     admin: Admin,
@@ -333,6 +334,7 @@ def alter(
     partitions: int | None,
     replicas: int | None,
     pairs: tuple[tuple[str, str], ...],
+    yes: bool,
 ) -> None:
     """Change settings, partitions or replicas of topics.
 
@@ -342,7 +344,8 @@ def alter(
     If you change the number of replicas, the topic stays in use while new replicas are copied. min_insync changes with
     it, unless you have set it yourself: from one replica to three, it becomes 2 as soon as two replicas are in sync.
 
-    If you shorten the retention, the command says what that deletes and which views it stops. It does not ask.
+    If you shorten the retention, the command says what that deletes and which views it stops. On a terminal, it
+    asks before it deletes records.
     """
     from zbroker.cli.topic_warnings import retention_warnings
 
@@ -350,15 +353,17 @@ def alter(
     if not settings:
         raise click.UsageError("nothing to change: give --set KEY=VALUE, --partitions N or --replicas N")
     log_to_stderr()
-    for name in dict.fromkeys(names):
-        warnings = retention_warnings(*_connection(), name, settings)
+    warnings = {name: retention_warnings(*_connection(), name, settings) for name in dict.fromkeys(names)}
+    if deleted := [sentence for each in warnings.values() for sentence in each.records]:
+        confirm(lambda: f"{'; '.join(deleted)}. Go on?", yes=yes)
+    for name, (records, views) in warnings.items():
         changed = admin.alter_topic(name, **settings)
         now = {**settings, **_implied_changes(changed, settings)}
         print_info(f"changed topic {name}: {', '.join(f'{key}={now[key]}' for key in now)}")
         if {"partitions", "replicas"} & settings.keys():
             _print_pending_replicas(admin, changed)
         _print_setting_hints(changed, settings)
-        for sentence in warnings:
+        for sentence in records + views:
             print_error(sentence, "warning")
 
 
