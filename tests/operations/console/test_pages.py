@@ -115,6 +115,8 @@ def test_a_walk_through_the_data(person, lab, plant, width, scheme):
     person.sees(IMAGE, "[role=rowgroup] .key")
     assert (page.locator("[role=rowgroup] .record").count(), "%2B05%3A30" in page.url) == (1, True)
     look("filter")
+    person.type("Filter", 'measured_at < "2001-01-01"\n')
+    page.wait_for_url(re.compile("2001-01-01(\\+|%20)00%3A00%2B05%3A30"))
 
     page.goto(f"{console.url}/topic?name=ovens")
     person.follow("Plot" if width == 360 else "celsius")

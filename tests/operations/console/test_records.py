@@ -62,6 +62,8 @@ def test_a_search_reads_the_keys_partition_and_says_so(
     producer.send(topic, "-1", "k7", partition=(home + 1) % 4, headers=[("unit", b"EUR")])
     fill(producer, topic, range(3000))
     page = visitor.page(topic, key="k7")
+    assert values(page) == [-1, 7]
+    page = visitor.page(topic, key="k7", partition=str(home))
     assert values(page) == [7]
     read = [(int(one["partition"]), int(one["first"]), int(one["next"])) for one in page["ranges"]]
     assert read == [(home, 0, admin.offsets(topic)[home])]

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import threading
+from pathlib import Path
 
 import click
 
@@ -82,18 +84,32 @@ def console(
         with contextlib.suppress(Exception):  # nobody may read standard output any more
             click.echo(link)
         if is_first and not (shared or no_browser):
-            _open_browser(link)
+            _open_browser(link, cleanup)
+        elif not is_first:
+            cleanup.close()
 
     log_to_stderr()
     key = None if shared else find_key(None)
     settings = ConsoleSettings(servers, timeout, key, shared, read_only, tuple(map(host_name, hosts)))
-    with contextlib.suppress(KeyboardInterrupt):
+    with contextlib.suppress(KeyboardInterrupt), contextlib.ExitStack() as cleanup:
         serve(settings, listen, (tls_cert, tls_key), on_link)
 
 
-def _open_browser(link: str) -> None:
-    """Without a desktop, Python would start a text browser in this terminal."""
+def _open_browser(link: str, cleanup: contextlib.ExitStack) -> None:
+    """Opens the link through a private file, since every account can read a browser's command line."""
+    import html
+    import tempfile
     import webbrowser
 
-    if has_desktop():
-        threading.Thread(target=webbrowser.open, args=(link,), daemon=True).start()
+    if not has_desktop():  # Python would start a text browser in this terminal
+        return
+    try:
+        # Browsers from Snap may read neither /tmp nor hidden folders, but the rest of the home folder.
+        descriptor, name = tempfile.mkstemp(".html", "zbroker-console-", os.path.expanduser("~"))
+        cleanup.callback(Path(name).unlink, missing_ok=True)
+        with open(descriptor, "w", encoding="utf-8") as page:
+            page.write(f'<!doctype html><meta http-equiv="refresh" content="0;url={html.escape(link)}">')
+    except OSError as error:
+        print_info(f"open the link yourself, since no file for the browser can be written: {error}")
+        return
+    threading.Thread(target=webbrowser.open, args=(Path(name).as_uri(),), daemon=True).start()

@@ -8,7 +8,6 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from zbroker.client.producer.partitioner import partition_of
 from zbroker.client.records import Record
 from zbroker.errors import InvalidRequest, UnknownPartition
 from zbroker.formats.fields import MISSING, FieldReader, flatten, look_up
@@ -30,7 +29,7 @@ class Query(msgspec.Struct, frozen=True):
     """A selection of records.
 
     Attributes:
-        partition: a number, `all`, or empty: the key's partition if there is a key, else all.
+        partition: a number. Empty or `all`: all partitions, since each producer may place a key in its own way.
         key: the whole key. `contains`: a part of the key, the value or a header.
         where: a filter of `filters`.
         seek: where the first page is; `at` is the offset, or the time in ms since the epoch.
@@ -65,9 +64,7 @@ class Query(msgspec.Struct, frozen=True):
 
     def partitions(self, count: int) -> list[int]:
         """The partitions to read, of a topic with so many."""
-        key, _ = self._key(), self.field_names  # a malformed filter is refused even if there are no records
-        if key is not None and not self.partition:
-            return [partition_of(key, count)]
+        _ = self._key(), self.field_names  # a malformed key or filter is refused even if there are no records
         if self.partition in ("", "all"):
             return list(range(count))
         if (number := parse_number(self.partition, "partition")) >= count:

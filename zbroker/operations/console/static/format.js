@@ -65,5 +65,6 @@ function zoneAt(time) {
 }
 const withTimes = (text, suffix) => text.replace(TYPED_TIME, (all, quote, time, given, at) =>
   (/contains\s*$/i.test(text.slice(0, at)) ? all : `${quote}${time}${suffix(zoneAt(time), given)}${quote}`));
-export const zonedFilter = (text) => withTimes(text.trim(), (own, given) => given ?? own);
+const TYPED_DATE = /([=<>]\s*)(["'])(\d{4}-\d\d-\d\d)\2/g;
+export const zonedFilter = (text) => withTimes(text.trim().replace(TYPED_DATE, "$1$2$3 00:00$2"), (own, given) => given ?? own);
 export const shownFilter = (text = "") => withTimes(text, (own, given = "Z") => (given === own ? "" : given));

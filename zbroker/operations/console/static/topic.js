@@ -89,7 +89,7 @@ function Filter({ query, partitions, onSearch }) {
         <${Field} label="Key is" wide><${Input} name="key" defaultValue=${query.key ?? ""} placeholder="the whole key" /><//>
         <${Field} label="Key as"><${Select} name="encoding" initial=${query.encoding} options=${ENCODINGS} /><//>
         <${Field} label="Partition">
-          <${Select} name="partition" initial=${query.partition} options=${[["", "auto"], ["all", "all"], ...partitionOptions(partitions)]} />
+          <${Select} name="partition" initial=${query.partition === "all" ? "" : query.partition} options=${[["", "all"], ...partitionOptions(partitions)]} />
         <//>
         <${Field} label="Start at"><${Select} initial=${query.seek} options=${SEEKS} onChange=${(event) => setSeek(event.target.value)} /><//>
         ${(seek === "time" || seek === "offset") && html`
