@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import time
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 import pytest
 from kombu.exceptions import OperationalError
@@ -105,6 +107,24 @@ def test_what_follows_a_task_is_sent_once_after_a_long_outage(distant, servers, 
         assert sorted(name for name, _ in shop.diary()) == ["callback", "fold", "iron", "jam", "jam", "jam", "next"]
         assert "OperationalError" not in shop.said("first")
         assert "Unavailable" not in shop.said("first")
+
+
+def test_a_tasks_send_outlasts_its_clients_timeout(servers, link, tmp_path, caplog, monkeypatch):
+    monkeypatch.setattr("zbroker.celery.namespace._TASK_TIMEOUT_S", 1.0)
+    monkeypatch.setattr("zbroker.celery.namespace.is_in_task", lambda: True)
+    with Shop(servers, tmp_path, {"delivery_timeout": 1}) as shop, shop.app.connection() as connection:
+        namespace = connection.transport._namespace
+        topics = namespace.topics("late")
+        make = partial(namespace.process.make_queue, topics)
+        make()
+        link.flowing.clear()
+        with ThreadPoolExecutor(1) as pool:
+            sending = pool.submit(namespace.process.send, topics[0], b"next", make)
+            try:
+                wait_for(lambda: "goes on waiting" in caplog.text or sending.done(), PATIENCE)
+            finally:
+                link.flowing.set()
+            sending.result(PATIENCE)
 
 
 def test_events_in_an_outage_neither_wait_nor_pile_up(servers, link, tmp_path, caplog):

@@ -12,13 +12,14 @@ import re
 import socket
 import threading
 from collections.abc import Callable, Iterator
-from functools import partial
-from typing import Any
+from functools import partial, wraps
+from time import monotonic
+from typing import Any, ParamSpec
 
 from celery import current_app
 from kombu.transport import virtual
 
-from zbroker.celery.failures import connection_errors
+from zbroker.celery.failures import Unavailable, connection_errors
 from zbroker.celery.mailboxes import Binding, Mailbox, Mailboxes
 from zbroker.celery.options import Options
 from zbroker.celery.shared_topics import Reader, make_shared_topic
@@ -33,9 +34,11 @@ _NEW_QUEUE = {"attempts": 20}
 """A killed worker uses an attempt of each task that it had prefetched, and so does a requeue."""
 _FLUSH_SECONDS = 3.0
 _TASK_TIMEOUT_S = 86_400.0
-"""How long a running task waits for the cluster. Nodes recognise a repeated record for longer."""
+"""How long one attempt of a running task waits for the cluster. Nodes recognise a repeated record for longer."""
 _ESCAPED = re.compile(r"[^A-Za-z0-9._-]|\.(?=p[1-9]\Z)")
 """What a topic's name cannot have, and the dot that would give a queue the topic of another queue's priority."""
+
+_P = ParamSpec("_P")
 
 log = logging.getLogger("zbroker.celery")
 
@@ -100,6 +103,24 @@ def is_in_task() -> bool:
     return task is not None and not task.request.is_eager
 
 
+def _outlasting_outages(step: Callable[_P, None]) -> Callable[_P, None]:
+    """Has a running task repeat a step that has waited for the cluster in vain, as no client's timeout is endless."""
+
+    @wraps(step)
+    def repeat(*args: _P.args, **options: _P.kwargs) -> None:
+        while True:
+            began = monotonic()
+            try:
+                return step(*args, **options)
+            except Unavailable as error:
+                # A record times out with its batch, which may be a little older. Other errors come sooner.
+                if not is_in_task() or monotonic() - began < _TASK_TIMEOUT_S / 2:
+                    raise
+                log.warning("a task goes on waiting for the cluster: %s", error)
+
+    return repeat
+
+
 def _topics(queue_name: str, priority_max: int) -> list[str]:
     return [queue_name, *[f"{queue_name}.p{priority}" for priority in range(1, priority_max + 1)]]
 
@@ -135,6 +156,7 @@ class Process:
 
     # Work queues ---
 
+    @_outlasting_outages
     def make_queue(self, topics: list[str]) -> None:
         """Makes a work queue with its topics, unless they are known to exist. The first topic has the queue's name."""
         if not self._made.issuperset(topics):
@@ -162,6 +184,7 @@ class Process:
 
     # Sending ---
 
+    @_outlasting_outages
     def send(self, topic: str, value: bytes, make: Callable[[], None], **fields: Any) -> None:
         """Sends a record, and waits until it is committed. `make` makes the topic unless it is known to exist."""
         make()
@@ -201,6 +224,7 @@ class Process:
 
     # Shared topics ---
 
+    @_outlasting_outages
     def make_shared_topic(self, topic: str) -> None:
         """Makes a shared topic, unless it is known to exist."""
         if topic not in self._made:
