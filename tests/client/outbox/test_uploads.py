@@ -216,15 +216,24 @@ def test_a_culprit_that_the_refusal_does_not_name_is_found_by_halving(site):
     assert [value for value, _ in refused(device)] == [b"13"]
 
 
-def test_refused_records_get_a_tenth_of_the_outbox_and_their_loss_is_reported(site, caplog):
+def test_refused_records_stay_until_their_room_is_needed_and_their_loss_is_reported(site, caplog):
     device = site.start_device(limit=100_000)
-    values = [value.ljust(900) for value in numbers(0, 30)]
-    put_all(device, values, partition=5)
+    values = [value.ljust(900) for value in numbers(0, 150)]
+    put_all(device, values[:30], partition=5)
     device.drain()
-    assert [value for value, _ in refused(device)] == values[-10:]
-    assert "has dropped its oldest refused records, 20 in all" in logged(caplog)[-1]
+    assert [value for value, _ in refused(device)] == values[:30]
+    for first in range(30, 150, 10):
+        put_all(device, values[first : first + 10], partition=5)
+        device.drain()
+    kept = [value for value, _ in refused(device)]
+    assert 50 < len(kept) < 100
+    assert kept == values[-len(kept) :]
+    device.put(b"fits")
+    device.drain()
+    assert site.values() == [b"fits"]
     device.close()
-    assert len(refused(site.start_device(limit=50_000))) == 5
+    assert "has dropped its oldest refused records" in " ".join(logged(caplog))
+    assert 5 <= len(refused(site.start_device(limit=50_000))) < 50
 
 
 # Records that wait ---

@@ -351,6 +351,8 @@ class OutboxLoop(LoopHandler):
             self.store.check_room()
             is_full = self.store.used_bytes() >= self.store.limit
         except StoreFailed as error:
+            with contextlib.suppress(StoreFailed):
+                self._commit([])  # drops old refused records, whose room the next check finds
             self._on_disk_trouble(error, now)
             return
         self._disk_trouble = ""

@@ -60,8 +60,8 @@ class RefusalReporter:
             )  # fmt: skip
         if self._dropped:
             log.error(
-                "the outbox %s has dropped its oldest refused records, %s in all, because such records get only a "
-                "tenth of outbox_bytes", self._path, f"{self._dropped:,}",
+                "the outbox %s has dropped its oldest refused records, %s in all, because it or its disk is full; "
+                "remove the cause of the refusals", self._path, f"{self._dropped:,}",
             )  # fmt: skip
         self._refused = {}
         self._dropped = 0

@@ -5,7 +5,7 @@ table    rows
 ======== ==============================================================================================================
 waiting  chunks. A topic's records are numbered, so two lookups count them
 sending  encoded batches
-refused  single records. A row's `position` is the bytes of all rows before it, so one lookup finds the oldest tenth
+refused  single records. A row's `position` is the bytes of all rows before it, so one lookup finds the newest tenth
 identity one `Identity`. Older versions neither make nor read this table
 ======== ==============================================================================================================
 
@@ -127,6 +127,7 @@ class OutboxStore:
     def __init__(self, path: str | os.PathLike[str], limit: int) -> None:
         self.path = Path(os.path.realpath(os.path.expanduser(path)))
         self.limit = limit
+        self._is_disk_full = False
         self._reserve = Path(f"{self.path}-reserve")
         self._reserve_bytes = min(RESERVE_BYTES_MAX, STEP_BYTES + 2 * limit)
         self._is_reserved = False
@@ -312,8 +313,7 @@ class OutboxStore:
         def statements() -> int:
             for change in changes:
                 self._write_change(change)
-            oldest_kept = self._refused_end() - self.limit // REFUSED_SHARE
-            return self._database.execute("delete from refused where position < ?", (oldest_kept,)).rowcount
+            return self._drop_refused()
 
         return self._commit(statements, may_take_reserve=not has_new_records)
 
@@ -347,6 +347,21 @@ class OutboxStore:
                 "insert into refused values (?, ?, ?, ?, ?)", (position, size, topic, refused.reason, record)
             )
             position += size
+
+    def _drop_refused(self) -> int:
+        """Drops the oldest refused records beyond their share while outbox or disk is full. Returns how many."""
+        share_start = self._refused_end() - self.limit // REFUSED_SHARE
+        dropped = 0
+        while share_start > 0:
+            excess = share_start if self._is_disk_full else self.used_bytes() - self.limit
+            if excess < 0:
+                break
+            first = self._number("select position from refused order by position limit 1")
+            end = min(share_start, first + excess + PAGE_BYTES)
+            if not (count := self._database.execute("delete from refused where position < ?", (end,)).rowcount):
+                break
+            dropped += count
+        return dropped
 
     def _refused_end(self) -> int:
         return self._number("select position + size from refused order by position desc limit 1")
@@ -385,11 +400,13 @@ class OutboxStore:
         """Makes the reserve if it is missing. Raises unless there is room for new records and for their upload."""
         if self._is_reserved:
             return
+        self._is_disk_full = False
         with _translating_errors():
             try:
                 self._make_reserve()
             except OSError:
                 if self._free_bytes() < self._reserve_bytes:
+                    self._is_disk_full = True
                     raise
                 self._checkpoint()
 
