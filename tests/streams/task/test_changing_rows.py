@@ -1,10 +1,14 @@
 """`Table.rows`, and the warnings about changes that an app does not follow. `test_any_order.py` compares with SQL."""
 
+import contextlib
+
 import pytest
 from streams.apps import values
 
 from zbroker.errors import AppFailed, InvalidApp
 from zbroker.streams import App, State, count, last, tumbling
+from zbroker.streams.task.progress import Progress
+from zbroker.streams.task.task import Task
 
 OPEN, SHIPPED = {"status": "open"}, {"status": "shipped"}
 HOURS = tumbling("1h")
@@ -104,8 +108,9 @@ def test_rows_do_not_go_on_from_counted_records():
     before, after = App("app"), App("app")
     by_status(records(before)).to_table("out")
     by_status(rows(after)).to_table("out")
-    test = start(before)
+    test = start(before, cleanup="delete")
     send(test, a=OPEN)
+    test.broker.alter_topic("in", cleanup="compact")
     test.pipelines = after.pipelines()
     test.crash()
     with pytest.raises(AppFailed, match="--afresh"):
@@ -126,6 +131,15 @@ def test_a_refusal_names_a_way_out(build, message):
         build(App("app"))
 
 
+def without_refusal(stored_progress):
+    def as_stored_earlier(task):
+        progress = stored_progress(task)
+        progress.may_count_versions = Progress().may_count_versions
+        return progress
+
+    return as_stored_earlier
+
+
 OVER_COMPACTED = {
     "count": (lambda app: by_status(records(app)), 1),
     "last": (lambda app: records(app).aggregate(row=last()), 1),
@@ -138,10 +152,26 @@ OVER_COMPACTED = {
 
 
 @pytest.mark.parametrize("name", OVER_COMPACTED)
-def test_an_aggregate_over_the_records_of_a_compacted_topic_warns_once(name):
+def test_an_aggregate_over_the_records_of_a_compacted_topic_is_refused(name):
+    build, is_refused = OVER_COMPACTED[name]
+    app = App("app")
+    build(app).to("out")
+    test = start(app)
+    with (
+        pytest.raises(AppFailed, match=r'app.table\("in"\).rows\(\).*view run`$')
+        if is_refused
+        else contextlib.nullcontext()
+    ):
+        send(test, a=OPEN, b=OPEN, d=OPEN)
+    assert not test.read("out") if is_refused else not test.warnings
+
+
+@pytest.mark.parametrize("name", OVER_COMPACTED)
+def test_such_an_aggregate_with_state_of_an_earlier_release_goes_on_and_warns_once(name, monkeypatch):
     build, expected = OVER_COMPACTED[name]
     app = App("app")
     build(app).to("out")
+    monkeypatch.setattr(Task, "_stored_progress", without_refusal(Task._stored_progress))
     test = start(app)
     send(test, a=OPEN, b=OPEN, d=OPEN)
     assert ['app.table("in").rows()' in line and "view" in line for line in test.warnings] == [True] * expected

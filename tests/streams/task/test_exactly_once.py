@@ -126,6 +126,16 @@ def test_an_old_output_that_retention_may_have_removed_counts_as_delivered() -> 
     assert "count as delivered" in test.warnings[0]
 
 
+def test_a_compacted_topic_gets_an_old_output_that_it_may_lack() -> None:
+    test = killed_before_delivery(arrives=False)
+    test.host.seconds += WEEK
+    test.broker.alter_topic("out", cleanup="compact")
+    test.broker.logs["out"][0] = MemoryLog(start=1, end=1)
+    test.send("in", 2, "k")
+    assert values(test) == [[1, 1], [2, 2]]
+    assert not test.warnings
+
+
 @pytest.mark.parametrize("steps", range(12))
 def test_a_task_that_was_idle_for_a_week_commits_a_new_epoch_before_it_uses_it(steps: int) -> None:
     test = counter().simulate()

@@ -310,7 +310,10 @@ class Input:
         except (ZBrokerError, msgspec.DecodeError) as error:
             self._batches.clear()
             self.fetched, self._fetched_epoch = max(self.position.offset, header.base_offset), -1
-            self._fail(InvalidRecord(str(error), next=header.next_offset))
+            if isinstance(error, AppFailed):  # the program is at fault, so a skip would be no way out
+                self.error = error
+            else:
+                self._fail(InvalidRecord(str(error), next=header.next_offset))
         self._buffered -= header.uncompressed_size
         return header.uncompressed_size
 

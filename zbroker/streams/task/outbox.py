@@ -226,10 +226,11 @@ class Outbox:
         await partition.read(offset, ends.offset, on_batch)
         while output.queue and output.sequence < expected:
             output.sequence += self._pop(output)
-        while output.queue and not complete:
+        # In a compacted topic a repeat changes no key's value, so what may be missing is sent again.
+        while output.queue and not complete and partition.topic.settings["cleanup"] == "delete":
             self._scheduler.host.warn(
                 f"{self._pop(output)} results for {name} are over six days old and count as delivered, because "
-                "retention or compaction may have removed them there"
+                "retention may have removed them there"
             )
         self._next_epoch(output)
 

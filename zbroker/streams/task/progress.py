@@ -291,6 +291,7 @@ class Progress(msgspec.Struct):
         histories: the steps that take records in any order, each with `Operator.takes_any_since`.
         read_as_records, read_as_rows: the topics of which an aggregate has taken plain records, and rows of a table.
         absent: the positions in partitions that a restored input lacks. A newer backup may bring these back.
+        may_count_versions: whether an aggregate may take a compacted topic's records, as in tasks from before 0.26.
     """
 
     fingerprint: str = ""
@@ -331,6 +332,7 @@ class Progress(msgspec.Struct):
     read_as_records: tuple[str, ...] = ()
     read_as_rows: tuple[str, ...] = ()
     absent: dict[str, Position] = {}
+    may_count_versions: bool = True
 
 
 class InputOffset(msgspec.Struct, array_like=True, frozen=True, gc=False):

@@ -23,7 +23,7 @@ from zbroker.streams.lineage import USE_VIEW, can_read_rows, hides_rows, is_aggr
 from zbroker.streams.operators.base import Context
 from zbroker.streams.operators.row_ids import total_name
 from zbroker.streams.task.clock_names import parse_clock_name
-from zbroker.streams.task.progress import Progress
+from zbroker.streams.task.progress import Progress, failure
 from zbroker.streams.task.row_headers import REPLACED_MAX, step_name
 from zbroker.streams.task.update_rules import former_rule
 from zbroker.streams.topology import Stage, StageInput
@@ -136,6 +136,8 @@ class TableReader:
         are_results = bool(names & {TABLE_HEADER, UPDATE_HEADER})
         # Any program may delete keys from a table, so tombstones alone prove nothing.
         if self._counts_versions and not are_results and any(origin.value for origin in records.origins):
+            if not progress.may_count_versions:
+                raise failure(COMPACTED.format(topic=topic))
             self._context.warn_for_pipeline(COMPACTED.format(topic=topic))
         if self._hides_rows and are_results:
             self._context.warn_for_pipeline(HIDDEN_ROWS)

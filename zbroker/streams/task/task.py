@@ -286,7 +286,9 @@ class Task:
             await self.scheduler.sleep(1.0)
 
     def _stored_progress(self) -> Progress:
-        progress = self._log.get(PROGRESS, Progress) or Progress(self.stage.fingerprint, first_format=FORMAT)
+        progress = self._log.get(PROGRESS, Progress) or Progress(
+            self.stage.fingerprint, first_format=FORMAT, may_count_versions=False
+        )
         progress.format = FORMAT  # earlier versions would misread what this one stores
         progress.fingerprint = marked(progress.fingerprint)
         return progress
