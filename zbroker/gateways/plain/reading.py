@@ -29,6 +29,8 @@ FETCH_BYTES_MIN = 4 << 10
 FETCH_ALL_EVERY = 256
 """Requests after which all partitions are fetched in any case, so that no partition starves."""
 _BEGINNING = place_of(Position(0))
+_ALL_EXCUSED = 2**62
+"""For a member, whose group keeps the tombstones that it has not read."""
 
 
 async def consume(client: UserClient, request: Consume) -> Frames:
@@ -105,7 +107,10 @@ def _start_reads(client: UserClient, topic: Topic, cursor: Cursor, reads: Reads)
     """Returns the reads at a cursor's places. The partitions take turns to come first."""
     share = REPLY_BYTES // max(1, len(cursor.places))
     size = max(FETCH_BYTES_MIN, min(share, cursor.records_max * FETCH_BYTES_A_RECORD))
-    places = list(cursor.places.items())
+    places = [
+        (number, (place, _ALL_EXCUSED if cursor.member else cursor.excused.get(number, 0)))
+        for number, place in cursor.places.items()
+    ]
     first = cursor.turn % max(1, len(places))
     places = places[first:] + places[:first]
     # With little room, further fetches would push out records that were fetched, and not delivered yet.
@@ -186,9 +191,14 @@ def _collect(cursor: Cursor, own: Sequence[Read], reads: Reads) -> Frames:
     """Returns the reply with what has been read. Errors and gaps come first, so that busy partitions hide none."""
 
     def advance(read: Read, span: Span, taken: int) -> None:
-        cursor.places[read.reader.partition] = reads.advance(read, span, taken)
+        number = read.reader.partition
+        cursor.places[number], excused_below = reads.advance(read, span, taken)
         if cursor.member is not None:
-            cursor.member.uncommitted.add(read.reader.partition)
+            cursor.member.uncommitted.add(number)
+        elif excused_below:
+            cursor.excused[number] = excused_below
+        else:
+            cursor.excused.pop(number, None)
 
     spans = []
     for read in own:

@@ -22,7 +22,9 @@ READ_BYTES = 1000
 """What a read counts as, beside its records."""
 
 T = TypeVar("T")
-_Key = tuple[UserClient, str, int, PositionFields]
+Place = tuple[PositionFields, int]
+"""A position's first fields, and its `excused_below` if that lies ahead."""
+_Key = tuple[UserClient, str, int, Place]
 
 
 def place_of(position: Position) -> PositionFields:
@@ -78,12 +80,12 @@ class Reads:
         """Whether there is plenty of room for further records."""
         return self._kept_bytes < KEPT_BYTES_MAX // 4
 
-    def finished(self, client: UserClient, topic: Topic, places: Iterable[tuple[int, PositionFields]]) -> list[Read]:
+    def finished(self, client: UserClient, topic: Topic, places: Iterable[tuple[int, Place]]) -> list[Read]:
         """Returns the reads that have a result, given each partition's place."""
         kept = (self._kept.get((client, topic.topic_id, number, place)) for number, place in places)
         return [read for read in kept if read is not None and read.result is not None]
 
-    def at(self, client: UserClient, topic: Topic, partition: int, place: PositionFields, size: int) -> Read:
+    def at(self, client: UserClient, topic: Topic, partition: int, place: Place, size: int) -> Read:
         """Returns the read at a place, and starts a fetch of about `size` bytes if that is needed."""
         key = client, topic.topic_id, partition, place
         if running := self._running.get(key):
@@ -96,7 +98,8 @@ class Reads:
         return read
 
     async def _fetch(self, read: Read, size: int) -> None:
-        position = Position(*read.key[3])
+        fields, excused_below = read.key[3]
+        position = Position(*fields, excused_below)
         try:
             while read.result is None:
                 span = await read.reader.read(position, size, wait=True)
@@ -112,10 +115,11 @@ class Reads:
         for waiter in read.waiters:
             wake(waiter)
 
-    def advance(self, read: Read, span: Span, taken: int) -> PositionFields:
+    def advance(self, read: Read, span: Span, taken: int) -> Place:
         """Returns the place behind the first records of a read's span, and keeps the others for the next request."""
         rest = span.entries[taken:]
-        place = place_of(span.entries[taken - 1].position if rest else span.position)
+        position = span.entries[taken - 1].position if rest else span.position
+        place = place_of(position), position.excused_below if position.excused_below > position.offset else 0
         key = *read.key[:3], place
         if rest:
             self.forget(read)

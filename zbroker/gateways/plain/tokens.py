@@ -27,7 +27,7 @@ TIMEOUT_MAX_S = 3600
 _Partition = Annotated[int, Meta(ge=0, lt=PARTITIONS_MAX)]
 _Count = Annotated[int, Meta(ge=0, le=2**62)]
 PositionFields = tuple[_Count, Annotated[int, Meta(ge=-1, le=2**63 - 1)], _Count, Epoch]
-"""The fields of a `Position`."""
+"""The first fields of a `Position`."""
 
 
 class Ticket(msgspec.Struct, array_like=True, frozen=True):
@@ -68,7 +68,13 @@ class Member(msgspec.Struct, array_like=True):
 
 
 class Cursor(msgspec.Struct, array_like=True):
-    """A reader's place. `turn` counts its requests. `is_warned` is whether it was told that it misses message parts."""
+    """A reader's place.
+
+    Attributes:
+        turn: counts its requests.
+        is_warned: whether it was told that it misses message parts.
+        excused: by partition, `Position.excused_below` while that lies ahead.
+    """
 
     topic: TopicName
     topic_id: Id
@@ -78,6 +84,7 @@ class Cursor(msgspec.Struct, array_like=True):
     member: Member | None = None
     turn: _Count = 0
     is_warned: bool = False
+    excused: dict[_Partition, _Count] = {}
 
 
 _Token = TypeVar("_Token", Ticket, Cursor)

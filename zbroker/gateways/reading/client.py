@@ -36,6 +36,8 @@ class Fetched(NamedTuple):
         leader_epoch: -1 if the offsets could not be read.
         are_deleted: whether the offsets lie before the log's start.
         last_epoch: the leader epoch of the last offset that was fetched; -1 if it is not known.
+        missing_tombstones: the offsets, from the log's start on, at which compaction may have removed tombstones.
+        compacted_below: a tombstone below this offset has no earlier record of its key left.
     """
 
     has_offsets: bool
@@ -43,6 +45,8 @@ class Fetched(NamedTuple):
     leader_epoch: int = -1
     are_deleted: bool = False
     last_epoch: int = -1
+    missing_tombstones: range = range(0)
+    compacted_below: int = 0
 
 
 class Fetcher(ABC):
@@ -90,7 +94,11 @@ class Fetcher(ABC):
             gap = _gap(error, partition, offset)
             return Fetched(True, lambda: gap, are_deleted=isinstance(error, OffsetOutOfRange))
         decode = partial(_decode, place, batches, offset, reply, period)
-        return Fetched(reply.next_offset > offset, decode, reply.leader_epoch, last_epoch=reply.last_fetched_epoch)
+        return Fetched(
+            reply.next_offset > offset, decode, reply.leader_epoch, last_epoch=reply.last_fetched_epoch,
+            missing_tombstones=range(reply.log_start_offset, reply.tombstones_removed_below),
+            compacted_below=max(reply.compacted_below, reply.tombstones_removed_below),
+        )  # fmt: skip
 
 
 class FetchingClient(AsyncAdmin, Fetcher):

@@ -7,6 +7,8 @@ from collections import deque
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, TypeVar
 
+from msgspec.structs import replace
+
 from zbroker.client.admin.operations import Operation, Result, ask
 from zbroker.client.admin.past_ends import past_end
 from zbroker.client.periods import ALWAYS, Period
@@ -105,8 +107,9 @@ class PartitionReader:
             return Position(offset)  # the log has lost its end, which the next read reports
         records = (await self._decoded(fetched.decode)).records
         if records and records[0].offset == offset - 1:
-            return Position.behind(records[0], fetched.last_epoch if self._keeps_epochs else NONE)
-        return Position(offset, epoch=fetched.last_epoch)
+            epoch = fetched.last_epoch if self._keeps_epochs else NONE
+            return Position.behind(records[0], epoch, fetched.compacted_below)
+        return Position(offset, epoch=fetched.last_epoch, excused_below=fetched.compacted_below)
 
     async def read(
         self, position: Position, size: int = FETCH_BYTES, *, wait: bool = False, period: Period = ALWAYS
@@ -124,18 +127,30 @@ class PartitionReader:
         self._verified = seen
         if not fetched.has_offsets:
             return Span([], position, is_last=True)
+        missing = fetched.missing_tombstones
+        if position.excused_below == NONE or position.offset <= missing.start:
+            position = replace(position, excused_below=fetched.compacted_below)
+        elif max(position.offset, position.excused_below) < missing.stop:
+            return self._after_missed_tombstones(missing.start)
         return await self._decoded(lambda: self._decode(position, fetched).within(period))
+
+    def _after_missed_tombstones(self, start: int) -> Span:
+        detail = (
+            f"partition {self.partition}: compaction has removed tombstones that were not read; forget the partition's "
+            "keys, since reading starts again at its oldest record"
+        )
+        return Span([], Position(start), (Gap(self.topic.name, self.partition, "deleted", detail),))
 
     def _decode(self, position: Position, fetched: Fetched) -> Span:
         chunk = fetched.decode()
         if chunk.problem:
             reason: GapReason = "deleted" if fetched.are_deleted else "damaged"
             gap = Gap(self.topic.name, self.partition, reason, chunk.problem)
-            return Span([], Position(chunk.next_offset), (gap,))
+            return Span([], Position(chunk.next_offset, excused_below=position.excused_below), (gap,))
         if chunk.records:
-            position = Position.behind(chunk.records[-1])
+            position = Position.behind(chunk.records[-1], excused_below=position.excused_below)
         epoch = fetched.last_epoch if self._keeps_epochs or position.fingerprint == NONE else NONE
-        entries = [Entry(record, epoch) for record in chunk.records]
+        entries = [Entry(record, epoch, position.excused_below) for record in chunk.records]
         position = position.moved_to(chunk.next_offset, epoch)
         return Span(entries, position, is_last=chunk.next_offset >= chunk.high_watermark)
 

@@ -34,18 +34,21 @@ class Position(msgspec.Struct, frozen=True, gc=False):
         since: the offsets between that record and `offset`, such as those of transaction markers.
         epoch: a leader epoch that reached at least up to `offset`. It is kept only if there is no fingerprint, or if
             compaction may remove the fingerprint's record.
+        excused_below: the reader needs no tombstone below this offset, since what they delete was gone when it began.
+            NONE: it begins here, and its first fetch tells.
     """
 
     offset: int
     fingerprint: int = NONE
     since: int = 0
     epoch: int = NONE
+    excused_below: int = 0
 
     @classmethod
-    def behind(cls, record: Record, epoch: int = NONE) -> Position:
+    def behind(cls, record: Record, epoch: int = NONE, excused_below: int = 0) -> Position:
         """Returns the position that follows a record."""
         checksum = zlib.crc32(record.value or b"") % (1 << CHECKSUM_BITS)
-        return cls(record.offset + 1, max(0, record.timestamp) << CHECKSUM_BITS | checksum, 0, epoch)
+        return cls(record.offset + 1, max(0, record.timestamp) << CHECKSUM_BITS | checksum, 0, epoch, excused_below)
 
     @property
     def record_offset(self) -> int:
@@ -64,8 +67,8 @@ class Position(msgspec.Struct, frozen=True, gc=False):
     def moved_to(self, offset: int, epoch: int) -> Position:
         """Returns the position behind further offsets that have no records."""
         if self.fingerprint == NONE:
-            return Position(offset, epoch=epoch)
-        return Position(offset, self.fingerprint, self.since + offset - self.offset, epoch)
+            return Position(offset, epoch=epoch, excused_below=self.excused_below)
+        return Position(offset, self.fingerprint, self.since + offset - self.offset, epoch, self.excused_below)
 
     def format(self) -> bytes:
         """Returns its part of a bookmark."""
@@ -75,4 +78,6 @@ class Position(msgspec.Struct, frozen=True, gc=False):
             text = b"%dk%xm%d" % (self.offset, self.fingerprint, self.since)
         else:
             text = b"%dk%x" % (self.offset, self.fingerprint)
-        return text if self.epoch == NONE else b"%bl%d" % (text, self.epoch)
+        if self.epoch != NONE:
+            text += b"l%d" % self.epoch
+        return b"%br%d" % (text, self.excused_below) if self.excused_below > self.offset else text

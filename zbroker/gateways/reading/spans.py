@@ -18,19 +18,20 @@ ENTRY_BYTES = 200
 class Entry:
     """A record, which is encoded once however many streams send it."""
 
-    __slots__ = ("epoch", "json", "position_text", "record", "schema")
+    __slots__ = ("epoch", "excused_below", "json", "position_text", "record", "schema")
 
-    def __init__(self, record: Record, epoch: int = NONE) -> None:
+    def __init__(self, record: Record, epoch: int = NONE, excused_below: int = 0) -> None:
         self.record = record
         self.schema: TopicSchema | None = None
         self.epoch = epoch
+        self.excused_below = excused_below
         self.json = b""
         self.position_text = b""
 
     @property
     def position(self) -> Position:
         """The position behind the record."""
-        return Position.behind(self.record, self.epoch)
+        return Position.behind(self.record, self.epoch, self.excused_below)
 
     @property
     def size(self) -> int:
@@ -67,7 +68,7 @@ class Span(msgspec.Struct, frozen=True):
         entries = self.entries[: self._index_of(offset)]
         position = self.position
         if position.offset > offset:
-            last = entries[-1].position if entries else Position(offset)
+            last = entries[-1].position if entries else Position(offset, excused_below=position.excused_below)
             position = last.moved_to(offset, position.epoch)
         return Span(entries, position, self.gaps, is_last=True)
 

@@ -5,7 +5,8 @@ scripts keep it across upgrades: every text that a release has written has to st
 
     text = [ "t" period's start "t" period's end ] bookmark
     bookmark = "p" (records sent | "end") [ "o" opened at ] { "_" hash of name, hash of topic id, { "." progress } }
-    progress = [ offset [ "k" fingerprint [ "m" offsets since ] ] [ "l" epoch ] ] [ "s" snapshot's end ] [ "u" end ]
+    progress = [ position ] [ "s" snapshot's end ] [ "u" end ]
+    position = offset [ "k" fingerprint [ "m" offsets since ] ] [ "l" epoch ] [ "r" excused below ]
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ EPOCH_MAX = 2**31 - 1
 _HEAD = re.compile(r"(?:t(-?[0-9]{1,19})t([0-9]{1,19}))?p([0-9]{1,18}|end)(?:o([0-9]{1,15}))?", re.ASCII)
 _TAGS = re.compile(r"([0-9a-f]{10})([0-9a-f]{8})")
 _PROGRESS = re.compile(
-    r"(?:([0-9]{1,18})(?:k([0-9a-f]{1,19})(?:m([0-9]{1,18}))?)?(?:l([0-9]{1,10}))?)?"
+    r"(?:([0-9]{1,18})(?:k([0-9a-f]{1,19})(?:m([0-9]{1,18}))?)?(?:l([0-9]{1,10}))?(?:r([0-9]{1,18}))?)?"
     r"(?:s([0-9]{1,18}))?(?:u([0-9]{1,18}))?",
     re.ASCII,
 )
@@ -192,7 +193,7 @@ def _carry_over(known: _TopicProgress, topic: Topic) -> list[Gap]:
         progress.snapshot_end = min(progress.snapshot_end, shared_end)
         progress.end = min(progress.end, shared_end)
         if progress.position is not None and progress.position.offset > shared_end:
-            progress.position = Position(shared_end)
+            progress.position = Position(shared_end, excused_below=progress.position.excused_below)
             detail = f"the topic was restored from a backup that ends at offset {shared_end}; reading goes on there"
             gaps.append(Gap(topic.name, number, "diverged", detail))
         elif progress.position is not None:  # a restore gives the records other epochs
@@ -201,17 +202,17 @@ def _carry_over(known: _TopicProgress, topic: Topic) -> list[Gap]:
 
 
 def _parse_progress(text: str) -> Progress:
-    offset, fingerprint, since, epoch_text, snapshot_end, end = _groups(_PROGRESS, text)
+    offset, fingerprint, since, epoch_text, excused, snapshot_end, end = _groups(_PROGRESS, text)
     epoch = int(epoch_text or NONE)
     if epoch > EPOCH_MAX:
         raise ValueError(text)
     progress = Progress(None, int(snapshot_end or NONE), int(end or NONE))
     if fingerprint:
-        progress.position = Position(int(offset), int(fingerprint, 16), int(since or 0), epoch)
+        progress.position = Position(int(offset), int(fingerprint, 16), int(since or 0), epoch, int(excused or 0))
         if progress.position.record_offset < 0:
             raise ValueError(text)
     elif offset:
-        progress.position = Position(int(offset), epoch=epoch)
+        progress.position = Position(int(offset), epoch=epoch, excused_below=int(excused or 0))
     return progress
 
 

@@ -204,7 +204,7 @@ class _BackwardSearch:
             self.end = await reader.offset_of("latest") if end == NONE else end
             self._first = self.end
         first = max(self.cursor.position.offset, self._first - self._window)
-        position = Position(first)
+        position = Position(first, excused_below=NONE)
         found: deque[_Match] = deque(maxlen=self._count - len(self.matches))
         while position.offset < self._first:
             span = (await self.cursor.read_at(position, wait=True)).ending_at(self._first)

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from zbroker.errors import InvalidRequest, NotReady
 from zbroker.formats.newest_windows import NewestWindows, window_of
 from zbroker.gateways.reading.partitions import PartitionReader
-from zbroker.gateways.reading.positions import Gap, Position
+from zbroker.gateways.reading.positions import NONE, Gap, Position
 from zbroker.gateways.reading.spans import Entry, Span
 
 LAST_VALUES_BYTES_MAX = 32 << 20
@@ -48,7 +48,7 @@ class LastValues:
         self._start_over()
 
     def _start_over(self) -> None:
-        self._position = Position(self._first)
+        self._position = Position(self._first, excused_below=NONE)
         self._values: dict[bytes | None, Entry] = {}
         self._tombstones: OrderedDict[bytes | None, Entry] = OrderedDict()
         self._damage: dict[int, Gap] = {}

@@ -93,7 +93,7 @@ class Selection:
 def _encoded(shared: Entry, schema: TopicSchema | None, *, as_text: bool) -> Entry:
     """Returns the entry with `json` and `position_text`. Requests share entries, so another form is a copy."""
     is_other = as_text or (shared.json and shared.schema != schema)
-    entry = Entry(shared.record, shared.epoch) if is_other else shared
+    entry = Entry(shared.record, shared.epoch, shared.excused_below) if is_other else shared
     if not entry.json:
         entry.schema = schema
         entry.position_text = shared.position.format()
