@@ -52,7 +52,7 @@ def topic(node):
 def delete_and_compact(node, topic):
     with Producer(node.servers) as producer, BatchClient(node.servers) as client:
         tombstone = producer.send(topic, None, b"gone").result(PATIENCE).offset
-        described = next(one for one in client.topics() if one.name == topic)
+        described = next(one for one in client.metadata().topics if one.name == topic)
 
         def is_removed():
             producer.send(topic, b"z", b"z").result(PATIENCE)

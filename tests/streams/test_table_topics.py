@@ -52,7 +52,7 @@ def test_a_run_without_new_input_fills_a_table_that_was_written_with_to(node, ne
 
 def test_a_retention_is_warned_of_and_compacted_windows_are_refused(node, new_app, caplog):
     with Admin(node.servers) as admin:
-        admin.create_topic("totals")
+        admin.create_topic("totals", retention="7d")
         admin.create_topic("hours", cleanup="compact")
     app = new_app()
     app.stream("in").aggregate(n=count()).to_table("totals")

@@ -236,6 +236,21 @@ def test_refused_records_stay_until_their_room_is_needed_and_their_loss_is_repor
     assert 5 <= len(refused(site.start_device(limit=50_000))) < 50
 
 
+def test_on_a_full_disk_refused_records_give_their_room_up(site, monkeypatch):
+    device = site.start_device(limit=100_000)
+    values = [value.ljust(900) for value in numbers(0, 30)]
+    put_all(device, values, partition=5)
+    device.drain()
+
+    def no_room():
+        raise OSError("the disk is full")
+
+    monkeypatch.setattr(device.loop.store, "_make_reserve", no_room)
+    monkeypatch.setattr(device.loop.store, "_is_reserved", False)
+    device.loop._check_room(device.now)
+    assert [value for value, _ in refused(device)] == values[-10:]
+
+
 # Records that wait ---
 
 
