@@ -1,9 +1,9 @@
 # The lab's topics, queue and users. `zbroker dev --services` creates the topics and the queue.
 
 topics:
-  camera: {max_batch: 8MiB, retention: forever, retention_size: 10GiB}
-  control: {retention: 365d}
-  brightness: {retention: 365d}
+  camera: {max_batch: 8MiB, retention_size: 10GiB}
+  control:
+  brightness:
 
 queues:
   measure: {topics: [camera]}

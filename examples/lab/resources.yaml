@@ -1,8 +1,8 @@
 # The lab's topics and users. `zbroker dev --services` creates the topics.
 
 topics:
-  readings: {retention: 365d}
-  days: {retention: forever}
+  readings:
+  days:
 
 users:
   freezer: {write: [readings], read: [readings], group: ["once:readings:*"]}

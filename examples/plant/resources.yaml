@@ -3,8 +3,8 @@
 
 topics:
   readings: {retention: 30d}
-  averages: {retention: 365d}
-  alarms: {retention: 365d}
+  averages:
+  alarms:
   rejected: {retention: 30d}
 
 queues:

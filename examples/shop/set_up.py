@@ -6,7 +6,7 @@ import zbroker
 
 
 def set_up(admin: zbroker.Admin) -> None:
-    admin.create_topics(["orders"], exist_ok=True, retention="365d")
+    admin.create_topics(["orders"], exist_ok=True)
     admin.set_schema("orders", Order)
     admin.declare_queue("invoices", "orders")
 

@@ -1,7 +1,7 @@
-# The example's topics, for `zbroker apply`. A topic without `retention` deletes its records after 7 days.
+# The example's topics, for `zbroker apply`. A topic without `retention` keeps its records for ever.
 
 topics:
   vehicles: {partitions: 4, retention: 90d}
-  vehicle-minutes: {retention: 365d}
+  vehicle-minutes:
   vehicle-alarms:
   vehicles-rejected: {retention: 90d}

@@ -1,7 +1,6 @@
 """The changelog gives each version a date and a commit, and the manual installs the newest of these commits."""
 
 import re
-import shutil
 import subprocess
 from datetime import date
 
@@ -11,13 +10,11 @@ from support.tree import ROOT
 import zbroker
 
 CHANGELOG = (ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
-OLDER = [ROOT / link for link in re.findall(r"\((changelogs/[\d.]+md)\)", CHANGELOG)]
-HEADING = re.compile(r"## (?P<version>[\d.]+)(?:, the first release)? \((?P<date>[\d-]+)(?:, (?P<commit>\w{8}))?\)")
+HEADING = re.compile(r"## (?P<version>[\d.]+) \((?P<date>[\d-]+)(?:, (?P<commit>\w{8}))?\)")
 
 
 def releases():
-    text = CHANGELOG + "".join(path.read_text(encoding="utf-8") for path in OLDER)
-    headings = re.findall(r"(?m)^## .*", text)
+    headings = re.findall(r"(?m)^## .*", CHANGELOG)
     assert [heading for heading in headings if not HEADING.fullmatch(heading)] == []
     return [HEADING.fullmatch(heading) for heading in headings]
 
@@ -28,10 +25,6 @@ def test_each_version_has_a_date_and_all_but_the_newest_have_a_commit():
     assert [release["version"] for release in older if not release["commit"]] == []
     dates = [date.fromisoformat(release["date"]) for release in releases()]
     assert dates == sorted(dates, reverse=True)
-
-
-def test_the_changelog_lists_each_older_series():
-    assert sorted(OLDER) == sorted(ROOT.glob("changelogs/*.md"))
 
 
 def test_corrected_results_come_first():
@@ -59,7 +52,6 @@ def test_the_documented_command_tags_the_commit_of_each_version(tmp_path):
     ).returncode:
         missing("the project is no git repository")
     (tmp_path / "CHANGELOG.md").write_text(CHANGELOG, encoding="utf-8")
-    shutil.copytree(ROOT / "changelogs", tmp_path / "changelogs")
     (command,) = re.findall(r"(?m)^ *(sed .* git tag.*)", (ROOT / "CONTRIBUTING.md").read_text(encoding="utf-8"))
     output(command)
     output(command)  # the next release repeats it

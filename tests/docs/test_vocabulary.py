@@ -34,7 +34,7 @@ from zbroker.shared.kafka import metrics as kafka_metrics
 
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", ROOT / "CHANGELOG.md", ROOT / "CONTRIBUTING.md", ROOT / "examples/README.md"]
-PAGES += sorted([*ROOT.glob("docs/**/*.md"), *ROOT.glob("changelogs/*.md")])
+PAGES += sorted(ROOT.glob("docs/**/*.md"))
 ON_THE_SOURCE = {
     "CONTRIBUTING.md",
     "architecture.md",
