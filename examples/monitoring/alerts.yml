@@ -4,11 +4,8 @@ groups:
   - name: zbroker-findings
     rules:
       # Every node reports the cluster's findings, so they are merged. Two minutes allow for a restart.
-      # The codes are listed for nodes before 0.6.0, which lack zbroker_finding_unhealthy.
       - alert: ZbrokerUnhealthy
-        expr: |
-          max by (job, code, subject) (zbroker_finding{code!~"one_copy|voters_share_machine|replicas_share_machine|files_differ|two_of_one_name|wrong_address|disk_filling|node_busy|node_slow|clocks_differ|outbox_clock_differs|app_drops_late|app_without_workers|no_keys|certificate_ending|mqtt_filling|gateway_failing|kafka_configs_differ|schema_violations|queue_holds_retention|queue_without_workers|queue_stalled|queue_dead_jobs|queue_lost_jobs|records_lost|long_transaction|limit_used_up|state_damaged|service_waiting|services_differ|services_not_reloaded|not_in_sync"}) == 1
-            unless max by (job, code, subject) (zbroker_finding_unhealthy) == 0
+        expr: max by (job, code, subject) (zbroker_finding_unhealthy{code!="not_in_sync"}) == 1
         for: 2m
         labels: {severity: critical}
         annotations:
@@ -25,9 +22,7 @@ groups:
           description: "`zbroker cluster status` shows how far behind it is."
 
       - alert: ZbrokerFinding
-        expr: |
-          max by (job, code, subject) (zbroker_finding{code=~"one_copy|voters_share_machine|replicas_share_machine|files_differ|two_of_one_name|wrong_address|disk_filling|node_busy|node_slow|clocks_differ|outbox_clock_differs|app_drops_late|app_without_workers|no_keys|certificate_ending|mqtt_filling|gateway_failing|kafka_configs_differ|schema_violations|queue_holds_retention|queue_without_workers|queue_stalled|queue_dead_jobs|queue_lost_jobs|records_lost|long_transaction|limit_used_up|state_damaged|service_waiting|services_differ|services_not_reloaded"}) == 1
-            or max by (job, code, subject) (zbroker_finding_unhealthy) == 0
+        expr: max by (job, code, subject) (zbroker_finding_unhealthy) == 0
         for: 15m
         labels: {severity: warning}
         annotations:

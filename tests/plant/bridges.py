@@ -32,11 +32,6 @@ def open_socket(part, kind):
 NOBODY_LISTENS = Outcome(
     "A PUB socket drops its messages while no subscriber is connected.", lost=(Round.EARLY, Round.MEANWHILE)
 )
-SESSION_EXPIRES = Outcome(
-    "The MQTT broker deletes the bridge's session and its queued messages after 7 days.",
-    lost=(Round.EARLY, Round.MEANWHILE),
-    says="has no session for this bridge",
-)
 
 
 class SubSource(Writer):
@@ -141,7 +136,6 @@ class MqttSource(Writer):
     name = "mqtt-in"
     title = "bridge from MQTT"
     promise = Promise.AT_LEAST_ONCE
-    outcomes: ClassVar = {Event.AWAY_10_DAYS: SESSION_EXPIRES, Event.AWAY_60_DAYS: SESSION_EXPIRES}
 
     def rights(self):
         return super().rights() | {"read": self.name}

@@ -51,6 +51,8 @@ if TYPE_CHECKING:
 
 WAIT_PAUSE_S = 0.3
 """Seconds between two looks of `cluster status --wait`."""
+COPIES_BEGIN_S = 15.0
+"""For how long it waits for copies to begin in a healthy cluster. They may be waiting for room."""
 
 PARTITIONS_MAX = 50
 """Unhealthy partitions that are listed. The others are only counted."""
@@ -128,6 +130,7 @@ def _wait_until_well(admin: Admin, seconds: float) -> ClusterDescription:
         ZBrokerError: the time is up, and no server answered the last time.
     """
     deadline, said = time.monotonic() + seconds, ""
+    unhealthy_at = time.monotonic()
     while True:
         try:
             found = admin.cluster()
@@ -137,6 +140,10 @@ def _wait_until_well(admin: Admin, seconds: float) -> ClusterDescription:
                 raise
             reasons = [error_sentence(error)]
         else:
+            if reasons:
+                unhealthy_at = time.monotonic()
+            elif time.monotonic() < unhealthy_at + COPIES_BEGIN_S:
+                reasons = ["topics are about to be copied" for each in found.findings if each.code == "lacks_replicas"]
             if not reasons or time.monotonic() >= deadline:
                 return found
         if reasons[0] != said:

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 KNOWN_TO_ALL = frozenset({
     "no_controller", "no_leader", "node_down", "one_copy", "voters_share_machine", "replicas_share_machine",
-    "kafka_configs_differ", "service_not_running",
+    "lacks_replicas", "kafka_configs_differ", "service_not_running",
 })  # fmt: skip
 KNOWN_TO_SUBJECT = frozenset({
     "waiting", "disk_full", "disk_filling", "disk_stalled", "limit_reached", "records_set_aside", "no_keys",

@@ -11,6 +11,7 @@ from zbroker.core.metadata.controller import (
     topic_alteration,
     topic_lifecycle,
 )
+from zbroker.core.metadata.health.cluster_checks import ClusterFacts, topics_lack_replicas, topics_with_one_copy
 from zbroker.core.metadata.raft import snapshot_file
 from zbroker.errors import InvalidRequest
 from zbroker.protocol.features import KEEP_LEVEL
@@ -143,6 +144,21 @@ def test_one_small_disk_does_not_keep_a_topic_from_the_other_node():
     add(state, "bc")
     start_copies(state, {"a": DiskReport(GIB, [("t", 0, 20 * GIB)]), "b": DiskReport(GIB), "c": DiskReport(99 * GIB)})
     assert state.topics["t"].partitions[0].target == ["a", "c"]
+
+
+def test_a_topic_that_waits_for_its_copies_gets_no_advice_that_would_fix_its_replicas():
+    state = nodes("a")
+    create(state)
+    add(state, "bc")
+    facts = ClusterFacts(state, "a", (), {})
+    assert list(topics_with_one_copy(facts)) == []
+    (problem,) = topics_lack_replicas(facts)
+    assert (problem.sentence.split(".")[0], problem.command) == (
+        "the controller has yet to copy t to further nodes",
+        "",
+    )
+    start_copies(state)
+    assert list(topics_lack_replicas(facts)) == []
 
 
 def test_no_copy_begins_before_all_nodes_have_reported_their_disks():

@@ -49,13 +49,13 @@ def growing_topics(state: ClusterState, disks: Mapping[str, DiskReport]) -> list
     Args:
         disks: the reports of the nodes that serve.
     """
-    if not _have_reported(state, disks):
-        return []
-    return [
-        topic.topic_id
-        for topic in state.topics.values()
-        if "replicas" in topic.automatic and _grown_settings(state, topic)
-    ]
+    return [topic.topic_id for topic in short_topics(state)] if _have_reported(state, disks) else []
+
+
+def short_topics(state: ClusterState) -> list[TopicState]:
+    """Returns the users' topics that follow the cluster, and have fewer replicas than its nodes could keep now."""
+    topics = state.topics.values() if len(state.nodes) > 1 else ()
+    return [topic for topic in topics if "replicas" in topic.automatic and _grown_settings(state, topic)]
 
 
 def grow_topic(
@@ -63,7 +63,7 @@ def grow_topic(
 ) -> list[MetadataRecord]:
     """Adds as many replicas to a user's topic as fill no disk, and give no node too many partitions.
 
-    A topic without room waits. The finding `one_copy` then has a command, whose refusal names the obstacle.
+    A topic without room waits. It has the finding `lacks_replicas` meanwhile.
     """
     topic = state.topics.get(topic_id)
     if topic is None or "replicas" not in topic.automatic or not _have_reported(state, disks):

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from zbroker.base.text import command_line
 from zbroker.base.units import Address, format_size
 from zbroker.core.metadata import cluster_settings
+from zbroker.core.metadata.controller.automatic_replicas import short_topics
 from zbroker.core.metadata.controller.batch_limit import advise_limit, describe_limit, largest_batch
 from zbroker.core.metadata.controller.log_comparison import waiting_for
 from zbroker.core.metadata.controller.node_removal import topics_on
@@ -241,9 +242,9 @@ def files_differ(facts: ClusterFacts) -> Iterator[Problem]:
 def topics_with_one_copy(facts: ClusterFacts) -> Iterator[Problem]:
     """Topics with one replica in a cluster of several machines, for example from the time when there was only one."""
     state = facts.state
-    topics = sorted(
-        topic.name for topic in state.topics.values() if topic.settings.replicas == 1 and not is_internal(topic.name)
-    )
+    single = {topic.name for topic in state.topics.values() if topic.settings.replicas == 1}
+    growing = {topic.name for topic in short_topics(state)}
+    topics = sorted(name for name in single - growing if not is_internal(name))
     machines = count_machines(state.machines(), state.nodes)
     if not topics or machines < 2:
         return
@@ -254,6 +255,16 @@ def topics_with_one_copy(facts: ClusterFacts) -> Iterator[Problem]:
         f"there is only one replica of {which}: if a disk fails, its records are lost",
         command_line("topic alter", *shown, replicas=min(3, machines)),
     )
+
+
+def topics_lack_replicas(facts: ClusterFacts) -> Iterator[Problem]:
+    """Topics that follow the cluster, and whose copies have not begun. That takes seconds, unless room is lacking."""
+    if names := sorted(topic.name for topic in short_topics(facts.state)):
+        yield Problem(
+            "",
+            f"the controller has yet to copy {_some(names)} to further nodes. If this lasts, the copies would fill a "
+            "disk or give a node too many partitions: free space, add a node, or let these topics keep less",
+        )
 
 
 def voters_share_machine(facts: ClusterFacts) -> Iterator[Problem]:
