@@ -26,7 +26,7 @@ from zbroker.client.admin.admin import Admin
 from zbroker.client.task_clients import TaskClients, make_queue, may_pass
 from zbroker.client.worker.job import Job, error_text, job_headers
 from zbroker.client.worker.worker import QueueWorker
-from zbroker.errors import UnknownQueue, UnknownTopic, UnsupportedVersion, ZBrokerError
+from zbroker.errors import UnknownQueue, UnknownTopic, ZBrokerError
 
 try:
     import dramatiq
@@ -188,8 +188,8 @@ class ZBroker(dramatiq.Broker):
         """Drops the queue's waiting, delayed and dead messages."""
         name = self._name(queue_name)
         with self._admin() as admin, contextlib.suppress(UnknownTopic, UnknownQueue):
-            # Jobs whose records are deleted count as lost, so they are dropped first if the feature level allows it.
-            with contextlib.suppress(UnsupportedVersion, UnknownQueue):
+            # Jobs whose records are deleted count as lost, so they are dropped first.
+            with contextlib.suppress(UnknownQueue):
                 admin.purge_queue(name)
                 admin.discard(name)
             for partition, end in admin.offsets(name).items():

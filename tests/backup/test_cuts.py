@@ -13,7 +13,6 @@ from zbroker.backup import backup, backup_job, cut, manifest, restore
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.errors import NotReady
 from zbroker.protocol import messages
-from zbroker.protocol.features import BACKUP_CUTS_LEVEL
 from zbroker.testing.nodes import running_node, wait_for
 
 _names = itertools.count()
@@ -98,22 +97,22 @@ def test_only_the_open_transaction_is_omitted_among_records_that_overlap(books):
 
     books.before("take_cut", overlap)
     books.before("copy_to", lambda: books.history.commit().send(b"later"))
-    assert (books.back_up().problems, books.saved.format) == ([], manifest.FORMAT_WITH_OMISSIONS)
+    assert (books.back_up().problems, books.saved.format) == ([], manifest.FORMAT)
     assert books.restored() == [[b"first", b"earlier", b"plain", b"other"], [b"first", b"earlier", b"other"]]
     assert books.report.records == 7
     assert f"{books.a} is restored without 2 records of transactions" in books.report.notes[0]
 
 
-def test_the_next_backup_has_the_omitted_transaction_and_the_old_format(books):
+def test_the_next_backup_has_the_omitted_transaction(books):
     books.back_up_around_a_transfer(books.history.commit)
     report = books.back_up()
-    assert (report.notes, report.topics, report.partitions, books.saved.format) == ([], 2, 2, 1)
+    assert (report.notes, report.topics, report.partitions) == ([], 2, 2)
     assert (books.restored(), books.report.notes) == ([[b"first", b"open"]] * 2, [])
 
 
-def test_a_transaction_that_aborts_needs_no_new_format(books):
+def test_a_transaction_that_aborts_is_not_named_as_omitted(books):
     books.back_up_around_a_transfer(books.history.abort)
-    assert (books.saved.format, books.restored(), books.report.notes) == (1, [[b"first"]] * 2, [])
+    assert (books.restored(), books.report.notes) == ([[b"first"]] * 2, [])
 
 
 def test_a_commit_after_the_pause_has_expired_begins_the_cut_again(books):
@@ -196,13 +195,10 @@ def test_a_restore_names_the_topics_of_different_cuts(books):
     assert f"different runs of the backup have saved {books.b}; then {books.a}." in books.report.notes[-1]
 
 
-@pytest.mark.parametrize("lacking", ["level", "administrator", "any group"])
+@pytest.mark.parametrize("lacking", ["administrator", "any group"])
 def test_a_backup_that_may_not_pause_warns_only_if_a_transaction_ran(books, monkeypatch, lacking):
-    if lacking == "level":
-        monkeypatch.setattr(BatchClient, "feature_level", lambda _: BACKUP_CUTS_LEVEL - 1)
-    else:
-        rights = {"group": "*"} if lacking == "administrator" else {}
-        monkeypatch.setenv("ZBROKER_KEY", str(books.lab.user(read="*", **rights)))
+    rights = {"group": "*"} if lacking == "administrator" else {}
+    monkeypatch.setenv("ZBROKER_KEY", str(books.lab.user(read="*", **rights)))
     wait_for(lambda: not books.lab.admin.transactions(), PATIENCE, "the markers")
     books.before("run_parallel", lambda: books.history.send(b"plain"))
     report = books.back_up()
@@ -210,7 +206,7 @@ def test_a_backup_that_may_not_pause_warns_only_if_a_transaction_ran(books, monk
     books.before("run_parallel", lambda: books.transfer(b"meanwhile"))
     report = books.back_up()
     assert report.problems == []
-    assert ("finish-upgrade" if lacking == "level" else "administrator's key") in report.warnings[0]
+    assert "administrator's key" in report.warnings[0]
 
 
 def test_a_cluster_without_transactions_is_asked_for_no_cut(tmp_path, monkeypatch):

@@ -9,8 +9,6 @@ import pytest
 from zbroker import Admin, Producer
 from zbroker.backup import backup, restore
 from zbroker.client.admin.batch_client import BatchClient
-from zbroker.client.lineage import ancestors_of
-from zbroker.errors import UnsupportedVersion
 from zbroker.operations.notify.shared_ledger import ledger_topic
 from zbroker.protocol.messages import Ancestor
 from zbroker.testing.nodes import running_node
@@ -74,20 +72,3 @@ def test_the_topic_of_notify_does_not_keep_a_cluster_from_continuing_another(nod
         client.create_topic(ledger_topic(client.cluster().id))
         assert restore(node.servers, tmp_path / "saved").notes == []
         assert client.cluster().origin == saved.cluster_id
-
-
-def test_a_restore_goes_on_if_the_feature_level_cannot_be_raised(node, tmp_path, monkeypatch):
-    begin_restore = BatchClient.begin_restore
-
-    def refuse_ancestors(client, name, settings, restored_from, kafka_configs, ancestors=()):
-        if ancestors:
-            raise UnsupportedVersion("node2 knows only level 5")
-        return begin_restore(client, name, settings, restored_from, kafka_configs)
-
-    saved = save_and_destroy(node, tmp_path / "saved")
-    monkeypatch.setattr(BatchClient, "begin_restore", refuse_ancestors)
-    report = restore(node.servers, tmp_path / "saved")
-    assert report.records == 2
-    assert ["cannot record which topics readings was restored from" in note for note in report.notes] == [True]
-    with BatchClient(node.servers) as client:
-        assert ancestors_of(client.metadata().topics[0]) == (Ancestor(saved.topics[0].topic_id),)

@@ -18,7 +18,7 @@ import psutil
 import pytest
 from dramatiq.middleware import Callbacks, Pipelines, Retries, TimeLimitExceeded
 
-from zbroker import Admin, InvalidRequest, Producer, UnsupportedVersion
+from zbroker import Admin, InvalidRequest, Producer
 from zbroker.dramatiq import ZBroker
 from zbroker.errors import NotReady
 from zbroker.testing.nodes import free_ports, running_node, wait_for
@@ -108,18 +108,6 @@ def test_a_delayed_message_waits_in_the_cluster_and_flush_drops_it(broker, admin
     assert counts(admin, name) == {}
     assert admin.describe_queue(name).lost == 0
     assert len(times) == 1
-
-
-def test_flush_only_deletes_below_the_level_of_purges(broker, admin, name, monkeypatch):
-    def refuse(*_):
-        raise UnsupportedVersion("purging a queue needs feature level 15")
-
-    monkeypatch.setattr(Admin, "purge_queue", refuse)
-    broker.enqueue(message(0))
-    assert admin.declare_queue(name, name).waiting == 1
-    broker.flush("default")
-    found = admin.describe_queue(name)
-    assert (found.waiting, found.lost) == (0, 1)
 
 
 def test_a_message_is_dead_with_its_exception_after_its_retries_and_can_be_redriven(broker, admin, name):

@@ -9,7 +9,7 @@ from zbroker import Admin, InvalidRequest
 from zbroker.backup import backup, restore
 from zbroker.client.admin import service_operations
 from zbroker.client.admin.batch_client import BatchClient
-from zbroker.errors import RequestTimedOut, UnknownOperation, UnsupportedVersion, WaitTimedOut
+from zbroker.errors import RequestTimedOut, WaitTimedOut
 from zbroker.protocol import messages
 from zbroker.shared.security.keys import cluster_key
 from zbroker.testing.nodes import NodeProcess, wait_for
@@ -74,14 +74,6 @@ def test_a_real_service_is_stopped_and_started_and_the_audit_log_has_both(node):
         admin.start_service("scale")
         wait_for(lambda: admin.services()[0].state == "running", PATIENCE, "the start")
     wait_for(lambda: "stop_service" in node.said() and "start_service" in node.said(), PATIENCE, "the audit log")
-
-
-def test_an_older_node_is_named_as_the_cause():
-    operation = service_operations.start_service("a")
-    next(operation)
-    operation.send([messages.DescribeServicesReply(stopped=["a"])])
-    with pytest.raises(UnsupportedVersion, match="upgrade all nodes"):
-        operation.send([UnknownOperation("start_service")])
 
 
 def test_a_restore_keeps_a_service_stopped_even_without_its_entry(node, tmp_path, monkeypatch):

@@ -207,7 +207,7 @@ class BackupFolder:
             present = path.read_bytes() if path.exists() else None
             if present != self._manifest_known:
                 raise BackupError(f"another backup has written to {self.path} meanwhile; run only one at a time")
-            manifest.choose_format()
+            manifest.raise_format()
             data = manifests.encode(manifest)
             temporary = self.path / manifests.UNFINISHED
             temporary.unlink(missing_ok=True)  # it would keep its permissions

@@ -18,7 +18,6 @@ import msgspec
 from zbroker.errors import BackupError, UnsupportedVersion
 from zbroker.protocol.batch import crc32c
 from zbroker.protocol.messages import Ancestor, ProtobufSchema, TopicSchema, User
-from zbroker.shared.security.rights import uses_mqtt
 from zbroker.version import __version__, written_by
 
 NAME = "manifest.json"
@@ -27,23 +26,8 @@ LOCK = "lock"
 LOCK_BY_NAME = "lock.held"
 TOPICS = "topics"
 
-# A backup gets the oldest format that can hold its contents, so that older releases can read it whenever that is safe.
-FORMAT_WITH_TOPICS = 1
-"""The format of a backup that needs none of the later formats."""
-FORMAT_WITH_QUEUES = 2
-"""An older release would drop the queues, and workers would repeat every job."""
-FORMAT_WITH_SCHEMAS = 3
-"""An older release would drop the JSON schemas, and the restored topics would accept any value."""
-FORMAT_WITH_MQTT_USERS = 4
-"""An older release would drop the passwords and rights of MQTT users."""
-FORMAT_WITH_PROTOBUF = 5
-"""An older release would drop the Protobuf schemas, and readers would see only bytes."""
-FORMAT_WITH_OMISSIONS = 6
-"""An older release would restore part of a transaction that the backup omits."""
-FORMAT_WITH_PACKS = 7
-"""An older release would send the packs to the nodes, which refuse them."""
-FORMAT = FORMAT_WITH_PACKS
-"""The newest format that this release can read."""
+FORMAT = 7
+"""The format that is written. Each earlier format has a part of its contents, and is read in the same way."""
 
 OUTSIDE_CUT = -1
 """The `cut` of a partition whose copy does not end at a cut, and so may contain part of a transaction."""
@@ -196,7 +180,7 @@ class Manifest(msgspec.Struct):
 
     cluster_id: str
     cluster_name: str
-    format: int = FORMAT_WITH_TOPICS
+    format: int = FORMAT
     started: int = -1
     finished: int = -1
     topics: list[SavedTopic] = []
@@ -211,21 +195,10 @@ class Manifest(msgspec.Struct):
     origin: str = ""
     stopped_services: list[str] = []
 
-    def choose_format(self) -> None:
-        """Sets `format` to the oldest one that can hold the contents. `BackupFolder.save` calls this."""
-        needed = FORMAT_WITH_QUEUES if self.queues else FORMAT_WITH_TOPICS
-        if any(topic.schema is not None for topic in self.topics):
-            needed = FORMAT_WITH_SCHEMAS
-        if any(map(uses_mqtt, self.users or ())):
-            needed = FORMAT_WITH_MQTT_USERS
-        if any(topic.protobuf is not None for topic in self.topics):
-            needed = FORMAT_WITH_PROTOBUF
-        if any(copy.omitted for topic in self.topics for copy in topic.partitions):
-            needed = FORMAT_WITH_OMISSIONS
-        if any(file.saved_by_packs for topic in self.topics for copy in topic.partitions for file in copy.files):
-            needed = FORMAT_WITH_PACKS
-        if needed != self.format:
-            self.format, self.software = needed, __version__
+    def raise_format(self) -> None:
+        """Gives a backup of an earlier format the present one. `BackupFolder.save` calls this."""
+        if self.format != FORMAT:
+            self.format, self.software = FORMAT, __version__
 
     def topic(self, topic_id: str) -> SavedTopic | None:
         """Returns the topic with this id, or None."""

@@ -45,7 +45,6 @@ from zbroker.errors import (
     InvalidSchema,
     InvalidSetting,
     TopicExists,
-    UnsupportedVersion,
     ZBrokerError,
 )
 from zbroker.protocol import messages
@@ -286,7 +285,6 @@ class _RestoreJob:
         if not dry_run:
             queues.declare()
             made = {plan.saved.topic_id: self._create_topic(plan, manifest) for plan in plans}
-            report.notes += _note_missing_ancestors(made)
             self._fill(plans, made, groups, queues, apps)
             self._open_all(plans, made, users, report.notes)
         return report
@@ -477,7 +475,7 @@ class _RestoreJob:
             try:
                 self._client.end_restore(topic, wanted, schema)
                 return
-            except (UnsupportedVersion, InvalidSchema) as error:  # an old or absent node must not hold up a restore
+            except InvalidSchema as error:  # the records matter more than their schema
                 effect = "readers do not decode its values" if plan.saved.protobuf else "takes any value"
                 notes.append(
                     f"topic {topic.name} is restored without its schema, and {effect} ({error}); "
@@ -493,11 +491,8 @@ class _RestoreJob:
         if largest > parse_size(settings["max_batch"]):
             settings["max_batch"] = largest
         saved = plan.saved
-        begin = partial(self._client.begin_restore, saved.name, settings, saved.topic_id, saved.kafka_configs)
-        try:
-            return begin(manifest.ancestors_of_restored(saved))
-        except UnsupportedVersion:  # an old or absent node must not hold up a restore
-            return begin()
+        ancestors = manifest.ancestors_of_restored(saved)
+        return self._client.begin_restore(saved.name, settings, saved.topic_id, saved.kafka_configs, ancestors)
 
     def _restore_partition(
         self, topic: messages.Topic, copy: SavedPartition, pieces: Iterator[tuple[memoryview, int]]
@@ -590,15 +585,6 @@ def _note_own_topics(cluster: messages.MetadataReply, manifest: Manifest) -> Ite
             f"this cluster does not count as the continuation of the saved cluster, since it has topics of its own: "
             f"{join_names(names)}. If it should, restore into an empty cluster, with the programs and services "
             "that create topics stopped"
-        )
-
-
-def _note_missing_ancestors(made: dict[str, messages.Topic]) -> Iterator[str]:
-    if names := [topic.name for topic in made.values() if not topic.ancestors]:
-        yield (
-            f"the cluster cannot record which topics {join_names(names)} was restored from, because a node is down "
-            "or older than 0.5.0; a bridge that was ahead of the backup may stop and ask where to continue, and a "
-            "bridge from MQTT may begin a new session"
         )
 
 

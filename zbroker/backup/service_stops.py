@@ -6,15 +6,15 @@ from zbroker.backup.manifest import Manifest
 from zbroker.backup.partition_copier import BackupReport
 from zbroker.base.text import command_line
 from zbroker.client.admin.batch_client import BatchClient
-from zbroker.errors import ClientClosed, Forbidden, UnknownOperation, UnsupportedVersion, WaitTimedOut, ZBrokerError
+from zbroker.errors import ClientClosed, Forbidden, WaitTimedOut, ZBrokerError
 
 
 def save_stops(client: BatchClient, manifest: Manifest, report: BackupReport) -> None:
     """Puts the names of the stopped services into the manifest. If they cannot be read, the saved names stay."""
     try:
         manifest.stopped_services = client.stopped_services()
-    except (Forbidden, UnknownOperation):
-        pass  # `save_users` reports the missing right, and an older node has no stopped services
+    except Forbidden:
+        pass  # `save_users` reports the missing right
     except ClientClosed:
         raise
     except ZBrokerError as error:
@@ -35,6 +35,6 @@ def restore_stops(client: BatchClient, manifest: Manifest, *, dry_run: bool) -> 
 def _stop(client: BatchClient, name: str) -> str:
     try:
         client.restore_stop(name)
-    except (Forbidden, UnsupportedVersion, WaitTimedOut) as error:  # none of these may keep the records from returning
+    except (Forbidden, WaitTimedOut) as error:  # neither may keep the records from returning
         return f"but may run now ({error}); stop it with `{command_line('service stop', name)}`"
     return f"and stays stopped until `{command_line('service start', name)}`"

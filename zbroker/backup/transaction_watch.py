@@ -14,7 +14,6 @@ from zbroker.client.admin.log_ends import take_ends
 from zbroker.errors import Forbidden, NotReady, TopicChanged, UnknownTopic, ZBrokerError
 from zbroker.protocol import messages
 from zbroker.protocol.batch import NO_PRODUCER, iter_batches
-from zbroker.protocol.features import BACKUP_CUTS_LEVEL
 from zbroker.protocol.markers import is_blank
 
 
@@ -47,12 +46,7 @@ class TransactionWatch:
 
     def advice(self) -> str:
         """Returns what the user has to do before backups can take a cut, or an empty string."""
-        steps = []
-        if self._client.feature_level() < BACKUP_CUTS_LEVEL:
-            steps.append("upgrade all nodes and run `zbroker cluster finish-upgrade`")
-        if self._lacks_right:
-            steps.append("back up with an administrator's key")
-        return ", and ".join(steps)
+        return "back up with an administrator's key" if self._lacks_right else ""
 
     def has_met_transaction(self) -> bool:
         """Returns whether a transaction may have ended in the topics since the backup began."""

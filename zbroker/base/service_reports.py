@@ -34,7 +34,7 @@ class Wait(NamedTuple):
 
     Attributes:
         cause: the error's own text, which may have anything in it. Only administrators see it.
-        reason: the same for findings and notifications. Releases up to 0.24.0 report none.
+        reason: the same for findings and notifications.
     """
 
     seconds: int
@@ -69,7 +69,7 @@ def decode_report(line: bytes) -> Report | None:
     if not line.startswith(MARK):
         return None
     event, _, text = line.removeprefix(MARK).decode(errors="replace").partition(" ")
-    # Older processes write fewer fields, and newer ones may write more.
+    # A line may have fewer fields, and a newer process may write more.
     bridge, seconds, cause, group, kind, place, *_ = text.split("\t") + [""] * 5
     wait = None
     if seconds.isdecimal() and len(seconds) < 12:

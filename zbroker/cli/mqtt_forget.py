@@ -78,7 +78,7 @@ def _ask(table: KeyValueTable, request: Forget, seconds: float) -> Forgotten:
         raise click.ClickException("the MQTT server has not confirmed; run the command again to see what is left")
     raise click.ClickException(
         f"no MQTT server has answered within {seconds:g} s, and nothing was deleted; `zbroker mqtt status` must show "
-        "an active node, and that node needs a newer version than 0.10.0"
+        "an active node, whose zbroker is not older than this one"
     )
 
 

@@ -9,7 +9,7 @@ APP_PREFIX = "zbroker-app-"
 VIEW_PREFIX = "zbroker-view-"
 NOTIFY = "zbroker-notify"
 BRIDGE = "zbroker-bridge"
-"""Also the whole id of a bridge that reads without a group, and of older bridges without a name."""
+"""Also the whole id of a bridge that reads without a group."""
 BRIDGE_READER_PREFIX = f"{BRIDGE} to "
 """The id of a group's member goes on with the bridge's sink."""
 

@@ -3,7 +3,7 @@
 A leader finds the first record that is not before a time, so no record of a period lies before that offset. The last
 record may lie anywhere, since producers set the timestamps and may upload late. So every reader goes on to the end of
 the log with fetches that name the period (`Period.narrow`), and the leader passes over the parts without such records.
-A reply may still have other records, and an older node sends them all, so the reader selects.
+A reply may still have other records, so the reader selects.
 """
 
 from __future__ import annotations

@@ -557,7 +557,7 @@ class ServiceDescription(msgspec.Struct, frozen=True):
     waiting_causes: dict[str, str] = {}
     """A human-readable reason for each bridge in `waiting`."""
     waiting_reasons: dict[str, str] = {}
-    """The same reasons in the words of a finding, without the errors' own texts. An older bridge's reason is empty."""
+    """The same reasons in the words of a finding, without the errors' own texts."""
     groups: dict[str, str] = {}
     """The group of each bridge that reads in a group."""
 

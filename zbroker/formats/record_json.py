@@ -54,7 +54,7 @@ class OutputRecord(msgspec.Struct, omit_defaults=True):
 
 
 def record_to_json(record: Record, *, with_arrival: bool = False) -> OutputRecord:
-    """Returns a record as `consume --json` writes it. Up to 0.9.5, `produce --json` refuses a line with `arrival`."""
+    """Returns a record as `consume --json` writes it."""
     return OutputRecord(
         record.topic,
         record.partition,

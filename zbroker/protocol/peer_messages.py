@@ -150,14 +150,14 @@ class Handshake(PeerMessage, tag="handshake"):
         findings: the sender's own problems.
         expected_node: the node that the sender expects at this address.
         topic_count: number of topics in the sender's cluster, internal ones excluded; -1 where it does not know.
-        wall_time: the sender's clock, in ms since the epoch. Older versions neither send nor read it.
-        late_drops: by app, how many ms ago it dropped late records, oldest first. Older versions ignore it.
-        late_causes: by app, a record that it has dropped, and why. Older versions ignore it.
-        frame_max: the sender's `limits: frame`, in bytes. Older versions neither send nor read it.
+        wall_time: the sender's clock, in ms since the epoch.
+        late_drops: by app, how many ms ago it dropped late records, oldest first.
+        late_causes: by app, a record that it has dropped, and why.
+        frame_max: the sender's `limits: frame`, in bytes.
         speeds: the sender's measurements, from which the controller finds slow nodes.
-        mqtt: the hosts and ports that the sender's MQTT server listens on. Older versions ignore it.
-        lacking_bytes: by topic id, the room that the sender lacks to unpack the topic. Older versions ignore it.
-        unserved_views: the views without a worker whose groups the sender coordinates. Older versions ignore it.
+        mqtt: the hosts and ports that the sender's MQTT server listens on.
+        lacking_bytes: by topic id, the room that the sender lacks to unpack the topic.
+        unserved_views: the views without a worker whose groups the sender coordinates.
         disk: None until the sender serves.
     """
 

@@ -70,7 +70,7 @@ class TaskDescription(msgspec.Struct, frozen=True):
         error: the latest error; `stopped` says whether it has stopped the task.
         inputs: the topics that the task reads.
         late_topics, error_topics: those to which it writes late and failed records.
-        rate: records a second, up to the last commit; 0 without a worker, and None if that is older than 0.5.0.
+        rate: records a second, up to the last commit; 0 without a worker, and None if none is stored.
         window_clocks: each window of the stage, with the clock that it follows: `"key"` or `"shared"`.
         histories: each step that takes records in any order, with the time from which it still takes any record. The
             time is None until the step has used up the app's `history`.

@@ -1138,17 +1138,6 @@ def test_latest_does_not_skip_a_partition_that_was_added_to_a_stopped_group(topi
     assert member.answer(ListOffsets, ListOffsetsReply(offset=3, high_watermark=3, leader_epoch=1)).at == start
 
 
-@pytest.mark.parametrize(("stored", "count"), [("", 6), ("plain: whole from partition 2", 2)])
-def test_commits_keep_the_partition_count_with_which_the_group_began(stored, count):
-    member = MemberHarness(start="latest")
-    member.join()
-    member.answer_heartbeat(2, 0)
-    offset = GroupOffset(topic_id=topic_id(), topic="t", offset=5, metadata=stored)
-    member.answer(FetchOffsets, FetchOffsetsReply(offsets=[offset]))
-    committing(member, p0=6)
-    assert member.asked(CommitOffsets).offsets[0].metadata == f"plain: whole from partition {count}"
-
-
 def test_a_coordinator_that_keeps_the_partition_count_gets_no_mark_and_is_believed():
     member = MemberHarness(start="latest")
     member.join()
@@ -1173,14 +1162,3 @@ def test_a_lost_look_up_is_repeated_when_the_metadata_change():
     member.step()
     (repeated,) = member.pending(FindCoordinator)
     assert repeated.id > lost.id
-
-
-def test_a_topic_that_is_created_again_does_not_keep_its_higher_partition_count():
-    member = MemberHarness(start="latest")
-    member.join()
-    member.metadata.request_refresh(member.now)
-    member.answer_metadata(partitions=2)
-    member.answer_heartbeat(2, 0)
-    member.answer(FetchOffsets, FetchOffsetsReply(offsets=[GroupOffset(topic_id=topic_id(), topic="t", offset=5)]))
-    committing(member, p0=6)
-    assert member.asked(CommitOffsets).offsets[0].metadata == "plain: whole from partition 2"

@@ -24,7 +24,7 @@ from zbroker.protocol.batch import read_header
 class Harness(SenderHarness):
     def __init__(self, **options):
         super().__init__(2, transactional_id="id", linger=5.0, **options)
-        self.manager, self.features, self.ends = self.sender.transactions, messages.FEATURES, []
+        self.manager, self.software, self.ends = self.sender.transactions, "zbroker 0.25.1", []
         self.coordinator = TransactionCoordinator(
             {}, leader_epoch=0, run_time=0, may_lack_records=False, new_producer_id=lambda: 7,
             report=lambda *_, **__: None,
@@ -35,7 +35,7 @@ class Harness(SenderHarness):
             self.coordinator.complete(name, each.marker)
         match request:
             case messages.Hello():
-                return messages.HelloReply(node="n1", features=list(self.features))
+                return messages.HelloReply(node="n1", software=self.software)
             case messages.FindCoordinator():
                 return messages.FindCoordinatorReply(node="n1", host=NODE.host, port=NODE.port)
             case messages.InitProducerId():
@@ -219,14 +219,14 @@ def test_a_call_that_is_under_way_keeps_its_record_out_of_the_next_transaction()
 def test_an_old_node_is_named_and_gets_nothing_of_a_transaction():
     harness = Harness()
     transaction = harness.begin(b"a")
-    harness.features = ("queues",)
+    harness.software = "zbroker 0.3.0"
     harness.lose_connection()
     transaction.commit()
     assert harness.wait(lambda: transaction.done)
     assert isinstance(transaction.error, UnsupportedVersion)
-    assert "n1 does not know transactions" in str(transaction.error)
+    assert "n1 runs zbroker 0.3.0" in str(transaction.error)
     assert (harness.sent, harness.ends) == ([], [])
-    harness.features = messages.FEATURES
+    harness.software = "zbroker 0.25.0"
     assert harness.commit(harness.begin(b"b")) == "committed"
 
 

@@ -18,7 +18,6 @@ from zbroker.errors import (
     Forbidden,
     InvalidRequest,
     MessageTooLarge,
-    UnknownOperation,
     UnknownTopic,
     ZBrokerError,
 )
@@ -310,15 +309,6 @@ def test_a_record_that_is_too_large_is_refused_for_certain():
         table.put(b"k", bytes(1024))
     assert not refused.value.outcome_unknown
     assert table.put(b"k", bytes(900), ABSENT) == 0
-
-
-def test_an_old_node_takes_all_but_conditional_writes(monkeypatch):
-    monkeypatch.setattr(messages, "FEATURES", ())
-    table = SimulatedTable(one_node()[0])
-    revision = table.put(b"k", b"1")
-    with pytest.raises(UnknownOperation, match="upgrade all nodes"):
-        table.put(b"k", b"2", revision)
-    assert table.items() == {b"k": b"1"}
 
 
 def test_conditional_writes_keep_to_their_users_rate():

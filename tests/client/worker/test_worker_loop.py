@@ -17,7 +17,6 @@ from zbroker import (
     Record,
     ServersUnreachable,
     UnknownQueue,
-    UnsupportedVersion,
     job_headers,
 )
 from zbroker.base.units import Address
@@ -36,14 +35,14 @@ QUEUE = messages.Queue(name="q", topics=["a", "b"], settings={"attempts": 5, "le
 class Script:
     """A core, and a node that answers all but `work` by itself. Requests pass the decoder, which checks their size."""
 
-    def __init__(self, features=messages.FEATURES, **settings):
+    def __init__(self, **settings):
         self.now = 100.0
         self.network = NetworkClient()
         self.metadata = MetadataCache([NODE], self.network, lambda: 0.5)
         self.loop = WorkerLoop(
             WorkerSettings("q", **settings), self.network, self.metadata, lambda: 0.5, lambda: "me", lambda: self.now
         )
-        self.network.on_reply(NODE, messages.HelloReply(node="node1", features=list(features)), None, self.now)
+        self.network.on_reply(NODE, messages.HelloReply(node="node1"), None, self.now)
         self.works, self.declared, self.jobs, self.ends = [], [], [], []
         self.is_down = False
         self._offset = 0
@@ -136,14 +135,6 @@ def test_a_queue_is_declared_only_if_something_is_missing(settings, is_declared)
     script = Script(**settings)
     script.ask()
     assert (len(script.declared), len(script.works)) == (is_declared, 1)
-
-
-def test_a_node_that_is_too_old_is_named():
-    script = Script(features=(), topics=("c",))
-    script.ask()
-    assert isinstance(script.ends[0], UnsupportedVersion)
-    assert "node1" in str(script.ends[0])
-    assert not script.declared + script.works
 
 
 def test_the_first_call_fails_if_no_node_answers_and_the_next_tries_again():
@@ -593,11 +584,8 @@ def test_what_is_no_time_is_refused(given):
         job_headers(**given)
 
 
-@pytest.mark.parametrize(("features", "is_warned"), [(messages.FEATURES, False), (("queues",), True)])
-def test_a_release_carries_its_delay_and_an_older_node_is_named(monkeypatch, features, is_warned):
-    warnings = []
-    monkeypatch.setattr("zbroker.client.worker.worker_loop.log.warning", lambda text, *facts: warnings.append(facts))
-    script = Script(features)
+def test_a_release_carries_its_delay():
+    script = Script()
     later, at_once = script.take(2)
     later.release(delay=1.5)
     at_once.release()
@@ -606,8 +594,6 @@ def test_a_release_carries_its_delay_and_an_older_node_is_named(monkeypatch, fea
         [messages.Failure(receipt=receipt(0), delay=1500)],
         [],
     )
-    script.answer()
-    assert warnings == [("node1",)] * is_warned
 
 
 def test_workers_of_one_process_run_one_suspect_at_a_time():

@@ -46,7 +46,7 @@ def test_a_loopback_address_is_another_place_on_another_machine(monkeypatch):
 
 
 def test_only_readers_of_the_same_topics_are_rivals():
-    members = [member("a program"), member("elsewhere", "office"), member("zbroker-bridge")]
+    members = [member("a program"), member("elsewhere", "office")]
     assert rivals(settings(POSTGRES, table="a"), members) == {"a program"}
 
 

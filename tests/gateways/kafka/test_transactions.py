@@ -28,11 +28,12 @@ from gateways.kafka.kafka_clients import (
 from support.patience import PATIENCE
 
 from zbroker import errors
-from zbroker.client.network.node_features import too_old
+from zbroker.client.network.node_versions import too_old
 from zbroker.gateways.kafka import records
 from zbroker.gateways.kafka.apis.transactions import end_txn
 from zbroker.gateways.kafka.errors import Code, transaction_failure
 from zbroker.gateways.kafka.sequences import Sequences
+from zbroker.protocol.messages import HelloReply
 from zbroker.testing.nodes import wait_for
 
 BOTH = pytest.mark.parametrize("protocol", [1, 2])
@@ -326,7 +327,9 @@ def test_an_unknown_outcome_gets_only_a_code_that_clients_repeat():
 
 
 def test_a_producer_ends_with_the_name_of_a_node_that_is_too_old():
-    refusal = transaction_failure(too_old("node2", "transactions"), "a")
+    refusal = transaction_failure(
+        too_old(HelloReply(node="node2", software="zbroker 0.3.0"), outcome_unknown=False), "a"
+    )
     assert refusal["error_code"] == Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
     assert "node2" in refusal["error_message"]
 

@@ -18,7 +18,6 @@ from zbroker.core.log.producer_state import ProducerStates
 from zbroker.protocol import messages
 from zbroker.protocol.batch import decode_records, encode_batch, read_header, stamped
 from zbroker.protocol.chunks import Batch
-from zbroker.protocol.features import FEATURE_LEVEL
 from zbroker.shared.schemas.checker import checker_of
 from zbroker.testing.simulator.cluster import WALL_START_MS
 from zbroker.testing.simulator.timeline import MS, SECOND
@@ -77,7 +76,6 @@ class MemoryCluster:
         self.logs = {}
         self.users = {}
         self.version = 0
-        self.feature_level = FEATURE_LEVEL
         self.users_version = 2
         self.held = set()
         self.cut_off = set()
@@ -180,8 +178,6 @@ class MemoryCluster:
                     answer(messages.CreateTopicReply(topic=self.topics[message.name]))
                 case messages.InitProducerId():
                     answer(messages.InitProducerIdReply(producer_id=int(self._new_id(), 16)))
-                case messages.Status():
-                    answer(messages.StatusReply(cluster_feature_level=self.feature_level))
                 case messages.ReserveProducerId():
                     answer(messages.ReserveProducerIdReply())
                 case messages.Produce() | messages.ProduceIf():

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import pytest
-from gateways.mqtt.harness import user
 from gateways.mqtt.test_nodes import Device
 from support.patience import PATIENCE
 from support.rawclient import RawClient, batch
@@ -12,8 +11,6 @@ from zbroker import Consumer
 from zbroker.core.metadata.raft import snapshot_file
 from zbroker.core.metadata.records import ProducerIdReserved
 from zbroker.core.metadata.state import ClusterState
-from zbroker.gateways.mqtt import snapshot
-from zbroker.gateways.mqtt.store.reservation import LOOK_AGAIN_S
 from zbroker.protocol import messages
 from zbroker.protocol.features import FEATURE_LEVEL
 from zbroker.shared.security.keys import cluster_key
@@ -24,21 +21,6 @@ pytestmark = pytest.mark.keyless("the cluster has its own key")
 
 def reserved_ids(rig):
     return [one.producer_id for one in rig.cluster.requests if isinstance(one, messages.ReserveProducerId)]
-
-
-def test_the_server_waits_for_the_feature_level_and_serves_meanwhile(new_rig):
-    rig = new_rig(users=[user("oven")])
-    claim = snapshot.decode(rig.cluster.table()[snapshot.SERVER_KEY], snapshot.Claim)
-    assert reserved_ids(rig) == [claim.producer_id]
-    rig.cluster.requests.clear()
-    rig.cluster.feature_level = 10
-    rig.restart()
-    assert rig.connect("a", user="oven").publish("bar").reason == 0
-    rig.run(2 * LOOK_AGAIN_S)
-    assert reserved_ids(rig) == []
-    rig.cluster.feature_level = 11
-    rig.run(2 * LOOK_AGAIN_S)
-    assert reserved_ids(rig) == [claim.producer_id]
 
 
 def test_a_snapshot_of_the_metadata_keeps_the_reservation():

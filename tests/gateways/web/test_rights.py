@@ -1,7 +1,6 @@
 """Logins at a cluster with keys, and the options that an address needs."""
 
 import asyncio
-import contextlib
 import ssl
 import time
 
@@ -10,10 +9,9 @@ import trustme
 from click.testing import CliRunner
 from gateways.web.callers import Caller, basic
 
-from zbroker import Admin, ConfigError
+from zbroker import Admin
 from zbroker.cli.commands.web import web as command
 from zbroker.gateways.web.availability import status_fields
-from zbroker.gateways.web.login import Login
 from zbroker.gateways.web.users import Users
 from zbroker.shared.security.keys import cluster_key, read_key
 from zbroker.testing.nodes import wait_for
@@ -133,26 +131,6 @@ def test_anonymous_requests_act_as_that_user_while_it_is_no_administrator(lab):
     finally:
         web.kill()
     assert f"--anonymous: {user.stem} is an administrator" in web.said()
-
-
-@pytest.mark.parametrize("is_admin", [False, True])
-def test_an_administrator_is_also_recognised_at_a_node_that_does_not_name_the_right(lab, monkeypatch, is_admin):
-    refresh = Login.refresh
-
-    async def as_of_an_older_node(login):
-        await refresh(login)
-        login.metadata.is_admin = None
-
-    async def check():
-        users = Users(lab.servers, 30, None, read_key(lab.user(admin=is_admin)), takes_passwords=False)
-        try:
-            await users.check_keys()
-        finally:
-            await users.close()
-
-    monkeypatch.setattr(Login, "refresh", as_of_an_older_node)
-    with pytest.raises(ConfigError, match="is an administrator") if is_admin else contextlib.nullcontext():
-        asyncio.run(check())
 
 
 def test_an_anonymous_caller_is_not_told_the_path_of_a_refused_key(lab):

@@ -52,12 +52,12 @@ def test_many_users_lose_their_oldest_topics_evenly():
     assert [[one.topic for one in client.writes] for client in found] == [["b", "c"]] * len(routes)
 
 
-def test_the_latest_write_on_any_node_counts_and_nodes_that_cannot_tell_are_named():
+def test_the_latest_write_on_any_node_counts_and_silent_nodes_are_named():
     def status(ago, topic, connections):
         client = Client(user="oven", address="10.0.0.7", connections=connections, wrote_ago=ago, topic=topic)
         return StatusReply(client_list=[client], slowed=[Slowed(user="oven", direction="write", ago=ago)])
 
-    statuses = {"a": status(9000, "old", 1), "b": status(500, "new", 0), "dead": None, "older": StatusReply()}
+    statuses = {"a": status(9000, "old", 1), "b": status(500, "new", 0), "dead": None}
     found = describe_clients(statuses, [User(name="oven", write=("new",), rate=1 << 20)])
     assert [(one["nodes"], one["wrote_ago"], one["topic"]) for one in found["clients"]] == [(["a"], 0.5, "new")]
     assert found["users"] == [
@@ -72,7 +72,7 @@ def test_the_latest_write_on_any_node_counts_and_nodes_that_cannot_tell_are_name
             "slowed": [{"direction": "write", "ago": 0.5}],
         }
     ]
-    assert (found["silent_nodes"], found["old_nodes"]) == (["dead"], ["older"])
+    assert found["silent_nodes"] == ["dead"]
 
 
 def test_a_node_remembers_the_latest_topics_that_a_client_has_not_found():

@@ -38,7 +38,7 @@ class Site:
     def __init__(self, path):
         self.path = path
         self.contents = Contents()
-        self.package = Package("zbroker.whl", {}, "0.7.0", "code", is_offline=False, notifies_systemd=True)
+        self.package = Package("zbroker.whl", {}, "0.7.0", "code", is_offline=False)
         self.found = {name: survey.Installation(machine=name) for name in "ab"}
         write_folders(path, "plant", [parse_node("a=10.0.0.1"), parse_node("b=10.0.0.2")], cluster_key(path, OLD))
         (path / "shared/cluster.yaml").write_text(SERVICES)

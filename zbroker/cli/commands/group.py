@@ -165,7 +165,7 @@ def _describe_unreported_app(admin: Admin, found: GroupDescription) -> str:
     if all(topic.name != app_registry(found.name) for topic in admin.topics()):
         return ""
     return (
-        "has an unknown lag: its stream app has not reported any position yet, or is older than 0.5.0; "
+        "has an unknown lag: its stream app has not reported any position yet; "
         f"see `{command_line('app show', found.name)}`"
     )
 

@@ -122,8 +122,8 @@ def set_schema(
         return
     print_info(f"topic {name} now refuses records that do not fit")
     print_info(
-        "Kafka's producers, and zbroker's before 0.6, lose the whole batch with such a record; bridges before 0.6 "
-        "stop; acks=none hears nothing. If the topic has such writers, run with --mode warn first"
+        "Kafka's producers lose the whole batch with such a record, and acks=none hears nothing. If the topic has such "
+        "writers, run with --mode warn first"
     )
 
 

@@ -275,8 +275,6 @@ class Admin(BaseAdmin):
 
         Raises:
             InvalidSchema: the schema is invalid or too costly to check, or recent records do not fit it.
-            UnsupportedVersion: a node is down or runs a version before 0.6, or before 0.11 for Protobuf; the error
-                names it.
         """
         checked = schema_operations.topic_schema(schema, encoding, mode, message)
         return self._run(schema_operations.set_schema(topic, checked, force), timeout_each_step=True)
@@ -644,7 +642,6 @@ class Admin(BaseAdmin):
 
         Raises:
             UnknownQueue: the queue does not exist.
-            UnsupportedVersion: the cluster's feature level is below 15.
         """
         return self._run(queue_operations.purge_queue(name))
 
@@ -723,7 +720,6 @@ class Admin(BaseAdmin):
 
         Raises:
             InvalidRequest: there is no such service.
-            UnsupportedVersion: the cluster's feature level is too low, and cannot be raised. Nothing was stopped.
             WaitTimedOut: the stop is stored, but the nodes in `details["nodes"]` have not confirmed their copies' end.
         """
         return self._run(service_operations.stop_service(name, wait), timeout_each_step=True)

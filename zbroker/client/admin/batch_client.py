@@ -22,7 +22,6 @@ from zbroker.client.admin.operations import (
     ask,
     delete_records,
     encode_settings,
-    expect_reply,
     metadata,
     new_request_id,
     optional_request,
@@ -62,7 +61,7 @@ class FetchedBatches(NamedTuple):
         start_offset: the partition's log start offset.
         tombstones: below this offset tombstones may be missing.
         replicated_end: the high watermark, if an open transaction lies before it; else -1.
-        compacted_below: each record that compaction has removed was replaced below this offset; 0 from older nodes.
+        compacted_below: each record that compaction has removed was replaced below this offset.
         removed_until: the newest timestamp below `start_offset`, if the leader knows it.
         checked: the same batches one by one, so that a reader need not check them again.
     """
@@ -97,11 +96,6 @@ class BatchClient(Admin):
         """Returns the metadata of `__transactions`, which have an error if the topic is unknown or forbidden."""
         reply = retry_if_suspended(lambda: self._run(metadata([TRANSACTIONS_TOPIC])), self._timeout)
         return next(topic for topic in reply.topics if topic.name == TRANSACTIONS_TOPIC)
-
-    def feature_level(self) -> int:
-        """Returns the cluster's feature level."""
-        (outcome,) = self.ask_all([AdminRequest(messages.Status())])
-        return expect_reply(outcome, messages.StatusReply).cluster_feature_level
 
     def ask_all(self, requests: list[AdminRequest]) -> list[ReplyOrError]:
         """Sends requests side by side, and returns the reply or the error of each."""
@@ -191,7 +185,7 @@ class BatchClient(Admin):
 
         Args:
             restored_from: the topic's id in the backup.
-            ancestors: the earlier topics that this topic was restored from. Requires feature level 6.
+            ancestors: the earlier topics that this topic was restored from.
         """
         message = messages.CreateTopic(
             name=name,
@@ -206,10 +200,7 @@ class BatchClient(Admin):
     def end_restore(
         self, topic: messages.Topic, settings: dict[str, str | int], schema: messages.TopicSchema | None = None
     ) -> None:
-        """Finishes a topic's restore: applies the given settings, and lets all clients use the topic.
-
-        Passing a `schema` requires feature level 7, or 11 for Protobuf.
-        """
+        """Finishes a topic's restore: applies the given settings, and lets all clients use the topic."""
         json_schema, protobuf = messages.split_schema(schema)
         message = messages.AlterTopic(
             name=topic.name, topic_id=topic.topic_id, request_id=new_request_id(),
@@ -227,7 +218,7 @@ class BatchClient(Admin):
         self._run(service_operations.restore_stop(name, self._timeout))
 
     def report_outcomes(self, reports: Sequence[messages.ReportOutcomes]) -> None:
-        """Sends reports to each node that is up, once. A node that is slow, or too old for them, goes without."""
+        """Sends reports to each node that is up, once. A node that is slow goes without."""
         self._run(_tell_all_nodes(reports))
 
     def users_version(self) -> int:
@@ -281,8 +272,7 @@ class BatchClient(Admin):
 
     def past_end(self, topic: str, partition: int, ago_s: float) -> messages.ListOffsetsReply:
         """Returns where a partition's readable records ended some time ago. The offset may be too early."""
-        now = int(time.time() * 1000)
-        return self._run(past_end(TopicPartition(topic, partition), None, math.ceil(ago_s * 1000), now))
+        return self._run(past_end(TopicPartition(topic, partition), None, math.ceil(ago_s * 1000)))
 
     def expired_offsets(self, group: str) -> set[tuple[str, int]]:
         """Returns the partitions in which a group's offset has expired, and has not been set since."""

@@ -114,7 +114,7 @@ def reset_group(name: str, to: ResetTarget, topics: TopicsOrPartitions, dry_run:
     targets = yield from _target_offsets(partitions, to, committed)
     changes = [OffsetChange(*tp, committed.get(tp), targets[tp][0]) for tp in sorted(targets)]
     if targets and not dry_run:
-        yield from _commit(name, targets, offsets)  # even without a change: it shows that the group is in use
+        yield from _commit(name, targets)  # even without a change: it shows that the group is in use
     return changes
 
 
@@ -271,19 +271,12 @@ def _is_time(to: ResetTarget) -> bool:
     return isinstance(to, tuple) and to[0] == "time"
 
 
-def _commit(
-    name: str, offsets: dict[TopicPartition, tuple[int, int]], earlier: Iterable[messages.GroupOffset] = ()
-) -> Operation[None]:
-    # A coordinator before version 0.8 does not keep a mark by itself.
-    marks = {(one.topic, one.partition): one.metadata for one in earlier if parse_mark(one.metadata)}
+def _commit(name: str, offsets: dict[TopicPartition, tuple[int, int]]) -> Operation[None]:
     commits = [
         messages.CommitOffsets(
             group=name,
             offsets=[
-                messages.GroupOffset(
-                    topic=tp.topic, partition=tp.partition, offset=offset, leader_epoch=epoch,
-                    metadata=marks.get(tp, ""),
-                )
+                messages.GroupOffset(topic=tp.topic, partition=tp.partition, offset=offset, leader_epoch=epoch)
                 for tp, (offset, epoch) in chunk.items()
             ],
         )

@@ -51,7 +51,6 @@ def moves() -> Operation[MoveProgress]:
 
 def cancel_moves(node: str | None) -> Operation[None]:
     """See `Admin.cancel_moves`."""
-    # The request raises the feature level for good, so it is sent only if there is something to cancel.
     survey = yield from _survey(None)
     progress = move_plans.describe_progress(survey)
     names = sorted(survey.nodes)

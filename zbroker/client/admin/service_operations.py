@@ -10,9 +10,8 @@ from msgspec.structs import replace
 from zbroker.base.text import command_line
 from zbroker.base.units import Address
 from zbroker.client.admin.operations import Operation, ask, new_request_id, optional_request
-from zbroker.client.network.node_features import NodeTooOld
 from zbroker.client.records import ServiceDescription
-from zbroker.errors import Forbidden, InvalidRequest, UnknownOperation, WaitTimedOut
+from zbroker.errors import Forbidden, InvalidRequest, WaitTimedOut
 from zbroker.protocol import messages
 from zbroker.shared.topics import did_you_mean
 
@@ -80,7 +79,7 @@ def stopped_services() -> Operation[list[str]]:
 
 
 def _stop(name: str, copies: list[ServiceDescription], nodes: dict[str, messages.Node], wait: float) -> Operation[None]:
-    yield from _store(messages.StopService(name=name, request_id=new_request_id()), messages.StopServiceReply)
+    yield from ask(messages.StopService(name=name, request_id=new_request_id()), messages.StopServiceReply)
     deadline = time.monotonic() + wait
     heard_at = time.monotonic()
     remaining = {copy.node: copy.state for copy in copies}
@@ -120,17 +119,7 @@ def start_service(name: str) -> Operation[None]:
     """See `Admin.start_service`."""
     if name not in (yield from stopped_services()):
         yield from describe_service(name)  # refuses an unknown name
-    yield from _store(messages.StartService(name=name, request_id=new_request_id()), messages.StartServiceReply)
-
-
-def _store(
-    request: messages.StopService | messages.StartService,
-    kind: type[messages.StopServiceReply | messages.StartServiceReply],
-) -> Operation[None]:
-    try:
-        yield from ask(request, kind)
-    except UnknownOperation:
-        raise NodeTooOld("a node is too old to stop and start services; upgrade all nodes") from None
+    yield from ask(messages.StartService(name=name, request_id=new_request_id()), messages.StartServiceReply)
 
 
 def _nodes() -> Operation[dict[str, messages.Node]]:

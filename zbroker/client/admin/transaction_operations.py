@@ -31,7 +31,7 @@ def transactions(idle: bool) -> Operation[list[TransactionDescription]]:
 def describe_transaction(name: str) -> Operation[TransactionDescription]:
     """See `Admin.describe_transaction`."""
     message = messages.DescribeTransaction(check_transactional_id(name))
-    # Looking for a coordinator would raise the cluster's feature level for good.
+    # Looking for a coordinator would create `__transactions`.
     if any(topic.error == UnknownTopic.code for topic in (yield from metadata([TRANSACTIONS_TOPIC])).topics):
         raise UnknownTransaction(f"there is no transactional id {name!r}: this cluster has never had one")
     reply = yield from ask(message, messages.DescribeTransactionReply, TransactionCoordinator(name))

@@ -78,9 +78,7 @@ class ConsumerCoordinator:
         self.membership.on_removed = self._on_removed
         self.membership.on_left = self._on_left
         self._starts = GroupStarts(fetcher)
-        self.committer = OffsetCommitter(
-            self.membership, self.locator, fetcher.network, random, self._starts.metadata_of
-        )
+        self.committer = OffsetCommitter(self.membership, self.locator, fetcher.network, random)
         self.is_session_restored = False
         """Whether what was held back may be handed out again."""
         fetcher.context.on_start_found = self._on_start_found

@@ -197,10 +197,6 @@ class Fetcher:
         is_new = was_missing or (start != "latest" and self._is_new(tp))
         return "earliest" if is_new else start
 
-    def first_partition_count(self, topic: str) -> int | None:
-        """Returns how many partitions a topic had at the first look, or None before that look."""
-        return self._first_partition_counts.get(topic)
-
     def _is_new(self, tp: TopicPartition) -> bool:
         """Whether a partition, or its topic, appeared after the first look."""
         count = self._first_partition_counts.get(tp.topic)

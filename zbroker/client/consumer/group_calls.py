@@ -299,7 +299,6 @@ class GroupCalls:
 
 def _has_only_expired(error: ZBrokerError, instance: str | None) -> bool:
     """Returns whether an error says that a session has expired, and joining again would displace no other process."""
-    # Coordinators up to 0.14 do not say whether the instance is taken.
     may_have_successor = instance is not None and error.details.get("instance_taken", True)
     return isinstance(error, MemberFenced) and error.details.get("reason") == "session" and not may_have_successor
 

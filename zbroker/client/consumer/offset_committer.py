@@ -93,7 +93,6 @@ class OffsetCommitter:
         coordinator: CoordinatorLocator,
         network: NetworkClient,
         random: Callable[[], float],
-        metadata_of: Callable[[TopicPartition, str], str],
     ) -> None:
         self.committed: dict[TopicPartition, int] = {}
         """Offsets that are known to be committed, or to be in a transaction, of the partitions that are held."""
@@ -103,7 +102,6 @@ class OffsetCommitter:
         self._coordinator = coordinator
         self._network = network
         self._random = random
-        self._metadata_of = metadata_of
         self._queue: deque[OffsetCommit] = deque()
         self._unresolved: dict[OffsetCommit, None] = {}
         """Commits of a member that is out. Only the coordinator knows whether it has carried them out."""
@@ -203,7 +201,7 @@ class OffsetCommitter:
                 messages.GroupOffset(
                     topic_id=commit.topic_ids[tp], topic=tp.topic, partition=tp.partition,
                     offset=position.offset, leader_epoch=position.epoch,
-                    metadata=self._metadata_of(tp, commit.topic_ids[tp]), waits_until=self.waits_until.get(tp, 0),
+                    waits_until=self.waits_until.get(tp, 0),
                 )
                 for tp, position in commit.positions.items()
             ],

@@ -58,7 +58,6 @@ from zbroker.client.network.network_client import (
     ReplyOrError,
     SubjectSubscription,
 )
-from zbroker.client.network.node_features import has_feature
 from zbroker.client.periods import ALWAYS
 from zbroker.client.records import TopicPartition
 from zbroker.errors import (
@@ -432,7 +431,7 @@ class PartitionFetcher:
             return  # asked again at once
         earlier, self.first_poll_end = self.first_poll_end, None
         if start == "latest" and not reply.is_measured and not (earlier and earlier.is_measured):
-            self._warn_of_late_start(request.address, earlier or reply)
+            self._warn_of_late_start(earlier or reply)
         if counts_from_end(start) and earlier is not None and reply.log_start_offset <= earlier.offset < reply.offset:
             reply.offset = earlier.offset
             reply.last_fetched_epoch = earlier.last_fetched_epoch
@@ -453,12 +452,11 @@ class PartitionFetcher:
         if self.merger.position <= reply.high_watermark:
             self._check_end()  # else a fetch is to say what is wrong with the offset
 
-    def _warn_of_late_start(self, address: Address, reply: messages.ListOffsetsReply) -> None:
+    def _warn_of_late_start(self, reply: messages.ListOffsetsReply) -> None:
         """Says once for each topic that its leader was not running at the moment that `"latest"` means."""
         context = self._context
         start = (self.tp.topic, self.latest_at)
-        is_known = has_feature(context.network.hellos.get(address), "measured ends")
-        if is_known and reply.offset > reply.log_start_offset and start not in context.late_starts:
+        if reply.offset > reply.log_start_offset and start not in context.late_starts:
             context.late_starts.add(start)
             log.warning(
                 'the leader of %s/%d has started after this consumer, so "latest" is offset %d, and any records that '

@@ -120,7 +120,7 @@ class MetadataCache:
         self.failures: dict[Address, str] = {}
         """Why nodes did not answer the last request, the longest ago first."""
         self.announced_versions: dict[Address | None, int] = {}
-        """The newest version that each node announced. An older node may not know yet which partitions it leads."""
+        """The newest version that each node announced. A node that is behind may not know which partitions it leads."""
         self.last_reply: messages.MetadataReply | None = None
         self.node_addresses = NodeAddresses(network, self.bootstrap_servers)
         self._network = network
@@ -478,6 +478,8 @@ class MetadataCache:
         address, self._refresh_request = self._refresh_request.answered_by, None
         self._last_refresh_at = now
         if not isinstance(outcome, messages.MetadataReply):
+            for old_node, error in self._network.old_nodes.items():
+                self.on_failure(old_node, error, now)
             self.unreachable_reason = f"no server answers ({self.describe_failures()}){self.key_file_advice()}"
             if self._is_needed():
                 gets_beacons = self._follow_changes and bool(self.nodes)

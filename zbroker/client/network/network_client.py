@@ -9,7 +9,7 @@ A request ends exactly once, with `on_complete(request, outcome, body, now)`. Th
 the node answered             the reply, or the error that it contains
 the connection was lost       `ServersUnreachable`, outcome unknown
 no answer before the deadline `RequestTimedOut`; the client reconnects, so all requests to the node fail
-the node lacks its `feature`  `NodeTooOld`; the request waits for the node's hello, and is never sent
+the node is older than 0.25   `UnsupportedVersion`; a request of a transaction waits for the hello, and is never sent
 cancelled                     `on_complete` is not called
 ============================= ==========================================================
 
@@ -32,7 +32,7 @@ from typing import TYPE_CHECKING, Literal, NamedTuple
 import msgspec
 
 from zbroker.base.units import Address
-from zbroker.client.network.node_features import has_feature, too_old
+from zbroker.client.network.node_versions import is_too_old, is_transactional, too_old
 from zbroker.client.network.slow_nodes import SlowNodes
 from zbroker.errors import InternalError, RequestTimedOut, ServersUnreachable, ZBrokerError
 from zbroker.protocol.frames import body_crc, encode, from_error_reply
@@ -164,8 +164,10 @@ class NetworkClient:
         """How many connections were lost after a node had answered. Only then can it have an old disk image."""
         self._answered_before_loss: dict[Address, int | None] = {}
         self._last_id = 0
-        self._held: dict[Address, list[tuple[InFlightRequest, Transmit, str]]] = {}
-        """Requests that wait for a node's hello, in order, each with the feature that it needs."""
+        self._held: dict[Address, list[tuple[InFlightRequest, Transmit]]] = {}
+        """Requests that wait for a node's hello, in order."""
+        self.old_nodes: dict[Address, ZBrokerError] = {}
+        """The nodes that were too old at their last hello. Each request asks again, so an upgrade is noticed."""
 
     def send(
         self,
@@ -177,7 +179,6 @@ class NetworkClient:
         timeout: float,
         body: Body = None,
         oneway: bool = False,
-        feature: str = "",
         as_user: str = "",
     ) -> InFlightRequest:
         """Sends a request; `timeout` in seconds. A `oneway` request ends when the socket has taken it."""
@@ -195,24 +196,37 @@ class NetworkClient:
         self.in_flight_bytes[address] = self.in_flight_bytes.get(address, 0) + size
         heappush(self._deadlines, (request.deadline, request_id))
         transmit = Transmit(address, head, body, request_id if oneway else 0)
-        if feature and (address in self._held or not has_feature(self.connected.get(address), feature)):
+        if self._waits_for_hello(address, message):
             if address not in self._held:  # the connection's own hello is refused while a node starts
                 self.send(address, Hello(), self._on_hello, now=now, timeout=timeout)
-            self._held.setdefault(address, []).append((request, transmit, feature))
+            self._held.setdefault(address, []).append((request, transmit))
         else:
             self.effects.append(transmit)
         return request
 
+    def _waits_for_hello(self, address: Address, message: Message) -> bool:
+        """Returns whether a request is held back. Others follow the hello at once, which saves a round trip."""
+        if address in self.connected and address not in self._held:
+            return False
+        return not isinstance(message, Hello) if address in self.old_nodes else is_transactional(message)
+
     def _on_hello(self, asked: InFlightRequest, outcome: ReplyOrError, _body: Body, now: float) -> None:
-        """Sends the requests that have waited for a node's features, or fails them."""
-        hello = outcome if isinstance(outcome, HelloReply) else None
-        if hello is not None:
-            self.connected[asked.address] = hello
-        for request, transmit, feature in self._held.pop(asked.address):
-            if request.id in self.requests and has_feature(hello, feature):
+        """Sends the requests that have waited for a node's hello, or fails them."""
+        if isinstance(outcome, HelloReply):
+            self.connected[asked.address] = outcome
+        for request, transmit in self._held.pop(asked.address):
+            if request.id in self.requests and isinstance(outcome, HelloReply):
                 self.effects.append(transmit)
             elif self._remove(request.id) is not None:
-                request.on_complete(request, outcome if hello is None else too_old(hello.node, feature), None, now)
+                request.on_complete(request, outcome, None, now)
+
+    def _refuse_node(self, address: Address, hello: HelloReply, now: float) -> None:
+        """Fails the requests to a node that is too old. Those that followed its first hello have reached it."""
+        were_sent = address not in self.old_nodes
+        self.old_nodes[address] = too_old(hello, outcome_unknown=False)
+        self.connected.pop(address, None)
+        self.on_heard(address)
+        self._fail_requests(address, lambda: too_old(hello, outcome_unknown=were_sent), now)
 
     def next_head(self, message: Message, body: Body) -> bytes:
         """Encodes a message as the next request."""
@@ -245,12 +259,17 @@ class NetworkClient:
     def on_reply(self, address: Address, reply: Reply, body: Body, now: float) -> None:
         """A reply arrived. It is dropped if its request was cancelled or has failed."""
         self._slow_nodes.on_heard(address, now)
-        if isinstance(reply, HelloReply) and reply.id == 0:
-            self.connected[address] = reply
-            self.hellos[address] = reply
-            self.first_asked_at.pop(address, None)
-            self.connect_listener(address, reply, now)
-            return
+        if isinstance(reply, HelloReply):
+            if is_too_old(reply):
+                self._refuse_node(address, reply, now)
+                return
+            self.old_nodes.pop(address, None)
+            if reply.id == 0:
+                self.connected[address] = reply
+                self.hellos[address] = reply
+                self.first_asked_at.pop(address, None)
+                self.connect_listener(address, reply, now)
+                return
         self.on_heard(address)
         if type(reply) is ErrorReply:
             self.refusing.add(address)

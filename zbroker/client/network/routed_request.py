@@ -37,7 +37,6 @@ from typing import Literal, Protocol
 from zbroker.base.units import Address
 from zbroker.client.network.backoff import RetryBackoff
 from zbroker.client.network.network_client import Body, InFlightRequest, NetworkClient, ReplyOrError
-from zbroker.client.network.node_features import feature_of
 from zbroker.errors import RequestTimedOut, ServersUnreachable, ZBrokerError, clone_error
 from zbroker.protocol import messages
 
@@ -221,8 +220,7 @@ class RoutedRequest:
         self._sent = self._message() if callable(self._message) else self._message
         self._in_flight[address] = self._network.send(
             address, self._sent, self._on_reply, now=now,
-            timeout=min(self.attempt_timeout, self.deadline - now), body=self._body, feature=feature_of(self._sent),
-            as_user=self._as_user,
+            timeout=min(self.attempt_timeout, self.deadline - now), body=self._body, as_user=self._as_user,
         )  # fmt: skip
 
     def _on_reply(self, request: InFlightRequest, outcome: ReplyOrError, body: Body, now: float) -> None:

@@ -76,10 +76,6 @@ _MONITORED_EVENTS = (
     | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL | zmq.EVENT_HANDSHAKE_FAILED_AUTH | zmq.EVENT_HANDSHAKE_SUCCEEDED
 )  # fmt: skip
 _NAMES_KEYS = (messages.HelloReply, messages.MetadataReply)
-_FIRST_RELEASE = (
-    "runs zbroker's first release, which this client cannot use; upgrade the nodes (docs/reference/old-versions.md)"
-)
-"""That release says the same protocol version. It is told by its `hello`, which has the limits under other names."""
 
 
 class ServerSockets:
@@ -213,8 +209,6 @@ class ClientSockets:
                 return
             if isinstance(reply, _NAMES_KEYS):
                 self._handshakes.on_announced(address, reply.cluster_keys)
-                if isinstance(reply, messages.HelloReply) and reply.software and not reply.max_frame_bytes:
-                    log.warning("%s: %s %s", self._name, address, _FIRST_RELEASE)
             elif isinstance(reply, messages.ErrorReply) and self._on_denied(server, reply, now):
                 return
             if reply.id == 0 and isinstance(reply, messages.ErrorReply):

@@ -398,7 +398,7 @@ class Sender:
         message = self._new_request()
         self._requests[batch] = self._context.network.send(
             address, message, answered, now=now, timeout=settings.request_timeout + REPLY_MARGIN,
-            body=batch.encoded, oneway=message.acks == "none", feature=message.transaction and "transactions",
+            body=batch.encoded, oneway=message.acks == "none",
         )  # fmt: skip
 
     def _new_request(self) -> messages.Produce:

@@ -79,7 +79,7 @@ class TableWriter:
                     raise
         raise RequestTimedOut(
             f"table {reader.topic.name!r} has changed before each attempt for {reader.timeout:g} s, so nothing was "
-            "written; try again. Upgrade nodes older than version 0.5, where writes to other keys count too",
+            "written; try again",
             outcome_unknown=False,
         )
 

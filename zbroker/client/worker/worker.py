@@ -85,7 +85,6 @@ class QueueWorker(BaseWorker[Value]):
             UnknownQueue: the queue does not exist, or was deleted.
             Forbidden: the user lacks a right.
             KeyRefused: the key is not accepted.
-            UnsupportedVersion: a node is too old for queues.
         """
         return run(self._take, timeout, max_jobs)
 

@@ -40,7 +40,6 @@ from zbroker.client.network.coordinator_locator import CoordinatorLocator
 from zbroker.client.network.loop_handler import LoopHandler
 from zbroker.client.network.metadata import MetadataCache
 from zbroker.client.network.network_client import NetworkClient, ReplyOrError
-from zbroker.client.network.node_features import has_feature
 from zbroker.client.network.routed_request import RoutedRequest
 from zbroker.client.worker.declaration import Declaration, WorkerSettings
 from zbroker.client.worker.job import Job, Outcome
@@ -142,7 +141,6 @@ class WorkerLoop(LoopHandler):
         """Whether this is a forked child's copy of a worker that the parent has used."""
         self.suspects = Suspects()
         """Workers of one process share this."""
-        self._is_delay_lost = False
         self._held_back: messages.QueueCursor | None = None
         """The open transaction that was last logged."""
         self._random, self._new_id, self._clock = random, new_id, clock
@@ -530,8 +528,6 @@ class WorkerLoop(LoopHandler):
         self._grace = max(ANSWER_GRACE, GRACE_ANSWERS * (now - self._waits_until))
         if reply.lost:
             self._on_lost(set(reply.lost))
-        if self._sent.release:
-            self._warn_if_delay_is_lost()
         if (held := reply.held_back) is not None and held != self._held_back:
             self._held_back = held
             log.warning("waiting for %s", open_transaction(held.topic, held.partition, held.offset))
@@ -546,14 +542,6 @@ class WorkerLoop(LoopHandler):
         for demand in self._sent_for:
             if (reply.empty and demand.until_empty) or now >= (demand.deadline or now):
                 self.end(demand)
-
-    def _warn_if_delay_is_lost(self) -> None:
-        """Logs once that the coordinator is too old for a release with a delay, which it takes as a plain release."""
-        address = self._locator.address
-        hello = None if address is None else self.network.connected.get(address)
-        if hello is not None and not has_feature(hello, "queue_changes") and not self._is_delay_lost:
-            self._is_delay_lost = True
-            log.warning("node %s ignores the delay of `release`, so jobs come again at once; upgrade it", hello.node)
 
     def _on_lost(self, receipts: set[bytes]) -> None:
         for job in self._held:

@@ -13,7 +13,7 @@ class BatchMetadata(msgspec.Struct, frozen=True, array_like=True, gc=False):
     Attributes:
         is_first: the producer was unknown before it, or had expired.
         first_epoch: the epoch with which an outbox's producer has begun. It is 0 for other producers, and in the
-            snapshots of older versions, which ignore this field.
+            snapshots of older versions.
     """
 
     epoch: int

@@ -20,7 +20,7 @@ MAGIC = b"ZBCP"
 class SegmentInfo(msgspec.Struct, array_like=True, gc=False):
     """One segment as it was at the checkpoint.
 
-    `packed_size` and `stays_plain` spare a start the reading of sealed segments. Earlier releases ignore them.
+    `packed_size` and `stays_plain` spare a start the reading of sealed segments.
     """
 
     base_offset: int
@@ -42,7 +42,7 @@ class Checkpoint(msgspec.Struct, array_like=True):
         producer_snapshot: offset of the producer snapshot with the state at `recovery_point`, -1 for an empty state.
         segments: in order.
         damaged: ranges of offsets that are known to be unreadable, [first, next).
-        id: ties an entry of `flushed_ends` to this checkpoint; 0 for none. Earlier releases ignore it.
+        id: ties an entry of `flushed_ends` to this checkpoint; 0 for none.
         removed_until: the newest timestamp below `start_offset` (`removed_times`); None if it is not known.
     """
 

@@ -1,6 +1,6 @@
 """The folder `inventory`: an empty file for each partition that has files on this node, and for the journal.
 
-From feature level 7 on, a partition gets its folder at its first write. The entry lies outside that folder, and tells a
+A partition gets its folder at its first write. The entry lies outside that folder, and tells a
 log that has lost its files from a log that never had any. The order of the steps keeps a crash from looking like a
 loss:
 

@@ -2,7 +2,7 @@
 
 A follower skips the offsets that its leader has lost. They are then before the log's start, where they look deleted.
 Only this file tells the difference, so it is saved before the log is begun anew. A leader learns of a lost end from a
-reader that had read it, and saves the file with its next checkpoint. Releases up to 0.6.0 ignore the file.
+reader that had read it, and saves the file with its next checkpoint.
 """
 
 from __future__ import annotations

@@ -404,7 +404,7 @@ class _Recovery:
         for name in [name for name in self.listing if name.endswith(suffixes)]:
             stem = name.removesuffix(file_names.TEMPORARY)
             is_unfinished = stem != name and file_names.offset_of(stem, file_names.LOG) is not None
-            # Older releases delete segments without their time maps.
+            # Older releases have left time maps without their segments.
             mapped = file_names.offset_of(stem, file_names.TIMES)
             if is_unfinished or (mapped is not None and (stem != name or mapped not in bases)):
                 durable_file.remove(self.files, f"{self.folder}/{name}")

@@ -46,7 +46,7 @@ class Retention:
         moves: the moves of the log start offset that wait or are under way, in order.
         deleted_offsets: how many offsets were deleted, by reason (see `StartMove`). Whoever reports them clears this.
         held_until: the end of the oldest segment, if only the floor has kept it from being deleted at the last look.
-        remembers_times: the cluster's feature level allows `Log.removed_until`. It stays None otherwise.
+        remembers_times: whether the log keeps `Log.removed_until`. The metadata log does not.
     """
 
     def __init__(self, log: LogView, tail: LogTail, reader: LogReader) -> None:

@@ -4,7 +4,7 @@ A batch's header has no lowest timestamp, so a map is made by decoding the times
 period is first read, and never for a write. A map may name times that a part does not have, but it never lacks a time:
 a part with damage may have any time.
 
-The file is only a cache, and older releases change segments without knowing it. So it names the last batch that it
+The file is only a cache, and may be older than its segment. So it names the last batch that it
 covers, and counts only if the segment has that very batch at that very position. A truncation replaces that batch, and
 a compaction of anything before it moves it.
 """

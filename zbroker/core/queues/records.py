@@ -7,9 +7,9 @@ MessagePack. The key is an array that begins with the record's kind and the queu
 `["cursor", queue id, topic id, partition]`             `CursorValue`
 `["page", queue id, topic id, partition, offset // 64]` `PageValue`
 `["error", queue id, topic id, partition, offset]`      `ErrorValue`
-`["discard", queue id, topic id, partition, offset]`    `DiscardValue`; from feature level 6 on
+`["discard", queue id, topic id, partition, offset]`    `DiscardValue`
 `["worker", queue id, worker id]`                       `WorkerValue`, with the worker's first group of leases
-`["leases", queue id, worker id, group]`                `WorkerValue`, with a further group; from feature level 6 on
+`["leases", queue id, worker id, group]`                `WorkerValue`, with a further group
 ======================================================= ============================================================
 
 A topic that has left the queue and was added again has another id here: see `QueueState.stored_id`.

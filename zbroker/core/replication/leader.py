@@ -32,8 +32,8 @@ any        a probe below the log start     waiting    metadata only: `needs_snap
 ========== =============================== ========== =================================================================
 
 A missing answer is usually just late. So the leader asks again in the same session, since a new session would make the
-answers on their way stale. Only a long silence ends a session, as followers of older releases repeat neither an
-acceptance nor a `gap`. Time in the link's queue (`follower_link`) ends no session. It does not count as lag either,
+answers on their way stale. Only a long silence ends a session.
+Time in the link's queue (`follower_link`) ends no session. It does not count as lag either,
 unless the follower alone is slow, or its link is stalled.
 
 The high watermark moves to the offset that every member of ISR and pending ISR has (or a majority of the voters), as
@@ -91,7 +91,7 @@ class LeaderSettings(msgspec.Struct, frozen=True, kw_only=True):
         flushed: what counts is flushed, not only written.
         min_insync: how many in-sync replicas there must be for the high watermark to move.
         max_lag_ms: ms that an in-sync replica may be behind before it leaves the ISR.
-        shares_damage: followers may lack the records that are damaged here; see `repairs`.
+        shares_damage: followers may lack the records that are damaged here; see `repairs`. Not in the metadata log.
     """
 
     node: str

@@ -32,7 +32,7 @@ class Transaction(msgspec.Struct, frozen=True, omit_defaults=True):
         started, updated: the cluster's run time when it was opened, and of this record; ms.
         partitions: by topic id; with `groups`, what gets a marker.
         marker: the last decision. `decided_for` wrote that transaction.
-        may_be_partial: all nodes have crashed since the producer's last init or end. Older releases ignore it.
+        may_be_partial: all nodes have crashed since the producer's last init or end.
     """
 
     producer: Producer

@@ -106,7 +106,7 @@ def _hides_versions(table: TopicTable, archive: TopicFiles | None, selection: Se
     if archive is None:
         return False
     files = needed_files(table, archive, selection, period)
-    return newest_files_have(archive, files, ROW_HEADER)  # older bridges do not set `Layout.has_rows`
+    return newest_files_have(archive, files, ROW_HEADER)  # an older archive lacks `Layout.has_rows`
 
 
 def of_period(rows: str, period: Period) -> str:

@@ -22,8 +22,6 @@ from zbroker.protocol.view_notes import WorkerState, is_view_note
 
 COMMIT_S = 20.0
 """Each commit is flushed. The console takes a group for behind after 30 s."""
-RENEWAL_S = 86_400.0
-"""Nodes before 0.18.0 let the group of an idle view expire without a commit."""
 
 ProgressKey = tuple[str, str, int]
 """A topic's name, its id and a partition."""
@@ -152,7 +150,7 @@ class Progress:
             and self.done.items() <= self.committed.items()
         )
         if is_current:
-            return self._committed_at + RENEWAL_S
+            return math.inf
         # A view commits nothing during its pause, so a refresh before a long pause commits at once.
         return self._committed_at + (0 if self._definition.every >= 1000 * COMMIT_S else COMMIT_S)
 
@@ -166,7 +164,7 @@ class Progress:
         places = {**(others or {}), **self.done}
         if topics.split:
             ends = topics.fetch_output_ends()
-            places[self._name, topics.output_id, 0] = ends[0]  # nodes before 0.19.0 show its lag
+            places[self._name, topics.output_id, 0] = ends[0]
             metadata[self._name] = msgspec.json.encode(self.final_rows.updated(topics.split, max(ends))).decode()
         offsets = [
             GroupOffset(

@@ -5,7 +5,7 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import Any
 
-from zbroker.errors import UnknownOperation, UnsupportedVersion, ZBrokerError
+from zbroker.errors import UnsupportedVersion, ZBrokerError
 
 
 class Code(IntEnum):
@@ -179,14 +179,8 @@ def transaction_failure(
     if isinstance(error, KafkaError):
         return fields
     is_forbidden = (error.details.get("right"), error.details.get("name")) == ("group", transactional_id)
-    if is_forbidden or isinstance(error, UnknownOperation | UnsupportedVersion):  # librdkafka repeats on other codes
+    if is_forbidden or isinstance(error, UnsupportedVersion):  # librdkafka repeats on other codes
         fields["error_code"] = Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
     if error.outcome_unknown or fields["error_code"] == Code.UNKNOWN_SERVER_ERROR:
         fields["error_code"] = temporary
     return fields
-
-
-def share_failure(error: Refusal, temporary: Code) -> dict[str, Any]:
-    """The same for a request about a share group, which a node of an older release cannot serve."""
-    is_too_old = isinstance(error, UnknownOperation | UnsupportedVersion)
-    return failure(KafkaError(Code.UNSUPPORTED_VERSION, str(error)) if is_too_old else error, temporary)

@@ -83,8 +83,7 @@ class Sequences:
         Args:
             sequence: as it was sent to the node.
             expected: the sequence that the node has asked for instead.
-            first: what `begin` has returned. Only an older node or a transaction refuses such a batch for its
-                unknown producer.
+            first: what `begin` has returned. Only a transaction refuses such a batch for its unknown producer.
         """
         position = self._position(writer)
         is_behind = position.behind_failure == sequence % WRAP

@@ -56,7 +56,7 @@ module                    owns
 `sessions/saving`         from memory to the snapshot; `restoring` is the way back
 `store/directory`         topics, nodes and users
 `store/membership`        the group that chooses the active server
-`store/table`             a standby's copy of the table, and the claim; `reservation` protects its producer id
+`store/table`             a standby's copy of the table, and the claim
 `store/saver`             when each key of the table is written
 `store/log`               all routed partitions; `routing` has present and former routes
 `store/origins`           who has sent the messages that are not committed yet

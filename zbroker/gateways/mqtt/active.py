@@ -139,7 +139,7 @@ class Active:
         self._forgetting.on_directory_changed()
 
     def _warn_of_literal_patterns(self, before: Mapping[str, User]) -> None:
-        """Logs the rights with a pattern inside a level. Earlier versions' clients store them without a warning."""
+        """Logs the rights with a pattern inside a level."""
         for sentence in literal_patterns(self._directory.users.values(), before):
             self.parts.events.log("mqtt_literal_pattern", sentence, sentence)
 

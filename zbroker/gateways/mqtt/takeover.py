@@ -19,14 +19,13 @@ from zbroker.gateways.mqtt.store.log import Log, Partition
 from zbroker.gateways.mqtt.store.reading import fetch
 from zbroker.gateways.mqtt.store.refused import is_usable
 from zbroker.gateways.mqtt.store.requests import NamedPartition, Requests
-from zbroker.gateways.mqtt.store.reservation import reserve
 from zbroker.gateways.mqtt.store.resumption import find_divergence
 from zbroker.gateways.mqtt.store.routing import Routing
 from zbroker.gateways.mqtt.store.saver import Saver
 from zbroker.gateways.mqtt.store.table import Table
 from zbroker.gateways.mqtt.store.writer import Writer
 from zbroker.gateways.reading.positions import Position
-from zbroker.protocol.messages import Topic
+from zbroker.protocol.messages import ReserveProducerId, Topic
 from zbroker.shared.mqtt.routes import STATE_TOPIC, original_topic, refused_topic, routed_topics
 from zbroker.shared.topics import NAME_MAX
 
@@ -66,7 +65,8 @@ class TakeOver:
         table = self._table
         claim = await table.take(self._settings)
         if self._directory.has_keys:
-            await reserve(self._requests, claim.producer_id)
+            # The id is all that marks the server's batches, so no other user may write with it.
+            await self._requests.ask(ReserveProducerId(producer_id=claim.producer_id))
         self._saved = snapshot.decode(table.values.get(POSITIONS_KEY), Positions) or self._saved
         topics = await self._topics()
         self._topics_by_name = {topic.name: topic for topic in topics}

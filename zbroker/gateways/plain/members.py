@@ -96,7 +96,7 @@ class Membership:
     async def _commit(self) -> None:
         cursor = self._cursor
         member = self._member
-        mark = format_mark(len(member.starts))  # a cursor does not know whether its coordinator is older than 0.8
+        mark = format_mark(len(member.starts))  # partitions may have been added since the member began
         offsets = [
             messages.GroupOffset(
                 topic_id=cursor.topic_id, partition=number, offset=offset, leader_epoch=epoch, metadata=mark

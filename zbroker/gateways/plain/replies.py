@@ -5,14 +5,14 @@ from __future__ import annotations
 from urllib.parse import quote
 
 from zbroker.client.records import Record
-from zbroker.errors import InternalError, UnknownOperation, UnknownTopic, ZBrokerError
+from zbroker.errors import InternalError, UnknownTopic, ZBrokerError
 
 Frames = list[bytes]
 
 
 def is_final(error: ZBrokerError) -> bool:
     """Returns whether a client should stop instead of repeating its request."""
-    if isinstance(error, InternalError | UnknownOperation):  # another node may do, or this node after its upgrade
+    if isinstance(error, InternalError):  # another node may do
         return False
     return not error.retriable or isinstance(error, UnknownTopic)
 
@@ -20,9 +20,7 @@ def is_final(error: ZBrokerError) -> bool:
 def refusal(error: ZBrokerError) -> Frames:
     """Returns `error` or `again`."""
     sentence = str(error)
-    if isinstance(error, UnknownOperation):
-        sentence = "a node is too old for the plain port; upgrade all nodes"
-    elif isinstance(error, UnknownTopic) and "create" not in sentence:
+    if isinstance(error, UnknownTopic) and "create" not in sentence:
         sentence += "; correct the name, or create the topic with `zbroker topic create`"
     return [b"error" if is_final(error) else b"again", error.code.encode(), sentence.encode(errors="replace")]
 

@@ -94,7 +94,7 @@ class PartitionReader:
         now = now_ms()
         partition = TopicPartition(self.topic.name, self.partition)
         # A later attempt with the same `ago` would mean a later time.
-        past = await self._client.run(past_end(partition, self.topic.topic_id, now - time, now, attempts=1))
+        past = await self._client.run(past_end(partition, self.topic.topic_id, now - time, attempts=1))
         return past.offset
 
     async def position_at(self, offset: int) -> Position:

@@ -168,8 +168,7 @@ class Users:
             return
         await login.refresh()
         metadata = login.metadata
-        is_admin = await _may_list_users(login) if metadata.is_admin is None else metadata.is_admin
-        if is_admin:
+        if metadata.is_admin is not False:
             raise administrator_refused(self._anonymous_key)
         self._anonymous_checked = metadata
 
@@ -201,15 +200,6 @@ class Users:
             login.end(ClientClosed("zbroker web is stopping"))
             login.close()
         await asyncio.gather(*closing)
-
-
-async def _may_list_users(login: Login) -> bool:
-    """Returns whether a user is an administrator, for an older node that does not say so. The node logs a refusal."""
-    try:
-        await login.client.user_list()
-    except Forbidden:
-        return False
-    return True
 
 
 def _parse_basic(authorization: str) -> tuple[str, str]:

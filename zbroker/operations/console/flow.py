@@ -432,7 +432,7 @@ def _describe_wait(copy: ServiceDescription, bridge: str) -> str:
     waited = f"The service {copy.name} on {copy.node} has waited for {_roughly(copy.waiting[bridge])}"
     if reason := copy.waiting_reasons.get(bridge):
         return f"{waited}: {reason}."
-    return f"{waited}. `zbroker service describe {copy.name}` has the cause."  # the node or the bridge is older
+    return f"{waited}. `zbroker service describe {copy.name}` has the cause."
 
 
 def _roughly(seconds: float) -> str:

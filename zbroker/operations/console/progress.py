@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from zbroker.protocol.messages import Client, StatusReply
+from zbroker.protocol.messages import StatusReply
 
 BEHIND_S = 30
 """A reader is behind if it has not finished what was there so long ago. Most readers commit every 5 s."""
@@ -97,25 +97,17 @@ class WriterMeter:
                 writer = writers.setdefault(identity, Writer(*identity))
                 writer.connections += client.connections
                 writer.missing_topics.update(client.missing_topics)
-                for topic, records, ago_ms in _writes_of(client):
+                for one in client.writes:
                     rate = None
-                    if records is not None:
-                        own[*identity, topic] = records
-                        if node in self._counts:
-                            # A count that has fallen has begun again, with its node.
-                            before = self._counts[node].get((*identity, topic), 0)
-                            rate = (records - before if records >= before else records) / seconds
-                    _add_writes(writer, topic, Writes(rate, ago_ms / 1000))
+                    own[*identity, one.topic] = one.records
+                    if node in self._counts:
+                        # A count that has fallen has begun again, with its node.
+                        before = self._counts[node].get((*identity, one.topic), 0)
+                        rate = (one.records - before if one.records >= before else one.records) / seconds
+                    _add_writes(writer, one.topic, Writes(rate, one.ago / 1000))
         self._counts = counts
         self._counted_at = now
         return list(writers.values())
-
-
-def _writes_of(client: Client) -> list[tuple[str, int | None, int]]:
-    """Returns each topic with its count and its ms since the last write. Older nodes know only the last topic."""
-    if client.writes or client.wrote_ago is None:
-        return [(one.topic, one.records, one.ago) for one in client.writes]
-    return [(client.topic, None, client.wrote_ago)]
 
 
 def _add_writes(writer: Writer, topic: str, writes: Writes) -> None:

@@ -20,7 +20,7 @@ def describe_clients(statuses: Mapping[str, StatusReply | None], users: Iterable
         statuses: by node; None of one that has not answered.
         users: those that the visitor may list. They are shown even if no node has heard of them.
     """
-    answers = {node: status for node, status in statuses.items() if status and status.client_list is not None}
+    answers = {node: status for node, status in statuses.items() if status}
     seen: dict[tuple[str, str, str], list[tuple[str, Client]]] = {}
     for node, status in answers.items():
         for one in status.client_list or ():
@@ -47,7 +47,6 @@ def describe_clients(statuses: Mapping[str, StatusReply | None], users: Iterable
         ],
         "uptimes": {node: status.uptime / 1000 for node, status in answers.items()},
         "silent_nodes": sorted(node for node, status in statuses.items() if status is None),
-        "old_nodes": sorted(node for node, status in statuses.items() if status and node not in answers),
     }
 
 

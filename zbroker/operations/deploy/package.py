@@ -30,7 +30,6 @@ class Package(msgspec.Struct, frozen=True):
     version: str
     code: str
     is_offline: bool
-    notifies_systemd: bool
 
     def environment(
         self, extras: Collection[str], files: Files, contents: Contents, current: Environment | None
@@ -93,7 +92,6 @@ def read_package(source: Path | None, contents: Contents) -> Package:
         version=own[0].split("-")[1],
         code=code_digest(hashes),
         is_offline=is_offline,
-        notifies_systemd="zbroker/node/systemd.py" in hashes,
     )
 
 

@@ -196,7 +196,7 @@ def lock() -> None:
     try:
         _wait(try_lock, LOCK_WAIT_S, "another deployment is running, or is completing its last step; try again later")
     except Failure as failure:
-        # The sessions of older versions do not end by themselves.
+        # A session that hangs does not end by itself.
         holders = re.findall(rf"FLOCK.* (\d+) \w+:\w+:{os.stat(LOCK).st_ino} ", Path("/proc/locks").read_text())
         advice = f". If its computer is gone, run `sudo kill {holders[0]}` on the machine" if holders else ""
         raise Failure(f"{failure}{advice}") from None
@@ -418,22 +418,18 @@ def _put(node: str, files: dict[str, Any]) -> None:
 
 
 def _reload(node: str) -> None:
-    """Reloads a node and waits for the result. Older nodes report it only in their log, and not in their status."""
+    """Reloads a node and waits for the result."""
     before = _property(node, "StatusText")
-    since = f"--since=@{time.time():.6f}"
     _run("systemctl", "kill", "--kill-who=main", "--signal=HUP", _unit(node))
 
     def has_reloaded() -> bool:
-        if before:
-            status = _property(node, "StatusText")
-            log = "" if status == before else status
-        else:
-            log = _run("journalctl", "--unit", _unit(node), "--output=cat", since)
+        status = _property(node, "StatusText")
+        log = "" if status == before else status
         if refusal := re.search("nothing was reloaded.*", log):
             raise Failure(refusal[0])
         return "reloaded `services:`" in log
 
-    advice = "" if before else ". With its version of zbroker, the unit must log to the journal at the level info"
+    advice = "" if before else ". Its unit needs `Type=notify`"
     _wait(
         has_reloaded, RELOAD_WAIT_S, f"{node} has not confirmed its reload; see `journalctl -u {_unit(node)}`{advice}"
     )

@@ -157,7 +157,7 @@ class Rollout(msgspec.Struct, kw_only=True):
         self._remember(node, previous=old.previous, serial=old.serial, source=old.source, is_finished=old.is_finished)
 
     def _stop_apps(self) -> None:
-        """Stops the apps by removing their entries. `service stop` would raise the cluster's feature level."""
+        """Stops the apps by removing their entries."""
         apps = self.plan.stopped_apps
         self.terminal.say(f"stopping {', '.join(apps)}; if you interrupt this run, deploy again to start the workers")
         try:

@@ -72,21 +72,9 @@ def check_environment(session: Session, node: Node, level: int | None, *, is_rol
 
 def check_files(session: Session, node: Node, apps: Sequence[str]) -> Iterator[str]:
     """Runs `config check` on a node's staged files, and checks apps against their stored state. Yields warnings."""
-
-    def check(environment: str, options: Sequence[str]) -> str | None:
-        status, output = session.call("check", node.name, node.release.files, environment, options)
-        if status == 2 and "--app" in output and "no such option" in output.lower():
-            return None
-        if status:
-            raise DeployError(f"the check has failed on {node.name}:\n{output.replace('zbroker: error: ', '')}")
-        return str(output)
-
     options = [f"--app={app}" for app in apps]
-    output = check(node.release.environment.path, options)
-    if output is None:
-        output = check(node.release.environment.path, [])
-        current = node.record.current
-        if not (current and node.changes_environment) or check(current.environment.path, options) is None:
-            yield f"the package is too old to check {', '.join(apps)} against the stored state before the workers start"
-    for line in (output or "").splitlines():
+    status, output = session.call("check", node.name, node.release.files, node.release.environment.path, options)
+    if status:
+        raise DeployError(f"the check has failed on {node.name}:\n{output.replace('zbroker: error: ', '')}")
+    for line in output.splitlines():
         yield f"{node.name}: {line.removeprefix('zbroker: warning: ')}"

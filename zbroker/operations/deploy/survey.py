@@ -74,7 +74,7 @@ def folder_releases(
         current = installation.record.current
         extras = outlines[node].extras | (service_extras if outlines[node].services else frozenset())
         environment = package.environment(extras, files, contents, current.environment if current else None)
-        unit = systemd_unit.adapt(folder.units[node], environment.path, notifies=package.notifies_systemd)
+        unit = systemd_unit.adapt(folder.units[node], environment.path)
         releases[node] = Release(files, unit, environment, tuple(sorted(left_out)))
     return releases
 

@@ -39,12 +39,12 @@ def runs_node(unit: str, node: str) -> bool:
     return has_file and {"[Service]", "User=zbroker"} <= set(lines)
 
 
-def adapt(unit: str, environment: str, *, notifies: bool) -> str:
+def adapt(unit: str, environment: str) -> str:
     """Returns the unit that runs a node from an environment."""
     lines = own_lines(unit)
     names = {line.partition("=")[0] for line in lines}
     added = [
-        "Type=notify" if notifies else "Type=simple",
+        "Type=notify",
         f'Environment="PATH={_search_path(unit, environment)}"',
         *(line for line in _DEFAULTS if line.partition("=")[0] not in names),
     ]

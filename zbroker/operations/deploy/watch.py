@@ -8,7 +8,7 @@ import msgspec
 
 from zbroker.client.admin.admin import Admin
 from zbroker.client.records import ClusterDescription, Finding, ServiceDescription
-from zbroker.errors import ZBrokerError
+from zbroker.errors import UnsupportedVersion, ZBrokerError
 from zbroker.node.config.cluster_folders import unit_name
 from zbroker.operations.deploy.model import DeployError
 from zbroker.operations.deploy.plan import Node, Plan, Step, changes_key
@@ -29,6 +29,7 @@ class Health(msgspec.Struct, frozen=True):
     cluster: ClusterDescription | None = None
     services: Sequence[ServiceDescription] = ()
     error: str = ""
+    is_too_old: bool = False
 
     @property
     def findings(self) -> Sequence[Finding]:
@@ -61,7 +62,7 @@ def read_health(admin: Admin) -> Health:
     try:
         cluster = admin.cluster()
     except ZBrokerError as error:
-        return Health(error=error.message)
+        return Health(error=error.message, is_too_old=isinstance(error, UnsupportedVersion))
     try:
         return Health(cluster, admin.services())
     except ZBrokerError as error:
@@ -70,6 +71,8 @@ def read_health(admin: Admin) -> Health:
 
 def check_cluster(plan: Plan, nodes: Sequence[Node], now: Health) -> None:
     """Refuses a plan that does not fit the running cluster, including the nodes that are not deployed."""
+    if now.is_too_old:
+        raise DeployError(f"{now.error}\nSuch nodes cannot be upgraded one by one. Stop all nodes, and deploy again.")
     if now.cluster is None and all(node.is_running and not node.has_moved for node in nodes):
         raise DeployError(
             f"the nodes run, but do not answer this computer: {now.error}\nOpen their ports to this computer."

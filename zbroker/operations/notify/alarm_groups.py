@@ -30,7 +30,7 @@ from zbroker.shared.topics import NOTIFY_FOLLOWED_SUFFIX
 FOLLOW_EVERY_S = 5.0
 """How often the commits of other copies are looked for."""
 RENEW_EVERY_S = 3600.0
-"""How often unchanged offsets are committed, since a group without members would expire."""
+"""How often unchanged offsets are committed, so that a group without members stays at the limit of groups."""
 PREFIX_MAX = 240
 """Leaves room for a URL's id in a group's name."""
 

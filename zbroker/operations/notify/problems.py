@@ -59,7 +59,7 @@ def refused_keys(sentence: str) -> frozenset[str]:
 def count_failed_jobs(sentence: str) -> int:
     """Returns the number of dead or lost jobs in a problem's sentence, or 0 for another kind of problem.
 
-    The sentence is the source, because released nodes and their ledgers have the number nowhere else.
+    The sentence is the source, because findings and ledgers have the number nowhere else.
     """
     found = _FAILED_JOBS.match(sentence)
     return int(found[1].replace(",", "")) if found else 0

@@ -9,7 +9,7 @@ cause is not news itself, so a consequence that outlasts its cause becomes a pro
 
 Copies may have different options, so a copy cannot end a topic's problem just because it does not watch the topic.
 While such a problem is open, the copies that watch the topic keep renewing an entry named by `watch_id`. If none does,
-the option was removed. The entry is never open, so version 0.6.0 keeps it as an ended problem and sends nothing.
+the option was removed. The entry is never open, so nothing is sent for it.
 
 A copy that has a problem of `LOCAL_CODES` renews a similar entry at each merge, so that no other copy ends it.
 """
@@ -56,7 +56,7 @@ LOCAL_HOLD_MIN_S = 15.0
 """The time that another copy gets to show that it still has a problem."""
 _SIGHTED = "sighted"
 _TIMES = re.compile(r"(.*) \(since ([^;()]*); reported at (\d+)\)", re.DOTALL)
-"""An open entry's sentence ends with its times, because released versions cannot read an entry with more fields."""
+"""An open entry's sentence ends with its times, because the stored entry has no fields for them."""
 
 
 class Entry(NamedTuple):

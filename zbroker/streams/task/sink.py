@@ -55,7 +55,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class Serial(msgspec.Struct, array_like=True):
-    """A batch's sender, number and format. Versions before 0.5.0 wrote two items, and stop at a batch with three."""
+    """A batch's sender, number and format. Versions before 0.5.0 wrote two items."""
 
     task: int
     number: int

@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from zbroker.client.network.request_size import split_list
 from zbroker.client.records import APP_NOTE
-from zbroker.errors import GroupNotEmpty, ZBrokerError
+from zbroker.errors import ZBrokerError
 from zbroker.protocol import messages
 from zbroker.streams.task.commit_log import read_progress
 from zbroker.streams.task.late_keys import LateKeys
@@ -119,8 +119,7 @@ class LagReporter:
     def _warn_once(self, error: ZBrokerError) -> None:
         if not self._has_warned:
             self._has_warned = True
-            why = "its coordinator is older than 0.5.0" if isinstance(error, GroupNotEmpty) else error
-            self._host.warn(f"group {self._app} does not show the app's lag ({why}); `zbroker app show` does")
+            self._host.warn(f"group {self._app} does not show the app's lag ({error}); `zbroker app show` does")
 
     async def _report(self, *, is_last: bool) -> bool:
         """Commits the offsets that have changed, and returns whether there were any."""

@@ -29,7 +29,7 @@ from zbroker.streams.topology import Pipeline
 
 WRITERS_KEY = b""
 IRREPLACEABLE_HEADER = "irreplaceable"
-"""The record's value stays a plain list of ids, which versions up to 0.16.0 read and extend."""
+"""A header, since the record's value is a plain list of ids."""
 WRITERS_MAX = 2000
 """How many of the latest ids are remembered."""
 CHECKED_RECORDS = 1000

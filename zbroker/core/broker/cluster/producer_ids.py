@@ -19,7 +19,7 @@ from zbroker.protocol.peer_messages import AllocateProducerIds
 
 GRANT_TIMEOUT_MS = 10_000
 FIRST_ID = 2**52
-"""Versions up to 0.6.1 hand out lower ids. All ids are below 2^53, so that they are exact in JavaScript."""
+"""Logs may have lower ids, from versions up to 0.6.1. All ids are below 2^53, so that they are exact in JavaScript."""
 SERIALS = 2**26
 
 

@@ -179,7 +179,7 @@ class _Count:
         if part.rejected_key and (part.malformed or not self._is_bridge):
             self._key = part.rejected_key
             self._key_at = now
-        # An older program tells of no keys.
+        # A report may have no keys.
         keys = part.keys or KeyOutcomes(other_malformed=part.malformed, other_raised=part.raised)
         self.keys.add(keys, now)
         if part.malformed or part.raised:

@@ -29,7 +29,7 @@ class LateDrops:
         self._causes: dict[str, str] = {}
 
     def add(self, app: str, now: int, cause: str = "") -> None:
-        """Notes that an app has dropped records. An older worker names no cause."""
+        """Notes that an app has dropped records."""
         times = self._times.get(app, [])
         if not times or now >= times[-1] + APART_MS:
             times.append(now)

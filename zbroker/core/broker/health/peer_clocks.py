@@ -17,7 +17,7 @@ class PeerClocks:
         self._sampled_at: dict[str, int] = {}
 
     def on_handshake(self, node: str, wall_time: int | None, now: int) -> None:
-        """Takes a peer's time. An older version sends None."""
+        """Takes a peer's time. A handshake may have none."""
         if wall_time is None:
             self._offsets.pop(node, None)
             return

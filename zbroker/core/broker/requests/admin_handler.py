@@ -80,7 +80,7 @@ class _DeletedTopic(msgspec.Struct):
 
 
 class _AlteredTopic(msgspec.Struct):
-    """The controller's result of a change of settings. Controllers before 0.17.2 name no late replicas."""
+    """The controller's result of a change of settings."""
 
     late: list[str] = []
 
@@ -386,7 +386,7 @@ class AdminHandler:
         self._ask_controller(to, request, changed, now)
 
     def validate_moves(self, to: RequestContext, request: messages.ValidateMoves, now: int, _wall: int) -> None:
-        """Answers with what a plan has to go by. Unlike the moves themselves, this needs no feature level."""
+        """Answers with what a plan has to go by."""
 
         def validate(_result: ControllerResult) -> messages.Reply:
             state = self._quorum.cluster_state

@@ -353,7 +353,7 @@ class RequestHandler:
     def _handle_produce(
         self, to: RequestContext, request: Produce, bodies: Sequence[Frame], now: int, wall: int
     ) -> None:
-        """The one request that may want no reply. No other node sees its head, so it needs no feature level."""
+        """The one request that may want no reply. No other node sees its head."""
         if not (self.is_open and len(bodies) == 1 and len(bodies[0]) <= self._settings.frame_max):
             self._check_frames(bodies, has_batch=True)
         wants_reply = request.acks != "none"

@@ -103,7 +103,7 @@ class Packer:
     """Packs the sealed, committed segments of one log, one at a time.
 
     Attributes:
-        tools: None until the cluster's feature level allows packs.
+        tools: None for a log that is never packed, such as the metadata log.
         is_urgent: a copy or a restore waits until this log's backlog is packed.
         hurries: something on this node waits for packing, so the next slices are encoded urgently. At `start`, it
             is this log that cannot wait, so no file rests.

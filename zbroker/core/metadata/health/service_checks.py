@@ -126,8 +126,8 @@ def service_not_running(facts: _Facts) -> Iterator[Problem]:
             problem = Problem(service.name, f"{what}: {why}")
         elif service.one_of and any(service in facts.services.files.get(node, ()) for node in service.nodes):
             why = (
-                "no controller has chosen a node for it. That needs a majority of the voters, all of them upgraded "
-                "and answering promptly"
+                "no controller has chosen a node for it. That needs a majority of the voters, all of them "
+                "answering promptly"
             )
             problem = Problem(service.name, f"{what}: {why}")
         else:

@@ -65,13 +65,13 @@ def _destination(settings: BridgeSettings) -> str:
 def rivals(settings: BridgeSettings, members: Iterable[MemberDescription]) -> set[str]:
     """Returns the clients that take partitions of the bridge's source and deliver elsewhere."""
     source = settings.source.address
-    same = (client_id_of(settings), BRIDGE)  # older bridges do not name their destination
+    own = client_id_of(settings)
 
     def reads_the_source(member: MemberDescription) -> bool:
         topics = [*member.topics, *(tp.topic for tp in member.target)]
         return matches(member.topics, source) or any(matches([source], topic) for topic in topics)
 
-    return {member.client for member in members if member.client not in same and reads_the_source(member)}
+    return {member.client for member in members if member.client != own and reads_the_source(member)}
 
 
 @contextlib.contextmanager

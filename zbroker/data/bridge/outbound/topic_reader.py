@@ -59,9 +59,10 @@ SQL_BUFFER_BYTES = 2 << 20
 
 
 def wait_for_sink(job: BridgeRun, open_sink: Callable[[], None]) -> None:
-    """Tries until the sink is open. Meanwhile the bridge is a member of its group, whose offsets would expire.
+    """Tries until the sink is open. Meanwhile the bridge is a member of its group.
 
-    That member has no partitions, so it keeps none from a bridge that reaches the sink.
+    So the group counts as in use, and does not make room at the limit of groups. That member has no partitions, so
+    it keeps none from a bridge that reaches the sink.
     """
     settings = job.settings
 

@@ -4,7 +4,7 @@ A position only changes if it still has the value that this bridge has read. So 
 records, one commits and the other rolls back. That also settles a commit whose answer was lost.
 
 A table has a position for each topic in which its records were first written; see `zbroker.client.positions`. The
-column `fingerprint` names its own offset, since older bridges and people change `next_offset` alone.
+column `fingerprint` names its own offset, since people change `next_offset` alone.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ Not every table has a column for a row's id. So a list next to it has the last r
 and is written in the same transaction as the rows. The latest removed ids stay there, since a retry or another
 partition may yet bring an older version.
 
-For a row that is `left_out`, `is_present` is null. Its entry is never trimmed, and older bridges take it as removed.
+For a row that is `left_out`, `is_present` is null. Its entry is never trimmed.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Hashable, Sequence
 from typing import Any
 
 from zbroker.client.admin.operations import CREATED_TOGETHER
-from zbroker.errors import InvalidSetting, UnknownOperation, UnsupportedVersion, ZBrokerError
+from zbroker.errors import ZBrokerError
 from zbroker.gateways.kafka.errors import REFUSALS, Code, KafkaError, failure
 from zbroker.gateways.kafka.gateway import Session
 from zbroker.gateways.kafka.pacing import paced
@@ -62,35 +62,18 @@ async def refresh(session: Session) -> None:
 
 
 async def send(session: Session, message: CreateTopic | AlterTopic | DeleteTopic) -> Any:
-    """The reply to a change. Until all nodes can keep `kafka_configs`, the settings change without them."""
+    """The reply to a change."""
     message.request_id = secrets.token_hex(16)
-    try:
-        reply = await session.client.ask(message, timeout=CHANGE_TIMEOUT)
-    except (UnsupportedVersion, InvalidSetting) as error:
-        is_old = isinstance(error, UnsupportedVersion) or (isinstance(message, AlterTopic) and not message.settings)
-        if isinstance(message, DeleteTopic) or not (is_old and message.kafka_configs):
-            raise
-        names = ", ".join(message.kafka_configs)
-        session.warn("configs_not_kept", f"topic {message.name!r} cannot keep {names} as set: {error}")
-    else:
-        # An older node that is asked directly takes the request, and ignores the field.
-        wanted = {} if isinstance(message, DeleteTopic) else message.kafka_configs
-        if lost := [name for name, value in wanted.items() if value and name not in reply.topic.kafka_configs]:
-            cause = "a node is of an older version; upgrade it"
-            session.warn("configs_not_kept", f"topic {message.name!r} cannot keep {', '.join(lost)} as set: {cause}")
-        return reply
-    message.kafka_configs = {}
-    return await send(session, message) if isinstance(message, CreateTopic) or message.settings else None
+    return await session.client.ask(message, timeout=CHANGE_TIMEOUT)
 
 
 async def validate(session: Session, message: CreateTopic | AlterTopic) -> None:
-    """Raises what `send` would. An older node can tell only whether the user has the right."""
+    """Raises what `send` would."""
     if message.settings or isinstance(message, CreateTopic):
         dry = ValidateTopic(name=message.name, settings=message.settings, alter=isinstance(message, AlterTopic))
-        with contextlib.suppress(UnknownOperation):
-            await session.client.ask(dry)
-            return
-    await session.client.check_manage_right(message.name)
+        await session.client.ask(dry)
+    else:
+        await session.client.check_manage_right(message.name)
 
 
 async def alter(session: Session, message: AlterTopic, validate_only: bool) -> None:

@@ -125,7 +125,7 @@ async def _describe_as_classic(session: Session, name: str) -> Fields:
 
 
 def _protocol_type(group: ClassicGroup) -> str:
-    """The type to show. Older nodes do not keep it for a takeover, and tools list only groups of consumers."""
+    """The type to show. A generation that was stored before 0.11 has none, and tools list only groups of consumers."""
     return group.protocol_type or (CONSUMER if group.is_taken_over else "")
 
 

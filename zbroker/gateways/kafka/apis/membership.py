@@ -85,7 +85,7 @@ async def _coordinator(session: Session, kind: int, name: str) -> Broker:
     if kind == TRANSACTION:
         question = messages.FindCoordinator(transactional_id=transactional_id(name))
         (topic,) = (await session.client.ask(messages.Metadata(topics=[TRANSACTIONS_TOPIC]))).topics
-        if topic.error != UnknownTopic.code:  # else the question would raise the feature level, and tools ask it too
+        if topic.error != UnknownTopic.code:  # else the question would create the topic, and tools ask it too
             await session.client.ask(question)
         return session.gateway.monitor.brokers.own
     if kind != GROUP:

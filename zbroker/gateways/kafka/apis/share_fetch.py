@@ -14,7 +14,7 @@ from zbroker.gateways.kafka.apis import changes
 from zbroker.gateways.kafka.apis.fetch import RESPONSE_SHORT
 from zbroker.gateways.kafka.apis.membership import group_name
 from zbroker.gateways.kafka.client.cluster_client import TIMEOUT
-from zbroker.gateways.kafka.errors import REFUSALS, Code, KafkaError, Refusal, share_failure
+from zbroker.gateways.kafka.errors import REFUSALS, Code, KafkaError, Refusal, failure
 from zbroker.gateways.kafka.gateway import Session
 from zbroker.gateways.kafka.pacing import paced
 from zbroker.gateways.kafka.share_session import CLOSE, OPEN, ShareSession, runs_of
@@ -62,7 +62,7 @@ async def _pause(deadline: float) -> None:
 def _failure(session: Session, request: Message, error: Refusal) -> Fields:
     if isinstance(error, ZBrokerError):  # clients keep quiet about it, and try again
         session.warn("share_fetch", f"share group {request.group_id!r}: {error}", is_temporary=error.retriable)
-    return share_failure(error, Code.REQUEST_TIMED_OUT)
+    return failure(error, Code.REQUEST_TIMED_OUT)
 
 
 def _response(share: ShareSession, parts: dict[TopicIdPartition, Fields]) -> Fields:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from zbroker.errors import Forbidden, ZBrokerError
 from zbroker.gateways.kafka.apis.changes import CHANGE_TIMEOUT
 from zbroker.gateways.kafka.apis.membership import check_right, group_name
-from zbroker.gateways.kafka.errors import REFUSALS, Code, KafkaError, share_failure
+from zbroker.gateways.kafka.errors import REFUSALS, Code, KafkaError, failure
 from zbroker.gateways.kafka.gateway import Session, ShareMember
 from zbroker.gateways.kafka.wire import Fields, Message
 from zbroker.protocol import messages
@@ -46,7 +46,7 @@ async def share_group_heartbeat(session: Session, request: Message) -> Fields:
     except REFUSALS as error:
         if isinstance(error, ZBrokerError) and not error.retriable:  # librdkafka shows only the code
             session.warn("join_refused", f"cannot be a member of share group {request.group_id!r}: {error}")
-        return share_failure(error, Code.COORDINATOR_NOT_AVAILABLE)
+        return failure(error, Code.COORDINATOR_NOT_AVAILABLE)
     topics = [{"topic_id": key, "partitions": list(range(count))} for key, count in assignment.items()]
     is_new, member.assignment = assignment != member.assignment, assignment
     return response | {

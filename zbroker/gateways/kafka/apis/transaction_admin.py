@@ -78,7 +78,7 @@ async def describe_transactions(session: Session, request: Message) -> Fields:
     described = []
     async for name in paced(dict.fromkeys(request.transactional_ids)):
         try:
-            if not await coordinators(session, TRANSACTIONS_TOPIC):  # looking for one would raise the feature level
+            if not await coordinators(session, TRANSACTIONS_TOPIC):  # looking for one would create the topic
                 raise UnknownTransaction
             reply = await session.client.ask(messages.DescribeTransaction(transactional_id=transactional_id(name)))
             described.append(_describe(reply.transaction))

@@ -125,9 +125,8 @@ class RequestLoop(LoopHandler):
         for address, queue in self._queued.items():
             while queue and self.network.free_slots(address) > 0:
                 call = queue.popleft()
-                feature = "transactions" if getattr(call.message, "transaction", "") else ""
                 sent = self.network.send(
-                    address, call.message, self._on_reply, now=now, timeout=SILENCE_MAX, body=call.body, feature=feature
+                    address, call.message, self._on_reply, now=now, timeout=SILENCE_MAX, body=call.body
                 )
                 self._in_flight[sent] = call
         return self._routed.step(now)

@@ -54,7 +54,7 @@ class Forgetting:
             await self._tasks.sleep(LOOK_S)
             for record in await saver.read_foreign():
                 if record.key.startswith(FORGET_PREFIX):
-                    with contextlib.suppress(UnsupportedVersion):  # the command then advises an upgrade
+                    with contextlib.suppress(UnsupportedVersion):  # a newer command has asked, and gets no answer
                         await self._answer(record.key, snapshot.decode(record.value, Forget))
 
     # Removed users ---

@@ -58,7 +58,6 @@ export function ClientsPage({ query }) {
       </label>
     <//>
     ${found.silent_nodes.length > 0 && html`<p class="notice warn">No answer from ${found.silent_nodes.join(", ")}. Clients and writes there are missing.</p>`}
-    ${found.old_nodes.length > 0 && html`<p class="notice warn">An older zbroker runs on ${found.old_nodes.join(", ")}. Clients and writes there are missing.</p>`}
     ${found.only_own && html`<p class="notice">You see your own clients. An administrator sees all.</p>`}
     <dl class="figures">
       <${Figure} label="Connected" note="clients">${number(sum(found.clients, (one) => one.nodes.length > 0))}<//>
