@@ -121,7 +121,7 @@ def test_a_deployed_folder_needs_no_change_and_can_be_rolled_back(kept, tmp_path
         nodes = [survey.pair(name, found[name], release, contents) for name, release in releases.items()]
         return [(step.node.name, step.restart, step.services) for step in make_plan(nodes, contents, **options).steps]
 
-    package = Package("zbroker.whl", {}, "0.7.2", "code", is_offline=False, notifies_systemd=True)
+    package = Package("zbroker.whl", {}, "0.7.2", "code", is_offline=False)
     assert (
         changed_services(survey.folder_releases(Folder(tmp_path / "plant", contents), package, found, contents)) == []
     )

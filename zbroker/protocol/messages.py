@@ -16,7 +16,7 @@ from msgspec import Meta
 
 PROTOCOL_VERSION = 1
 FEATURES = ("queues", "produce_if", "transactions", "queue_changes", "schemas", "mqtt", "protobuf", "purge_queue")
-"""What a node names in `hello`, and nodes of older releases do not."""
+"""What a node names in `hello`. Clients of 0.25 look for these names."""
 NO_TOPICS = "(none)"
 """Stands for an empty subscription, since an empty list means "as before". No topic can have this name."""
 
@@ -221,7 +221,7 @@ class ProtobufSchema(TopicSchema, frozen=True, kw_only=True):
 
 
 def split_schema(schema: TopicSchema | None) -> tuple[TopicSchema | None, ProtobufSchema | None]:
-    """Returns a schema as the fields `schema` and `protobuf`. Releases before 0.11 cannot decode a third encoding."""
+    """Returns a schema as the fields `schema` and `protobuf`."""
     return (None, schema) if isinstance(schema, ProtobufSchema) else (schema, None)
 
 
@@ -318,12 +318,10 @@ class MetadataReply(Message, tag_field="op", tag="metadata"):
     deleted_ids: Annotated[
         list[str], Meta(description="if asked for: the ids of the last 1,000 topics and queues that were deleted")
     ] = []
-    is_admin: Annotated[
-        bool | None, Meta(description="with keys: whether the user is an administrator; nil from older nodes")
-    ] = None
+    is_admin: Annotated[bool | None, Meta(description="with keys: whether the user is an administrator")] = None
     failing_views: Annotated[
         list[str],
-        Meta(description="with the findings, from 0.22.0 on: the readable views that do not follow their input"),
+        Meta(description="with the findings: the readable views that do not follow their input"),
     ] = []
 
 
@@ -412,7 +410,7 @@ class ProduceReply(Message, tag_field="op", tag="produce"):
     copies: Annotated[int, Meta(description="a lower bound of the replicas with that durability; always 1")] = 1
     duplicate: Annotated[bool, Meta(description="the batch had been appended before, at this offset")] = False
     slowed: Annotated[bool, Meta(description="the batch has waited because of its user's rate")] = False
-    log_start_offset: Annotated[int, Meta(description="the first offset that the log keeps; -1 from older nodes")] = -1
+    log_start_offset: Annotated[int, Meta(description="the first offset that the log keeps")] = -1
 
 
 class ProduceIf(Message, tag_field="op", tag="produce_if"):
@@ -432,7 +430,7 @@ class ProduceIf(Message, tag_field="op", tag="produce_if"):
         bool,
         Meta(
             description="the log may also end later, if the leader knows that no record from `expected_end_offset` on "
-            "has a key of the batch. Older nodes ignore this"
+            "has a key of the batch"
         ),
     ] = False
 
@@ -808,11 +806,11 @@ class DescribeGroup(Message, tag_field="op", tag="describe_group"):
 
 
 class ClassicGeneration(msgspec.Struct, omit_defaults=True, frozen=True):
-    """The members of Kafka's classic protocol that may commit. It is stored from feature level 5 on."""
+    """The members of Kafka's classic protocol that may commit."""
 
     generation: Annotated[int, Meta(description="Kafka's number for it")]
     members: Annotated[dict[str, str], Meta(description="by id: a static member's name, or else empty")]
-    protocol_type: Annotated[str, Meta(description="such as `consumer` or `connect`; from feature level 11 on")] = ""
+    protocol_type: Annotated[str, Meta(description="such as `consumer` or `connect`")] = ""
 
 
 class DescribeGroupReply(Message, tag_field="op", tag="describe_group"):
@@ -1564,7 +1562,7 @@ class Client(msgspec.Struct, omit_defaults=True, kw_only=True):
     connections: Annotated[int, Meta(description="how many are open")] = 0
     wrote_ago: Annotated[int | None, Meta(description="ms since the node last took a batch of it")] = None
     topic: Annotated[str, Meta(description="the topic of that batch")] = ""
-    writes: Annotated[list[ClientWrites], Meta(description="for each topic; empty from a node before 0.21.0")] = []
+    writes: Annotated[list[ClientWrites], Meta(description="for each topic")] = []
     missing_topics: Annotated[list[str], Meta(description="it has asked for them in the last 5 minutes, in vain")] = []
 
 
@@ -1598,9 +1596,9 @@ class StatusReply(Message, tag_field="op", tag="status"):
     # Defaults are not sent, and a cluster of 0.25 may be at level 2. So these two defaults cannot change.
     feature_level: Annotated[int, Meta(description="the newest feature level that the node knows")] = 2
     cluster_feature_level: Annotated[int, Meta(description="the feature level that the cluster uses")] = 2
-    client_list: Annotated[
-        list[Client] | None, Meta(description="all for an administrator, else the user's own; nil from an older node")
-    ] = None
+    client_list: Annotated[list[Client] | None, Meta(description="all for an administrator, else the user's own")] = (
+        None
+    )
     slowed: Annotated[list[Slowed], Meta(description="in the last minute; others only for an administrator")] = []
     sizes: Annotated[
         dict[str, list[tuple[int, int]]],
@@ -1639,7 +1637,7 @@ class ServiceCopy(msgspec.Struct, omit_defaults=True, kw_only=True):
 
     @property
     def shown_state(self) -> str:
-        """The state for people. `stop` is a separate field because older clients refuse a new value of `state`."""
+        """The state for people."""
         return self.stop or self.state
 
 
@@ -1694,7 +1692,7 @@ class BridgeFailure(msgspec.Struct, omit_defaults=True, frozen=True):
 
     name: Annotated[str, Meta(description="of the bridge or the view", max_length=255)] = ""
     cause: Annotated[str, Meta(description="empty if the failure has ended", max_length=OUTCOME_ERROR_MAX)] = ""
-    is_view: Annotated[bool, Meta(description="an older node takes a view for a bridge")] = False
+    is_view: Annotated[bool, Meta(description="it is a view, and not a bridge")] = False
     is_warning: Annotated[bool, Meta(description="the view or the bridge goes on, and some rows may be wrong")] = False
 
 
@@ -1826,7 +1824,7 @@ class AlterUsersReply(Message, tag_field="op", tag="alter_users"):
 class AsUser(Message, tag_field="op", tag="as_user", kw_only=True):
     """Wraps a request, which then has another user's rights and rate. Only the cluster's key may send it.
 
-    The reply is that of the wrapped request. A field would not do: older nodes would ignore it, and allow everything.
+    The reply is that of the wrapped request.
     """
 
     key: Annotated[str, Meta(description="the user's public key in Z85", max_length=40)]

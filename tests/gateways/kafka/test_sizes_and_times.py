@@ -129,7 +129,7 @@ def test_with_several_gateways_a_batch_is_the_first_when_it_comes_again():
     assert not sequences.begin(writer, 5, is_only_gateway=False)
     assert sequences.settle(writer, 5, 1, Code.UNKNOWN_PRODUCER_ID) == Code.NOT_LEADER_OR_FOLLOWER
     assert sequences.begin(writer, 5, is_only_gateway=False)
-    # An older node does not know the request, and the producer has to begin a new epoch.
+    # The node refuses it even so, and the producer has to begin a new epoch.
     assert sequences.settle(writer, 5, 1, Code.UNKNOWN_PRODUCER_ID, first=True) == Code.UNKNOWN_PRODUCER_ID
 
 

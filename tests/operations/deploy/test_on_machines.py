@@ -6,7 +6,7 @@ import pytest
 from support.bridges import query, row_count
 from support.devices import device_writing
 from support.patience import PATIENCE
-from support.plant_machines import EXTRAS, MACHINES, OLD_RELEASE, fresh_plant
+from support.plant_machines import EXTRAS, LAST_RELEASE, MACHINES, fresh_plant
 from support.systemd import ROOT, debian_image, released, wheels
 
 from zbroker.testing.nodes import wait_for
@@ -27,28 +27,12 @@ def commands(script):
     return re.split(r"\n|&&|;|\|", script.strip())
 
 
-def keep_the_bridges_user(plant):
-    resources = plant.home / "plant/resources.yaml"
-    resources.write_text(resources.read_text().replace("{publish: [plant/#]}", "{write: [readings]}"))
-
-
-def with_a_bridge(plant, services):
-    """Returns the guide's services with a bridge from Mosquitto in place of the route."""
-    source = f"mqtt://{plant.owner_address}:1883/plant/#"
-    sensors = f"  sensors:\n    zbroker: bridge {source} topic:readings\n    key: keys/sensors.key\n"
-    return "services:\n" + sensors + services.partition("services:\n")[2]
-
-
-def install(plant, packages, *, is_old=False):
+def install(plant, packages):
     describe, services, deploy, check, *_ = plant.blocks(GUIDE)
     typed = describe + deploy + check
     assert len(commands(describe + deploy)) <= 6
     assert not re.search(r"\b(ssh|scp|sudo)\b", typed)
     plant.run(describe)
-    if is_old:  # that release knows neither reminders, nor the plain port, nor the MQTT server
-        keep_the_bridges_user(plant)
-        services = with_a_bridge(plant, services).replace(" --remind 8h", "")
-        plant.run("sed -i -E 's/^(plain|mqtt):/# &/' plant/*/node.yaml")
     plant.append("cluster.yaml", services)
     plant.use_wheels(packages)
     output = plant.run(deploy)
@@ -56,13 +40,9 @@ def install(plant, packages, *, is_old=False):
     assert "warning" not in output
     export, password, publish, select = check.splitlines()
     plant.run(export)
-    if is_old:
-        plant.wait_for_subscription()
-        plant.publish("oven-1", 181.5)
-    else:
-        plant.login = ("sensors", plant.run(f"{password}\necho $PASSWORD").strip())
-        plant.publish("first", 20)
-        plant.run(f"PASSWORD={plant.login[1]}\n{publish}")
+    plant.login = ("sensors", plant.run(f"{password}\necho $PASSWORD").strip())
+    plant.publish("first", 20)
+    plant.run(f"PASSWORD={plant.login[1]}\n{publish}")
     wait_for(lambda: row_count(plant.postgres.url, "readings"), PATIENCE, "the table")
     wait_for(lambda: query(plant.postgres.url, "select 1 from readings where celsius = 181.5"), PATIENCE, "the row")
     assert "181.5" in plant.run(select)
@@ -98,10 +78,9 @@ def roll_back(plant):
 
 def upgrade(plant, packages):
     plant.use_wheels(packages)
-    plant.run("sed -i 's/^# plain:/plain:/' plant/*/node.yaml")
     plant.deploy()
     plant.run("zbroker cluster finish-upgrade")
-    plant.run("zbroker service stop web && zbroker service start web")  # any old node would prevent this
+    plant.run("zbroker service stop web && zbroker service start web")
 
 
 def break_the_app(plant):
@@ -260,10 +239,10 @@ def test_the_last_release_is_upgraded_and_rolled_back_without_touching_its_code(
 
 
 def test_every_reading_reaches_the_database_through_the_life_of_a_plant(tmp_path, new_wheels):
-    checkout = released(OLD_RELEASE, EXTRAS)
+    checkout = released(LAST_RELEASE, EXTRAS)
     with fresh_plant(tmp_path) as plant:
         plant.use_example_of(checkout)
-        install(plant, checkout / "wheels", is_old=True)
+        install(plant, checkout / "wheels")
         with plant.sensors_writing():
             edit_the_app(plant)
             break_an_entry(plant)

@@ -1,4 +1,7 @@
-"""`zbroker cluster deploy` takes over a plant that was installed by hand, by the guide of an older release."""
+"""`zbroker cluster deploy` takes over a plant that was installed by hand, by the guide of an older release.
+
+Its nodes run the last release, since older ones cannot be upgraded one by one.
+"""
 
 import re
 import shutil
@@ -6,7 +9,7 @@ import shutil
 import pytest
 from support.bridges import row_count
 from support.patience import PATIENCE
-from support.plant_machines import EXTRAS, MACHINES, OLD_RELEASE, fresh_plant
+from support.plant_machines import EXTRAS, LAST_RELEASE, MACHINES, OLD_RELEASE, fresh_plant
 from support.systemd import ROOT, debian_image, released, wheels
 
 from zbroker.testing.nodes import wait_for
@@ -19,7 +22,7 @@ def install_by_hand(plant, checkout):
     plant.variables["PYTHONPATH"] = str(checkout)
     plant.use_example_of(checkout)
     for name, machine in plant.machines.items():
-        shutil.copytree(checkout / "wheels", machine.root / "home/ada/wheels")
+        shutil.copytree(released(LAST_RELEASE, EXTRAS) / "wheels", machine.root / "home/ada/wheels")
         plant.run_on(name, install.replace("'.[", "--quiet --no-index --find-links wheels 'zbroker["))
     here, *on_machines, _ = re.split(r"(?m)^# (?:On |Here again).*", plant.run(init))
     plant.run(here)
@@ -79,7 +82,7 @@ def test_a_plant_that_was_installed_by_hand_keeps_its_records_and_its_state(tmp_
             assert len(plant.records("alarms")) == 31
             assert "Nothing to do" in plant.deploy()
             plant.run("zbroker cluster finish-upgrade")
-            plant.run("zbroker service stop web && zbroker service start web")  # any old node would prevent this
+            plant.run("zbroker service stop web && zbroker service start web")
             with plant.admin() as admin:
                 wait_for(lambda: not any("differ" in each.code for each in admin.cluster().findings), PATIENCE)
         bring_back_on_new_machines(plant)

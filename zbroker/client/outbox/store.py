@@ -6,7 +6,7 @@ table    rows
 waiting  chunks. A topic's records are numbered, so two lookups count them
 sending  encoded batches
 refused  single records. A row's `position` is the bytes of all rows before it, so one lookup finds the newest tenth
-identity one `Identity`. Older versions neither make nor read this table
+identity one `Identity`. An outbox of an older version lacks this table
 ======== ==============================================================================================================
 
 Uploading needs writes too. So a file named `…-reserve` occupies room, which is given to SQLite when a write without
@@ -161,7 +161,7 @@ class OutboxStore:
                 return backlogs
         except StoreFailed as error:
             code = _code_of(error.__cause__)
-            if code == sqlite3.SQLITE_BUSY:  # an older version has the file, or another program
+            if code == sqlite3.SQLITE_BUSY:  # another program has the file
                 raise self._in_use() from None
             if code == sqlite3.SQLITE_READONLY and self._write_version() > _WRITE_VERSION_MAX:
                 raise StoreDamaged("its header has an unknown write version") from error
