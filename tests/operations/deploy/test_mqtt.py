@@ -95,7 +95,7 @@ def test_passwords_survive_deployments_and_a_restore(plant, tmp_path, monkeypatc
             producer.send("_mqtt", b"state", b"positions")
         assert not backup(node.servers, "saved").problems
     assert saved[0] == "_mqtt"
-    assert manifest.decode(Path("saved/manifest.json").read_bytes(), "").format == 4
+    assert manifest.decode(Path("saved/manifest.json").read_bytes(), "").format == manifest.FORMAT
 
     with running_node(tmp_path / "new", **options) as node, BatchClient(node.servers) as admin:
         assert provide(plant, admin)[0].awaits_restore

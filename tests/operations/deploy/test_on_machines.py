@@ -14,7 +14,6 @@ from zbroker.testing.nodes import wait_for
 pytestmark = [pytest.mark.long, pytest.mark.keyless("`cluster init` makes the key"), pytest.mark.timeout(3600)]
 
 GUIDE = ROOT / "docs/guides/plant.md"
-LAST_RELEASE = "644840c5"
 
 
 @pytest.fixture(scope="module")

@@ -22,6 +22,7 @@ from zbroker.client.admin.operations import (
     ask,
     delete_records,
     encode_settings,
+    expect_reply,
     metadata,
     new_request_id,
     optional_request,
@@ -96,6 +97,11 @@ class BatchClient(Admin):
         """Returns the metadata of `__transactions`, which have an error if the topic is unknown or forbidden."""
         reply = retry_if_suspended(lambda: self._run(metadata([TRANSACTIONS_TOPIC])), self._timeout)
         return next(topic for topic in reply.topics if topic.name == TRANSACTIONS_TOPIC)
+
+    def feature_level(self) -> int:
+        """Returns the cluster's feature level."""
+        (outcome,) = self.ask_all([AdminRequest(messages.Status())])
+        return expect_reply(outcome, messages.StatusReply).cluster_feature_level
 
     def ask_all(self, requests: list[AdminRequest]) -> list[ReplyOrError]:
         """Sends requests side by side, and returns the reply or the error of each."""
