@@ -40,7 +40,8 @@ def test_a_stopped_cluster_of_0_9_starts_and_is_told_its_former_defaults(tmp_pat
 
         command = [sys.executable, "-m", "zbroker", "cluster", "finish-upgrade", "--servers", cluster.servers]
         done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE, check=True)
-        assert "zbroker topic alter orders sensor --set retention=forever" in done.stdout
+        for topic in ("orders", "sensor"):
+            assert f"zbroker topic alter {topic} --set retention=forever" in done.stdout
         assert "zbroker queue declare packing --set keep_dead=forever" in done.stdout
         assert cluster.admin.cluster().feature_level == FEATURE_LEVEL
         assert cluster.admin.describe_topic("orders").settings["retention"] == "7d"
