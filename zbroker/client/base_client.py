@@ -11,11 +11,11 @@ it is garbage collected                     its thread finishes them, and ends; 
                                             such warnings are on (`python -X dev`)
 the interpreter exits, or a process that    finished, within `EXIT_TIMEOUT` for all clients together
 `multiprocessing` has started
-a SIGTERM that the program does not handle  the same for producers (`termination`); other clients just end
+a `multiprocessing.Pool` is terminated      the same, in a worker that has used a producer (`pool_workers`)
 Ctrl-C during one of these                  given up at once
 a fork                                      finished by the parent. In the child, a producer, an admin client and a
                                             table start afresh, and other clients are closed if they were used
-`os._exit`, another signal that kills       lost
+`os._exit`, a signal that kills             lost
 =========================================== ==========================================================================
 
 The log says how many records of each topic were given up. If the program was not told, `exit_status` fails it.
@@ -189,6 +189,11 @@ def _at_exit(*, flush_logging: bool = False) -> None:
     exit_status.fail_after_losses()
 
 
+def finish_clients() -> None:
+    """Has all clients finish, for a process that ends without its exit hooks."""
+    _end_all(EXIT_TIMEOUT)
+
+
 def _flush_log_handlers() -> None:
     """Has handlers pass on what they buffer, perhaps to a producer. `logging` does so only after the clients' end."""
     for reference in reversed(list(getattr(logging, "_handlerList", ()))):
@@ -200,11 +205,6 @@ def _end_all(timeout: float) -> None:
     """Has all clients finish within `timeout` seconds, and logs what was given up."""
     for client in list(_open_clients):
         client._at_exit()
-    finish_orphans(timeout)
-
-
-def finish_orphans(timeout: float) -> None:
-    """Gives the clients that are finishing `timeout` seconds, and logs what was given up."""
     _join_all(list(orphans), timeout)
     for thread in list(orphans):
         thread.abort("the process ended before it could be finished")

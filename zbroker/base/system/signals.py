@@ -10,6 +10,8 @@ HANG_UP: int | None = getattr(signal, "SIGHUP", None)
 """What a terminal that closes sends, usually twice: once by the system, and once by the shell."""
 STOP_SIGNALS: list[int] = [signal.SIGINT, signal.SIGTERM, *([HANG_UP] if HANG_UP else [])]
 """Ctrl-C, a supervisor's request to stop, and a closed terminal."""
+CAN_HANDLE_TERMINATION = sys.platform != "win32"
+"""Whether a handler of SIGTERM runs when another process terminates this one."""
 SIGNALS_END_WAITS = sys.platform != "win32"
 """Whether Ctrl-C interrupts a wait for a lock."""
 

@@ -53,8 +53,6 @@ class Connection:
         """Whether the client was garbage collected without `close`."""
         self.on_start: Callable[[], object] = lambda: None
         """Called before the thread is started."""
-        self.on_end: Callable[[Connection], object] = lambda _connection: None
-        """Called by the thread when its work is done."""
         self._sub_rcvhwm = sub_rcvhwm
         self._start_lock = threading.RLock()  # a signal's handler may come between
         self._post_lock = threading.RLock()
@@ -257,7 +255,6 @@ class Connection:
                 log.error("%s: closing failed", self.name, cause=error)
             sockets.close(self._linger)
             self._close_wakeup_sockets()
-            self.on_end(self)
             orphans.pop(self, None)
             client_threads.discard(self._ident)
             self._ident = 0  # another thread may get it

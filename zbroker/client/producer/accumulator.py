@@ -38,7 +38,6 @@ from zbroker.client.producer.lone_records import LoneRecords
 from zbroker.client.producer.partitioner import crc32
 from zbroker.client.producer.untold_failures import UntoldFailures
 from zbroker.client.records import Headers
-from zbroker.client.termination import wait_if_terminating
 from zbroker.errors import (
     BufferFull,
     ClientClosed,
@@ -382,7 +381,6 @@ class Accumulator:
     def batches_of(self, topic: str) -> TopicBatches:
         """The topic's open batches. The lock is held."""
         if self.closed_reason is not None:
-            wait_if_terminating(self.lock)
             raise ClientClosed(self.closed_reason) if self.refusal is None else clone_error(self.refusal)
         batches = self.topics.get(topic)
         if batches is None:

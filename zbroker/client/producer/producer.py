@@ -30,6 +30,7 @@ from zbroker.client.logger import log
 from zbroker.client.network.connection import Connection
 from zbroker.client.network.metadata import DEFAULT_MAX_BATCH, MetadataCache
 from zbroker.client.network.network_client import NetworkClient
+from zbroker.client.pool_workers import finish_before_termination
 from zbroker.client.producer.accumulator import Accumulator
 from zbroker.client.producer.arguments import (
     checked_partition,
@@ -55,7 +56,6 @@ from zbroker.client.serializers import (
     not_serializable,
     to_bytes,
 )
-from zbroker.client.termination import finish_before_termination
 from zbroker.client.waiter import run, thread_waiter
 from zbroker.errors import BufferFull, ClientClosed, InvalidRequest, InvalidTopic, WaitTimedOut, ZBrokerError
 from zbroker.protocol.batch import MAX_UNCOMPRESSED
@@ -618,7 +618,7 @@ class Producer(BaseClient):
                 f"{ORPHANS_MAX} producers that were never closed still have records to send; close them, or send "
                 "everything through one"
             )
-        finish_before_termination(self._connection, self._accumulator.close)
+        finish_before_termination()
         self._connection.start()
 
 
