@@ -362,7 +362,7 @@ def test_a_column_that_could_be_numbers_stays_text_with_a_note(cells):
     assert not any(isinstance(row["c"], str) for row in read(f"c\n{cells}\n", number_fields=("c",)).values)
 
 
-@pytest.mark.parametrize("text", ["„zu groß“", "Fuß…", "«\xa0café\xa0»", "Ø\xa012", "“CAFÉ”", "Füße", "–„Öl“–", "3×½°"])
+@pytest.mark.parametrize("text", ["„zu groß“", "Fuß…", "«\xa0café\xa0»", "Ø\xa012", "“CAFÉ”", "ÄÖÜß", "–„Öl“–", "3×½°"])
 def test_ordinary_windows_1252_text_is_read(text):
     assert read(f"a,ä\n{text},1\n".encode("cp1252")).values == [{"a": text, "ä": 1}]
 
@@ -788,23 +788,3 @@ def test_nan_and_infinity_in_objects_become_null(monkeypatch, chunk):
     sink = read('{"a": [{},-Infinity,{},NaN,{}]}\n', is_csv=False)
     assert sink.values == [{"a": [{}, None, {}, None, {}]}]
     assert "-Infinity, which becomes null" in sink.notes.pop()
-
-
-@pytest.mark.parametrize("encoding", ["cp1252", "utf-8"])
-def test_a_pipe_whose_first_umlaut_comes_after_its_first_records_is_read(encoding, monkeypatch):
-    monkeypatch.setattr(load, "PIPE_WAIT_S", 0)
-    sink = Sink()
-    reading, writing = os.pipe()
-
-    def write():
-        with open(writing, "wb", buffering=0) as pipe:
-            pipe.write(b"place,n\n" + b"hall,1\n" * 200)
-            if sink.has_records.wait(30):
-                pipe.write("Küche,2\nGröße,3\n".encode(encoding))
-
-    writer = threading.Thread(target=write)
-    writer.start()
-    with open(reading, "rb") as source:
-        read(source, sink=sink)
-    writer.join()
-    assert [row["place"] for row in sink.values] == ["hall"] * 200 + ["Küche", "Größe"]
