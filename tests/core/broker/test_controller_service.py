@@ -40,7 +40,7 @@ class ControllerHarness:
         self.appointed: list[list[LeaderChanged]] = []
         settings = BrokerSettings(node="c", cluster_name="x", disk_id="disk-c", host="h", port=1, voters=("c",))
         peers = SimpleNamespace(
-            allowance=0, by_name={}, handshakes={}, feature_levels=dict, alive=list, reported_speeds=dict
+            allowance=0, by_name={}, handshakes={}, alive=list, reported_speeds=dict, reported_disks=dict
         )
         self.service = ControllerService(
             settings, cast("Any", self), cast("Any", peers),

@@ -2,7 +2,7 @@
 
 from support.bridges import fill
 from support.patience import PATIENCE
-from support.sql import rows_of
+from support.sql import connect, rows_of
 
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import find_topic
@@ -26,6 +26,23 @@ def test_a_bridge_whose_group_was_deleted_deletes_the_keys_whose_tombstones_are_
         ("kept", 2),
         ("changed", 5),
     ]
+
+
+def test_a_users_table_loses_no_row_whose_key_is_spelt_otherwise(servers, admin, topic, url, load):
+    with connect(url) as connection:
+        connection.exec_driver_sql(f'create table "{topic}" (_key integer primary key, _offset bigint, value bigint)')
+        connection.commit()
+    admin.alter_topic(topic, cleanup="compact", segment_age="1ms", min_dirty=1, tombstone_grace="0s")
+    fill(servers, topic, [b"1", b"2"], [b"1", b"2"])
+    assert load("--upsert")[0] == 0
+    admin.delete_group(topic)
+    fill(servers, topic, [None, b"3"], [b"1", b"3"])
+    with BatchClient(servers, PATIENCE) as client:
+        found = find_topic(client, topic)
+        wait_for(lambda: client.read(found, 0, 2, size=1).tombstones > 2, PATIENCE, "the tombstone to go")
+    status, said = load("--upsert")
+    assert (status, "may keep rows of deleted keys" in said) == (0, True)
+    assert [row["_key"] for row in rows_of(url, topic)] == [1, 2, 3]
 
 
 def test_a_recreated_topic_causes_one_warning(servers, admin, topic, load):

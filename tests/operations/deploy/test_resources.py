@@ -89,7 +89,7 @@ def test_an_error_names_its_line(read, text, problem):
 
 
 @pytest.mark.parametrize(
-    "text", ["", "# nothing", "topics:\nqueues:\nusers:\n", "topics: {t: {retention: 168h}}\nqueues: {q: }"]
+    "text", ["", "# nothing", "topics:\nqueues:\nusers:\n", "topics: {t: {segment_age: 24h}}\nqueues: {q: }"]
 )
 def test_what_the_file_leaves_out_stays(read, text):
     changes = compare(read(text), PRESENT)

@@ -94,6 +94,9 @@ class StaleRows:
         with self._database.transaction() as connection:
             if not self._table.find(connection):
                 return
+            if not self._table.is_marked(connection):
+                self._warn(tp, cause)  # a user's type, such as integer or uuid, has changed the keys' spelling
+                return
             keys = set(connection.scalars(sa.select(table.c[KEY]).where(rows, table.c[KEY].is_not(None))))
         if (stale := self._absent(tp, offsets.start, keys)) is None:
             self._warn(tp, cause)

@@ -121,9 +121,10 @@ class Table:
 
     def is_own(self, connection: sa.Connection) -> bool:
         """Returns whether a bridge of any version has created the table, or will create it."""
-        return not self.exists or self._is_marked(connection)
+        return not self.exists or self.is_marked(connection)
 
-    def _is_marked(self, connection: sa.Connection) -> bool:
+    def is_marked(self, connection: sa.Connection) -> bool:
+        """Returns whether the table, which must exist, has the index by which a bridge marks its own tables."""
         return self._has_index(connection, TIME_INDEX.removesuffix("s"))
 
     def _has_index(self, connection: sa.Connection, prefix: str) -> bool:
@@ -214,7 +215,7 @@ class Table:
 
     def give_identity_if_own(self, connection: sa.Connection) -> None:
         """Gives the table a replica identity if a bridge of any version has created it."""
-        if self._is_marked(connection):
+        if self.is_marked(connection):
             schema, name = _split(self.name)
             give_identity(connection, name, schema)
 
