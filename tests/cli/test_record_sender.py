@@ -9,7 +9,6 @@ from typing import Any
 
 import pytest
 
-from zbroker import Producer
 from zbroker.cli import terminal
 from zbroker.cli.commands.produce import (
     _choose_format,
@@ -20,6 +19,7 @@ from zbroker.cli.commands.produce import (
 from zbroker.cli.loading.record_sender import REPORTED_MAX, RecordFailed, RecordSender
 from zbroker.client.logger import log
 from zbroker.client.producer.delivery import DeliveryGroup
+from zbroker.client.producer.producer import TrackedProducer
 from zbroker.errors import DeliveryTimeout, MessageTooLarge, ZBrokerError
 from zbroker.formats.record_format import InputRecord, RecordSplitter
 
@@ -199,7 +199,7 @@ def test_a_json_record_keeps_all_that_it_has() -> None:
 def test_a_run_that_ends_early_tells_of_a_record_once(
     ends: str, outcome: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    producer = Producer("127.0.0.1:9")  # nobody listens there
+    producer = TrackedProducer("127.0.0.1:9")  # nobody listens there
     sender = RecordSender(producer, "t", limit=LIMIT, skip=False, report=print)
     send_many = producer.send_many
 

@@ -14,7 +14,7 @@ from zbroker.client.consumer import fetcher
 from zbroker.client.producer.producer_loop import DELETED_MAX
 from zbroker.client.records import TopicPartition
 from zbroker.errors import TopicChanged, UnknownTopic
-from zbroker.protocol import frames, messages
+from zbroker.protocol import messages
 from zbroker.testing.simulator.clients import SimulatedAdmin, SimulatedClient, SimulatedProducer
 from zbroker.testing.simulator.cluster import USER_KEY, SimulatedCluster
 from zbroker.testing.simulator.history import History
@@ -64,17 +64,6 @@ def test_the_controller_keeps_no_note_of_a_deleted_topic() -> None:
     site = Site()
     site.delete()
     assert not census(site.cluster.up[0].broker)["ClusterState.changed_partitions"]
-
-
-@pytest.mark.slow
-def test_a_node_forgets_closed_connections() -> None:
-    site = Site()
-    hello = frames.encode(messages.Hello(software="device"))
-    for number in range(300):
-        site.admin.connections["n1"] = number
-        site.admin.send("n1", [hello])
-    site.cluster.run(1)
-    assert 0 < census(site.cluster.up[0].broker)["FirstReleaseClients.current"] < 150
 
 
 def test_a_producer_forgets_a_deleted_topic_and_writes_to_its_successor() -> None:

@@ -11,7 +11,7 @@ from itertools import accumulate
 
 from zbroker.core.log.log import Log
 from zbroker.core.log.settings import DAY_MS, FIRST_SEGMENT
-from zbroker.core.metadata.health.disk_checks import TopicSpace
+from zbroker.core.metadata.health.node_checks import TopicSpace
 from zbroker.shared.topics import is_internal
 
 MONTH_MS = 30 * DAY_MS

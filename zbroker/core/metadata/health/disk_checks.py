@@ -3,34 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, NamedTuple
 
+from zbroker.core.metadata.health.node_checks import NodeFacts, TopicSpace
 from zbroker.core.metadata.health.problem import Problem
-
-if TYPE_CHECKING:
-    from zbroker.core.metadata.health.node_checks import NodeFacts
 
 ENOUGH_FREE = 32 << 20
 """Bytes with which no write fails for want of room."""
 TOPICS_NAMED = 3
 REFUSED_NAMED = 20
 _HOUR_MS = 3_600_000
-
-
-class TopicSpace(NamedTuple):
-    """What a topic takes of one node's disk, in bytes.
-
-    Attributes:
-        last_hour: what was written in the last hour.
-        last_month: by how much it has grown in the last 30 days.
-        command: frees much of its space at once; empty if there is no such command.
-    """
-
-    name: str
-    size: int
-    last_hour: int = 0
-    last_month: int = 0
-    command: str = ""
 
 
 def disk_full(facts: NodeFacts) -> Iterator[Problem]:

@@ -12,7 +12,6 @@ from typing import NamedTuple
 import msgspec
 
 from zbroker.core.log import set_aside
-from zbroker.core.metadata.health.disk_checks import TopicSpace
 from zbroker.core.metadata.health.mqtt_outage import MqttOutage
 from zbroker.core.metadata.health.problem import DEPLOY, Problem
 from zbroker.core.metadata.health.queue_report import HeldPartition, QueueReport
@@ -123,6 +122,22 @@ class OutboxClock(NamedTuple):
     writer: str
     lead_ms: int
     has_others: bool
+
+
+class TopicSpace(NamedTuple):
+    """What a topic takes of one node's disk, in bytes.
+
+    Attributes:
+        last_hour: what was written in the last hour.
+        last_month: by how much it has grown in the last 30 days.
+        command: frees much of its space at once; empty if there is no such command.
+    """
+
+    name: str
+    size: int
+    last_hour: int = 0
+    last_month: int = 0
+    command: str = ""
 
 
 class NodeFacts(msgspec.Struct, kw_only=True):
