@@ -69,7 +69,7 @@ def test_leaders_die_while_records_are_saved_and_restored(tmp_path: Path, monkey
 def test_one_copy_in_a_cluster_is_said_and_there_may_be_more(tmp_path: Path) -> None:
     saved = tmp_path / "saved"
     with running_node(tmp_path / "alone") as node, Admin(node.servers) as admin:
-        admin.create_topic("sales")
+        admin.create_topic("sales", replicas=1)
         backup(node.servers, saved)
     with ClusterProcesses(tmp_path / "cluster", 2, session_timeout="5s") as cluster:
         (told,) = restore(cluster.servers, saved, dry_run=True).notes

@@ -81,8 +81,8 @@ def saved(tmp_path):
     return tmp_path / "saved"
 
 
-def format_of(saved):
-    return json.loads((saved / "manifest.json").read_text())["backup"]["format"]
+def queues_in(saved):
+    return json.loads((saved / "manifest.json").read_text())["backup"]["queues"]
 
 
 def fail(error):
@@ -102,7 +102,7 @@ def test_jobs_come_back_in_their_states(old, new, saved):
     with old.worker() as worker:
         worker.settle(retry=[job for job in worker.take(2) if job.topic == "a"], delay=HOUR_MS)
     send(old.servers, "a", b"unseen", partition=0)
-    assert (backup(old.servers, saved).queues, format_of(saved)) == (2, 2)
+    assert backup(old.servers, saved).queues == 2
     assert (restore(new.servers, saved, dry_run=True).queues, new.queues()) == (2, [])
     report = restore(new.servers, saved)
     assert (report.queues, report.notes) == (2, [])
@@ -268,11 +268,11 @@ def test_a_deleted_queue_is_kept_only_with_a_deleted_topic_until_it_is_pruned(ol
     old.delete_queue("q")
     old.delete_queue("gone")
     old.delete_topic("b")
-    assert (backup(old.servers, saved).queues, format_of(saved)) == (0, 2)
+    assert backup(old.servers, saved).queues == 0
     assert restore(new.servers, saved).queues == 0
     assert (restore(new.servers, saved, removed=True).queues, new.drain("gone")) == (1, [b"leased", b"new"])
     backup(old.servers, saved, prune=True)
-    assert format_of(saved) == 1
+    assert queues_in(saved) == []
 
 
 def test_a_user_without_the_right_neither_drops_a_queue_nor_restores_it(tmp_path, saved, monkeypatch):

@@ -11,13 +11,13 @@ from support.patience import PATIENCE
 
 from zbroker import Admin, Producer, ProducerFenced, UnknownPartition
 from zbroker.backup import backup, backup_job, restore
+from zbroker.backup.transaction_watch import TransactionWatch
 from zbroker.cli.commands import produce as command
 from zbroker.cli.loading import file_checkpoints
 from zbroker.cli.loading.file_checkpoints import LABEL, Checkpoint, Checkpoints
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.formats import csv_input
 from zbroker.formats.growing import TEXT_ENDS, whole_lines
-from zbroker.protocol.features import BACKUP_CUTS_LEVEL
 from zbroker.shared.security.rights import forbidden
 from zbroker.testing.nodes import running_node
 
@@ -198,7 +198,7 @@ def rows(count):
 @pytest.mark.parametrize("before", [0, 10])
 def test_a_restored_topic_continues_after_its_last_row(admin, tmp_path, monkeypatch, before):
     """A backup without a cut saves each partition at another row of the loads, and later than the checkpoint."""
-    monkeypatch.setattr(BatchClient, "feature_level", lambda _: BACKUP_CUTS_LEVEL - 1)
+    monkeypatch.setattr(TransactionWatch, "advice", lambda _: "back up with an administrator's key")
     topic = Topic(admin, partitions=3)
     options = "--csv", "--key-field", "room"
     topic.load(rows(before), *options)

@@ -5,8 +5,7 @@ Each test runs on the release's data folder, and on a cluster that is restored f
 
 import json
 import shutil
-import sqlite3
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 
 import pytest
 from kombu import Connection, Queue
@@ -79,7 +78,7 @@ def test_a_delayed_task_comes_when_it_is_due(node_after):
         assert sorted(receive_tasks(node.servers, 3)) == ["delayed", "urgent", "usual"]
 
 
-def test_views_keep_their_rows_and_the_bridge_adds_the_row_once_it_fits(node_after, kept, tmp_path):
+def test_views_keep_their_rows_and_the_bridge_adds_the_row_that_it_had_left_out(node_after, kept, tmp_path):
     with node_after(120) as node:
         changes = [len(stored(node.servers, view)) for view in laundry.VIEWS]
         laundry.run_views(node.servers)
@@ -91,14 +90,6 @@ def test_views_keep_their_rows_and_the_bridge_adds_the_row_once_it_fits(node_aft
         kept["rows"]["stained"]["all#3"] = {"machine": 2, "stains": 1}
         assert {view: market.keyed_rows(node.servers, view) for view in laundry.VIEWS} == kept["rows"]
 
-        assert "The row 'B-3' does not fit" in laundry.run_bridge(node.servers, tmp_path, status=1)
-        with closing(sqlite3.connect(tmp_path / "laundry.db")) as database:
-            database.executescript("""
-                alter table loads rename machine to old_machine;
-                alter table loads add machine text;
-                update loads set machine = old_machine;
-                alter table loads drop old_machine;
-            """)
         laundry.run_bridge(node.servers, tmp_path)
-    table = query(f"sqlite:///{tmp_path}/laundry.db", "select machine, kilos from loads order by machine")
-    assert table == [("1", 7), ("2", 8), ("B-3", 4)]
+    table = query(f"sqlite:///{tmp_path}/laundry.db", "select machine, kilos, _misfits from loads order by kilos")
+    assert table == [(None, 4, '{"machine":"B-3"}'), (1, 7, None), (2, 8, None)]

@@ -86,12 +86,11 @@ def test_views_write_no_change_until_records_come_and_then_keep_their_keys(site)
     assert site.table() == [(1001, 5), (1002, 3), (1003, 7)]
 
 
-def test_the_bridge_delivers_the_other_rows_when_an_article_is_text(site):
+def test_the_bridge_delivers_all_rows_when_an_article_is_text(site):
     with Producer(site.servers, serializer="json") as producer:
         for article, qty in (("A-17", 4), (1001, 6)):
             row = ("zbroker.row", key_row(str(article).encode()))
             headers = [row, ("zbroker.replaces", b""), ("zbroker.table", b"keys"), ("zbroker.view", b"all")]
             producer.send("bestsellers", {"article": article, "qty": qty}, str(article), headers=headers)
-    with pytest.raises(AssertionError, match="The row 'A-17' does not fit"):
-        market.run_bridge(site.servers, site.folder)
-    assert site.table() == [(1001, 6), (1003, 7)]
+    market.run_bridge(site.servers, site.folder)
+    assert site.table() == [(None, 4), (1001, 6), (1003, 7)]

@@ -115,7 +115,8 @@ def test_six_nodes_shrink_to_three_with_nothing_lost_or_doubled(tmp_path, monkey
     voters = {node.name: node.voter for node in cluster.admin.cluster().nodes}
     assert voters == dict.fromkeys(["node4", "node5", "node6"], True)
     assert "3 of 3 up" in cli("cluster status --wait")
-    assert "--replicas 2" in cli("cluster remove node4 --yes", status=1)
+    cluster.admin.alter_topic("numbers", replicas=3)
+    assert "topic alter numbers --replicas 2" in cli("cluster remove node4 --yes", status=1)
 
 
 def test_a_plan_names_the_service_and_the_mqtt_address_of_a_dead_node(tmp_path):

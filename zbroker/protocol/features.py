@@ -19,11 +19,6 @@ import msgspec
 
 MIN_LEVEL = 16
 """The level of version 0.25. Peers that know less are refused, and a controller first raises a lower cluster to it."""
-
-RESERVED_PRODUCER_LEVEL = 11
-"""From this level on, the MQTT server reserves its producer id."""
-BACKUP_CUTS_LEVEL = 13
-"""From this level on, coordinators pause commits for a backup. Only `FinishUpgrade` raises a cluster to this level."""
 KEEP_LEVEL = 17
 """From this level on, a topic's replicas may follow the cluster. Only `FinishUpgrade` raises a cluster to it."""
 

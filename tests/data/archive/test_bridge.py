@@ -272,6 +272,7 @@ def test_a_bridge_writes_when_a_quarter_of_the_retention_size_waits(archive, nam
 
 
 def test_a_bridge_warns_when_half_of_the_retention_is_used(archive, topic, admin, servers, monkeypatch):
+    admin.alter_topic(topic, retention="7d")
     archive.record(0, 3)
     archive.catch_up()
     archive.record(3, 6)

@@ -99,7 +99,6 @@ def test_a_schema_survives_a_backup_whose_records_do_not_fit(servers, admin, pla
     fill(servers, plain, readings(0, 100))
     admin.set_schema(plain, SCHEMA, force=True)
     backup(servers, tmp_path / "backup", [plain])
-    assert json.loads((tmp_path / "backup" / "manifest.json").read_text())["backup"]["format"] == 3
     restore(node.servers, tmp_path / "backup")
     node.stop()
     node.start()

@@ -210,18 +210,19 @@ def test_a_node_refuses_what_would_burden_all_clients(admin, plain):
 
 
 def test_it_survives_a_backup_and_a_restart(servers, admin, plain, node, tmp_path):
-    def saved_format():
+    def saves_schema():
         backup(servers, tmp_path / "backup", [plain])
-        return json.loads((tmp_path / "backup" / "manifest.json").read_text())["backup"]["format"]
+        (topic,) = json.loads((tmp_path / "backup" / "manifest.json").read_text())["backup"]["topics"]
+        return topic["protobuf"] is not None
 
     fill(servers, plain, [oven("cycles: 1")])
-    assert saved_format() == 1
+    assert not saves_schema()
     admin.set_schema(plain, OVENS, **PROTOBUF)
-    assert saved_format() == 5
+    assert saves_schema()
     restore(node.servers, tmp_path / "backup")
     node.stop()
     node.start()
     with Admin(node.servers) as other:
         assert other.describe_topic(plain).schema == OVEN_SCHEMA
     admin.remove_schema(plain)
-    assert saved_format() == 1
+    assert not saves_schema()
