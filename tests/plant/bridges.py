@@ -206,7 +206,7 @@ class SocketSink(Sink):
                     socket.send(b"")
 
     def sink(self):
-        return [f"{self.name}:{self._address}", "--bind"]
+        return [f"{self.name}:{self._address}", "--bind", "--from", "earliest"]
 
     def results(self):
         return list(self._numbers)
@@ -242,7 +242,7 @@ class MqttSink(Sink):
         self._received = self.plant.mosquitto.subscribe("out/#")
 
     def sink(self):
-        return [f"{self.plant.mosquitto.url}/out/{{key}}"]
+        return [f"{self.plant.mosquitto.url}/out/{{key}}", "--from", "earliest"]
 
     def results(self):
         return [number_in(payload) for _, payload in list(self._received)]

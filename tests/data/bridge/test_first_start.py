@@ -45,6 +45,15 @@ def test_the_choice_is_needed_once(run, servers, topic, machine, start, expected
     assert [socket.recv_multipart()[-1] for _ in expected] == expected
 
 
+def test_a_bridge_that_has_started_on_an_empty_topic_needs_no_choice_later(run, servers, topic, machine):
+    socket, sink = machine
+    arguments = f"topic:{topic}", sink, "--group", topic, "--until-end"
+    assert run(*arguments)[0] == 0
+    fill(servers, topic, [b"waiting"])
+    assert run(*arguments)[0] == 0
+    assert socket.recv_multipart()[-1] == b"waiting"
+
+
 def test_a_file_of_bridges_makes_the_same_choice(run, servers, topic, machine, tmp_path):
     socket, sink = machine
     fill(servers, topic, [b"old"])

@@ -196,7 +196,7 @@ class NetworkClient:
         self.in_flight_bytes[address] = self.in_flight_bytes.get(address, 0) + size
         heappush(self._deadlines, (request.deadline, request_id))
         transmit = Transmit(address, head, body, request_id if oneway else 0)
-        if self._waits_for_hello(address, message):
+        if (address not in self.connected or address in self._held) and self._waits_for_hello(address, message):
             if address not in self._held:  # the connection's own hello is refused while a node starts
                 self.send(address, Hello(), self._on_hello, now=now, timeout=timeout)
             self._held.setdefault(address, []).append((request, transmit))
@@ -206,8 +206,6 @@ class NetworkClient:
 
     def _waits_for_hello(self, address: Address, message: Message) -> bool:
         """Returns whether a request is held back. Others follow the hello at once, which saves a round trip."""
-        if address in self.connected and address not in self._held:
-            return False
         return not isinstance(message, Hello) if address in self.old_nodes else is_transactional(message)
 
     def _on_hello(self, asked: InFlightRequest, outcome: ReplyOrError, _body: Body, now: float) -> None:

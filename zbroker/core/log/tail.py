@@ -11,7 +11,7 @@ import msgspec
 
 from zbroker.core.log.index import Index
 from zbroker.core.log.segment import Segment
-from zbroker.core.log.settings import LogSettings
+from zbroker.core.log.settings import FIRST_SEGMENT, LogSettings
 from zbroker.core.log.torn_writes import without_flush_mark
 from zbroker.protocol.batch import CONTROL, BatchHeader, Buffer
 
@@ -150,8 +150,11 @@ class LogTail:
         """Whether the active segment is too large or too old for a batch of this size and run time."""
         if self.segment is None or not self.size:
             return False
-        is_old = settings.is_too_old(self.size, run_time - self.segment.first_run_time)
-        return is_old or settings.is_too_large(self.size + size, self.sealed_size)
+        age = run_time - self.segment.first_run_time
+        is_young = settings.segment_age is None or age <= settings.segment_age
+        if is_young and self.size + size <= min(FIRST_SEGMENT, settings.segment_size):
+            return False  # spares the appends to a small segment two calls
+        return settings.is_too_old(self.size, age) or settings.is_too_large(self.size + size, self.sealed_size)
 
     def roll(self, end_offset: int, index_interval: int) -> Segment:
         """Begins a new segment at the log's end. Its first write creates the file."""

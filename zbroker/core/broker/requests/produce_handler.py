@@ -73,7 +73,7 @@ def produce(
     partition = intake.partition
     settings = partition.settings
     check_room(partition, len(batch))
-    if partition.disk_share.refuses(partition.topic):
+    if partition.disk_share.baselines is not None and partition.disk_share.refuses(partition.topic):
         intake.append()
         if not is_in_log(partition, batch):  # the repetition of a stored batch needs no room, and must not fail
             raise partition.refuse_for_share()
