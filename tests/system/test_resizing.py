@@ -117,6 +117,9 @@ def test_six_nodes_shrink_to_three_with_nothing_lost_or_doubled(tmp_path, monkey
     assert "3 of 3 up" in cli("cluster status --wait")
     cluster.admin.alter_topic("numbers", replicas=3)
     assert "topic alter numbers --replicas 2" in cli("cluster remove node4 --yes", status=1)
+    cluster.admin.alter_topic("numbers", replicas=2)
+    assert "topics that follow the cluster will have only 2 replicas" in cli("cluster remove node4 --yes")
+    assert cluster.admin.describe_topic("copies").settings["replicas"] == 2
 
 
 def test_a_plan_names_the_service_and_the_mqtt_address_of_a_dead_node(tmp_path):

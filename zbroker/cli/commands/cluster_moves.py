@@ -12,6 +12,7 @@ from zbroker.cli.help import epilog
 from zbroker.cli.parsing import NodeName, with_admin
 from zbroker.cli.terminal import Interrupted, can_ask, confirm, print_info, print_table, progress_bar, watch
 from zbroker.errors import InvalidRequest
+from zbroker.shared.topics import DEFAULT_REPLICAS
 
 if TYPE_CHECKING:
     from zbroker.client.admin.admin import Admin
@@ -118,6 +119,8 @@ def _start_removal(admin: Admin, node: str, *, asks: bool) -> None:
     plan = admin.remove_node(node, dry_run=asks)
     _print_plan(plan)
     print_info(f"the voters will be {', '.join(plan.voters)}")
+    if (remaining := len(plan.after) - 1) < DEFAULT_REPLICAS:
+        print_info(f"topics that follow the cluster will have only {format_count(remaining, 'replica')}")
     if plan.services:
         print_info(f"only {node} has these services, so give them another node: {', '.join(plan.services)}")
     if plan.mqtt_addresses is None:
