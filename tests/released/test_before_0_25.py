@@ -10,6 +10,7 @@ from released.clocks import clock_at
 from released.releases import FIRST, SIXTH
 from released.stored import extract, unpack
 from support.bridges import stored
+from support.command_line import CommandLine
 from support.patience import PATIENCE
 from support.segments import used_size_of_file
 
@@ -29,6 +30,12 @@ def assert_whole(cluster):
     for topic in TOPICS:
         assert sorted(int(record.value) for record in stored(cluster.servers, topic)) == list(range(60)), topic
     assert [one.offset for one in cluster.admin.describe_group("books").offsets] == [40]
+
+
+def test_a_single_node_is_told_once_that_its_topics_will_not_follow_the_cluster(tmp_path):
+    with ClusterProcesses(unpack(FIRST, "1-stopped", tmp_path), 1, session_timeout="5s") as cluster:
+        said = [CommandLine()("cluster finish-upgrade --servers", cluster.servers) for _ in range(2)]
+    assert ["keep their one replica if you add nodes" in each for each in said] == [True, False]
 
 
 def test_a_stopped_cluster_of_0_9_starts_and_is_told_its_former_defaults(tmp_path):

@@ -470,8 +470,12 @@ def finish_upgrade(admin: Admin) -> None:
     changes no setting itself, and may be run again.
     """
     from zbroker.cli.former_defaults import find_former_defaults
+    from zbroker.protocol.features import KEEP_LEVEL
 
+    before = admin.cluster()
     print_info(f"the cluster is at feature level {admin.finish_upgrade()}")
+    if len(before.nodes) == 1 and before.topics and (before.feature_level or KEEP_LEVEL) < KEEP_LEVEL:
+        print_info("the present topics keep their one replica if you add nodes; then run this command again")
     for sentence, commands in find_former_defaults(admin.overview(), admin.queues()):
         print_info(f"{sentence}, run:")
         for command in commands:
