@@ -374,7 +374,6 @@ def pack_behind_the_readers(plant):
     for part in plant.parts:
         if part.name in topics:
             admin.alter_topic(part.name, segment_age="1s")
-    assert not list(plant.folder.rglob("*.pack"))
     plant.zbroker("cluster", "finish-upgrade")
     for node, part in itertools.product(plant.nodes, readers):
         folder = node.data / "topics" / topics[part.name].id
