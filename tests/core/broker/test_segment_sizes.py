@@ -5,6 +5,7 @@ from core.log.world import World
 
 from zbroker.core.broker.partitions.partition import log_settings
 from zbroker.core.log import settings as limits
+from zbroker.core.log import tail
 from zbroker.shared.topics import TopicSettings
 
 DAY, KIB = 86_400_000, 1024
@@ -58,7 +59,8 @@ def test_a_small_segment_goes_once_its_records_are_deleted_or_expire():
 @pytest.fixture
 def in_kib(monkeypatch):
     """Lets a KiB stand for a MiB."""
-    monkeypatch.setattr(limits, "FIRST_SEGMENT", limits.FIRST_SEGMENT // KIB)
+    for module in (limits, tail):
+        monkeypatch.setattr(module, "FIRST_SEGMENT", module.FIRST_SEGMENT // KIB)
 
 
 @pytest.mark.usefixtures("in_kib")
