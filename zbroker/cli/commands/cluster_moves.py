@@ -12,7 +12,6 @@ from zbroker.cli.help import epilog
 from zbroker.cli.parsing import NodeName, with_admin
 from zbroker.cli.terminal import Interrupted, can_ask, confirm, print_info, print_table, progress_bar, watch
 from zbroker.errors import InvalidRequest
-from zbroker.shared.topics import DEFAULT_REPLICAS
 
 if TYPE_CHECKING:
     from zbroker.client.admin.admin import Admin
@@ -116,6 +115,8 @@ def _start_removal(admin: Admin, node: str, *, asks: bool) -> None:
             f"a device whose key file lists only {node} cannot connect once {node} is removed: run `zbroker key "
             "refresh FILE` for each key file that is older than the remaining nodes, and copy it to its device"
         )
+    from zbroker.shared.topics import DEFAULT_REPLICAS
+
     plan = admin.remove_node(node, dry_run=asks)
     _print_plan(plan)
     print_info(f"the voters will be {', '.join(plan.voters)}")
