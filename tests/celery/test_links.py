@@ -156,6 +156,9 @@ def test_a_tasks_first_event_does_not_wait_out_an_outage(servers, link, tmp_path
 def test_a_send_fails_within_delivery_timeout(servers, link, tmp_path, has_sent):
     with Shop(f"{servers},{servers}", tmp_path, {"delivery_timeout": 1.5}, result_backend="rpc://") as shop:
         if has_sent:
+            with Admin(servers, PATIENCE) as admin:  # a send that has to make its queue takes over a second
+                admin.create_topic(shop.queue)
+                admin.declare_queue(shop.queue, shop.queue)
             shop.press.delay("first")
         link.flowing.clear()
         for _ in range(2):
