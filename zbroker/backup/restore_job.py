@@ -53,7 +53,7 @@ from zbroker.protocol.markers import is_blank
 from zbroker.protocol.packs import SMALL_BYTES
 from zbroker.protocol.restored_writers import as_written
 from zbroker.shared.mqtt.routes import STATE_TOPIC
-from zbroker.shared.topics import is_bookkeeping
+from zbroker.shared.topics import DEFAULT_REPLICAS, is_bookkeeping
 
 PIECE = 1 << 20
 """Bytes that are read and sent at a time. Only a single batch may be larger."""
@@ -61,8 +61,6 @@ OFFSETS_REQUEST_SIZE = 32 << 10
 """Approximate size of a request that commits offsets, in bytes."""
 OFFSET_SIZE = 150
 """Largest size of an offset in such a request, without its metadata and its topic's name."""
-REPLICAS = 3
-"""The recommended number of replicas, if the cluster has as many nodes."""
 
 Progress = Callable[[int, int, int], None]
 """Gets the number of bytes that were read, how many are done, and how many there are."""
@@ -548,7 +546,7 @@ def _plan_topic(saved: SavedTopic, present: messages.Topic | None, nodes: int, r
     if present is not None:
         replicas = int(present.settings["replicas"])  # chosen when the topic was made
     settings = dict(saved.settings)
-    wanted = REPLICAS if _automatic_settings(saved, replicas) else int(saved.settings["replicas"])
+    wanted = DEFAULT_REPLICAS if _automatic_settings(saved, replicas) else int(saved.settings["replicas"])
     copies = min(wanted, nodes) if replicas is None else replicas
     settings["replicas"] = copies
     # A topic with one replica has min_insync=1. With three replicas, that would acknowledge records that only one has.
@@ -592,7 +590,7 @@ def _note_single_replicas(topics: list[RestoredTopic], nodes: int) -> Iterator[s
     """Names the topics with one replica, if the cluster could keep more."""
     names = [topic.name for topic in topics if topic.state != "done" and topic.settings["replicas"] == 1]
     if names and nodes > 1:
-        wanted = min(REPLICAS, nodes)
+        wanted = min(DEFAULT_REPLICAS, nodes)
         yield (
             f"only one of the {nodes} nodes keeps each partition of {join_names(names)} (replicas=1), and if its disk "
             f"is lost, so are the records; to have {wanted} copies, restore with --replicas {wanted}, or use "
