@@ -9,6 +9,12 @@ from zbroker.client.admin.partition_history import find_topic
 from zbroker.testing.nodes import wait_for
 
 
+def wait_until_tombstone_is_gone(servers, topic, offset):
+    with BatchClient(servers, PATIENCE) as client:
+        found = find_topic(client, topic)
+        wait_for(lambda: client.read(found, 0, offset, size=1).tombstones > offset, PATIENCE, "the tombstone to go")
+
+
 def test_a_bridge_whose_group_was_deleted_deletes_the_keys_whose_tombstones_are_gone(servers, admin, topic, url, load):
     admin.alter_topic(topic, cleanup="compact,delete", segment_age="1ms", min_dirty=1, tombstone_grace="0s")
     fill(servers, topic, [b"1", b"2", b"3", b"4"], [b"expired", b"deleted", b"kept", b"changed"])
@@ -16,9 +22,7 @@ def test_a_bridge_whose_group_was_deleted_deletes_the_keys_whose_tombstones_are_
     admin.delete_records(topic, 0, 1)
     admin.delete_group(topic)
     fill(servers, topic, [None, b"5"], [b"deleted", b"changed"])
-    with BatchClient(servers, PATIENCE) as client:
-        found = find_topic(client, topic)
-        wait_for(lambda: client.read(found, 0, 4, size=1).tombstones > 4, PATIENCE, "the tombstone to go")
+    wait_until_tombstone_is_gone(servers, topic, 4)
     status, said = load("--upsert")
     assert (status, "warning" in said, "deleted 1 key" in said) == (0, False, True)
     assert [(row["_key"], row["_offset"]) for row in rows_of(url, topic)] == [
@@ -37,9 +41,7 @@ def test_a_users_table_loses_no_row_whose_key_is_spelt_otherwise(servers, admin,
     assert load("--upsert")[0] == 0
     admin.delete_group(topic)
     fill(servers, topic, [None, b"3"], [b"1", b"3"])
-    with BatchClient(servers, PATIENCE) as client:
-        found = find_topic(client, topic)
-        wait_for(lambda: client.read(found, 0, 2, size=1).tombstones > 2, PATIENCE, "the tombstone to go")
+    wait_until_tombstone_is_gone(servers, topic, 2)
     status, said = load("--upsert")
     assert (status, "may keep rows of deleted keys" in said) == (0, True)
     assert [row["_key"] for row in rows_of(url, topic)] == [1, 2, 3]
