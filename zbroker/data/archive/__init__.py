@@ -3,7 +3,7 @@
 | module | has |
 |---|---|
 | `locations`, `store`, `s3_store` | folders and buckets, with one conditional write |
-| `columns`, `conversion` | a topic's columns and their types; records as Arrow tables |
+| `columns`, `conversion`, `traits` | a topic's columns and their types; records as Arrow tables; untidy fields |
 | `files`, `file_writer`, `seal` | the names, footers, encodings and checksums of the files |
 | `folders` | a topic's files, and how bridges add a file without overlapping |
 | `continuation`, `log_reader`, `live_partition` | where the log continues the files, and its records from there |

@@ -32,6 +32,7 @@ from zbroker.data.archive.gaps import FileGaps
 from zbroker.data.archive.live_partition import LivePartition
 from zbroker.data.archive.log_reader import PIECE_BYTES, LogReader
 from zbroker.data.archive.store import ArchiveError
+from zbroker.data.archive.traits import Traits
 from zbroker.data.queries.column_types.corrections import corrected_layout
 from zbroker.data.queries.expressions import CLOCK_NAMES
 from zbroker.data.queries.live_files import LiveFiles
@@ -89,6 +90,8 @@ class TopicTable:
         outdated: those of these files that were not written with the topic's present schema.
         live: the temporary files.
         misfits: by column, those in the temporary files.
+        traits: those of all records that a query can see. Without them, a query looks through the records itself.
+        sql_types: by field, the type that a view has given its column. Such a column is no sent value.
         part_bytes: the largest size of a record's further parts in the temporary files. None without such parts.
         has_rows: whether the temporary files have a window's result.
         has_removable_rows: whether the query sees rows that a record from outside its period may remove.
@@ -117,6 +120,8 @@ class TopicTable:
     outdated: OutdatedFiles = field(default_factory=OutdatedFiles)
     live: list[str] = field(default_factory=list)
     misfits: Counter[str] = field(default_factory=Counter)
+    traits: Traits | None = None
+    sql_types: dict[str, str] = field(default_factory=dict)
     part_bytes: int | None = None
     has_rows: bool = False
     has_removable_rows: bool = False
