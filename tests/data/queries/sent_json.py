@@ -12,6 +12,7 @@ from zbroker import Record
 from zbroker.client.periods import ALWAYS
 from zbroker.data.archive.columns import Layout, declared_types
 from zbroker.data.archive.conversion import Converter
+from zbroker.data.archive.traits import traits_of, united
 from zbroker.data.queries.catalog import Catalog
 from zbroker.data.queries.column_types.binding import Binder
 from zbroker.data.queries.column_types.typed_rows import Input
@@ -43,10 +44,17 @@ def key_of(value, offset):
 
 
 class Topics:
-    """Some topics, each given as its values. `notes` are those of the last query."""
+    """Some topics, each given as its values. `notes` are those of the last query.
 
-    def __init__(self, connection: duckdb.DuckDBPyConnection, **topics):
+    Args:
+        piece: so many records are converted at once. A field's first piece chooses its stored type.
+        has_traits: whether the binder is told which fields are untidy, or has to find out.
+    """
+
+    def __init__(self, connection: duckdb.DuckDBPyConnection, *, piece=10_000, has_traits=True, **topics):
         self._connection = connection
+        self._piece = piece
+        self._has_traits = has_traits
         self._inputs = {name: self._load(name, values) for name, values in topics.items()}
         self.notes = ""
 
@@ -56,7 +64,11 @@ class Topics:
         records = [
             Record(name, 0, at, at, key_of(one, at), json.dumps(one).encode(), ()) for at, one in enumerate(values)
         ]
-        parts = list(converter.tables(records, 1))
+        pieces = (records[first : first + self._piece] for first in range(0, len(records), self._piece))
+        parts = [part for piece in pieces for part in converter.tables(piece, 1)]
+        if self._has_traits:
+            with_misfits = [column.field for column in table.layout.columns if column.name in converter.misfits]
+            table.traits = united(*(traits_of(part, table.layout, with_misfits) for part in parts))
         table.misfits, table.null_fields = converter.misfits, converter.null_fields
         rows = pa.concat_tables([table.layout.schema(raw=False).empty_table(), *parts], promote_options="default")
         self._connection.register(f"rows of {name}", rows.drop_columns(LIVE_ARRIVAL))
