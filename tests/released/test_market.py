@@ -65,11 +65,14 @@ def test_packs_are_read_whole_and_the_backup_ends_at_its_cut(site):
     assert values(site.servers, "payments") == {"data": [b"settled", b"open"], "backup": [b"settled"]}[site.origin]
 
 
-def test_views_write_no_change_until_records_come_and_then_keep_their_keys(site):
+def test_views_change_no_row_until_records_come_and_then_keep_their_keys(site):
     rows = json.loads((site.folder / "kept.json").read_text())
     changes = site.changes()
-    market.run_views(site.servers)
-    assert (site.rows(), site.changes()) == (rows, changes)
+    for view in ("takings", "harvest"):  # one row tells readers the types of their decimals and dates
+        changes[view] += 1
+    for _ in range(2):
+        market.run_views(site.servers)
+        assert (site.rows(), site.changes()) == (rows, changes)
 
     market.send_sales(site.servers, [("north", {"article": 1002, "qty": 2, "price": 5})])
     orchard.send_crates(site.servers, 2, 1)  # the first crate belongs to a final day

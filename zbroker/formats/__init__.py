@@ -11,6 +11,7 @@ modules                             own
 `row_versions`                      which version of a table's row or a window's result is the newest
 `newest_windows`                    which of a key's windows is its last value
 `decimals`                          which strings are exact numbers
+`view_types`                        the SQL types of a view's fields
 `fields`, `filters`                 the fields of a value, and the filter language
 `record_format`, `text_input`       records as lines and as JSON Lines, in and out
 `times`, `zones`, `escapes`         times, zones and escapes as people write them

@@ -195,8 +195,7 @@ def test_the_guides_panels_draw_what_it_says(db, servers):
     assert panel(day) == [(NOON.timestamp(), 181.5)]
     assert sorted(panel(year)) == [(NOON, "oven-1", 181.5), (NOON, "oven-2", 90.25)]
     assert panel(year.replace("(_timestamp)", "(hour::timestamptz)") + ", 2") == sorted(panel(year))
-    with pytest.raises(psycopg.Error, match=r"write .*hour.*::timestamptz"):
-        panel(year.replace("(_timestamp)", "(hour)"))
+    assert panel(year.replace("(_timestamp)", "(hour)") + ", 2") == sorted(panel(year))
     assert panel(newest) == [("oven-1", 182.5), ("oven-2", 90.25)]
 
 

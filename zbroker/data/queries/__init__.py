@@ -14,6 +14,7 @@
 | `basis`, `left_out`, `record_notes` | what an answer rests on; the records that it leaves out; notes about them |
 | `names`, `sql_errors` | the topics that a query names; DuckDB's errors, with the column and a hint |
 | `pasted` | what SQL brings along from an e-mail or another database |
+| `view_columns` | the SQL types that the columns of a view's topic keep |
 | `json_rows` | a result's rows as JSON |
 | `frames` | a consumer's records as a DataFrame, without SQL |
 """

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import glob
 import re
+from functools import partial
 
 import duckdb
 import pyarrow as pa
@@ -18,6 +19,7 @@ from zbroker.data.queries.checked_files import CheckedFiles
 from zbroker.data.queries.replaced_rows import newest_files_have, without_replaced
 from zbroker.data.queries.statement import TablePath, identifier, literal
 from zbroker.data.queries.topic_table import Selection, TopicTable
+from zbroker.data.queries.view_columns import find_types, with_types
 from zbroker.formats.message_parts import own_column
 from zbroker.formats.row_versions import NULL_KEY, ROW_HEADER
 from zbroker.formats.times import now_ms
@@ -52,17 +54,31 @@ def select_records(
     period: Period,
 ) -> str:
     """Returns the query that gives a topic's rows. Rows whose timestamps are not in `period` may be left out."""
-    rows = select_stored(connection, checked_files, table, archive, selection, period)
+    stored = partial(select_stored, connection, checked_files, table, archive)
+    if table.is_table:
+        every = stored(Selection(), ALWAYS)
+        find_types(connection, table, every, lambda: _counted(connection, every, table, archive, selection, period))
+    rows = _counted(connection, stored(selection, period), table, archive, selection, period)
+    if selection.since is not None:
+        rows = f"select * from ({rows}) where _timestamp >= {time_literal(selection.since)}"
+    return with_types(with_null_keys(rows), table) if table.is_table else rows
+
+
+def _counted(
+    connection: duckdb.DuckDBPyConnection,
+    rows: str,
+    table: TopicTable,
+    archive: TopicFiles | None,
+    selection: Selection,
+    period: Period,
+) -> str:
+    """Returns the query for those of the stored rows that count at the selection's end."""
     searched = ALWAYS if table.has_removable_rows else period & selection.period
     if _hides_versions(table, archive, selection, period):
         rows = without_replaced(connection, rows, of_period(rows, searched), table.layout)
     if selection.until is not None:
         rows = f"select * from ({rows}) where _timestamp < {time_literal(selection.until)}"
-    if table.is_newest_only:
-        rows = newest_of_each_key(connection, rows, table)
-    if selection.since is not None:
-        rows = f"select * from ({rows}) where _timestamp >= {time_literal(selection.since)}"
-    return with_null_keys(rows) if table.is_table else rows
+    return newest_of_each_key(connection, rows, table) if table.is_newest_only else rows
 
 
 def select_stored(

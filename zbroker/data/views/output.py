@@ -1,4 +1,4 @@
-"""A view's topic, which holds its rows. Records have the headers of `.to_table()`, and one of their own.
+"""A view's topic, which holds its rows. Records have the headers of `.to_table()`, and some of their own.
 
 The worker knows a hash of each row that is not final, and writes only what differs.
 """
@@ -23,7 +23,7 @@ from zbroker.data.archive.log_reader import LogReader
 from zbroker.data.queries.json_rows import with_quoted_nan
 from zbroker.data.queries.statement import identifier, literal
 from zbroker.data.views.cache import Cache
-from zbroker.data.views.result import FRESH, NUMBERED, Rows, with_hashes, within
+from zbroker.data.views.result import BEFORE_DIGITS, FRESH, NUMBERED, Rows, with_hashes, within
 from zbroker.errors import InvalidRequest, NotReady, TopicExists, TransactionAborted, ZBrokerError
 from zbroker.formats.decimals import headers_for_fields
 from zbroker.formats.row_versions import (
@@ -35,6 +35,7 @@ from zbroker.formats.row_versions import (
     key_row,
     replaces_header,
 )
+from zbroker.formats.view_types import DIGITS_HEADER, TYPES_HEADER
 from zbroker.protocol import messages
 from zbroker.protocol.timestamps import LIKELY_SECONDS, TIMESTAMP_MAX
 
@@ -56,6 +57,7 @@ _LOADED = {
     "key": pa.string(),
     "time": pa.int64(),
     "value": pa.string(),
+    "types": pa.binary(),
     "layout": pa.string(),
     "part": pa.int32(),
     "place": pa.int64(),
@@ -100,7 +102,11 @@ class Output:
         self._loaded = cache.new_table_name()
         self._known_from = LATEST
         """The rows from this time on have been read."""
-        columns = "key varchar, time bigint, hash uhugeint, place int8"
+        self._types = b""
+        """Those of the last rows that were compared."""
+        self._has_told_types = False
+        """Whether the newest of the known rows has these types. Readers take that row's."""
+        columns = "key varchar, time bigint, hash uhugeint, place int8, types blob"
         connection.execute(f"create table {self._shown} ({columns})")
         connection.execute(f"create table {self._loaded} ({columns}, layout varchar, part int, arrival int8)")
 
@@ -142,19 +148,21 @@ class Output:
             self._read_back_to(min(open_from, period.since), open_from)
         connection = self._connection
         shown = f"from {self._shown} where {within(period)}"
+        fresh = with_hashes(connection, rows, period, shown)
         connection.execute(f"""
             create or replace temp table {_CHANGES} as
             select key, coalesce(new.time, old.time) as time, new.value, new.hash
-            from ({with_hashes(connection, rows, period, shown)}) new full join ({shown}) old using (key)
-            where new.hash is distinct from old.hash and (new.hash is null and old.place < {kept_below}) is not true;
-            drop table {FRESH};
-            drop table if exists {NUMBERED}
+            from ({fresh}) new full join ({shown}) old using (key)
+            where new.hash is distinct from old.hash and (new.hash is null and old.place < {kept_below}) is not true
         """)
+        self._tell_types(rows.types, fresh)
+        connection.execute(f"drop table {FRESH}; drop table if exists {NUMBERED}")
         changes = f"select key, time, value, {literal(self.layout)} from {_CHANGES} order by time, key"
         if self._send(changes, headers_for_fields(rows.decimals)):
             connection.execute(f"""
                 delete from {self._shown} where {within(period)} and key in (select key from {_CHANGES});
-                insert into {self._shown} select key, time, hash, null from {_CHANGES} where value is not null
+                insert into {self._shown}
+                select key, time, hash, null, from_hex('{rows.types.hex()}') from {_CHANGES} where value is not null
             """)
         connection.execute(f"drop table {_CHANGES}")
 
@@ -193,6 +201,28 @@ class Output:
             if time.monotonic() > deadline:
                 raise NotReady(f"an open transaction holds back the rows of {self.topic.name}")
             time.sleep(SETTLE_POLL_S)
+
+    def _tell_types(self, types: bytes, fresh: str) -> None:
+        """Adds one unchanged row to the changes, if the newest row would otherwise have other types.
+
+        To write all rows again would repeat each alarm and each row of a bridge.
+        """
+        connection = self._connection
+        if types != self._types:
+            self._types = types
+            self._has_told_types = False
+        elif not types and self._has_told_types:
+            return
+        [(changes, new_rows)] = connection.execute(f"select count(*), count(value) from {_CHANGES}").fetchall()
+        if new_rows or (self._has_told_types and not changes):
+            self._has_told_types = True
+            return
+        kept = f"select types from {self._shown} where key not in (select key from {_CHANGES})"
+        newest = connection.execute(f"{kept} order by place desc nulls first, rowid desc limit 1").fetchall()
+        self._has_told_types = newest in ([], [(types,)])
+        if not self._has_told_types:
+            one_row = f"insert into {_CHANGES} select key, time, value, hash from ({fresh}) order by key limit 1"
+            self._has_told_types = connection.execute(one_row).fetchall() == [(1,)]
 
     def _fence(self, producer: Producer) -> None:
         self._close_producer()
@@ -243,7 +273,7 @@ class Output:
         try:
             self._connection.execute(f"""
                 insert into {self._loaded}
-                select key, time, md5_number(value), place, layout, part, arrival
+                select key, time, md5_number(value), place, types, layout, part, arrival
                 from {identifier(_RECORDS)} where {within(period)}
             """)
         finally:
@@ -286,10 +316,11 @@ class Output:
         is_open = "true" if self.layout == NO_PERIODS else f"time >= ({open_from})"
         self._connection.execute(f"""
             insert into {self._shown}
-            select key, time, hash, place from ({self._present_rows})
+            select key, time, hash, place, types from ({self._present_rows})
             where layout = {layout} and {is_open} order by time;
             truncate {self._loaded}
         """)
+        self._has_told_types = False
 
     def _send(self, changes: str, further: Headers = ()) -> int:
         """Writes the changes that a query selects in one transaction, and returns their number."""
@@ -299,17 +330,21 @@ class Output:
         if not first:
             return 0
         count = 0
+        # A tombstone has the types too, so that a view without rows keeps its columns.
+        types = ((TYPES_HEADER, self._types),) if self._types else ()
         with _explaining_timeout(), self._producer.transaction(timeout=COMMIT_WAIT_S) as transaction:
             for key, row_time, value, layout in self._all_of(first):
                 row = key_row(key.encode())
                 timestamp, mark = _stamp(row_time, layout)
                 headers = (ROW_HEADER, row), replaces_header([] if value else [row]), (TABLE_HEADER, KEYS)
+                text, _, digits = (value or "").partition(BEFORE_DIGITS)
+                own = (*further, (DIGITS_HEADER, digits.encode())) if digits else further if text else ()
                 transaction.send(
                     self.topic.name,
-                    value and with_quoted_nan(value),
+                    with_quoted_nan(text) or None,
                     key,
                     timestamp=timestamp,
-                    headers=(*headers, (VIEW_HEADER, mark.encode()), *(further if value else ())),
+                    headers=(*headers, (VIEW_HEADER, mark.encode()), *own, *types),
                 )
                 count += 1
                 self._on_progress()
@@ -347,10 +382,14 @@ def _stamp(row_time: int, layout: str) -> tuple[int | None, str]:
 
 
 def _loaded_row(record: Record) -> tuple[object, ...]:
-    layout, _, row_time = (dict(record.headers).get(VIEW_HEADER) or b"").decode(errors="replace").partition(" ")
+    headers = dict(record.headers)
+    layout, _, row_time = (headers.get(VIEW_HEADER) or b"").decode(errors="replace").partition(" ")
     timestamp = 0 if layout == NO_PERIODS else record.timestamp
     if _ROW_TIME.fullmatch(row_time):
         timestamp = int(row_time)
     key = (record.key or b"").decode(errors="replace")
     value = None if record.value is None else record.value.decode(errors="replace")
-    return key, timestamp, value, layout, record.partition, record.offset, record.arrival
+    if value and (digits := headers.get(DIGITS_HEADER)):
+        value += BEFORE_DIGITS + digits.decode(errors="replace")
+    types = headers.get(TYPES_HEADER) or b""
+    return key, timestamp, value, types, layout, record.partition, record.offset, record.arrival

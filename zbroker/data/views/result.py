@@ -12,10 +12,13 @@ from zbroker.data.queries.statement import identifier, literal
 from zbroker.data.views.definition import Definition, digest_of
 from zbroker.errors import InvalidRequest
 from zbroker.formats.row_versions import NO_PERIODS, NULL_KEY
+from zbroker.formats.view_types import EXACT_DIGITS, encode_types, scale_of
 
 ROWS_MAX = 1_000_000
 ONLY_KEY = "all"
 """The key of the first row of a view without key columns."""
+BEFORE_DIGITS = "\n"
+"""In a row's `value`, it stands between the JSON and the value of `DIGITS_HEADER`, if the row needs that."""
 FRESH = identifier("zbroker fresh rows")
 """The temporary table with the last run's rows. It would hide a topic with its name, and no topic has a space."""
 NUMBERED = identifier("zbroker numbered keys")
@@ -32,6 +35,7 @@ class Rows(NamedTuple):
         times: with `--each`, the columns with a date or a time. The first assigns a row to its period.
         layout: is equal for two definitions if they give the same thing the same key and period.
         decimals: the columns of the type DECIMAL.
+        types: the value of `TYPES_HEADER`; empty if the rows have none.
     """
 
     relation: duckdb.DuckDBPyRelation
@@ -40,6 +44,7 @@ class Rows(NamedTuple):
     times: list[str]
     layout: str
     decimals: list[str]
+    types: bytes
 
 
 def rows_of(result: duckdb.DuckDBPyRelation, definition: Definition, grouped: list[str]) -> Rows:
@@ -63,9 +68,19 @@ def rows_of(result: duckdb.DuckDBPyRelation, definition: Definition, grouped: li
     elif keys:
         key = f"json_array({', '.join(cells[name] for name in keys)})::varchar"
     value = json_row(result, drops_zero_fractions=True)
-    decimals = [name for name, kind in zip(names, result.types, strict=True) if kind.id == "decimal"]
+    types = dict(zip(names, map(str, result.types), strict=True))
+    scales = {name: scale for name, kind in types.items() if (scale := scale_of(kind)) is not None}
+    if scales:
+        value += f" || {_digits({name: f'#{names.index(name) + 1}' for name in scales}, scales)}"
     relation = result.project(f"{key} as key, {time} as time, {value} as value")
-    return Rows(relation, keys, is_numbered, times, layout, decimals)
+    return Rows(relation, keys, is_numbered, times, layout, list(scales), encode_types(types.items()))
+
+
+def _digits(columns: dict[str, str], scales: dict[str, int]) -> str:
+    """Returns the expression for what follows a row's JSON: nothing, unless a decimal is too long for a double."""
+    is_long = " or ".join(f"abs({columns[name]}) >= 1e{EXACT_DIGITS - scale}" for name, scale in scales.items())
+    texts = ", ".join(f"{literal(name)}, {column}::varchar" for name, column in columns.items())
+    return f"if({is_long}, {literal(BEFORE_DIGITS)} || json_object({texts})::varchar, '')"
 
 
 def _column(field: str, names: list[str]) -> str:
@@ -166,4 +181,5 @@ def find_stray(connection: duckdb.DuckDBPyConnection, table: str, allowed: Perio
 
 def shortened(row: str) -> str:
     """Returns as much of a row as a message can show."""
+    row = row.partition(BEFORE_DIGITS)[0]
     return row if len(row) <= 120 else f"{row[:119]}…"

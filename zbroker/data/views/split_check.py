@@ -13,7 +13,7 @@ from zbroker.data.views.cache import limiting_time
 from zbroker.data.views.definition import Definition
 from zbroker.data.views.live_query import LiveQuery
 from zbroker.data.views.periods import Periods
-from zbroker.data.views.result import Rows, shortened, store, within
+from zbroker.data.views.result import BEFORE_DIGITS, Rows, shortened, store, within
 from zbroker.data.views.running_totals import find_running_total
 from zbroker.data.views.schedule import widened
 from zbroker.errors import InvalidRequest
@@ -116,7 +116,7 @@ def find_difference(query: LiveQuery, rows: Rows, periods: Sequence[Period], mar
 
 def _is_same_row(one: str, other: str) -> bool:
     try:
-        return is_close(json.loads(one), json.loads(other))
+        return is_close(*(json.loads(row.partition(BEFORE_DIGITS)[0]) for row in (one, other)))
     except (ValueError, RecursionError):  # Python limits the digits of a number, and the depth of a value
         return False
 

@@ -23,6 +23,7 @@ from zbroker.data.queries.replaced_rows import find_replaced
 from zbroker.data.queries.scope import Rows
 from zbroker.data.queries.statement import identifier
 from zbroker.data.queries.topic_table import LIVE_ARRIVAL, TopicTable
+from zbroker.data.queries.view_columns import find_types, with_types
 from zbroker.data.queries.views import (
     SQL_TYPES,
     last_in_partitions,
@@ -89,7 +90,7 @@ class TopicCopy:
     def shape(self) -> object:
         """Changes whenever a query might be bound with other columns or types."""
         table = self.table
-        flags = (self._has_versions, table.is_table, self.has_parts)
+        flags = (self._has_versions, table.is_table, self.has_parts, tuple(table.sql_types.items()))
         return self._name, table.layout, frozenset(self._inexact), frozenset(self.misfits), self.survey.version, flags
 
     @property
@@ -121,7 +122,7 @@ class TopicCopy:
     def rows_for(self, sql: str, *, with_deleted: bool = False, condition: str = "") -> str:
         """Returns `rows` with the columns that a query gets: `_arrival` only if it is named, and perhaps `_frames`."""
         layout = self.table.layout
-        rows = self.rows(with_deleted=with_deleted)
+        rows = with_types(self.rows(with_deleted=with_deleted), self.table)
         rows = f"select * from ({rows}) where {condition}" if condition else rows
         rows = with_arrival_if_named(rows, layout, sql)
         if self.has_parts or parts_column.is_named(sql, layout):
@@ -195,6 +196,9 @@ class TopicCopy:
             is_local = had_versions and not table.has_removable_rows
             period = Period(min(spans)[0], max(newest for _, newest in spans) + 1) if is_local else ALWAYS
             spans += self._mark_newest_versions(period)
+        if spans:
+            find_types(self._connection, table, self._all_rows(), self.rows)
+            self._add_columns()
         return spans
 
     def all_spans(self) -> list[Span]:

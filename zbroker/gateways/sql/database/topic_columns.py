@@ -5,15 +5,19 @@ Tools remember types. So every number of JSON is a double here, although a query
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Mapping
 
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import PartitionHistory
+from zbroker.client.records import Record
 from zbroker.data.archive.columns import ARROW_TYPES, FIRST_COLUMNS, ColumnType, Layout, declared_types
 from zbroker.data.archive.conversion import Converter
 from zbroker.data.archive.folders import TopicArchive
+from zbroker.data.archive.log_reader import LogReader
 from zbroker.data.queries.session import open_archive
-from zbroker.data.queries.topic_table import LIVE_ARRIVAL, TopicTable, learn_newest_fields
+from zbroker.data.queries.topic_table import LIVE_ARRIVAL, SAMPLE_RECORDS, TopicTable, learn_newest_fields
+from zbroker.data.queries.view_columns import newest_types
 from zbroker.data.queries.views import SQL_TYPES
 from zbroker.gateways.sql import pg_types
 from zbroker.gateways.sql.database.copies import Copies
@@ -46,10 +50,24 @@ class TopicColumns:
         declared = declared_types(topic.schema)
         converter = Converter(table.layout, table.add_columns, declared, raw=False, schema=topic.schema)
         led = [one.partition for one in topic.partitions if one.leader is not None]
-        learn_newest_fields(self._client, [PartitionHistory(self._client, topic, number) for number in led], converter)
+        histories = [PartitionHistory(self._client, topic, number) for number in led]
+        learn_newest_fields(self._client, histories, converter)
+        sql_types = self._view_types(histories) if converter.is_table else {}
         table.add_columns(declared)
+        table.add_columns(dict.fromkeys(sql_types, "text"))
         own = {name: _type_named(SQL_TYPES[kind]) for name, kind in FIRST_COLUMNS.items()}
-        return own | {one.name: _type_of(declared.get(one.field, one.type)) for one in table.layout.columns}
+        columns = table.layout.columns
+        sent = {one.name: _type_of(declared.get(one.field, one.type)) for one in columns}
+        typed = {one.name: pg_types.type_of(sql_types[one.field]) for one in columns if one.field in sql_types}
+        return own | sent | typed
+
+    def _view_types(self, histories: list[PartitionHistory]) -> dict[str, str]:
+        records: list[Record] = []
+        for history in histories:
+            first = max(history.start, history.end - SAMPLE_RECORDS)
+            reader = LogReader(self._client, history.topic, history.partition, first, lambda _damaged: None)
+            records += itertools.chain.from_iterable(reader.pieces(history.end))
+        return newest_types(sorted(records, key=lambda record: record.arrival or 0))
 
     def _known_layout(self, topic: Topic) -> Layout:
         feed = self._copies.feed_of(topic)
