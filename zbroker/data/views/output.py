@@ -145,7 +145,7 @@ class Output:
             kept_below: no row is deleted that an earlier turn wrote below this offset.
         """
         if period.since < self._known_from:
-            self._read_back_to(min(open_from, period.since), open_from)
+            self.read_back_to(min(open_from, period.since), open_from)
         connection = self._connection
         shown = f"from {self._shown} where {within(period)}"
         fresh = with_hashes(connection, rows, period, shown)
@@ -168,8 +168,7 @@ class Output:
 
     def delete_outside(self, periods: Sequence[Period], first_offset: int, open_from: int) -> None:
         """Deletes the rows outside some periods that are not final, and that earlier turns wrote from an offset on."""
-        if open_from < self._known_from:
-            self._read_back_to(open_from, open_from)
+        self.read_back_to(open_from, open_from)
         self._connection.execute(
             f"""
             create or replace temp table {_CHANGES} as
@@ -182,6 +181,13 @@ class Output:
         self._send(f"select key, time, null, {literal(self.layout)} from {_CHANGES} order by time, key")
         self._connection.execute(f"delete from {self._shown} where key in (select key from {_CHANGES})")
         self._connection.execute(f"drop table {_CHANGES}")
+
+    def read_back_to(self, since: int, open_from: int) -> None:
+        """Reads the rows from a time on, unless they are known."""
+        if since < self._known_from:
+            self._read(Period(since, self._known_from), {})
+            self._adopt(open_from)
+            self._known_from = since
 
     def end_offsets(self) -> list[int]:
         """Returns where each partition of the topic ends."""
@@ -242,11 +248,6 @@ class Output:
                 raise end
             ends.append(end)
         return ends
-
-    def _read_back_to(self, since: int, open_from: int) -> None:
-        self._read(Period(since, self._known_from), {})
-        self._adopt(open_from)
-        self._known_from = since
 
     def _read(self, period: Period, starts: dict[int, int], *, is_fenced: bool = True) -> dict[int, int]:
         """Adds the records of a period's rows to the loaded records, and returns where reading has ended."""
