@@ -18,6 +18,7 @@ The rates and costs of the plain port: `python -m bench plain`.
 Archives in Parquet, and queries: `python -m bench history`.
 Views beside PostgreSQL's materialized views: `python -m bench views --help`.
 Grafana's panels at `zbroker sql`, beside PostgreSQL: `python -m bench sql --help`.
+What a long history costs queries, views and the port: `python -m bench years --help`.
 What a node writes to its disk in a day: `python -m bench wear`.
 Many topics on a slow card: `python -m bench card`.
 """
@@ -85,6 +86,10 @@ def main(argv: Sequence[str] | None = None) -> int:
         from bench.sql import command as sql  # it needs the extras `query` and `sql`
 
         return sql.main(argv[1:])
+    if argv[:1] == ["years"]:
+        from bench.years import command as years  # it needs the extras `query` and `sql`
+
+        return years.main(argv[1:])
     if argv[:1] == ["card"]:
         return card.main(argv[1:])
     if argv[:1] == ["wear"]:

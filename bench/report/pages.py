@@ -31,6 +31,8 @@ from bench.usual import page as usual_page
 from bench.usual import sealed as sealed_cases
 from bench.views import goals as views_goals
 from bench.views import page as views_page
+from bench.years import goals as years_goals
+from bench.years import page as years_page
 
 RESULTS = ROOT / "bench" / "results"
 PUBLISHED = RESULTS / "published.json"
@@ -197,6 +199,7 @@ mqtt = partial(_with_goals, mqtt_page, mqtt_goals.GOALS, "zbroker's goal")
 celery = partial(_with_goals, celery_page, celery_goals.GOALS, "zbroker's goal")
 views = partial(_with_goals, views_page, views_goals.GOALS, "a view's goal")
 sql = partial(_with_goals, sql_page, sql_goals.GOALS, "the port's goal")
+years = partial(_with_goals, years_page, years_goals.GOALS, "goal")
 
 
 def lan(_published: Results) -> str:
@@ -235,6 +238,7 @@ WRITERS: dict[str, Callable[[Results], str]] = {
     "mqtt": lambda _: mqtt(RESULTS / "mqtt.json"),
     "views": lambda _: views(RESULTS / "views.json"),
     "sql": lambda _: sql(RESULTS / "sql.json"),
+    "years": lambda _: years(RESULTS / "years.json"),
     **{name: partial(further_figures, name) for name in further.METRICS},
 }
 
