@@ -68,6 +68,7 @@ def pytest_configure(config: pytest.Config) -> None:
     config.add_cleanup(folder.cleanup)
     set_test_key(Path(folder.name, "cluster.key") if config.getoption("keys") else None)
     os.environ["_ZBROKER_PACK_REST_MS"] = "0"
+    os.environ["XDG_CACHE_HOME"] = str(Path(folder.name, "cache"))  # the account's state folder stays untouched
     config.pluginmanager.register(Watchdog(grace=PATIENCE))
     if collection_order.is_due(config):
         config.pluginmanager.register(collection_order.Backwards())

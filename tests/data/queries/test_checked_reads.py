@@ -14,10 +14,10 @@ from support.archives import change_a_bit, data_files
 from zbroker.cli.root import cli
 from zbroker.client.periods import ALWAYS, LATEST, Period
 from zbroker.data.archive import seal
+from zbroker.data.archive.checked_files import CheckedFiles
 from zbroker.data.archive.file_writer import write_file
 from zbroker.data.archive.folders import TopicFiles, open_store
 from zbroker.data.archive.store import ArchiveError
-from zbroker.data.queries.checked_files import CheckedFiles
 from zbroker.data.queries.expressions import Expressions
 from zbroker.data.queries.scope import Scope
 from zbroker.data.queries.statement import syntax_nodes

@@ -13,10 +13,10 @@ from support.protobuf import descriptor_set, encoded
 
 from zbroker import InvalidRequest
 from zbroker.client.periods import ALWAYS
+from zbroker.data.archive.checked_files import CheckedFiles
 from zbroker.data.archive.columns import Layout, convert
 from zbroker.data.archive.folders import TopicArchive, create_archive, open_store
 from zbroker.data.queries.catalog import Catalog
-from zbroker.data.queries.checked_files import CheckedFiles
 from zbroker.data.queries.column_types.binding import Binder
 from zbroker.data.queries.column_types.exact_types import SAMPLE_ROWS
 from zbroker.data.queries.column_types.typed_rows import Input

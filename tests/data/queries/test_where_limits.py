@@ -16,7 +16,6 @@ from zbroker import InvalidRequest
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.periods import ALWAYS
 from zbroker.data.queries import topic_table
-from zbroker.data.queries.live_files import LiveFiles
 from zbroker.data.queries.scope import Scope
 from zbroker.data.queries.session import QuerySession
 from zbroker.data.queries.topic_table import Selection
@@ -32,19 +31,21 @@ def hours(first, end, table=""):
 
 
 class Topics:
-    """The topics T and U. `read` is how many records the last query has copied."""
+    """The topics T and U. `read` is how many records the last query has got from the log."""
 
     def __init__(self, servers, admin, name, monkeypatch):
         self.servers, self.admin, self.t, self.u = servers, admin, name, f"{name}u"
         self.read = 0
         self._monkeypatch = monkeypatch
-        add = LiveFiles.add
+        add = topic_table.add_stored_fields
 
-        def count(files, table):
-            self.read += len(table)
-            add(files, table)
+        def count(table):
+            groups = [group for cut in table.cuts for group in cut.part.read(["_timestamp"])]
+            times = [time for group in groups for time in group["_timestamp"].cast("int64").to_pylist()]
+            self.read += sum(time in table.period for time in times)
+            return add(table)
 
-        monkeypatch.setattr(LiveFiles, "add", count)
+        monkeypatch.setattr(topic_table, "add_stored_fields", count)
 
     def named(self, text):
         return re.sub(r"\b[TU]\b", lambda found: getattr(self, found[0].lower()), text)
@@ -175,7 +176,6 @@ def test_a_local_time_may_occur_twice(topics):
 )
 def test_columns_that_the_period_lacks_come_from_the_other_records(topics, monkeypatch, sql):
     monkeypatch.setattr(topic_table, "SAMPLE_RECORDS", 1)
-    monkeypatch.setattr(topic_table, "TYPED_RECORDS", 1)
     topics.create()
     topics.create("U")
     usual = {"n": 1, "air": {"celsius": 2}, "later": None}

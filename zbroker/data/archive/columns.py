@@ -119,6 +119,17 @@ class Layout(msgspec.Struct, frozen=True):
         )
         return self if changed == self else msgspec.structs.replace(changed, version=self.version + 1)
 
+    def including(self, types: Mapping[str, ColumnType]) -> Layout:
+        """Returns a layout for one query, with columns for some fields however many columns there are."""
+        known = {column.field for column in self.columns}
+        taken = {column.name.casefold() for column in self.columns} | {self.arrival}
+        added = []
+        for field, kind in types.items():
+            if field not in known:
+                added.append(Column(field, _free_name(field, taken), kind))
+                taken.add(added[-1].name.casefold())
+        return msgspec.structs.replace(self, columns=(*self.columns, *added))
+
     def schema(self, *, raw: bool) -> pa.Schema:
         """Returns all columns, in their order."""
         types = FIRST_COLUMNS | {column.name: ARROW_TYPES[column.type] for column in self.columns} | LAST_COLUMNS

@@ -40,6 +40,7 @@ from zbroker.shared.schemas.foreign_values import ForeignFormat, format_of
 CELLS_MAX = 500_000
 """The most cells of a table, so that memory does not grow with the number of columns."""
 SAMPLE_RECORDS = 1000
+FEW_COLUMNS = 64
 NO_COLUMN = ""
 """The name under which the misfits of fields without a column are counted."""
 
@@ -70,6 +71,7 @@ class Converter:
         declared: the types that the topic's schema gives to fields.
         raw: whether tables get the records' exact bytes.
         schema: the topic's schema, which says how values are encoded.
+        skips_rare: whether fields that only one record has stay without columns, once there are many fields.
 
     Attributes:
         misfits: by column, how many values did not fit.
@@ -90,6 +92,7 @@ class Converter:
         *,
         raw: bool,
         schema: TopicSchema | None = None,
+        skips_rare: bool = False,
     ) -> None:
         self.layout = layout
         self.misfits: Counter[str] = Counter()
@@ -105,6 +108,7 @@ class Converter:
         self._add_columns = add_columns
         self._declared = declared
         self._raw = raw
+        self._skips_rare = skips_rare
         self._protobuf = schema if is_protobuf(schema) else None
         self._schema = None if self._protobuf else schema
         """What still applies to the values that `_decode` passes on."""
@@ -183,11 +187,18 @@ class Converter:
             for field, raw in fields.items():
                 if field not in known:
                     samples[field].append(raw)
+        chosen = list(samples)
+        if self._skips_rare and len(known) + len(chosen) > FEW_COLUMNS and (known or len(slow) > 1):
+            chosen = [field for field in chosen if len(samples[field]) > 1 or field in self._declared]
+        if len(known) + len(chosen) > COLUMNS_MAX:  # names that are really data, such as times, are the rarest
+            chosen.sort(key=lambda field: (field not in self._declared, -len(samples[field])))
+            del chosen[max(0, COLUMNS_MAX - len(known)) :]
         # The arrival gets its column together with the first fields, since a field may have its usual name.
-        if (samples and len(known) < COLUMNS_MAX) or not self.layout.arrival:
-            types = {field: choose_type(values, self._declared.get(field)) for field, values in samples.items()}
-            self.layout = self._add_columns(types)
-        if samples or not self.null_fields <= self._attributes.keys():
+        if chosen or not self.layout.arrival:
+            self.layout = self._add_columns(
+                {field: choose_type(samples[field], self._declared.get(field)) for field in chosen}
+            )
+        if chosen or not self.null_fields <= self._attributes.keys():
             self._compile()
 
     def _field_columns(

@@ -1,14 +1,14 @@
-"""Reads for a query what a partition's files lack, and collects the gaps of the queried period."""
+"""Finds for a query what a partition's files lack, and collects the gaps of the queried period."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.log_ends import may_hold_back
 from zbroker.client.admin.partition_history import PartitionHistory, run_operation
 from zbroker.client.expiry import find_newest_before
-from zbroker.client.periods import ALWAYS, EARLIEST, LATEST, Period
+from zbroker.client.periods import EARLIEST, LATEST, Period
 from zbroker.client.positions import find_resumption
 from zbroker.client.records import Record
 from zbroker.data.archive.continuation import ArchiveEnd, Continuation, generations_before
@@ -18,6 +18,7 @@ from zbroker.data.archive.folders import TopicFiles
 from zbroker.data.archive.gaps import NEIGHBOURS, FileGaps
 from zbroker.data.archive.log_reader import LogReader, append_time_at
 from zbroker.formats.times import now_ms
+from zbroker.protocol.batch import BatchHeader
 
 
 class LivePartition(FileGaps):
@@ -65,29 +66,26 @@ class LivePartition(FileGaps):
         if held:
             self.gaps.append(Gap(history.partition, log.generation.number, held, "open_transaction"))
 
-    def pieces(self, offsets: range, generation: int) -> Iterator[list[Record]]:
-        """Yields the records of one of `reads`."""
+    def has_records(self, offsets: range) -> bool:
+        """Returns whether some offsets of the log have a record of the period."""
         history = self.history
+        period = self._period
+        reader = LogReader(self._client, history.topic, history.partition, offsets.start, lambda _: None, period=period)
+        return any(map(period.select, reader.pieces(offsets.stop)))
 
-        def note_damage(damaged: range) -> None:
-            wanted = range(damaged.start, min(damaged.stop, offsets.stop))
-            gap = Gap(history.partition, generation, wanted or damaged, "damaged")
-            self.gaps.append(gap)
-            if (header := reader.malformed) is not None:
-                first = header.timestamp_of(0)
-                self._known_times[gap] = (first, max(first, header.max_timestamp))
+    def note_damage(self, offsets: range, generation: int, header: BatchHeader | None) -> None:
+        """Adds the gap of offsets that cannot be read. `header` is that of their batch, if it can be read."""
+        gap = Gap(self.history.partition, generation, offsets, "damaged")
+        self.gaps.append(gap)
+        if header is not None:
+            first = header.timestamp_of(0)
+            self._known_times[gap] = (first, max(first, header.max_timestamp))
 
-        # An earlier record can replace its key's record of the period, and any batch can show a compaction.
-        period = ALWAYS if history.compacts else self._period
-        reader = LogReader(self._client, history.topic, history.partition, offsets.start, note_damage, period=period)
-        yield from reader.pieces(offsets.stop)
-        if not reader.removed:
-            return
+    def note_removed(self, offsets: range, generation: int) -> bool:
+        """Adds the gap of offsets in which compaction has removed records, if that matters. Returns whether it does."""
         if self.needs_versions:
-            self.gaps.append(Gap(history.partition, generation, reader.removed, "compacted"))
-        elif offsets.stop == self._end:
-            # Compaction may have removed a record because of a record that was written during the read.
-            yield from reader.pieces(reader.compacted_below or reader.stable_end)
+            self.gaps.append(Gap(self.history.partition, generation, offsets, "compacted"))
+        return self.needs_versions
 
     @property
     def end(self) -> int:

@@ -101,6 +101,10 @@ class LogReader:
         if piece:
             yield piece
 
+    def find(self, end: int, deadline: float = math.inf) -> int | None:
+        """Returns where the first batch with a record of the period begins. None if there is none before `offset`."""
+        return next((records[0].offset for records, _ in self._batches(end, math.inf, deadline) if records), None)
+
     def _batches(self, end: int, size_max: float, deadline: float) -> Iterator[tuple[list[Record], int]]:
         """Yields each batch's records, and its uncompressed size."""
         while self.offset < end and self.size < size_max:

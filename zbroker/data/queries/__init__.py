@@ -5,9 +5,10 @@
 | `query`, `session` | a query's steps, from its text to its result and its notes |
 | `statement`, `expressions`, `scope`, `joins` | what the SQL names, and which records it asks for |
 | `instants`, `needed_columns` | whether a time depends on the zone; whether a period has the query's columns |
-| `topic_table`, `live_files` | a topic's files and live records as one table |
+| `topic_table`, `log_parts` | a topic's archive and its log as one table |
+| `table_contents`, `stored_fields` | what is known about that table, and which columns it has |
 | `outdated_files` | archived records, decoded again with the topic's present schema |
-| `views`, `checked_files` | how DuckDB reads those files |
+| `views` | how DuckDB reads those files |
 | `catalog`, `zone_names` | the names of the views, `_number`, and the time zone |
 | `column_types` | the type that each column has in a query, and notes about misleading SQL |
 | `replaced_rows`, `parts_column` | the newest version of each row, and the column `_frames` |

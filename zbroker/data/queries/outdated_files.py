@@ -7,24 +7,27 @@ and treats them like records of the log.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from pathlib import Path
 
+import msgspec
 import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
 from zbroker.base.text import format_count
 from zbroker.client.records import Record
-from zbroker.data.archive.columns import Layout
-from zbroker.data.archive.conversion import Converter
+from zbroker.data.archive.columns import Column, Layout, declared_types
 from zbroker.data.archive.files import DataFile, Footer, schema_digest
 from zbroker.data.archive.folders import TopicFiles
 from zbroker.data.archive.log_reader import PIECE_BYTES, PIECE_RECORDS
 from zbroker.data.archive.store import ArchiveError
+from zbroker.data.columns.folder import ColumnFolder
+from zbroker.data.columns.parts import Part
+from zbroker.data.columns.pieces import Piece, PieceMaker
+from zbroker.data.columns.summary import Stored
+from zbroker.data.columns.writing import Target, write_pieces
 from zbroker.data.queries.column_types.corrections import NUMBER
-from zbroker.data.queries.live_files import LiveFiles
 from zbroker.formats.record_json import VALUE
 from zbroker.formats.values import is_protobuf
 from zbroker.protocol.messages import TopicSchema
@@ -39,49 +42,51 @@ class OutdatedFiles:
     Attributes:
         schema: the topic's present schema, if it has a schema and the cluster answers.
         decodable: the files whose records are decoded again.
-        copies: for each decoded file, the temporary files that the query reads in its place.
+        copies: for each decoded file, the parts that the query reads in its place.
         without_bytes, without_schema: the files whose stored columns have to do.
         former_columns: the columns that keep their stored values, since the schema no longer has their fields.
-        filled: the columns that have a value in the copies.
     """
 
     schema: TopicSchema | None = None
     decodable: list[DataFile] = field(default_factory=list)
-    copies: dict[DataFile, list[str]] = field(default_factory=dict)
+    copies: dict[DataFile, list[Part]] = field(default_factory=dict)
     without_bytes: list[DataFile] = field(default_factory=list)
     without_schema: list[DataFile] = field(default_factory=list)
     former_columns: set[str] = field(default_factory=set)
-    filled: set[str] = field(default_factory=set)
 
-    def decode(
-        self, archive: TopicFiles, file: DataFile, converter: Converter, declared: Collection[str], folder: Path
-    ) -> None:
-        """Copies a file's records into a temporary folder, with the `declared` fields of the present schema."""
-        layout = converter.layout
-        undeclared = [
-            column.name for column in layout.columns if column.field not in declared and column.field != VALUE
-        ]
-        (folder / file.name).mkdir(exist_ok=True)
-        with archive.reading(file.name) as source, contextlib.closing(LiveFiles(folder / file.name)) as copy:
-            kept = [name for name in undeclared if name in source.schema_arrow.names]
-            for piece in _pieces(source, [*_RECORD_COLUMNS, layout.arrival, *kept]):
+    def decode(self, archive: TopicFiles, file: DataFile, layout: Layout, folder: ColumnFolder) -> None:
+        """Copies a file's records into private parts, with the fields of the present schema."""
+        declared = declared_types(self.schema)
+        undeclared = [column for column in layout.columns if column.field not in declared and column.field != VALUE]
+        maker = PieceMaker(self.schema)
+
+        def pieces(source: pq.ParquetFile) -> Iterator[Piece]:
+            kept = [column for column in undeclared if column.name in source.schema_arrow.names]
+            for rows in _pieces(source, [*_RECORD_COLUMNS, layout.arrival, *(column.name for column in kept)]):
+                records = _records(rows, layout, file.partition)
                 first = 0
-                for table in converter.tables(_records(piece, layout, file.partition), file.generation):
-                    stored = piece.slice(first, len(table)).select(kept)
-                    copy.add(self._with_former_fields(table, stored))
-                    first += len(table)
-        self.copies[file] = copy.paths
-        self.filled |= copy.filled
+                for piece in maker.pieces(records, records[0].offset):
+                    yield self._with_former_fields(piece, rows.slice(first, len(piece.table)), kept)
+                    first += len(piece.table)
 
-    def _with_former_fields(self, table: pa.Table, stored: pa.Table) -> pa.Table:
-        """Returns a table with stored values in place of its nulls, so that a removed field keeps its history."""
-        columns = dict(zip(table.column_names, table.columns, strict=True))
-        for name, values in zip(stored.column_names, stored.columns, strict=True):
-            decoded = columns.get(name, pa.nulls(len(table), values.type))
-            columns[name] = pc.coalesce(decoded, values)
-            if columns[name].null_count < decoded.null_count:
-                self.former_columns.add(name)
-        return pa.table(columns)
+        target = Target(folder, file.partition, file.generation, lambda: None, lambda _summary: True)
+        with archive.reading(file.name) as source:
+            self.copies[file] = write_pieces(target, pieces(source))
+
+    def _with_former_fields(self, piece: Piece, stored: pa.Table, kept: Sequence[Column]) -> Piece:
+        """Returns a piece with stored values in place of its nulls, so that a removed field keeps its history."""
+        arrays = dict(zip(piece.table.column_names, piece.table.columns, strict=True))
+        counts = dict(piece.summary.columns)
+        for column in kept:
+            values = stored[column.name]
+            for decoded in (one for one in counts if one.field == column.field):
+                values = pc.if_else(arrays[decoded.name].is_null(), values, None)
+            if values.null_count < len(values):
+                self.former_columns.add(column.name)
+                former = Stored(column.field, column.type)
+                arrays[former.name] = pc.coalesce(arrays[former.name], values) if former in counts else values
+                counts[former] = len(values) - arrays[former.name].null_count
+        return Piece(pa.table(arrays), msgspec.structs.replace(piece.summary, columns=tuple(counts.items())))
 
     def notes(self, layout: Layout, is_used: Callable[[str], bool]) -> Iterator[str]:
         """Yields what the user has to know about the columns that a query uses."""

@@ -17,12 +17,14 @@ import duckdb
 from zbroker.base.text import command_line, format_count
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.periods import ALWAYS, Period
+from zbroker.data.archive.checked_files import CheckedFiles
 from zbroker.data.archive.folders import TopicArchive, archived_topics, check_archive, open_store
 from zbroker.data.archive.gaps import describe_gaps
 from zbroker.data.archive.store import ArchiveError, Store
+from zbroker.data.columns.folder import ColumnFolder
+from zbroker.data.columns.parts import ColumnsDamaged, Part, is_damage
 from zbroker.data.queries import basis, parts_column, record_notes
 from zbroker.data.queries.catalog import Catalog, View
-from zbroker.data.queries.checked_files import CheckedFiles
 from zbroker.data.queries.column_types.binding import Binder
 from zbroker.data.queries.column_types.typed_rows import Input
 from zbroker.data.queries.expressions import CLOCK_NAMES, Expressions
@@ -43,6 +45,7 @@ from zbroker.data.queries.statement import (
     uses_positions,
     without_columns_of,
 )
+from zbroker.data.queries.stored_fields import add_named_fields, names_in
 from zbroker.data.queries.topic_table import (
     OnProgress,
     Selection,
@@ -51,7 +54,7 @@ from zbroker.data.queries.topic_table import (
     describe_outage,
     load_tables,
 )
-from zbroker.data.queries.views import needed_files, of_period, select_records, with_arrival_if_named
+from zbroker.data.queries.views import needed_files, of_period, select_records, select_stored, with_arrival_if_named
 from zbroker.data.queries.zone_names import set_named_zone
 from zbroker.errors import InvalidRequest, ZBrokerError
 from zbroker.formats.row_versions import UPDATE_HEADER
@@ -69,7 +72,7 @@ _Bound = tuple[Binder, duckdb.DuckDBPyRelation]
 
 
 class QuerySession:
-    """A database in memory, with a temporary folder for live records and for what DuckDB spills.
+    """A database in memory, with a temporary folder for what DuckDB spills.
 
     Args:
         archive: a location that `check_location` has passed, or None.
@@ -102,9 +105,11 @@ class QuerySession:
         self._on_progress = on_progress
         self._tables: dict[str, TopicTable] = {}
         self._folder = Path(tempfile.mkdtemp(prefix="zbroker-query-"))
-        self._checked_files = CheckedFiles()
+        self._columns = ColumnFolder()
+        self._checked_files = self._columns.files
+        self._parts: list[Part] = []
         self.connection = connect(self._folder, memory or MEMORY_BYTES, self._checked_files)
-        self._remove_folder = weakref.finalize(self.connection, shutil.rmtree, self._folder, ignore_errors=True)
+        self._remove_folder = weakref.finalize(self.connection, _remove, self._folder, self._columns, self._parts)
         self._catalog = Catalog(self.connection)
         set_named_zone(self.connection, time_zone or "local", self._note)
 
@@ -127,6 +132,8 @@ class QuerySession:
         if self._selection.period.since > self._selection.period.until:
             self._note("the period has no records, because it ends before it begins; swap its two times")
         live = self._live_topics(client)
+        if live is not None:
+            self._columns.clean(client)
         archived = [] if self._store is None else archived_topics(self._store)
         topics = sorted({*(live or ()), *archived})
         if SHOW_TABLES.fullmatch(without_semicolon(sql)):
@@ -139,7 +146,7 @@ class QuerySession:
             self._scopes = {
                 name: Scope(self._nodes, name, expressions, is_fetched_now=is_fetched_now) for name in names
             }
-            loaders = {topic: self._loader(topic, client, live) for topic in names}
+            loaders = {topic: self._loader(topic, client, live, sql) for topic in names}
             bind = partial(self._bind, sql, parameters, paths, topics, expressions)
             binder, result = self._load_and_bind(client, loaders, bind)
             self._views = binder.views
@@ -181,6 +188,8 @@ class QuerySession:
                 loader.limit(self._scopes[topic].find_log_period())
         while True:
             self._tables = dict(zip(loaders, load_tables(client, list(loaders.values())), strict=True))
+            self._parts[:] = [part for table in self._tables.values() for part in table.parts]
+            self._add_named_fields()
             limited = [topic for topic, loader in loaders.items() if loader.is_limited]
             lacking = list(filter(self._lacks_columns, limited))
             if not lacking:
@@ -191,6 +200,12 @@ class QuerySession:
                         raise
             for topic in lacking or limited:
                 loaders[topic].limit(ALWAYS)
+
+    def _add_named_fields(self) -> None:
+        for topic, table in self._tables.items():
+            files = self._files_of(topic)
+            rows = partial(select_stored, self.connection, self._checked_files, table, files, self._selection, ALWAYS)
+            add_named_fields(self.connection, table, rows, names_in(self._nodes))
 
     def _lacks_columns(self, topic: str) -> bool:
         # A period may have no window's result for the very reason that `about_window_ends` looks for.
@@ -226,14 +241,15 @@ class QuerySession:
             self._note(describe_outage("all topics", str(error)))
             return None
 
-    def _loader(self, topic: str, client: BatchClient, live: list[str] | None) -> TableLoader:
+    def _loader(self, topic: str, client: BatchClient, live: list[str] | None, sql: str) -> TableLoader:
         files = self._files_of(topic)
         is_live = live is not None and topic in live
         if live is not None and not is_live:
             self._note(f"only the archive answers for {topic}, which the cluster lacks or this user may not read")
-        folder = Path(tempfile.mkdtemp(dir=self._folder))
-        scope = self._scopes[topic]
-        return TableLoader(topic, client if is_live else None, files, self._selection, scope, folder, self._on_progress)
+        return TableLoader(
+            topic, client if is_live else None, files, self._selection, self._scopes[topic], self._columns,
+            self._on_progress, uses_raw=may_use(sql, "_raw") or uses_positions(self._nodes),
+        )  # fmt: skip
 
     def _period_of(self, topic: str) -> Period:
         """Returns the period outside which the query selects no row of a topic."""
@@ -331,6 +347,12 @@ class QuerySession:
             )
 
 
+def _remove(folder: Path, columns: ColumnFolder, parts: list[Part]) -> None:
+    parts.clear()
+    columns.close()
+    shutil.rmtree(folder, ignore_errors=True)
+
+
 def connect(folder: Path, memory: int, checked_files: CheckedFiles) -> duckdb.DuckDBPyConnection:
     """Returns a database in memory that can read an archive's files, and spills to a folder."""
     connection = duckdb.connect(
@@ -367,6 +389,8 @@ def explaining_errors() -> Iterator[None]:
     except RecursionError:
         raise InvalidRequest("the SQL is nested too deeply; compute a part of its longest expression first") from None
     except duckdb.Error as error:
+        if is_damage(error):
+            raise ColumnsDamaged from None
         if found := _ARCHIVE_ERROR.search(str(error)):
             raise ArchiveError(found[1]) from None
         raise InvalidRequest(message_of(error)) from None

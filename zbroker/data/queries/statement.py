@@ -1,4 +1,4 @@
-"""Finds the tables that a query names, and writes names and texts as SQL."""
+"""Finds the tables that a query names."""
 
 from __future__ import annotations
 
@@ -9,6 +9,8 @@ from typing import Any
 
 import duckdb
 
+from zbroker.data.columns.quoting import identifier as identifier
+from zbroker.data.columns.quoting import literal as literal
 from zbroker.errors import InvalidRequest
 
 TablePath = tuple[str, ...]
@@ -20,16 +22,6 @@ Node = dict[str, Any]
 _PART = r'"(?:[^"]|"")+"|\w+'
 _NAME = re.compile(rf"--.*|/\*(?s:.*?)\*/|'(?:[^']|'')*'|((?:{_PART})(?:\.(?:{_PART}))*)")
 _QUERIES = (duckdb.StatementType.SELECT, duckdb.StatementType.EXPLAIN, duckdb.StatementType.MULTI)
-
-
-def identifier(name: str) -> str:
-    """Returns a name in SQL's quotes."""
-    return '"' + name.replace('"', '""') + '"'
-
-
-def literal(text: str) -> str:
-    """Returns a text as a constant."""
-    return "'" + text.replace("'", "''") + "'"
 
 
 def table_paths(connection: duckdb.DuckDBPyConnection, sql: str, topics: Collection[str]) -> list[TablePath]:

@@ -7,11 +7,9 @@ nothing: its records are read from the log.
 from __future__ import annotations
 
 import contextlib
-from collections import Counter, deque
-from collections.abc import Callable, Collection, Mapping
-from dataclasses import dataclass, field
+from collections import deque
+from collections.abc import Callable, Mapping
 from functools import partial
-from pathlib import Path
 
 import msgspec
 
@@ -19,10 +17,9 @@ from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.log_ends import Ends, take_ends
 from zbroker.client.admin.partition_history import PartitionHistory, find_topic
 from zbroker.client.periods import ALWAYS, LATEST, Period
-from zbroker.client.records import Record, TopicPartition
-from zbroker.data.archive.columns import Column, ColumnType, Layout, declared_types
+from zbroker.client.records import TopicPartition
+from zbroker.data.archive.columns import Layout, declared_types
 from zbroker.data.archive.continuation import generations_before, generations_of, is_newer_than_archive
-from zbroker.data.archive.conversion import SAMPLE_RECORDS as TYPED_RECORDS
 from zbroker.data.archive.conversion import Converter
 from zbroker.data.archive.coverage import Gap, cover, lost_by_topic
 from zbroker.data.archive.deleted_topics import find_deleted_files
@@ -32,136 +29,31 @@ from zbroker.data.archive.gaps import FileGaps
 from zbroker.data.archive.live_partition import LivePartition
 from zbroker.data.archive.log_reader import PIECE_BYTES, LogReader
 from zbroker.data.archive.store import ArchiveError
-from zbroker.data.archive.traits import Traits
-from zbroker.data.queries.column_types.corrections import corrected_layout
+from zbroker.data.columns.folder import ColumnFolder
+from zbroker.data.columns.parts import ColumnsDamaged
 from zbroker.data.queries.expressions import CLOCK_NAMES
-from zbroker.data.queries.live_files import LiveFiles
-from zbroker.data.queries.outdated_files import OutdatedFiles, find_outdated
+from zbroker.data.queries.log_parts import read_parts
+from zbroker.data.queries.outdated_files import find_outdated
 from zbroker.data.queries.replaced_rows import have_removable_rows, newest_files_have
 from zbroker.data.queries.scope import Scope
+from zbroker.data.queries.stored_fields import add_archived_traits, add_stored_fields
+from zbroker.data.queries.table_contents import Selection as Selection
+from zbroker.data.queries.table_contents import TopicTable as TopicTable
 from zbroker.errors import Diverged, OffsetOutOfRange, TopicChanged, ZBrokerError
 from zbroker.formats.row_versions import TABLE_HEADER
 from zbroker.protocol import messages
 from zbroker.protocol.unreadable import VOID
-from zbroker.shared.schemas.foreign_values import ForeignFormat
 
 SAMPLE_RECORDS = 100
 ATTEMPTS = 3
 """How often a topic is read if its log changes under the query."""
 LIVE_ARRIVAL = "zbroker: arrival of live records"
-"""The column in temporary files if the archive has none. `_arrival` may yet turn out to be a field's name."""
+"""The column for live records if the archive has none. `_arrival` may yet turn out to be a field's name."""
 
 _LOG_CHANGES = (OffsetOutOfRange, Diverged, TopicChanged)
 
 OnProgress = Callable[[str, int, int | None], None]
 """Gets a text, how much is done, and of how much if that is known."""
-
-
-@dataclass(frozen=True)
-class Selection:
-    """Which records a query sees.
-
-    Attributes:
-        since, until: timestamps in ms; `until` is not included.
-        all_versions: whether a query also sees replaced records: a compacted key's, and a row's.
-        verify: whether all of the archive's files are checked first, and not only the parts that the query reads.
-        is_recent: whether `since` was given as a duration. Without `until`, the query then ends a year ahead.
-    """
-
-    since: int | None = None
-    until: int | None = None
-    all_versions: bool = False
-    verify: bool = False
-    is_recent: bool = False
-
-    @property
-    def period(self) -> Period:
-        """The period from `since` to `until`."""
-        return Period.between(("time", self.since), ("time", self.until))
-
-
-@dataclass
-class TopicTable:
-    """A topic's records as files.
-
-    Attributes:
-        is_newest_only: whether the query sees only each key's newest value. Any record may then replace a row.
-        archived: the files in the archive.
-        outdated: those of these files that were not written with the topic's present schema.
-        live: the temporary files.
-        misfits: by column, those in the temporary files.
-        traits: those of all records that a query can see. Without them, a query looks through the records itself.
-        sql_types: by field, the type that a view has given its column. Such a column is no sent value.
-        part_bytes: the largest size of a record's further parts in the temporary files. None without such parts.
-        has_rows: whether the temporary files have a window's result.
-        has_removable_rows: whether the query sees rows that a record from outside its period may remove.
-        is_table: whether the topic has records from `.to_table()`.
-        has_updates: whether the temporary files have an update from `.to()`.
-        foreign_format: the format that their values seem to have, if readers do not take it apart.
-        null_fields: the fields that were null in those values, and so may have no column.
-        unfilled: the columns that have values only in records which the query does not see.
-        declared: the types in the topic's present schema.
-        retyped: those of the declared types that differ from their columns' types.
-        corrections: the type to which each declared field with misfits is converted.
-        notes: what the user has to know about missing records, apart from the gaps.
-        gaps: those of the queried period.
-        lost: for a query of newest values, the archived records that the topic has lost, as partition, generation
-            and first offset.
-        deleted: the archived records of deleted topics with this name, in the same form.
-        unanswered: why the cluster did not answer, by partition.
-        is_live: whether the cluster answered for all partitions.
-        is_whole_in_log: whether the answer needs no archive.
-        partitions: how many the topic has; without the cluster, as far as the files show.
-    """
-
-    layout: Layout
-    is_newest_only: bool = False
-    archived: list[DataFile] = field(default_factory=list)
-    outdated: OutdatedFiles = field(default_factory=OutdatedFiles)
-    live: list[str] = field(default_factory=list)
-    misfits: Counter[str] = field(default_factory=Counter)
-    traits: Traits | None = None
-    sql_types: dict[str, str] = field(default_factory=dict)
-    part_bytes: int | None = None
-    has_rows: bool = False
-    has_removable_rows: bool = False
-    is_table: bool = False
-    has_updates: bool = False
-    foreign_format: ForeignFormat | None = None
-    null_fields: set[str] = field(default_factory=set)
-    unfilled: set[str] = field(default_factory=set)
-    declared: dict[str, ColumnType] = field(default_factory=dict)
-    retyped: dict[str, ColumnType] = field(default_factory=dict)
-    corrections: dict[str, ColumnType] = field(default_factory=dict)
-    notes: list[str] = field(default_factory=list)
-    gaps: list[Gap] = field(default_factory=list)
-    lost: list[tuple[int, int, int]] = field(default_factory=list)
-    deleted: list[tuple[int, int, int]] = field(default_factory=list)
-    unanswered: dict[int, str] = field(default_factory=dict)
-    is_live: bool = False
-    is_whole_in_log: bool = False
-    partitions: int = 1
-
-    def add_columns(self, types: Mapping[str, ColumnType]) -> Layout:
-        """Gives new fields their columns, and returns the layout."""
-        # A query converts text to a time while it reads, and may also ask for the text with all its nanoseconds.
-        self.layout = self.layout.extended({name: "text" if one == "time" else one for name, one in types.items()})
-        return self.layout
-
-    def correct_types(self, has_misfits: Callable[[Column, bool], bool]) -> None:
-        """Fills `retyped` and `corrections`.
-
-        Args:
-            has_misfits: gets a column with its corrected type, and whether that type differs from the stored type.
-        """
-        self.add_columns(self.declared)  # so that a field without values is no error
-        # A column into which all values fit gives right answers, and programs rely on its type.
-        for column in corrected_layout(self.layout, self.declared).columns:
-            is_changed = column not in self.layout.columns
-            if is_changed:
-                self.retyped[column.field] = column.type
-            if has_misfits(column, is_changed) and column.field in self.declared:
-                self.corrections[column.field] = column.type
 
 
 def learn_newest_fields(client: BatchClient, histories: list[PartitionHistory], converter: Converter) -> None:
@@ -171,14 +63,6 @@ def learn_newest_fields(client: BatchClient, histories: list[PartitionHistory], 
         reader = LogReader(client, history.topic, history.partition, first, lambda _damaged: None)
         for records in reader.pieces(history.end, PIECE_BYTES):
             deque(converter.tables(records, 0), maxlen=0)
-
-
-def _learn_oldest_fields(client: BatchClient, history: PartitionHistory, period: Period, converter: Converter) -> None:
-    """Gives the fields of a period's first records columns, with the types that a read of the whole period chooses."""
-    first = history.first_newer(period.since - 1) if period.since > 0 else history.start
-    reader = LogReader(client, history.topic, history.partition, first, lambda _damaged: None, period=period)
-    for records in reader.pieces(min(history.end, first + TYPED_RECORDS), PIECE_BYTES):
-        deque(converter.tables(records, 0), maxlen=0)
 
 
 class _ListingIsOld(Exception):
@@ -200,7 +84,7 @@ def load_tables(client: BatchClient, loaders: list[TableLoader]) -> list[TopicTa
         return [loader.load(ends, is_last_attempt=is_last_attempt) for loader in loaders]
 
     for _ in range(ATTEMPTS - 1):
-        with contextlib.suppress(_ListingIsOld, *_LOG_CHANGES):
+        with contextlib.suppress(_ListingIsOld, ColumnsDamaged, *_LOG_CHANGES):
             return load(is_last_attempt=False)
     return load(is_last_attempt=True)
 
@@ -211,7 +95,8 @@ class TableLoader:
     Args:
         client: None if the cluster does not have the topic.
         archive: None without an archive.
-        folder: an empty folder for temporary files.
+        reads_log: if False, a table has only the archive's records, and `logs` says what the log has to supply.
+        uses_raw: whether the query may read the column `_raw`.
 
     Attributes:
         logs: the partitions for which the cluster has answered in the last load.
@@ -224,8 +109,11 @@ class TableLoader:
         archive: TopicArchive | None,
         selection: Selection,
         scope: Scope,
-        folder: Path,
+        folder: ColumnFolder,
         on_progress: OnProgress,
+        *,
+        reads_log: bool = True,
+        uses_raw: bool = True,
     ) -> None:
         self.logs: dict[int, LivePartition] = {}
         self._name = name
@@ -237,6 +125,8 @@ class TableLoader:
         self._scope = scope
         self._folder = folder
         self._on_progress = on_progress
+        self._reads_log = reads_log
+        self._uses_raw = uses_raw
         self._topic: messages.Topic | None = None
         self._partitions: dict[int, list[DataFile]] = {}
         self._notes: list[str] = []
@@ -316,15 +206,18 @@ class TableLoader:
         if self._archive is not None:
             schema = None if topic is None else topic.schema
             table.outdated = find_outdated(self._archive, partitions, schema, partial(self._needs_fields, table))
-        if topic is not None:
-            self._read_log(topic, list(logs.values()), table)
-        table.notes += self._notes
         for number, found in partitions.items():
             assert self._archive is not None
             self._archive.check_no_overlap(found)
             table.archived += found
             if table.is_newest_only:
                 table.lost += self._find_lost(found, logs.get(number), table.partitions)
+        table.traits = {}
+        if self._archive is not None:
+            add_archived_traits(table, self._archive)
+        if topic is not None:
+            self._add_log(topic, list(logs.values()), table)
+        table.notes += self._notes
         for number in sorted({*partitions, *logs}):
             table.gaps += self._find_gaps(partitions.get(number, []), logs.get(number), table)
         if not table.is_newest_only:
@@ -457,65 +350,50 @@ class TableLoader:
         history = None if log is None else log.history
         return is_newer_than_archive(self._archive, self._partitions, gap.partition, history)
 
-    def _read_log(self, topic: messages.Topic, logs: list[LivePartition], table: TopicTable) -> None:
-        histories = [log.history for log in logs]
-        ranges = [(log, offsets, generation) for log in logs for offsets, generation in log.reads]
+    def _add_log(self, topic: messages.Topic, logs: list[LivePartition], table: TopicTable) -> None:
+        assert self._client is not None
         table.notes += [note for log in logs for note in log.notes]
-        declared = declared_types(topic.schema)
-        archived = {column.name for column in table.layout.columns}
-        learner = Converter(table.layout, table.add_columns, declared, raw=False, schema=topic.schema)
-        if self.is_limited:
-            self._learn_first_types(histories, learner)
-        converter = Converter(table.layout, table.add_columns, declared, raw=True, schema=topic.schema)
-        self._decode_outdated(table.outdated, converter, declared)
-        total = sum(len(offsets) for _, offsets, _ in ranges)
-        done = 0
-        with contextlib.closing(LiveFiles(self._folder)) as live:
-            for log, offsets, generation in ranges:
-                for records in log.pieces(offsets, generation):
-                    for part in converter.tables(self._before_until(records), generation):
-                        live.add(part)
-                    self._on_progress(f"reading {self._name}", done + records[-1].offset - offsets.start, total)
-                done += len(offsets)
-        table.declared = declared
-        table.live = live.paths
-        table.misfits = converter.misfits
-        table.part_bytes = converter.part_bytes
-        table.has_rows = converter.has_rows
-        table.has_removable_rows = converter.has_removable_rows
-        table.is_table = converter.is_table
-        table.has_updates = converter.has_updates
-        table.foreign_format = converter.foreign_format
-        table.null_fields = converter.null_fields
-        with_misfits = set(converter.misfits)
-        if self._selection.since is not None or self._selection.until is not None or self.is_limited:
-            assert self._client is not None
-            learn_newest_fields(self._client, histories, learner)
-            with_misfits.update(learner.misfits)
+        table.schema = topic.schema
+        table.declared = declared_types(topic.schema)
+        archived = {column.field for column in table.layout.columns}
+        for done, file in enumerate(table.outdated.decodable):
+            assert self._archive is not None
+            self._on_progress(f"decoding older files of {self._name}", done, len(table.outdated.decodable))
+            table.outdated.decode(self._archive, file, table.layout, self._folder)
+        period = self._read_selection.period
+        # An earlier record can replace its key's record of the period.
+        table.period = period if topic.settings["cleanup"] == "delete" else Period(until=period.until)
+        if self._reads_log:
+            self._add_cuts(logs, table)
+        filled = archived | add_stored_fields(table)
+        if self._reads_log and (self._selection.period != ALWAYS or self.is_limited):
+            learner = Converter(table.layout, table.add_columns, table.declared, raw=False, schema=topic.schema)
+            learn_newest_fields(self._client, [log.history for log in logs], learner)
             table.null_fields |= learner.null_fields
             table.is_table |= learner.is_table
         if self.is_limited:
-            table.misfits |= learner.misfits  # a mixed field stays mixed
-            filled = archived | table.outdated.filled | live.filled
-            table.unfilled = {column.name for column in table.layout.columns} - filled
+            table.unfilled = {column.name for column in table.layout.columns if column.field not in filled}
         table.correct_types(
             lambda column, is_changed: (
-                column.name in with_misfits or (is_changed and self._has_archived_misfits(column.name))
+                column.name in table.misfits or (is_changed and self._has_archived_misfits(column.name))
             )
         )
 
-    def _learn_first_types(self, histories: list[PartitionHistory], learner: Converter) -> None:
-        """Keeps the types from depending on the limit, as far as the first records show."""
+    def _add_cuts(self, logs: list[LivePartition], table: TopicTable) -> None:
         assert self._client is not None
-        for history in histories:
-            if not learner.layout.columns:
-                _learn_oldest_fields(self._client, history, self._selection.period, learner)
+        reads = [(log, offsets, generation) for log in logs for offsets, generation in log.reads]
+        total = sum(len(offsets) for _, offsets, _ in reads)
+        done = 0
+        for log, offsets, generation in reads:
 
-    def _decode_outdated(self, outdated: OutdatedFiles, converter: Converter, declared: Collection[str]) -> None:
-        for done, file in enumerate(outdated.decodable):
-            assert self._archive is not None
-            self._on_progress(f"decoding older files of {self._name}", done, len(outdated.decodable))
-            outdated.decode(self._archive, file, converter, declared, self._folder)
+            def report(offset: int, before: int = done, offsets: range = offsets) -> None:
+                self._on_progress(f"reading {self._name}", before + min(offset, offsets.stop) - offsets.start, total)
+
+            table.cuts += read_parts(
+                self._folder, self._client, log, offsets, generation, table.period,
+                uses_raw=self._uses_raw, on_progress=report,
+            )  # fmt: skip
+            done += len(offsets)
 
     def _convert_archived_misfits(self, table: TopicTable) -> None:
         """Adds the declared columns that keep their types, and have misfits in the archive, to the corrections."""
@@ -530,7 +408,3 @@ class TableLoader:
         archive = self._archive
         files = (file for found in self._partitions.values() for file in reversed(found) if file.has_misfits)
         return archive is not None and any(column in archive.footer(file).misfits for file in files)
-
-    def _before_until(self, records: list[Record]) -> list[Record]:
-        """Leaves out later records. An earlier record stays, because it can replace its key's record of the period."""
-        return Period.between(None, ("time", self._read_selection.until)).select(records)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import glob
+import itertools
 import re
 from functools import partial
 
@@ -11,11 +11,13 @@ import pyarrow as pa
 
 from zbroker.client.newest_value import newest_partition
 from zbroker.client.periods import ALWAYS, EARLIEST, LATEST, Period
-from zbroker.data.archive.columns import ARRIVAL, ARROW_TYPES, FIRST_COLUMNS, LAST_COLUMNS, Layout
+from zbroker.data.archive.checked_files import CheckedFiles
+from zbroker.data.archive.columns import ARRIVAL, Layout
 from zbroker.data.archive.files import DataFile
 from zbroker.data.archive.folders import TopicFiles
 from zbroker.data.archive.locations import is_s3
-from zbroker.data.queries.checked_files import CheckedFiles
+from zbroker.data.columns.union import SQL_TYPES as SQL_TYPES
+from zbroker.data.columns.union import read_files, select_cuts, select_nothing, select_parts
 from zbroker.data.queries.replaced_rows import newest_files_have, without_replaced
 from zbroker.data.queries.statement import TablePath, identifier, literal
 from zbroker.data.queries.topic_table import Selection, TopicTable
@@ -25,18 +27,6 @@ from zbroker.formats.row_versions import NULL_KEY, ROW_HEADER
 from zbroker.formats.times import now_ms
 from zbroker.protocol.timestamps import believable_times
 
-SQL_TYPES = {
-    pa.string(): "varchar",
-    pa.binary(): "blob",
-    pa.bool_(): "boolean",
-    pa.int32(): "integer",
-    pa.int64(): "bigint",
-    pa.uint64(): "ubigint",
-    ARROW_TYPES["time"]: "timestamptz",
-    pa.float64(): "double",
-    FIRST_COLUMNS["_timestamp"]: "timestamptz",
-    LAST_COLUMNS["_headers"]: "struct(name varchar, value blob)[]",
-}
 _KEY_BYTES = "coalesce(_raw_key, encode(_key))"
 _KEY = r"_key, case when regexp_matches(_raw_key::varchar, '\\x5Cx[89a-f][0-9a-f]') then _raw_key end"
 r"""Identifies a key. `_key` is the same for the byte 0xff and the text `\xff`, so such a text adds its bytes.
@@ -90,22 +80,26 @@ def select_stored(
     period: Period,
 ) -> str:
     """Returns the query for the records in a topic's files, with all their versions."""
-    schema = table.layout.schema(raw=True)
-    parts = []
-    paths = [glob.escape(path) for path in table.live]
+    layout = table.layout
+    schema = layout.schema(raw=True)
+    selects = []
     if archive is not None and table.archived:
-        copies = {file: list(map(glob.escape, found)) for file, found in table.outdated.copies.items()}
+        copies = table.outdated.copies
         if is_s3(archive.store.location):
-            if copies:
-                parts.append(_select_from_files([path for found in copies.values() for path in found], schema))
-            parts.append(_select_from_bucket(connection, table, archive, schema))
+            selects += [select_parts(parts, layout) for parts in copies.values()]
+            selects.append(_select_from_bucket(connection, table, archive, schema))
         else:
-            needed = needed_files(table, archive, selection, period)
-            sources = [copies.get(file) or [checked_files.add(archive, file.name)] for file in needed]
-            paths = [path for found in sources for path in found] + paths
-    if paths:
-        parts.append(_select_from_files(paths, schema))
-    return " union all ".join(parts) or _select_nothing(schema)
+            for is_copied, files in itertools.groupby(
+                needed_files(table, archive, selection, period), copies.__contains__
+            ):
+                if is_copied:
+                    selects.append(select_parts([part for file in files for part in copies[file]], layout))
+                else:
+                    urls = [checked_files.add(archive, file.name) for file in files]
+                    selects.append(f"select * from {read_files(urls, {one.name: one.type for one in schema})}")
+    if cuts := [cut for cut in table.cuts if cut.part.may_have(table.period)]:
+        selects.append(of_period(select_cuts(cuts, layout), table.period))
+    return " union all ".join(selects) or select_nothing(schema)
 
 
 def with_null_keys(rows: str) -> str:
@@ -160,16 +154,6 @@ def needed_files(table: TopicTable, archive: TopicFiles, selection: Selection, p
     return [file for file in table.archived if archive.may_have(file, range(period.since, period.until))]
 
 
-def _select_from_files(paths: list[str], schema: pa.Schema) -> str:
-    # With a schema, DuckDB need not open all files first, as it does for `union_by_name`.
-    files = ", ".join(map(literal, paths))
-    columns = ", ".join(
-        f"{literal(one.name)}: {{name: {literal(one.name)}, type: '{SQL_TYPES[one.type]}', default_value: null}}"
-        for one in schema
-    )
-    return f"select * from read_parquet([{files}], schema = map {{{columns}}}, hive_partitioning = false)"
-
-
 def _select_from_bucket(
     connection: duckdb.DuckDBPyConnection, table: TopicTable, archive: TopicFiles, schema: pa.Schema
 ) -> str:
@@ -183,11 +167,6 @@ def _select_from_bucket(
     file_format = pyarrow.dataset.ParquetFileFormat(default_fragment_scan_options=options)
     connection.register(name, pyarrow.dataset.dataset(paths, schema, file_format, archive.store.filesystem))
     return f"select * from {identifier(name)}"
-
-
-def _select_nothing(schema: pa.Schema) -> str:
-    columns = ", ".join(f"null::{SQL_TYPES[one.type]} as {identifier(one.name)}" for one in schema)
-    return f"select {columns} where false"
 
 
 def last_in_partitions(rows: str) -> str:

@@ -19,7 +19,7 @@ from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.periods import ALWAYS, EARLIEST, LATEST, Period
 from zbroker.data.archive.folders import TopicArchive
 from zbroker.data.archive.gaps import describe_gaps
-from zbroker.data.queries.checked_files import CheckedFiles
+from zbroker.data.columns.folder import ColumnFolder
 from zbroker.data.queries.expressions import Expressions
 from zbroker.data.queries.replaced_rows import have_removable_rows, newest_files_have
 from zbroker.data.queries.scope import Scope
@@ -183,12 +183,14 @@ class ArchiveBackfill:
         since = None if period.since == EARLIEST else period.since
         until = None if period.until == LATEST else period.until
         selection = Selection(since, until)
-        checked_files = CheckedFiles()
+        columns = ColumnFolder()
+        checked_files = columns.files
         with contextlib.ExitStack() as stack, explaining_errors():
+            stack.callback(columns.close)
             folder = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=self._cache.folder)))
             connection = stack.enter_context(contextlib.closing(connect(folder, self._cache.memory, checked_files)))
             scope = Scope([], name, Expressions(connection), is_fetched_now=True)
-            loader = TableLoader(name, self._client, files, selection, scope, folder, lambda *_: self._on_progress())
+            loader = TableLoader(name, self._client, files, selection, scope, columns, lambda *_: self._on_progress())
             [table] = load_tables(self._client, [loader])
             if not table.is_live:  # a part of a period must not replace its rows
                 raise NotReady(f"the cluster does not answer for all partitions of {name}")

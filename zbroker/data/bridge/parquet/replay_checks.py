@@ -55,7 +55,7 @@ def unarchived_warnings(
             log = LivePartition(client, history, held, folder, files, period=period, all_versions=True)
             lost = [gap for gap in log.gaps if gap.reason in ("not_archived", "open_transaction") or not files]
             yield from describe_gaps(name, log.of_period(lost, period))
-            *in_holes, in_tail = (any(map(period.select, log.pieces(*read))) for read in log.reads)
+            *in_holes, in_tail = (log.has_records(offsets) for offsets, _ in log.reads)
             if any(in_holes):
                 yield (
                     f"the replay leaves out earlier records of {name}/{number} that are only in the topic; "

@@ -1,4 +1,4 @@
-"""A file system through which DuckDB reads an archive's folder. DuckDB itself ignores checksums.
+"""A file system through which DuckDB reads sealed files. DuckDB itself ignores checksums.
 
 Only DuckDB knows which parts of which files a query needs, so the bytes are checked on their way to DuckDB.
 """
@@ -6,9 +6,11 @@ Only DuckDB knows which parts of which files a query needs, so the bytes are che
 from __future__ import annotations
 
 import os
+import weakref
 from datetime import UTC, datetime
+from pathlib import Path
 from threading import get_ident
-from typing import Any
+from typing import Any, Protocol
 
 import fsspec
 
@@ -19,6 +21,28 @@ from zbroker.data.archive.store import ArchiveError
 _NEVER_CHANGED = datetime.fromtimestamp(0, UTC)
 
 
+class Source(Protocol):
+    """A sealed file."""
+
+    size: int
+
+    def read_at(self, size: int, start: int) -> bytes:
+        """Returns bytes without a check."""
+
+    def failure(self, cause: Damaged | OSError) -> Exception:
+        """Returns the error for a read that has failed."""
+
+    def check_unsealed(self) -> None:
+        """Raises an error unless the file can be trusted without a seal."""
+
+
+def read_file(path: str | Path, size: int, start: int) -> bytes:
+    """Returns some bytes of a file. It is opened for each read, because DuckDB does not close all of its handles."""
+    with open(path, "rb", buffering=0) as source:
+        source.seek(start)
+        return source.read(size)
+
+
 class CheckedFiles(fsspec.AbstractFileSystem):  # type: ignore[misc]
     """Has the files that were added, and the methods that DuckDB calls."""
 
@@ -27,12 +51,20 @@ class CheckedFiles(fsspec.AbstractFileSystem):  # type: ignore[misc]
 
     def __init__(self) -> None:
         super().__init__()
-        self._files: dict[str, _File] = {}
+        self._files: weakref.WeakValueDictionary[str, Source] = weakref.WeakValueDictionary()
+        self._archived: dict[str, _ArchivedFile] = {}
 
     def add(self, folder: TopicFiles, name: str) -> str:
-        """Returns the URL at which DuckDB finds a file."""
-        url = f"{self.protocol}://{folder.path(name)}"
-        self._files[url] = _File(folder, name)
+        """Returns the URL at which DuckDB finds an archive's file."""
+        file = _ArchivedFile(folder, name)
+        url = self.show(folder.path(name), file)
+        self._archived[url] = file
+        return url
+
+    def show(self, name: str, source: Source) -> str:
+        """Returns the URL at which DuckDB finds a file, for as long as the caller keeps the file."""
+        url = f"{self.protocol}://{name}"
+        self._files[url] = source
         return url
 
     def exists(self, path: str) -> bool:
@@ -51,38 +83,38 @@ class CheckedFiles(fsspec.AbstractFileSystem):  # type: ignore[misc]
         return _Handle(self._files[path])
 
 
-class _File:
-    """What all handles of a file share."""
+class _ArchivedFile:
+    """A `Source` that is never repaired, since it may be the only copy."""
 
     def __init__(self, folder: TopicFiles, name: str) -> None:
-        self.folder = folder
-        self.name = name
+        self._folder = folder
+        self._name = name
         self._path = folder.store.full_path(folder.path(name))
         self._is_verified = False
         try:
             self.size = os.stat(self._path).st_size
         except OSError as error:
-            raise self.read_error(error) from None
+            raise self.failure(error) from None
 
     def read_at(self, size: int, start: int) -> bytes:
-        with open(self._path, "rb") as source:  # for each read, because DuckDB does not close all of its handles
-            source.seek(start)
-            return source.read(size)
+        return read_file(self._path, size, start)
 
-    def read_error(self, cause: OSError) -> ArchiveError:
-        path = self.folder.describe(self.name)
+    def failure(self, cause: Damaged | OSError) -> ArchiveError:
+        if isinstance(cause, Damaged):
+            return self._folder.damage_error(self._name, cause)
+        path = self._folder.describe(self._name)
         return ArchiveError(f"{path} was deleted, or its storage fails ({cause.strerror}); run the query again")
 
-    def verify_once(self) -> None:
+    def check_unsealed(self) -> None:
         if not self._is_verified:
-            self.folder.verify(self.name)
+            self._folder.verify(self._name)
             self._is_verified = True
 
 
 class _Handle:
     """An open file with a position for each thread, because DuckDB's threads seek and read on it without a lock."""
 
-    def __init__(self, file: _File) -> None:
+    def __init__(self, file: Source) -> None:
         self._file = file
         # No `threading.local`: Python may forget a thread of DuckDB between two calls.
         self._positions: dict[int, int] = {}
@@ -101,14 +133,13 @@ class _Handle:
             reader = self._reader or SealedReader(file.read_at, file.size)
             self._reader = reader
             data = reader.read(start, size)
-        except Damaged as error:
-            raise file.folder.damage_error(file.name, error) from None
-        except OSError as error:
-            raise file.read_error(error) from None
-        end = start + len(data)
-        self.seek(end)
-        if not reader.is_sealed and end <= reader.data_size:
-            file.verify_once()
+            if not reader.is_sealed and start + len(data) <= reader.data_size:
+                file.check_unsealed()
+        except ArchiveError:
+            raise
+        except (Damaged, OSError) as error:
+            raise file.failure(error) from None
+        self.seek(start + len(data))
         return data
 
     def close(self) -> None:

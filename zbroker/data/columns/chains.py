@@ -1,0 +1,62 @@
+"""Decides which offsets a reader lacks, and which of its parts it merges. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Literal, NamedTuple
+
+MERGE_FACTORS = (16, 100)
+"""Files are merged at these multiples of the least weight of a file, so a record is written three times at most."""
+NEWEST_RECORDS = 256
+"""New records join the last part in memory while it is smaller than this."""
+
+
+class Link(NamedTuple):
+    """What matters about a part for merging. Only parts in the same place are merged."""
+
+    offsets: range
+    weight: int
+    place: Literal["memory", "private", "shared"]
+
+
+def uncovered(offsets: range, covered: Iterable[range]) -> list[range]:
+    """Returns the offsets that none of some ranges has.
+
+    >>> uncovered(range(2, 20), [range(8, 12), range(0, 4), range(10, 15)])
+    [range(4, 8), range(15, 20)]
+    """
+    found = []
+    first = offsets.start
+    for one in sorted(filter(None, covered), key=lambda one: one.start):
+        found.append(range(first, min(one.start, offsets.stop)))
+        first = max(first, one.stop)
+    return list(filter(None, [*found, range(first, offsets.stop)]))
+
+
+def find_merge(links: Sequence[Link], weight_min: int) -> slice | None:
+    """Returns parts that are due to be merged.
+
+    >>> find_merge([Link(range(n, n + 6), 6, "shared") for n in range(0, 24, 6)], 1)
+    slice(0, 3, None)
+    """
+    for end in range(2, len(links) + 1):
+        older, newer = links[end - 2 : end]
+        if older.place == "memory" and _continues(older, newer) and older.weight + newer.weight < weight_min:  # noqa: SIM102
+            if older.weight < NEWEST_RECORDS or newer.weight >= NEWEST_RECORDS:
+                return slice(end - 2, end)
+    for factor in MERGE_FACTORS:
+        goal = factor * weight_min
+        first = weight = 0
+        for index, link in enumerate(links):
+            if index > first and not _continues(links[index - 1], link):
+                first, weight = index, 0
+            weight += link.weight
+            if link.place == "memory" or link.weight >= goal:
+                first, weight = index + 1, 0
+            elif weight >= goal:
+                return slice(first, index + 1)
+    return None
+
+
+def _continues(older: Link, newer: Link) -> bool:
+    return older.place == newer.place and older.offsets.stop == newer.offsets.start

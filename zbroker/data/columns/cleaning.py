@@ -1,0 +1,39 @@
+"""Asks a cluster which of the shared files have records that it has deleted, and removes these files."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from zbroker.client.admin.operations import Operation, metadata, optional_request
+from zbroker.errors import UnknownTopic
+from zbroker.protocol import messages
+from zbroker.shared.column_files import topic_folders
+
+
+def remove_deleted(root: Path) -> Operation[messages.MetadataReply]:
+    """Removes files only on a definite answer, and does not wait for a partition that is down."""
+    folders = topic_folders(root)
+    reply = yield from metadata(sorted({folder.name for folder in folders if folder.name}))
+    topics = {topic.name: topic for topic in reply.topics}
+    nodes = {node.name: node for node in reply.nodes if node.alive}
+    asked = []
+    for folder in folders:
+        if folder.cluster_id != reply.cluster_id:
+            continue
+        topic = topics.get(folder.name)
+        if topic is not None and topic.error not in (None, UnknownTopic.code):
+            continue
+        if topic is None or topic.topic_id != folder.topic_id or topic.settings["cleanup"] != "delete":
+            folder.remove()
+            continue
+        numbers = {number for number, _ in folder.partitions()}
+        for one in topic.partitions:
+            if one.partition in numbers and one.leader in nodes:
+                message = messages.ListOffsets(topic=topic.name, topic_id=topic.topic_id, partition=one.partition)
+                asked.append((folder, one.partition, optional_request(message, nodes[one.leader])))
+    if asked:
+        outcomes = yield [request for _, _, request in asked]
+        for (folder, partition, _), outcome in zip(asked, outcomes, strict=True):
+            if isinstance(outcome, messages.ListOffsetsReply) and outcome.log_start_offset:
+                folder.remove_before(partition, outcome.log_start_offset)
+    return reply

@@ -1,0 +1,398 @@
+"""One reader's parts of a partition: it takes them from the shared folder, or converts the log's records.
+
+A shared file is used only after the leader has sent its last record. That shows that the log still has the file's
+records, and that the user may read them.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import math
+import time
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+
+from zbroker.client.admin.batch_client import BatchClient
+from zbroker.client.batch_records import records_of
+from zbroker.client.periods import ALWAYS, Period
+from zbroker.data.archive.columns import COLUMNS_MAX
+from zbroker.data.archive.log_reader import LogReader
+from zbroker.data.columns.chains import Link, find_merge, uncovered
+from zbroker.data.columns.folder import ColumnFolder, NoRoom
+from zbroker.data.columns.parts import ColumnsDamaged, Part
+from zbroker.data.columns.pieces import Piece, PieceMaker
+from zbroker.data.columns.summary import Fingerprint, Summary, count_values
+from zbroker.data.columns.writing import Target, merge_parts, write_pieces
+from zbroker.errors import NotReady, OffsetOutOfRange, ZBrokerError
+from zbroker.protocol import messages
+from zbroker.protocol.batch import BatchHeader
+from zbroker.protocol.unreadable import unreadable_offsets
+from zbroker.shared.column_files import FileName, list_files, remove_file
+
+PATIENCE_S = 3.0
+"""A reader waits so long for another to convert the same records. That one may have been stopped."""
+_POLL_S = 0.02
+
+
+class PartitionFiles:
+    """Lasts for as long as the topic keeps its id, its schema and its `cleanup`.
+
+    Args:
+        raw: whether private files need the column `_raw`. All other parts have it.
+        on_progress: gets the offset that a conversion has reached.
+
+    Attributes:
+        parts: in the order of their offsets, which do not overlap. The list is replaced, and never changed.
+        damaged: the offsets that the log could not supply, each with its batch's header if that is readable.
+        removed, compacted_below, stable_end: as those of `LogReader`, for all reads so far.
+    """
+
+    def __init__(
+        self,
+        folder: ColumnFolder,
+        client: BatchClient,
+        topic: messages.Topic,
+        partition: int,
+        *,
+        raw: bool = True,
+        generation: int = 1,
+        on_progress: Callable[[int], None] = lambda _offset: None,
+    ) -> None:
+        self.parts: list[Part] = []
+        self.damaged: list[tuple[range, BatchHeader | None]] = []
+        self.removed = range(0)
+        self.compacted_below = 0
+        self.stable_end = 0
+        self._folder = folder
+        self._client = client
+        self._topic = topic
+        self._partition = partition
+        self._on_progress = on_progress
+        self._shelf = folder.shelf_of(topic, partition)
+        self._target = Target(folder, partition, generation, lambda: None, lambda _summary: True, raw)
+        self._tail_maker = PieceMaker(topic.schema)
+        self._start = self._end = 0
+        self._leader_epoch = -1
+        self._passed: list[tuple[range, Period]] = []
+        """Offsets that have no record of a period."""
+        self._refused: set[str] = set()
+        self._waiting_since: dict[int, float] = {}
+
+    def follow(self, start: int, end: int, leader_epoch: int = -1) -> bool:
+        """Takes the log's start and its last stable offset, and drops the parts that no longer hold.
+
+        Returns:
+            False if the log has lost records of a part, other than by moving its start.
+        """
+        parts = [part for part in self.parts if not part.is_damaged and part.offsets.start >= start]
+        is_continued = True
+        if leader_epoch != self._leader_epoch or end < self._end:
+            checked = [part for part in self.parts if part.offsets.stop > start]
+            lost = {part for part in checked if not self._is_in_log(part)}
+            parts = [part for part in parts if part not in lost]
+            is_continued = not lost
+            self._passed = []
+            self.damaged = []
+        for part in self.parts:
+            if part.offsets.start < start:
+                part.unshare()
+            if part.is_damaged and part.shared is not None:
+                self._refused.add(part.shared.name)
+        if len(parts) < len(self.parts):
+            self.parts = parts
+        self._start, self._end, self._leader_epoch = start, end, leader_epoch
+        if self._shelf is not None:
+            self._folder.note_use(self._shelf)
+        return is_continued
+
+    def forget(self, before: int) -> None:
+        """Drops the parts whose records are all older than a time."""
+        if old := [part for part in self.parts if part.summary.newest < before]:
+            self.parts = [part for part in self.parts if part.summary.newest >= before]
+            for part in old:
+                self._pass(part.offsets, Period(before))
+
+    def missing(self, offsets: range, period: Period = ALWAYS) -> list[range]:
+        """Returns those of some offsets that no part has, and that may have records of a period."""
+        passed = (one for one, known in self._passed if known & period == period)
+        covered = [*(part.offsets for part in self.parts), *passed, *(one for one, _ in self.damaged)]
+        return uncovered(range(max(offsets.start, self._start), offsets.stop), covered)
+
+    def convert(self, offsets: range, period: Period = ALWAYS, deadline: float = math.inf) -> list[Part]:
+        """Takes one step at the first of the `missing` offsets, and returns the parts that this has added.
+
+        These parts may also have records that earlier parts had, and records outside `offsets`.
+
+        Args:
+            deadline: the monotonic time after which the step ends as soon as it can.
+
+        Raises:
+            NotReady: a new leader does not know the end yet.
+            NoRoom, OffsetOutOfRange, Diverged, TopicChanged: see there.
+        """
+        added: list[Part] = []
+        while (gaps := self.missing(offsets, period)) and (part := self._adopt(gaps[0].start, period)):
+            added.append(part)
+            self._on_progress(part.offsets.stop)
+            if time.monotonic() > deadline:
+                break
+        if gaps and not added and (gap := self._pass_other_times(gaps[0], period, deadline)):
+            part = None if gap == gaps[0] and period == ALWAYS else self._adopt(gap.start, ALWAYS)
+            added = [part] if part else self._convert_gap(gap, period, deadline)
+        if added and not self.missing(offsets, period):  # so that no record waits for a merge
+            self._merge(deadline)
+        return added
+
+    def _list(self) -> list[FileName]:
+        """Returns the shared files that this reader might still take."""
+        if self._shelf is None:
+            return []
+        return [
+            name for name in list_files(self._shelf) if name.first >= self._start and str(name) not in self._refused
+        ]
+
+    def _adopt(self, offset: int, period: Period) -> Part | None:
+        """Takes the longest shared file that has an offset, if it may have records of a period."""
+        if self._is_short_tail(offset):
+            return None  # which spares a running reader a look into the folder for each new record
+        names = [name for name in self._list() if name.first <= offset < name.end]
+        for name in sorted(names, key=lambda name: (-name.end, name.first)):
+            overlaps = any(part.offsets.start < name.first < part.offsets.stop for part in self.parts)
+            if not overlaps and period.overlaps(name.oldest, name.newest) and (part := self._take(name)):
+                return part
+        return None
+
+    def _take(self, name: FileName) -> Part | None:
+        assert self._shelf is not None
+        shared = self._shelf / str(name)
+        folder = self._folder
+        with contextlib.suppress(ColumnsDamaged):
+            part = Part(folder.files, folder.pin(shared), self._partition, self._target.generation, shared=shared)
+            if part.offsets == range(name.first, name.end) and self._is_in_log(part):
+                self._add(part)
+                return part
+        remove_file(shared)
+        self._refused.add(shared.name)
+        return None
+
+    def _is_in_log(self, part: Part) -> bool:
+        """Returns whether the log has a part's records."""
+        last = part.summary.last
+        try:
+            fetched = self._client.read(self._topic, self._partition, last.offset, size=1)
+            batches = fetched.checked[:1]
+            records = [one for batch in batches for one in records_of(batch, "", self._partition, last.offset)]
+        except ZBrokerError as error:
+            if isinstance(error, OffsetOutOfRange) or unreadable_offsets(error, last.offset) is not None:
+                return False
+            raise
+        self.compacted_below = max(self.compacted_below, fetched.compacted_below)
+        if part.shared is not None and part.offsets.start < fetched.compacted_below:
+            return False  # the topic was compacted for a while
+        return bool(records) and Fingerprint.of(records[0]) == last
+
+    def _add(self, part: Part) -> None:
+        """Puts a part in the place of those that it overlaps."""
+        before = [one for one in self.parts if one.offsets.stop <= part.offsets.start]
+        after = [one for one in self.parts if one.offsets.start >= part.offsets.stop]
+        self.parts = [*before, part, *after]
+        self.damaged = [(one, header) for one, header in self.damaged if uncovered(one, [part.offsets])]
+        self._passed = [(one, known) for one, known in self._passed if uncovered(one, [part.offsets])]
+
+    def _pass(self, offsets: range, period: Period) -> None:
+        """Notes that some offsets have no record of a period."""
+        for index, (one, known) in enumerate(self._passed):
+            if one.stop == offsets.start and (known == ALWAYS) == (period == ALWAYS) and known & period == period:
+                self._passed[index] = (range(one.start, offsets.stop), period)
+                return
+        if offsets:
+            self._passed.append((offsets, period))
+
+    def _pass_other_times(self, gap: range, period: Period, deadline: float) -> range:
+        """Returns a gap from its first batch with a record of a period on; empty if that batch is not found yet."""
+        if period == ALWAYS or self._is_short_tail(gap.start):
+            return gap
+        reader = self._open_log(gap, period)
+        found = reader.find(gap.stop, deadline)
+        self._note_read(reader)
+        if found is None and reader.offset == gap.start:
+            raise self._not_ready(gap.start)
+        self._pass(range(gap.start, reader.offset if found is None else found), period)
+        return range(0) if found is None else range(found, gap.stop)
+
+    def _with_tail(self, offset: int) -> tuple[int, int]:
+        """Returns where the small parts and the offsets without records before an offset begin, and their weight."""
+        offset = self._with_empty(offset)
+        weight = 0
+        for part in reversed(self.parts):
+            if part.offsets.stop == offset and part.is_in_memory and part.summary.weight < self._folder.records_min:
+                offset = part.offsets.start
+                weight += part.summary.weight
+            elif part.offsets.stop <= offset:
+                break
+        return offset, weight
+
+    def _with_empty(self, offset: int) -> int:
+        """Returns where the offsets without records before an offset begin, such as that of a transaction's marker."""
+        first = next((one.start for one, known in self._passed if known == ALWAYS and one.stop == offset), offset)
+        return max(first, self._start, *(part.offsets.stop for part in self.parts if part.offsets.stop <= offset))
+
+    def _is_short_tail(self, offset: int) -> bool:
+        _, weight = self._with_tail(offset)
+        return weight > 0 and weight + self._end - offset < self._folder.records_min
+
+    def _convert_gap(self, gap: range, period: Period, deadline: float) -> list[Part]:
+        first, weight = self._with_tail(gap.start)
+        if weight and weight + len(gap) < self._folder.records_min:
+            return self._write(range(self._with_empty(gap.start), gap.stop), gap.start, ALWAYS, deadline, is_tail=True)
+        # A file comes from one read, so that the log cannot have changed between its records.
+        if weight and (part := self._adopt_instead(first)):
+            return [part]
+        names = self._list()
+        end = min([gap.stop, *(name.first for name in names if name.first > gap.start)])
+        with contextlib.ExitStack() as stack:
+            is_long = end - first >= self._folder.records_min
+            if is_long and (shelf := self._make_shelf()):
+                is_mine = stack.enter_context(self._folder.converting(shelf, first))
+                if not is_mine and self._waits_for(first, deadline):
+                    return []
+            self._waiting_since.pop(first, None)
+            starts = {name.first for name in names}
+            return self._write(range(first, end), gap.start, period, deadline, is_tail=False, file_starts=starts)
+
+    def _adopt_instead(self, first: int) -> Part | None:
+        """Takes a shared file in the place of the parts in memory that begin at an offset."""
+        names = [name for name in self._list() if name.first == first]
+        return next(filter(None, map(self._take, reversed(names))), None)
+
+    def _waits_for(self, first: int, deadline: float) -> bool:
+        now = time.monotonic()
+        if now - self._waiting_since.setdefault(first, now) > PATIENCE_S:
+            return False
+        time.sleep(max(0, min(_POLL_S, deadline - now)))
+        return True
+
+    def _write(
+        self,
+        offsets: range,
+        new_from: int,
+        period: Period,
+        deadline: float,
+        *,
+        is_tail: bool,
+        file_starts: set[int] | frozenset[int] = frozenset(),
+    ) -> list[Part]:
+        """Converts the first records of some offsets, and at least one from `new_from` on if there is any."""
+        reader = self._open_log(offsets, ALWAYS)
+        maker = self._tail_maker if is_tail else PieceMaker(self._topic.schema)
+        is_read_through = False
+
+        def pieces() -> Iterator[Piece]:
+            nonlocal is_read_through
+            first = offsets.start
+            weight = 0
+            step = self._folder.records_max
+            for records in reader.pieces(offsets.stop):
+                for at in range(0, len(records), step):
+                    for piece in maker.pieces(records[at : at + step], max(first, reader.damage_end)):
+                        yield piece
+                        first = piece.summary.offsets.stop
+                        weight += piece.summary.weight
+                    self._on_progress(first)
+                    is_over = not period.overlaps(piece.summary.oldest, piece.summary.newest)
+                    is_due = weight >= self._folder.records_min and time.monotonic() > deadline
+                    if first > new_from and (weight >= step or is_over or is_due):
+                        return
+            is_read_through = True
+
+        def find_shelf() -> Path | None:
+            return self._make_shelf() if offsets.start >= reader.compacted_below else None
+
+        def needs_file(summary: Summary) -> bool:
+            return summary.weight >= self._folder.records_min or summary.offsets.stop in file_starts
+
+        parts = write_pieces(self._target._replace(find_shelf=find_shelf, needs_file=needs_file), pieces())
+        for part in parts:
+            self._add(part)
+        self._note_read(reader)
+        if is_read_through:
+            covered = max(offsets.start, reader.damage_end, *(part.offsets.stop for part in parts))
+            self._passed = [(one, known) for one, known in self._passed if one.start != covered or known != ALWAYS]
+            self._pass(range(covered, reader.offset), ALWAYS)
+            if reader.is_at_damage and reader.offset <= new_from:  # the next step would stop there again
+                self._note_damage(range(reader.offset, offsets.stop))
+            elif reader.offset <= new_from:
+                raise self._not_ready(new_from)
+        return parts
+
+    def _note_damage(self, offsets: range) -> None:
+        reader = self._open_log(offsets, ALWAYS)
+        reader.find(offsets.stop, deadline=0)
+
+    def _open_log(self, offsets: range, period: Period) -> LogReader:
+        def note_damage(damaged: range) -> None:
+            entry = (range(damaged.start, min(damaged.stop, offsets.stop)) or damaged, reader.malformed)
+            if entry not in self.damaged:
+                self.damaged = [*self.damaged, entry]
+
+        reader = LogReader(
+            self._client, self._topic, self._partition, offsets.start, note_damage, stops_at_damage=True, period=period
+        )
+        return reader
+
+    def _note_read(self, reader: LogReader) -> None:
+        self.stable_end = reader.stable_end
+        self.compacted_below = max(self.compacted_below, reader.compacted_below)
+        if known := [one for one in (self.removed, reader.removed) if one]:
+            self.removed = range(min(one.start for one in known), max(one.stop for one in known))
+
+    def _not_ready(self, offset: int) -> NotReady:
+        return NotReady(f"{self._topic.name}/{self._partition} cannot be read from offset {offset} yet")
+
+    def _make_shelf(self) -> Path | None:
+        shelf = self._shelf
+        return shelf if shelf is not None and self._folder.make_shelf(shelf, self._client, self._topic) else None
+
+    def _merge(self, deadline: float) -> None:
+        """Merges the parts that are due. A merge that fails changes nothing."""
+        while (due := find_merge(list(map(_link_of, self.parts)), self._folder.records_min)) is not None:
+            run = self.parts[due]
+            try:
+                if not self._merge_run(run):
+                    return
+            except (ColumnsDamaged, NoRoom):
+                return
+            if time.monotonic() > deadline and not run[0].is_in_memory:
+                return
+
+    def _merge_run(self, run: Sequence[Part]) -> bool:
+        first, end = run[0].offsets.start, run[-1].offsets.stop
+        if len(count_values([part.summary for part in run])) > 2 * COLUMNS_MAX:
+            return False
+        if run[0].shared is None:
+            raw = all(part.has_raw for part in run)
+            target = self._target._replace(needs_file=lambda _summary: not run[0].is_in_memory, raw=raw)
+            self._add(merge_parts(target, run))
+            return True
+        names = self._list()
+        ends = {part.offsets.stop for part in self.parts}
+        merged = [name for name in names if name.first == first and name.end > run[0].offsets.stop and name.end in ends]
+        if any(map(self._take, reversed(merged))):  # another reader was first
+            return True
+        # The last record vouches for the others only if all were in the log at the same time.
+        if not all(map(self._is_in_log, run)):
+            self._leader_epoch = -2  # so that `follow` drops them
+            return False
+        part = merge_parts(self._target._replace(find_shelf=self._make_shelf), run)
+        if part.shared is None:
+            return False
+        self._add(part)
+        for name in itertools.filterfalse(lambda name: name.first < first or name.end > end, names):
+            remove_file(part.shared.with_name(str(name)))
+        return True
+
+
+def _link_of(part: Part) -> Link:
+    place = "memory" if part.is_in_memory else "private" if part.shared is None else "shared"
+    return Link(part.offsets, part.summary.weight, place)  # type: ignore[arg-type]

@@ -1,0 +1,13 @@
+"""Writes names and texts as SQL. Pure."""
+
+from __future__ import annotations
+
+
+def identifier(name: str) -> str:
+    """Returns a name in SQL's quotes."""
+    return '"' + name.replace('"', '""') + '"'
+
+
+def literal(text: str) -> str:
+    """Returns a text as a constant."""
+    return "'" + text.replace("'", "''") + "'"

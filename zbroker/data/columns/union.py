@@ -1,0 +1,122 @@
+"""The SQL that shows parts as one table, whichever columns and types each of them has. Pure."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterable, Mapping
+from typing import NamedTuple
+
+import msgspec
+import pyarrow as pa
+
+from zbroker.data.archive.columns import ARRIVAL, ARROW_TYPES, FIRST_COLUMNS, LAST_COLUMNS, Layout
+from zbroker.data.columns.parts import Part
+from zbroker.data.columns.pieces import OWN_TYPES
+from zbroker.data.columns.quoting import identifier, literal
+from zbroker.data.columns.summary import Stored
+
+SQL_TYPES = {
+    pa.string(): "varchar",
+    pa.binary(): "blob",
+    pa.bool_(): "boolean",
+    pa.int32(): "integer",
+    pa.int64(): "bigint",
+    pa.uint64(): "ubigint",
+    ARROW_TYPES["time"]: "timestamptz",
+    pa.float64(): "double",
+    FIRST_COLUMNS["_timestamp"]: "timestamptz",
+    LAST_COLUMNS["_headers"]: "struct(name varchar, value blob)[]",
+}
+
+Offsets = Mapping[int, range]
+"""By partition. A partition that is not listed has none."""
+
+
+class Cut(NamedTuple):
+    """Some of a part's offsets."""
+
+    part: Part
+    offsets: range
+
+
+def cuts_of(parts: Iterable[Part], offsets: Offsets | None = None) -> list[Cut]:
+    """Returns what parts have of some offsets."""
+    cuts = []
+    for part in parts:
+        wanted = part.offsets if offsets is None else offsets.get(part.partition, range(0))
+        cuts.append(Cut(part, range(max(wanted.start, part.offsets.start), min(wanted.stop, part.offsets.stop))))
+    return [cut for cut in cuts if cut.offsets]
+
+
+def select_parts(parts: Iterable[Part], layout: Layout, offsets: Offsets | None = None) -> str:
+    """Returns `select_cuts` for what parts have of some offsets."""
+    return select_cuts(cuts_of(parts, offsets), layout)
+
+
+def select_cuts(cuts: Iterable[Cut], layout: Layout) -> str:
+    """Returns the query for the rows of cuts in their order, with the columns of `layout.schema(raw=True)`.
+
+    A value is in `_misfits` if the layout has no column of its stored type for its field.
+    """
+    wanted = {Stored(column.field, column.type) for column in layout.columns}
+
+    def treatment(cut: Cut) -> tuple[int, list[Stored], range | None]:
+        moved = sorted(column for column in cut.part.columns if column not in wanted)
+        return cut.part.generation, moved, None if cut.offsets == cut.part.offsets else cut.offsets
+
+    selects = []
+    for (generation, moved, offsets), run in itertools.groupby(cuts, treatment):
+        select = _select_run([cut.part.url for cut in run], layout, generation, moved)
+        if offsets is not None:
+            select += f" where _offset >= {offsets.start} and _offset < {offsets.stop}"
+        selects.append(select)
+    return " union all ".join(selects) or select_nothing(layout.schema(raw=True))
+
+
+def read_files(urls: Iterable[str], types: Mapping[str, pa.DataType]) -> str:
+    """Returns the table function for some columns of files. A column that a file lacks is null."""
+    # With a schema, DuckDB need not open all files first, as it does for `union_by_name`.
+    columns = ", ".join(
+        f"{literal(name)}: {{name: {literal(name)}, type: '{SQL_TYPES[one]}', default_value: null}}"
+        for name, one in types.items()
+    )
+    return f"read_parquet([{', '.join(map(literal, urls))}], schema = map {{{columns}}}, hive_partitioning = false)"
+
+
+def select_nothing(schema: pa.Schema) -> str:
+    """Returns a query with some columns and no rows."""
+    columns = ", ".join(f"null::{SQL_TYPES[one.type]} as {identifier(one.name)}" for one in schema)
+    return f"select {columns} where false"
+
+
+def _select_run(urls: list[str], layout: Layout, generation: int, moved: list[Stored]) -> str:
+    stored = {column.name: Stored(column.field, column.type) for column in layout.columns}
+    types = OWN_TYPES | {column.name: ARROW_TYPES[column.type] for column in (*stored.values(), *moved)}
+    sources = {name: column.name for name, column in stored.items()}
+    sources |= {layout.arrival: ARRIVAL, "_generation": f"{generation}::integer"}
+    if moved:
+        entries = ", ".join(f"{literal(_key_of(column))} || {_json_of(column)}" for column in moved)
+        sources["_misfits"] = f"'{{' || nullif(concat_ws(',', _misfits[2:-2], {entries}), '') || '}}'"
+    columns = ", ".join(f"{sources.get(name, name)} as {identifier(name)}" for name in layout.schema(raw=True).names)
+    return f"select {columns} from {read_files(urls, types)}"
+
+
+def _key_of(column: Stored) -> str:
+    return f"{msgspec.json.encode(column.field).decode()}:"
+
+
+def _json_of(column: Stored) -> str:
+    """Returns an expression for a column's values as JSON."""
+    name = column.name
+    match column.type:
+        case "double":
+            return f"""case
+                when isnan({name}) then 'NaN' when isinf({name}) then if({name} > 0, 'Infinity', '-Infinity')
+                when {name} = trunc({name}) and abs({name}) < 2 ** 63 and {name}::varchar <> '-0.0'
+                then {name}::bigint::varchar else {name}::varchar end"""
+        case "text":
+            return f"to_json({name})::varchar"
+        case "time":  # as Protobuf's JSON has it, with 0, 3 or 6 decimals
+            text = f"""strftime(make_timestamp(epoch_us({name})), '"%Y-%m-%dT%H:%M:%S.%fZ"')"""
+            return rf"regexp_replace({text}, '(\.000)?000Z', 'Z')"
+    return f"{name}::varchar"

@@ -1,0 +1,189 @@
+"""The names in the folder of Parquet files that SQL readers share, and the removal of what it must not keep.
+
+    columns/topics/<topic id>/label                    the cluster's id and the topic's name
+    columns/topics/<topic id>/<recipe>/<partition>/<first>_<end>_<oldest>_<newest>_<token>.parquet
+    columns/readers/<token>/                           one reader's lock, links and private files
+
+Names alone decide here, so that a node can clean the folder without pyarrow. Any file may go at any time, and any step
+may fail without harm. Nothing is removed that lacks such a name, and no symbolic link is followed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import shutil
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+from zbroker.base.system.locks import lock_file
+
+FOLDER = "columns"
+TOPICS = "topics"
+READERS = "readers"
+LABEL = "label"
+LOCK = "lock"
+UNUSED_S = 30 * 86_400
+"""A recipe's files go if no reader has used them for so long."""
+RESERVED_PART = 10
+"""No file takes the last tenth of a disk."""
+
+TOKEN = re.compile(r"[0-9A-Za-z_-]{8,64}", re.ASCII)
+"""The names of topics' folders, recipes and readers."""
+
+_STARTING_S = 600
+"""A reader takes its lock within this time."""
+_NAME = re.compile(r"(\d+)_(\d+)_(-?\d+)_(-?\d+)_([0-9a-f]+)\.parquet", re.ASCII)
+_NUMBER = re.compile(r"\d+", re.ASCII)
+
+
+class FileName(NamedTuple):
+    """What a file's name says.
+
+    Attributes:
+        first, end: the offsets, without `end`.
+        oldest, newest: the lowest and the highest timestamp.
+        token: makes sure that a name never stands for other bytes.
+    """
+
+    first: int
+    end: int
+    oldest: int
+    newest: int
+    token: str
+
+    def __str__(self) -> str:
+        return f"{'_'.join(map(str, self))}.parquet"
+
+
+class TopicFolder(NamedTuple):
+    """The files of one topic. `cluster_id` and `name` are empty if the label is lost."""
+
+    path: Path
+    cluster_id: str
+    name: str
+
+    @property
+    def topic_id(self) -> str:
+        """The topic's id."""
+        return self.path.name
+
+    def partitions(self) -> Iterator[tuple[int, Path]]:
+        """Yields the partitions' folders of all recipes."""
+        for recipe in _folders(self.path, TOKEN):
+            yield from ((int(folder.name), folder) for folder in _folders(recipe, _NUMBER))
+
+    def remove(self) -> None:
+        """Removes all files."""
+        shutil.rmtree(self.path, ignore_errors=True)
+
+    def remove_before(self, partition: int, start: int) -> None:
+        """Removes the files that have an offset before a partition's start."""
+        for number, folder in self.partitions():
+            for name in list_files(folder) if number == partition else ():
+                if name.first < start:
+                    remove_file(folder / str(name))
+
+
+def list_files(folder: Path) -> list[FileName]:
+    """Returns the files of a partition, by their first offsets."""
+    try:
+        found = filter(None, map(_NAME.fullmatch, os.listdir(folder)))
+    except OSError:
+        return []
+    return sorted(FileName(int(one[1]), int(one[2]), int(one[3]), int(one[4]), one[5]) for one in found)
+
+
+def topic_folders(root: Path) -> list[TopicFolder]:
+    """Returns the folders of all topics."""
+    found = []
+    for path in _folders(root / TOPICS, TOKEN):
+        try:
+            cluster_id, name, _ = (path / LABEL).read_text("utf-8").split("\n")
+        except (OSError, ValueError):
+            cluster_id = name = ""
+        found.append(TopicFolder(path, cluster_id, name))
+    return found
+
+
+def write_label(folder: Path, cluster_id: str, name: str) -> None:
+    """Says whose files a topic's folder has."""
+    (folder / LABEL).write_text(f"{cluster_id}\n{name}\n", "utf-8")
+
+
+def remove_unused(root: Path) -> None:
+    """Removes the folders of readers that have ended, and the files that nobody has used for a long time."""
+    remove_dead_readers(root / READERS, TOKEN)
+    for topic in topic_folders(root):
+        for recipe in _folders(topic.path, TOKEN):
+            if _age_s(recipe) > UNUSED_S:
+                shutil.rmtree(recipe, ignore_errors=True)
+        if not _folders(topic.path, TOKEN) or not topic.name:
+            topic.remove()
+
+
+def remove_dead_readers(parent: Path, names: re.Pattern[str]) -> None:
+    """Removes the readers' folders whose locks are free."""
+    for folder in _folders(parent, names):
+        try:
+            with open(folder / LOCK, "r+b") as lock:
+                lock_file(lock.fileno())
+        except FileNotFoundError:
+            if _age_s(folder) < _STARTING_S:
+                continue
+        except BlockingIOError:
+            continue
+        except OSError:  # the file system has no locks
+            if _age_s(folder) < UNUSED_S:
+                continue
+        shutil.rmtree(folder, ignore_errors=True)
+
+
+def lacking_bytes(folder: Path) -> int:
+    """Returns how far the free space of a folder's disk is below the reserved part; negative if there is room."""
+    usage = shutil.disk_usage(folder)
+    return (usage.used + usage.free) // RESERVED_PART - usage.free
+
+
+def give_way(root: Path, *, takes_from_readers: bool = False) -> None:
+    """Removes shared files, those with the oldest records first, until the reserved part of the disk is free.
+
+    Args:
+        takes_from_readers: whether running readers then lose their files too.
+    """
+    with contextlib.suppress(OSError):
+        if lacking_bytes(root) <= 0:
+            return
+        folders = [folder for topic in topic_folders(root) for _, folder in topic.partitions()]
+        shared = sorted((name.newest, folder / str(name)) for folder in folders for name in list_files(folder))
+        paths = [path for _, path in shared]
+        if takes_from_readers:
+            paths += [path for reader in _folders(root / READERS, TOKEN) for path in reader.glob("*.parquet")]
+        for path in paths:
+            remove_file(path)
+            if lacking_bytes(root) <= 0:
+                return
+
+
+def remove_file(path: Path) -> None:
+    """Removes a file if that is possible."""
+    with contextlib.suppress(OSError):
+        path.unlink()
+
+
+def _folders(parent: Path, names: re.Pattern[str]) -> list[Path]:
+    try:
+        with os.scandir(parent) as entries:
+            return [Path(one) for one in entries if names.fullmatch(one.name) and one.is_dir(follow_symlinks=False)]
+    except OSError:
+        return []
+
+
+def _age_s(path: Path) -> float:
+    try:
+        return time.time() - path.stat().st_mtime
+    except OSError:
+        return 0
