@@ -6,6 +6,7 @@ it has a new field, a misfit or no JSON object, the value takes the slow path: t
 
 from __future__ import annotations
 
+import itertools
 import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -29,10 +30,10 @@ from zbroker.data.archive.columns import (
     choose_type,
     convert,
 )
-from zbroker.formats.message_parts import further_parts
+from zbroker.formats.message_parts import FRAME_HEADER, further_parts
 from zbroker.formats.record_json import VALUE
 from zbroker.formats.record_table import EXACT_IN_FLOAT, OWN_COLUMNS, as_text, fields_of
-from zbroker.formats.row_versions import has_removable_rows, has_rows, has_table_rows, has_updates
+from zbroker.formats.row_versions import ROW_HEADER, UPDATE_HEADER, has_removable_rows, has_rows, has_table_rows
 from zbroker.formats.values import UNREADABLE, as_json, is_protobuf, plain_text
 from zbroker.protocol.messages import TopicSchema
 from zbroker.shared.schemas.foreign_values import ForeignFormat, format_of
@@ -261,21 +262,33 @@ class Converter:
             arrivals = pa.array([record.arrival for record in records], pa.int64())
             columns[self.layout.arrival] = arrivals.cast(FIRST_COLUMNS["_timestamp"])
         if any(map(attrgetter("headers"), records)):
-            self.has_rows = self.has_rows or has_rows(records)
-            self.has_removable_rows = self.has_removable_rows or (self.has_rows and has_removable_rows(records))
-            self.is_table = self.is_table or (self.has_removable_rows and has_table_rows(records))
-            self.has_updates = self.has_updates or has_updates(records)
-            headers = [list(record.headers) or None for record in records]
-            columns["_headers"] = pa.array(headers, LAST_COLUMNS["_headers"])
-            for record in records:
-                if parts := further_parts(record.headers):
-                    self.part_bytes = max(self.part_bytes or 0, sum(map(len, parts)))
+            columns["_headers"] = self._headers_column(records)
         if self._raw:
             columns |= {"_raw_key": keys, "_raw": values}
         elif pc.any(pc.match_substring_regex(keys, _LIKE_AN_ESCAPE)).as_py():
             self.has_ambiguous_keys = True
             columns["_raw_key"] = keys
         return columns
+
+    def _headers_column(self, records: Sequence[Record]) -> pa.Array:
+        """Returns the records' headers, and notes what they tell. Arrow is slow to take nested tuples."""
+        each = [record.headers for record in records]
+        pairs = list(itertools.chain.from_iterable(each))
+        names = [name for name, _ in pairs]
+        found = set(names)
+        if ROW_HEADER in found:
+            self.has_rows = self.has_rows or has_rows(records)
+        self.has_removable_rows = self.has_removable_rows or (self.has_rows and has_removable_rows(records))
+        self.is_table = self.is_table or (self.has_removable_rows and has_table_rows(records))
+        self.has_updates = self.has_updates or UPDATE_HEADER in found
+        for headers in each if FRAME_HEADER in found else ():
+            if parts := further_parts(headers):
+                self.part_bytes = max(self.part_bytes or 0, sum(map(len, parts)))
+        kind = LAST_COLUMNS["_headers"]
+        arrays = [pa.array(names, pa.string()), pa.array([value for _, value in pairs], pa.binary())]
+        ends = pa.array(itertools.accumulate(map(len, each), initial=0), pa.int32())
+        structs = pa.StructArray.from_arrays(arrays, fields=list(kind.value_type))
+        return pa.ListArray.from_arrays(ends, structs, kind, mask=pa.array([not one for one in each], pa.bool_()))
 
 
 def describe_misfits(layout: Layout, name: str, count: int) -> str:
