@@ -15,7 +15,7 @@ from zbroker.data.archive.conversion import Converter
 from zbroker.data.archive.traits import traits_of, united
 from zbroker.data.queries.catalog import Catalog
 from zbroker.data.queries.column_types.binding import Binder
-from zbroker.data.queries.column_types.typed_rows import Input
+from zbroker.data.queries.column_types.topic_fields import Input
 from zbroker.data.queries.expressions import Expressions
 from zbroker.data.queries.scope import Scope
 from zbroker.data.queries.statement import syntax_nodes
@@ -84,7 +84,7 @@ class Topics:
         scopes = {name: Scope(nodes, name, expressions, is_fetched_now=True) for name in inputs}
         notes = [*binder.notes, *catalog.notes(sql, parameters, scopes), *binder.notes_on_other_values(scopes)]
         self.notes = "\n".join(notes)
-        return result if keeps_variants else binder.without_variants(result)
+        return result if keeps_variants else binder.typed_result()
 
     def __call__(self, sql, parameters=None):
         return self.result(sql, parameters).fetchall()

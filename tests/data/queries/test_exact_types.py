@@ -19,7 +19,7 @@ from zbroker.data.archive.folders import TopicArchive, create_archive, open_stor
 from zbroker.data.queries.catalog import Catalog
 from zbroker.data.queries.column_types.binding import Binder
 from zbroker.data.queries.column_types.exact_types import SAMPLE_ROWS
-from zbroker.data.queries.column_types.typed_rows import Input
+from zbroker.data.queries.column_types.topic_fields import Input
 from zbroker.data.queries.expressions import Expressions
 from zbroker.data.queries.statement import syntax_nodes
 from zbroker.data.queries.topic_table import TopicTable

@@ -24,7 +24,7 @@ class TopicBasis:
     Attributes:
         first, last: the lowest and the highest timestamp, in ms; None without records.
         unreadable: how many records have no fields, although the topic has objects.
-        misfits: by column, how many values have another type.
+        misfits: by field, how many values the query leaves out.
         is_live: whether the cluster answered for all partitions.
     """
 

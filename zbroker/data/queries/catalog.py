@@ -9,18 +9,16 @@ from typing import Any, NamedTuple
 import duckdb
 
 from zbroker.base.text import format_count
-from zbroker.data.archive.columns import ColumnType, Layout
+from zbroker.data.archive.columns import Layout
 from zbroker.data.queries.basis import field_columns
 from zbroker.data.queries.column_types import corrections
-from zbroker.data.queries.column_types.corrections import NUMBER, QueryType, has_column
+from zbroker.data.queries.column_types.corrections import NUMBER, has_column
 from zbroker.data.queries.column_types.pitfalls import Pitfalls
 from zbroker.data.queries.expressions import Expressions, column_of
-from zbroker.data.queries.pasted import quote_notes, without_semicolon
+from zbroker.data.queries.pasted import quote_notes
 from zbroker.data.queries.scope import Rows, Scope
-from zbroker.data.queries.sql_errors import first_line
 from zbroker.data.queries.statement import Node, TablePath, identifier, may_use, nodes_in, rename_table, syntax_nodes
 from zbroker.data.queries.views import create_view
-from zbroker.errors import InvalidRequest
 from zbroker.formats.record_json import VALUE
 
 _NAMES_OF_DUCKDB = frozenset(("temp", "system", "memory", "main", "information_schema", "pg_catalog"))
@@ -38,12 +36,6 @@ class View(NamedTuple):
     layout: Layout
 
 
-def corrected_view(rows: str, stored: Layout, declared: Mapping[str, ColumnType]) -> View:
-    """Returns a topic's rows with the types that its schema declares."""
-    layout = corrections.corrected_layout(stored, declared)
-    return View(corrections.corrected_rows(rows, stored, layout, declared), layout)
-
-
 class Catalog:
     """The views of one query."""
 
@@ -52,20 +44,15 @@ class Catalog:
         self._views: dict[TablePath, View] = {}
         self._with_number: list[TablePath] = []
 
-    def add(
-        self,
-        path: TablePath,
-        rows: str,
-        stored: Layout,
-        declared: Mapping[str, ColumnType],
-        chosen: Mapping[str, QueryType] | None = None,
-    ) -> View:
-        """Creates or replaces a topic's view, with the schema's types and then the types chosen for the query."""
-        corrected = corrected_view(rows, stored, declared)
-        self._views[path] = View(*corrections.with_types(corrected.rows, corrected.layout, chosen or {}))
+    def add(self, path: TablePath, view: View) -> None:
+        """Creates or replaces a topic's view."""
+        self._views[path] = view
         self._with_number = [other for other in self._with_number if other != path]
-        create_view(self.connection, _free_path(path), self._views[path].rows)
-        return self._views[path]
+        create_view(self.connection, _free_path(path), view.rows)
+
+    def name_of(self, path: TablePath) -> str:
+        """Returns the name of a view in SQL."""
+        return _name(path)
 
     def view_names(self) -> list[str]:
         """Returns the names of the views in SQL."""
@@ -77,24 +64,6 @@ class Catalog:
             if _free_path(path) != path:
                 sql = rename_table(sql, path, _free_path(path))
         return sql
-
-    def bind(self, sql: str, parameters: Any) -> duckdb.DuckDBPyRelation:
-        """Returns a query's result.
-
-        Only a query that fails without `_number` gets that column. So the column changes neither `select *`, nor a
-        query that has a field or an alias of that name.
-        """
-        sql = self.renamed(sql)
-        try:
-            return self._bind(sql, parameters)
-        except duckdb.BinderException as error:
-            cause = first_line(error)
-            if "VARCHAR" in cause and VALUE in sql and "No function matches" in cause:
-                raise InvalidRequest(f"{cause} {VALUE} is text, and {NUMBER} has its numbers") from None
-            if NUMBER not in cause.casefold():
-                raise
-        self._add_numbers()
-        return self._bind(sql, parameters)
 
     def notes(self, sql: str, parameters: Any, scopes: Mapping[str, Scope]) -> Iterator[str]:
         """Yields what the user has to know about the types in a bound query."""
@@ -155,12 +124,8 @@ class Catalog:
         if rounded:
             yield f"{column} rounds {format_count(rounded, 'large integer')}; {VALUE} has their digits"
 
-    def _bind(self, sql: str, parameters: Any) -> duckdb.DuckDBPyRelation:
-        result = self.connection.sql(without_semicolon(sql), params=parameters)
-        _ = result.columns  # has DuckDB check all names now
-        return result
-
-    def _add_numbers(self) -> None:
+    def add_numbers(self) -> None:
+        """Gives the column `_number` to the topics with plain values."""
         for path, view in self._views.items():
             is_plain = has_column(view.layout, VALUE) or not view.layout.columns
             if is_plain and not has_column(view.layout, NUMBER):

@@ -11,7 +11,7 @@ from typing import Any
 
 import duckdb
 
-from zbroker.data.queries.statement import Node, literal, nodes_in, syntax_tree
+from zbroker.data.queries.statement import Node, nodes_in, syntax_tree
 
 CLOCK_NAMES = frozenset(("current_date", "current_timestamp", "localtimestamp"))
 """DuckDB parses these names as columns, and reads the clock if there is no such column."""
@@ -20,7 +20,6 @@ _CLOCK_FUNCTIONS = CLOCK_NAMES | {"now", "today", "ago", "get_current_timestamp"
 _CLOCK_CALLS = sorted({*_CLOCK_FUNCTIONS, "age", "current_localtime", "get_current_time", "transaction_timestamp"})
 _CLOCK_WORDS = sorted({*CLOCK_NAMES, "current_time", "localtime"})
 _CLOCK_TEXT = re.compile(rf"\b(({'|'.join(_CLOCK_CALLS)})\s*\(|({'|'.join(_CLOCK_WORDS)})\b)", re.IGNORECASE)
-_EXTRACTIONS = ("->>", "->", "json_extract_string", "json_extract")
 _PURE_FUNCTION = re.compile(
     r"[-+*/]|\|\||to_\w+|make_\w+|date_?(add|trunc|part)|epoch\w*|trunc|strptime|timezone|time_bucket|last_day|year"
 )
@@ -31,12 +30,15 @@ class Expressions:
 
     Args:
         parameters: the values for the query's placeholders.
+
+    Attributes:
+        parameters: those values, by the placeholders' names in lower case.
     """
 
     def __init__(self, connection: duckdb.DuckDBPyConnection, parameters: Any = None) -> None:
         self._connection = connection
         pairs = parameters.items() if isinstance(parameters, Mapping) else enumerate(_listed(parameters), 1)
-        self._parameters = {str(name).casefold(): value for name, value in pairs}
+        self.parameters = {str(name).casefold(): value for name, value in pairs}
         self._frame: Node = {}
         """The tree of a query that selects one expression."""
         self._texts: dict[str, str] = {}
@@ -76,29 +78,12 @@ class Expressions:
     def parameters_of(self, expression: Node | list[Node]) -> dict[str, Any]:
         """Returns the values for an expression's placeholders."""
         used = {node["identifier"].casefold() for node in nodes_in(expression) if node.get("class") == "PARAMETER"}
-        return {name: value for name, value in self._parameters.items() if name in used}
-
-    def with_parameters(self, sql: str) -> str:
-        """Returns a query with a constant for each placeholder: a text or an integer, or else a null of its type."""
-        if not self._parameters:
-            return sql
-        tree = syntax_tree(self._connection, sql)
-        for node in [node for node in nodes_in(tree) if node.get("class") == "PARAMETER"]:
-            value = self.constant(node)
-            if type(value) in (str, int):
-                constant = literal(value) if isinstance(value, str) else str(value)
-            else:
-                constant = f"null::{self._connection.execute('select typeof(?)', [value]).fetchall()[0][0]}"
-            (parsed,) = syntax_tree(self._connection, f"select {constant}")["statements"][0]["node"]["select_list"]
-            parsed["alias"] = node["alias"]
-            node.clear()
-            node.update(parsed)
-        return sql if tree["error"] else self._sql_of(json.dumps(tree))
+        return {name: value for name, value in self.parameters.items() if name in used}
 
     def constant(self, expression: Node) -> Any:
         """Returns a placeholder's value, or a literal's text."""
         if expression["class"] == "PARAMETER":
-            return self._parameters.get(expression["identifier"].casefold())
+            return self.parameters.get(expression["identifier"].casefold())
         return expression.get("literal", {}).get("text")
 
     def time(self, expression: Node, suffix: str = "") -> int | None:
@@ -157,29 +142,6 @@ def unqualified(expression: Node, tables: Collection[str]) -> Node:
         while len(names) > 1 and names[0].casefold() in tables:
             del names[0]
     return bare
-
-
-def extraction_of(node: Node) -> tuple[Node, Node] | None:
-    """Returns `air` and `'celsius'` for `air->>'celsius'` and the like; None for any other expression."""
-    if node.get("class") == "LAMBDA":  # DuckDB parses `air->'celsius'` so
-        return node["lhs"], node["expr"]
-    if function_of(node) in _EXTRACTIONS and len(arguments_of(node)) == 2:
-        parent, key = arguments_of(node)
-        return parent, key
-    return None
-
-
-def dotted(node: Node) -> Node | None:
-    """Returns `air.celsius` for `air->>'celsius'` and for `air->>'$.celsius'`; None for any other expression."""
-    if (extraction := extraction_of(node)) is None:
-        return None
-    parent, key = extraction
-    column = parent if column_of(parent) else dotted(parent)
-    if column is None or key.get("literal", {}).get("kind") != "STRING":
-        return None
-    text = key["literal"]["text"]
-    keys = text.split(".")[1:] if re.fullmatch(r"\$(\.\w+)+", text) else [text]
-    return None if keys[0][:1] in "$/" else column | {"column_names": [*column["column_names"], *keys]}
 
 
 def column_named(name: str) -> Node:

@@ -7,6 +7,7 @@ import re
 
 import duckdb
 
+from zbroker.data.queries.sent_values.arithmetic import FACTOR_PLACES
 from zbroker.data.queries.statement import literal
 from zbroker.formats.record_table import EXACT_IN_FLOAT
 
@@ -24,8 +25,9 @@ def json_cells(result: duckdb.DuckDBPyRelation, *, drops_zero_fractions: bool = 
             if drops_zero_fractions:
                 is_whole = f"abs({column}) <= {EXACT_IN_FLOAT} and {column} = trunc({column})"
                 cell = f"if({is_whole}, to_json({column}::bigint), {cell})"
-        elif str(kind) == "VARIANT" and drops_zero_fractions:
-            cell = rf"regexp_replace({cell}, '^(-?\d+)\.0$', '\1')::json"
+        elif kind.id == "decimal" and str(kind).startswith("DECIMAL(38,"):
+            # The text must not depend on whether some record's fraction has given a product further places.
+            cell = rf"regexp_replace({cell}, '(\.\d*?)(0{{{FACTOR_PLACES}}})+$', '\1').rtrim('.')::json"
         cells.append(cell)
     return cells
 

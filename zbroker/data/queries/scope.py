@@ -129,25 +129,6 @@ class Scope:
         return None if stop is None else range(start, stop)
 
 
-class KeyScope:
-    """The keys for which a query needs a topic's records.
-
-    Attributes:
-        is_limited: whether the query has a condition on the key alone.
-    """
-
-    def __init__(self, nodes: Sequence[Node], topic: str, expressions: Expressions) -> None:
-        self._expressions = expressions
-        self._conditions = [one for one in _own_conditions(nodes, topic, frozenset()) if _columns_in(one) == {"_key"}]
-        self.is_limited = bool(self._conditions)
-
-    def selects(self, keys: str) -> bool:
-        """Returns whether the query may select any of a list of keys, which is given as SQL."""
-        tests = " and ".join(f"try({self._expressions.text(condition)})" for condition in self._conditions)
-        sql = f"select count(*) from (select unnest({keys}) as _key) where {tests or 'true'}"
-        return bool(self._expressions.value(sql, self._conditions) != 0)
-
-
 def _own_conditions(nodes: Sequence[Node], topic: str, clock_names: frozenset[str]) -> list[Node]:
     """Returns the parts of a `where` clause that select a topic's rows by their places, without the table's name."""
     table = _only_use(nodes, topic)

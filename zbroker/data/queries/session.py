@@ -26,7 +26,7 @@ from zbroker.data.columns.parts import ColumnsDamaged, Part, is_damage
 from zbroker.data.queries import basis, parts_column, record_notes
 from zbroker.data.queries.catalog import Catalog, View
 from zbroker.data.queries.column_types.binding import Binder
-from zbroker.data.queries.column_types.typed_rows import Input
+from zbroker.data.queries.column_types.topic_fields import Input
 from zbroker.data.queries.expressions import CLOCK_NAMES, Expressions
 from zbroker.data.queries.joins import join_notes, names_of_others
 from zbroker.data.queries.left_out import AHEAD_MAX_MS, describe_far_ahead
@@ -160,7 +160,7 @@ class QuerySession:
                 self._report(table, without_columns_of(sql, names_of_others(self._nodes, name, names)))
             for note in binder.notes_on_other_values(self._scopes):
                 self._note(note)
-            return result if keeps_variants else binder.without_variants(result)
+            return result if keeps_variants else binder.typed_result()
 
     def find_basis(self) -> basis.Basis:
         """Returns what the answer rests on. This takes another scan of the period's timestamps."""
@@ -170,7 +170,7 @@ class QuerySession:
                 rows = self._queried_rows(name)
                 records = basis.count_records(self.connection, rows)
                 unreadable = basis.count_unreadable(self.connection, rows, table.layout)
-                misfits = dict(self._binder.count_misfits(name, self._scopes[name])) if self._binder else {}
+                misfits = dict(self._binder.count_left_out(name, self._scopes[name])) if self._binder else {}
                 topics.append(basis.TopicBasis(name, *records, unreadable, misfits, tuple(table.gaps), table.is_live))
             return basis.basis_of(self.connection, topics, self._notes)
 

@@ -11,21 +11,20 @@ from collections.abc import Iterable, Iterator, Sequence
 import duckdb
 
 from zbroker.base.text import escape_text
-from zbroker.data.queries.column_types.corrections import number_in
-from zbroker.data.queries.column_types.pitfalls import takes_json_numbers
 from zbroker.data.queries.expressions import (
     Expressions,
     arguments_of,
     column_of,
-    dotted,
     function_of,
     table_names,
     unqualified,
 )
+from zbroker.data.queries.sent_values.parts import SENT
 from zbroker.data.queries.statement import Node, identifier, literal, nodes_in
 
 LINES_MAX = 8
 
+_TOKEN_START = re.compile(r"\bzb__\d+_(\.|(?=\w))")
 _FAILED_CALL = re.compile(r"""(?:argument types '|function call ")"?(.+?)"?\(""")
 _FAILED_COMPARISON = re.compile(r"Cannot (compare|mix) values")
 _MISSING_COLUMN = re.compile("[Cc]olumn|Referenced table")
@@ -45,7 +44,12 @@ _LIKE_A_TIME = r"\d[-./]\d\d?[-./]\d|\d:\d\d"
 
 def first_line(error: Exception) -> str:
     """Returns the line of an error that says what is wrong."""
-    return str(error).partition("\n")[0]
+    return _in_users_words(str(error).partition("\n")[0])
+
+
+def _in_users_words(text: str) -> str:
+    """Returns a message without the names and the type that only a rewritten query has."""
+    return _TOKEN_START.sub("", text).replace(SENT, "ANY")
 
 
 def may_lack_column(error: Exception) -> bool:
@@ -55,7 +59,7 @@ def may_lack_column(error: Exception) -> bool:
 
 def message_of(error: duckdb.Error, hints: Sequence[str] = ()) -> str:
     """Returns DuckDB's message, followed by hints."""
-    text = str(error)
+    text = _in_users_words(str(error))
     if not isinstance(error, duckdb.ParserException):  # later steps quote SQL that the user has not written
         text = text.partition("\n\nLINE")[0]
     lines = [line.replace("\t", " ").rstrip() for line in text.split("\n") if line.strip()]
@@ -144,28 +148,18 @@ class TypeMismatch:
             return None
         counts = [
             "count(cell)",
-            f"count({number_in('cell')})",
             f"count(*) filter (regexp_matches(cell, {literal(_LIKE_A_TIME)}))",
             "count(try_cast(cell as timestamptz))",
         ]
         found = self._expressions.value(
             f"select [{', '.join(counts)}] from (select {cell} as cell from {view})", operand
         )
-        values, numbers, times, iso_times = found or [0] * len(counts)
+        values, times, iso_times = found or [0] * len(counts)
         text = self._expressions.text(operand)
-        if numbers * 2 > values:
-            return f"{text} is text; write {self._as_numbers(operand, view)} for its numbers"
         if times * 2 > values:
             cast = f", or {text}::timestamptz" if iso_times == values else ""
             return f"{text} is text; write _timestamp for the record's time{cast}"
         return f"{text} is text"
-
-    def _as_numbers(self, operand: Node, view: str) -> str:
-        """Returns the expression for an operand's numbers. A decimal's scale would round later values."""
-        path = dotted(operand)
-        if path is not None and takes_json_numbers(self._expressions, unqualified(operand, self._tables), view):
-            return self._expressions.text(path)
-        return f"try_cast({self._expressions.text(operand)} as double)"
 
 
 def _picked_from(expression: Node) -> Node:

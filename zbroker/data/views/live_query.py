@@ -3,20 +3,17 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection
 
 import duckdb
 
 from zbroker.base.log_limits import LogLimiter
 from zbroker.client.periods import ALWAYS, LATEST, Period
-from zbroker.data.archive.columns import RAW_COLUMNS, Column
+from zbroker.data.archive.columns import RAW_COLUMNS
 from zbroker.data.queries.catalog import Catalog
 from zbroker.data.queries.column_types.binding import Binder
-from zbroker.data.queries.column_types.field_types import Choice
-from zbroker.data.queries.column_types.fields import Field
 from zbroker.data.queries.column_types.other_values import OtherValues
-from zbroker.data.queries.column_types.pitfalls import WrongResult
-from zbroker.data.queries.column_types.typed_rows import Input
+from zbroker.data.queries.column_types.topic_fields import Input
 from zbroker.data.queries.expressions import Expressions
 from zbroker.data.queries.left_out import AHEAD_MAX_MS, describe_far_ahead
 from zbroker.data.queries.names import check_syntax, explaining_columns, topics_by_path, unknown_topic
@@ -42,8 +39,6 @@ from zbroker.data.views.topic_copy import TopicCopy
 from zbroker.errors import InvalidRequest
 from zbroker.formats.times import now_ms
 
-_WholeColumn = tuple[TopicCopy, Column, Field | None]
-
 _LIMITS = "_timestamp >= getvariable('zbroker since') and _timestamp < getvariable('zbroker until')"
 _TIME_MAX = 10**15
 """In ms. No record's timestamp is as far from 1970."""
@@ -67,14 +62,12 @@ class LiveQuery:
     Attributes:
         connection: has the query's time zone, and its names for the topics.
         inputs: by topic, once `open` has succeeded.
-        choice: the types of the nested and mixed fields.
-        mistake: why the result is certainly not what the SQL's author meant; empty if there is no such reason.
+        mistake: why a new query is refused, although a running query would go on; empty if there is no such reason.
     """
 
     def __init__(self, feeds: Feeds, sql: str, time_zone: str, archive: str, note: Callable[[str], None]) -> None:
         self.connection = feeds.cache.connect()
         self.inputs: dict[str, tuple[Feed, Reader]] = {}
-        self.choice: Choice = {}
         self.mistake = ""
         self._other_values: list[tuple[OtherValues, Scope]] = []
         self._senders = OtherValueSenders(self.connection)
@@ -87,9 +80,8 @@ class LiveQuery:
         self._catalog = Catalog(self.connection)
         self._limits: dict[str, int] = {}
         self._shape: object = None
-        self._whole: list[_WholeColumn] = []
-        """The columns that the bound query takes as integers only because they had no fractions at that time."""
-        self._fractions: list[int] = []
+        self._depends_on_values = False
+        self._is_new = True
         self._result: duckdb.DuckDBPyRelation | None = None
         with explaining_errors():
             set_named_zone(self.connection, time_zone or "local", self._note)
@@ -104,7 +96,7 @@ class LiveQuery:
     @property
     def doubt(self) -> str:
         """Why the result may be wrong; empty if there is no such reason."""
-        return self.mistake or self._senders.describe(now_ms())
+        return self._senders.describe(now_ms())
 
     def outermost_node(self) -> Node | None:
         """Returns the root of the query's syntax tree; None if DuckDB shows no tree."""
@@ -179,8 +171,7 @@ class LiveQuery:
         """
         copies = {name: feed.copy for name, (feed, _) in self.inputs.items() if feed.copy is not None}
         shape = ([copy.shape for copy in copies.values()], sorted(limited))
-        is_outdated = shape != self._shape or self._count_fractions() != self._fractions
-        if self._result is None or is_outdated or afresh or not self.nodes:  # a PIVOT's columns are data
+        if self._result is None or shape != self._shape or afresh or self._depends_on_values:
             self._result = None
             self.limit(period)
             try:
@@ -191,7 +182,6 @@ class LiveQuery:
                     raise InputIsEmpty(f"waiting for the first records of {', '.join(empty)}") from error
                 raise
             self._shape = shape
-            self._fractions = self._count_fractions()
         for name in limited:
             self._note_far_ahead(name, copies[name], period.until)
         return self._result
@@ -208,28 +198,26 @@ class LiveQuery:
         expressions = Expressions(self.connection)
         tables = {name: copy.table for name, copy in copies.items()}
         inputs = {
-            name: Input(copy.table, self._rows(name, copy, name in limited), ALWAYS, copy.survey)
-            for name, copy in copies.items()
+            name: Input(copy.table, self._rows(name, copy, name in limited), ALWAYS) for name, copy in copies.items()
         }
-        binder = Binder(self._catalog, expressions, self._paths, inputs)
+        binder = Binder(self._catalog, expressions, self._paths, inputs, fractions="known", allows_unknown_members=True)
+        sees_all = self._is_new and not limited and self.complete() == ALWAYS
+        self._is_new = False
         with explaining_errors():
             if not self.nodes:
                 self._drop_pivot_types()
             with explaining_columns(tables, self._catalog, self.nodes, expressions):
                 result = binder.bind(self._sql, self.nodes, None)
-            self.choice = binder.choice
-            self._whole = list(_whole_columns(copies, binder))
+            self._depends_on_values = binder.depends_on_values or not self.nodes  # a PIVOT's columns are data
+            self.mistake = binder.unknown_members[0] if binder.unknown_members and sees_all else ""
             if has_notes:
                 scopes = {name: Scope(self.nodes, name, expressions, is_fetched_now=True) for name in copies}
                 self._other_values = [(one, scopes[one.topic]) for one in binder.other_values]
                 notes = [*binder.notes, *self._catalog.notes(self._sql, None, scopes)]
-                self.mistake = next((note for note in notes if isinstance(note, WrongResult)), "")
+                notes += [] if self.mistake else binder.unknown_members
                 for note in (*notes, *binder.notes_on_other_values(scopes)):
                     self._note(note)
         return result
-
-    def _count_fractions(self) -> list[int]:
-        return [copy.count_fractions(column, retyped) for copy, column, retyped in self._whole]
 
     def _rows(self, name: str, copy: TopicCopy, is_limited: bool) -> str:
         with_deleted = self.inputs[name][1].need.kept is not None
@@ -248,12 +236,3 @@ class LiveQuery:
     def _note(self, note: str) -> None:
         if self._told.admits(re.sub(r"[\d,]+ (\w+?)s?\b", r"\1", note)):  # a count may have grown
             self._on_note(note)
-
-
-def _whole_columns(copies: dict[str, TopicCopy], binder: Binder) -> Iterator[_WholeColumn]:
-    retyped = {(field.topic, field.column.name): field for field in binder.choice if not field.path}
-    for topic, copy in copies.items():
-        stored = {column.name: column.type for column in copy.table.layout.columns}
-        for column in binder.views[topic].layout.columns:
-            if column.type == "integer" != stored.get(column.name):
-                yield copy, column, retyped.get((topic, column.name))

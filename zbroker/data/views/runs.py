@@ -35,11 +35,10 @@ class Runs:
         """Returns the SQL's rows, with the copies' present columns. Raises what `LiveQuery.bind` does."""
         periods = self._periods
         with limiting_time(self._query.connection):
-            choice = self._query.choice
             bound = self._query.bind(periods.limited, periods.visible)
             if self._bound is None or self._bound[0] is not bound:
-                if self._bound is not None and (self._bound[0].columns, choice) != (bound.columns, self._query.choice):
-                    periods.schedule.touch_all()  # as after a new field with `select *`, or a new kind of value
+                if self._bound is not None and self._bound[0].columns != bound.columns:
+                    periods.schedule.touch_all()  # as after a new field with `select *`
                 self._bound = (bound, result.rows_of(bound, self._definition, self._grouped_columns(bound)))
         return self._bound[1]
 

@@ -13,11 +13,10 @@ import pyarrow.compute as pc
 
 from zbroker.client.periods import ALWAYS, EARLIEST, LATEST, Period
 from zbroker.client.records import Record
-from zbroker.data.archive.columns import Column, Layout, declared_types
+from zbroker.data.archive.columns import Layout, declared_types
 from zbroker.data.archive.conversion import Converter
+from zbroker.data.archive.traits import traits_of, united
 from zbroker.data.queries import parts_column
-from zbroker.data.queries.column_types.fields import Field
-from zbroker.data.queries.column_types.survey import Survey
 from zbroker.data.queries.left_out import LeftOut, sum_up
 from zbroker.data.queries.replaced_rows import find_replaced
 from zbroker.data.queries.scope import Rows
@@ -35,7 +34,6 @@ from zbroker.data.queries.views import (
 )
 from zbroker.data.views.cache import Cache
 from zbroker.data.views.calendar import STEP_MS
-from zbroker.formats.record_table import EXACT_IN_FLOAT
 from zbroker.protocol import messages
 
 Span = tuple[int, int]
@@ -61,7 +59,6 @@ class TopicCopy:
     Attributes:
         table: the columns and their types, as a query's binder takes them.
         misfits: by column, how many values have had another type.
-        survey: what the values are like, as far as queries have asked.
         newest: no record has a later timestamp, as of the last `settle`.
     """
 
@@ -77,11 +74,8 @@ class TopicCopy:
         self.newest = EARLIEST
         self._connection = cache.connection
         self._name = cache.new_table_name()
-        self.survey = Survey(self._connection, f"from {self._name}")
         self._raw = raw
         self._columns: set[str] = set()
-        self._inexact: Counter[str] = Counter()
-        """By numeric column, how many pieces have had a value that no signed integer can hold."""
         self._spans: list[Span] = []
         self._connection.execute(f"create table {self._name} ({_IS_SHOWN} boolean, {_IS_DELETED} boolean)")
         self._add_columns()
@@ -91,7 +85,7 @@ class TopicCopy:
         """Changes whenever a query might be bound with other columns or types."""
         table = self.table
         flags = (self._has_versions, table.is_table, self.has_parts, tuple(table.sql_types.items()))
-        return self._name, table.layout, frozenset(self._inexact), frozenset(self.misfits), self.survey.version, flags
+        return self._name, table.layout, dict(table.traits or {}), flags
 
     @property
     def has_parts(self) -> bool:
@@ -101,16 +95,6 @@ class TopicCopy:
     @property
     def _has_versions(self) -> bool:
         return self.table.is_newest_only or self.table.has_rows
-
-    def count_fractions(self, column: Column, retyped: Field | None) -> int:
-        """Returns a number that grows whenever a column, or another spelling of its field, gets fractions.
-
-        Args:
-            retyped: the column's field, if a query also takes numbers from its texts and from `_misfits`.
-        """
-        spellings = [one for one in self.table.layout.columns if one.field.casefold() == column.field.casefold()]
-        count = sum(self._inexact[one.name] for one in spellings)
-        return count if retyped is None else count + self.survey.census(retyped).fractions
 
     def rows(self, *, with_deleted: bool = False) -> str:
         """Returns the query for the rows that a query of the topic sees, and perhaps the kept deleted records."""
@@ -142,10 +126,11 @@ class TopicCopy:
         self._connection.register(_NEW_ROWS, part)
         try:
             self._connection.execute(f"insert into {self._name} by name from {identifier(_NEW_ROWS)}")
-            self.survey.add(f"from {identifier(_NEW_ROWS)}")
         finally:
             self._connection.unregister(_NEW_ROWS)
-        self._note_inexact(part)
+        layout = self.table.layout
+        with_misfits = [column.field for column in layout.columns if column.name in self.misfits]
+        self.table.traits = united(self.table.traits or {}, traits_of(part, layout, with_misfits))
         self._spans += _spans_of(part["_timestamp"].cast(pa.int64()))
 
     def remove_offsets(self, partition: int, generation: int, offsets: range) -> None:
@@ -237,17 +222,6 @@ class TopicCopy:
                     f"alter table {self._name} add {identifier(column.name)} {SQL_TYPES[column.type]}"
                 )
                 self._columns.add(column.name)
-
-    def _note_inexact(self, part: pa.Table) -> None:
-        for name, values in zip(part.column_names, part.columns, strict=True):
-            if values.type == pa.float64():
-                fits = pc.and_(pc.equal(values, pc.trunc(values)), pc.less_equal(pc.abs(values), float(EXACT_IN_FLOAT)))
-            elif values.type == pa.uint64():
-                fits = pc.less(values, pa.scalar(2**63, pa.uint64()))
-            else:
-                continue
-            if pc.all(fits).as_py() is False:
-                self._inexact[name] += 1
 
     def _mark_newest_of_keys(self) -> None:
         """Compacts the keys that have new records. A key's last record in each partition stays."""

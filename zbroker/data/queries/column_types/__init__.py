@@ -1,23 +1,13 @@
-"""Chooses the type that each column has in one query. The entry is `binding.Binder`.
+"""Binds a query to its topics by the rule of `sent_values`. The entry is `binding.Binder`.
 
-Stored columns never change, and the user's SQL is never rewritten. A topic's view converts its columns instead.
-These rules decide how, in this order:
+Stored columns never change. A column and its entry in `_misfits` together have every value that was sent.
 
-1. A field that the schema declares has that type (`corrections`).
-2. Two spellings of a field, such as `Temp` and `temp`, are one column unless they come together (`named_fields`).
-3. An object or a list is a STRUCT, a MAP or a LIST if the query looks inside it, and otherwise JSON text
-   (`field_types`, `nested_types`).
-4. A *mixed* field, whose values have several kinds, gets the type that suits its uses: its numbers for a calculation,
-   and all its values for grouping and joining (`mixed_types`). DuckDB's plan shows the uses (`plan_uses`). If the
-   keys that the query selects never send the usual kind, their own kind takes its place (`senders`).
-5. Whole numbers, unsigned numbers and Protobuf's times get exact types, unless the answer would then differ from that
-   of a released version (`exact_types`, `column_uses`).
-6. A column without any value has nulls, if the query is valid only with that column (`null_columns`).
-
-| module | also has |
+| module | has |
 |---|---|
-| `fields` | a field at any depth, and the SQL that converts its JSON |
-| `survey` | what a topic's values are like, as far as a query has asked |
-| `other_values` | the values that the chosen types cannot hold |
-| `pitfalls` | notes about SQL that is valid with these types, but probably not what its author meant |
+| `topic_fields` | a topic's fields for the rewriter: native if they are tidy, and else as they were sent |
+| `corrections` | the types that a schema declares, and `_number` |
+| `null_columns` | the fields that have no value yet |
+| `members` | the members that a query names and no record has |
+| `other_values` | the values that an operation leaves out |
+| `pitfalls` | notes about times and NaN in SQL that is valid, but probably not what its author meant |
 """

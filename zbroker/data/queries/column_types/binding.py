@@ -1,60 +1,60 @@
-"""Binds a query to its topics, with the types that the package's rules choose."""
+"""Binds a query to its topics by the rule for untidy JSON."""
 
 from __future__ import annotations
 
-import contextlib
-import re
+import itertools
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 import duckdb
 
-from zbroker.data.archive.columns import ColumnType
 from zbroker.data.archive.conversion import NO_COLUMN, describe_misfits
 from zbroker.data.queries.basis import count_misfits
-from zbroker.data.queries.catalog import Catalog, View, corrected_view
-from zbroker.data.queries.column_types import field_types, other_values
-from zbroker.data.queries.column_types.corrections import may_add_misfits
-from zbroker.data.queries.column_types.exact_types import Choice, ExactTypes, Source
-from zbroker.data.queries.column_types.named_fields import NamedFields
+from zbroker.data.queries.catalog import Catalog, View
+from zbroker.data.queries.column_types import members, other_values
+from zbroker.data.queries.column_types.corrections import NUMBER
 from zbroker.data.queries.column_types.null_columns import find_null_columns, is_empty, with_null_columns
-from zbroker.data.queries.column_types.plan_uses import Plan, read_plan_of
-from zbroker.data.queries.column_types.typed_rows import Input
-from zbroker.data.queries.expressions import Expressions
+from zbroker.data.queries.column_types.topic_fields import SAMPLE_ROWS, Fractions, Input, TopicFields
+from zbroker.data.queries.expressions import Expressions, column_of, table_names
+from zbroker.data.queries.joins import names_of_others
+from zbroker.data.queries.pasted import without_semicolon
 from zbroker.data.queries.scope import Scope
-from zbroker.data.queries.sql_errors import first_line, may_lack_column
-from zbroker.data.queries.statement import Node, TablePath, identifier
-from zbroker.data.queries.views import of_period
+from zbroker.data.queries.sent_values import results
+from zbroker.data.queries.sent_values.arithmetic import FACTOR_PLACES
+from zbroker.data.queries.sent_values.rewriter import Rewriter
+from zbroker.data.queries.sent_values.scopes import Query, Rewriting, Table, Unsupported
+from zbroker.data.queries.sent_values.syntax import Syntax, own_nodes
+from zbroker.data.queries.sent_values.values import UNKNOWN_TYPE, NeedsCast, Origin
+from zbroker.data.queries.sql_errors import first_line, may_lack_column, message_of
+from zbroker.data.queries.statement import (
+    Node,
+    TablePath,
+    has_name,
+    may_use,
+    takes_all_columns,
+    uses_positions,
+    without_columns_of,
+)
 from zbroker.errors import InvalidRequest
-
-_UNSUITABLE = (duckdb.BinderException, InvalidRequest)
-_VARIANT = re.compile(r'("(?:[^"]|"")*")|\bVARIANT\b(?=[,)\[]|$)')
-"""Finds the type in a type's name, and skips the names of a STRUCT's fields."""
-
-_Corrections = dict[str, dict[str, ColumnType]]
-"""The schema's types that apply, by topic and field."""
-
-
-class _Attempt(NamedTuple):
-    corrections: _Corrections
-    types: ExactTypes
-    choice: Choice
+from zbroker.formats.record_table import schema_fields
 
 
 class Binder:
-    """Binds one query, by all of the package's rules.
+    """Binds one query.
 
     Args:
         catalog: gets the topics' views.
         paths: the topic for each name of a table.
+        allows_unknown_members: whether a member that no record has is null, instead of an error.
 
     Attributes:
-        views: by topic, with the chosen types.
-        notes: what the user has to know about the chosen types.
-        choice: the nested and mixed fields that do not keep their stored types.
-        other_values: the values that the named fields do not hold, unless the query looks after `_misfits` itself.
+        sql: what DuckDB runs over the views.
+        views: by topic.
+        notes: what the user has to know about the fields.
+        other_values: the values that the query may leave out.
+        unknown_members: a sentence about each member that no record has.
+        depends_on_values: whether further records may change the result's columns, even if they are like the others.
     """
 
     def __init__(
@@ -63,116 +63,143 @@ class Binder:
         expressions: Expressions,
         paths: Mapping[TablePath, str],
         inputs: Mapping[str, Input],
+        *,
+        fractions: Fractions = "found",
+        allows_unknown_members: bool = False,
     ) -> None:
+        self.sql = ""
         self.views: dict[str, View] = {}
         self.notes: list[str] = []
-        self.choice: field_types.Choice = {}
         self.other_values: list[other_values.OtherValues] = []
+        self.unknown_members: list[str] = []
+        self.depends_on_values = False
         self._catalog = catalog
-        self._expressions = expressions
-        self._paths = paths
-        self._inputs = inputs
-        self._may_use: Callable[[str, str], bool] = lambda _topic, _column: False
-
-    def bind(self, sql: str, nodes: Sequence[Node], parameters: Any) -> duckdb.DuckDBPyRelation:
-        """Returns the query's result."""
-        connection = self._catalog.connection
-
-        def try_bind(inputs: Mapping[str, Input]) -> str | None:
-            try:
-                _ColumnBinder(self._catalog, self._expressions, self._paths, inputs).bind(sql, nodes, parameters)
-            except (duckdb.ProgrammingError, duckdb.DataError, duckdb.NotSupportedError, InvalidRequest) as error:
-                return first_line(error)
-            return None
-
-        def read_plan() -> Plan:
-            return read_plan_of(connection, self._expressions.with_parameters(self._catalog.renamed(sql)))
-
-        named = NamedFields(connection, sql, nodes, self._expressions, self._inputs)
-        types = field_types.FieldTypes(connection, nodes, named, try_bind, read_plan)
-        binder = _ColumnBinder(self._catalog, self._expressions, self._paths, types.choose())
-        result = binder.bind(sql, nodes, parameters)
-        self.views = binder.views
-        self.notes = [*named.notes_on_names(result.columns), *types.notes, *binder.notes]
-        if any(node.get("show_type") == "DESCRIBE" for node in nodes):
-            self.notes += named.describe_nested()
-        self.choice = types.choice
-        self._may_use = partial(named.may_use, shown=result.columns)
-        mixed = [field for field in named.mixed if not named.is_named(field.topic, "_misfits")]
-        self.other_values = [types.other_values_in_misfits(field, self.views[field.topic].rows) for field in mixed]
-        self.other_values += types.other_values_in_json(self._inputs)
-        return result
-
-    def count_misfits(self, topic: str, scope: Scope) -> Counter[str]:
-        """Returns by column how many values in a scope do not fit the chosen types."""
-        table = self._inputs[topic].table
-        view = self.views[topic]
-        has_stored = table.misfits or any(file.has_misfits for file in table.archived)
-        is_converted = any(field.topic == topic for field in self.choice) or may_add_misfits(table.layout, view.layout)
-        if not has_stored and not is_converted:
-            return Counter()
-        return count_misfits(self._catalog.connection, scope.narrowed(view.rows), table.layout)
-
-    def notes_on_other_values(self, scopes: Mapping[str, Scope]) -> Iterator[str]:
-        """Yields a note that counts the values for each field that the query uses, and that leaves values out."""
-        nested = {(one.topic, one.label) for one in self.other_values if one.holds}
-        for topic, scope in scopes.items():
-            for name, count in sorted(self.count_misfits(topic, scope).items()):
-                if name == NO_COLUMN or (self._may_use(topic, name) and (topic, name) not in nested):
-                    yield describe_misfits(self.views[topic].layout, name, count)
-        notes = (one.note(self._catalog.connection, scopes[one.topic]) for one in self.other_values if one.holds)
-        yield from filter(None, notes)
-
-    def without_variants(self, result: duckdb.DuckDBPyRelation) -> duckdb.DuckDBPyRelation:
-        """Returns a result with text for mixed fields. Of a VARIANT, Arrow and Parquet would have only bytes."""
-        if not any("variant" in chosen for chosen in self.choice.values()):
-            return result
-        columns = []
-        for number, (name, kind) in enumerate(zip(result.columns, result.types, strict=True), 1):
-            as_text = _VARIANT.sub(lambda found: found[1] or "VARCHAR", str(kind))
-            cast = "" if as_text == str(kind) else f"::{as_text}"
-            columns.append(f"#{number}{cast} as {identifier(name)}")
-        return result.project(", ".join(columns))
-
-
-class _ColumnBinder:
-    """Binds a query with the first column types that suit it.
-
-    All types with which an earlier version may have run the query come first, so that such a query keeps its answer.
-    """
-
-    def __init__(
-        self,
-        catalog: Catalog,
-        expressions: Expressions,
-        paths: Mapping[TablePath, str],
-        inputs: Mapping[str, Input],
-    ) -> None:
-        self.views: dict[str, View] = {}
-        self.notes: list[str] = []
-        self._catalog = catalog
+        self._connection = catalog.connection
         self._expressions = expressions
         self._paths = paths
         self._inputs = dict(inputs)
-        self._created: tuple[_Corrections, Choice] | None = None
+        self._fractions = fractions
+        self._allows_unknown_members = allows_unknown_members
+        self._fields: dict[str, TopicFields] = {}
+        self._tables = (f"zb__result{number}" for number in itertools.count())
+        self._takes_all = False
 
     def bind(self, sql: str, nodes: Sequence[Node], parameters: Any) -> duckdb.DuckDBPyRelation:
-        """Returns the query's result.
+        """Returns the query's result. A column of sent values is a VARIANT, so each value keeps its kind.
 
-        Only a query that fails without them gets the columns that have no value yet. So they change no query
-        that was valid before.
+        Only a query that fails without them gets `_number` and the columns that have no value yet. So these change
+        neither `select *`, nor a query that has an alias of such a name.
         """
+        self._takes_all = takes_all_columns(sql)
+        self._add_topics(sql, nodes)
         try:
-            return self._bind_with_types(sql, nodes, parameters)
+            self._result = self._bind_with_number(sql, parameters)
         except duckdb.BinderException as error:
             if not may_lack_column(error) or not self._add_null_columns(nodes):
                 raise
+            self._add_topics(sql, nodes)
             try:
-                return self._bind_with_types(sql, nodes, parameters)
-            except _UNSUITABLE as second:
+                self._result = self._bind_with_number(sql, parameters)
+            except (duckdb.BinderException, InvalidRequest) as second:
                 # A view waits for an empty topic's types if the error is about a column.
                 has_empty = any(is_empty(one.table) for one in self._inputs.values())
                 raise (error if has_empty and not may_lack_column(second) else second) from None
+        for topic, fields in self._fields.items():
+            declared = schema_fields(self._inputs[topic].table.schema)
+            self.unknown_members += members.find_unknown(self._connection, fields, declared)
+            if any(node.get("show_type") == "DESCRIBE" for node in nodes):
+                self.notes += members.describe_paths(self._connection, fields)
+            else:
+                self.other_values += other_values.find(fields)
+        if self.unknown_members and not self._allows_unknown_members:
+            raise members.UnknownMember(self.unknown_members[0])
+        return results.with_variants(self._result)
+
+    def typed_result(
+        self, *, drops_no_readings: bool = False, rows_max: int | None = None, wanted: Sequence[str | None] = ()
+    ) -> duckdb.DuckDBPyRelation:
+        """Returns the result with one type for each column. Where values decide that, the query runs now.
+
+        Args:
+            drops_no_readings: whether words such as "n/a" among numbers become null.
+            rows_max: further rows may be left out.
+            wanted: for some columns of sent values, the type that they get if it holds their values.
+        """
+        padded = [number for number, one in enumerate(self._query.columns) if one.value.is_padded]
+        padded = [number for number in padded if _places(str(self._result.types[number])) >= FACTOR_PLACES]
+
+        def usual_type(number: int) -> str:
+            origin = self._query.columns[number].value.origin
+            if origin is None:
+                return "DOUBLE"
+            values = self._fields[origin.topic].select(origin, lambda value: value.sent.sql, of_any_period=True)
+            sample = f"select v from ({values}) where v is not null limit {SAMPLE_ROWS}"
+            found = results.type_of_values(self._connection, sample, drops_no_readings=True)
+            return "DOUBLE" if found is None or (found == "BIGINT" and self._fractions == "expected") else found
+
+        return results.with_column_types(
+            self._connection,
+            self._result,
+            next(self._tables),
+            results.Typing(padded, usual_type, drops_no_readings, rows_max, wanted),
+        )
+
+    def count_left_out(self, topic: str, scope: Scope) -> Counter[str]:
+        """Returns by field how many values in a scope the query leaves out."""
+        found = (one for one in self.other_values if one.topic == topic)
+        return +Counter({one.label: one.count(self._connection, scope) for one in found})
+
+    def notes_on_other_values(self, scopes: Mapping[str, Scope]) -> Iterator[str]:
+        """Yields a note that counts the values for each field of which the query leaves some out."""
+        for one in self.other_values:
+            if count := one.count(self._connection, scopes[one.topic]):
+                yield one.describe(count)
+        for topic, view in self.views.items():
+            if self._takes_all and self._inputs[topic].table.has_more_fields:
+                rows = scopes[topic].narrowed(view.rows)
+                if count := count_misfits(self._connection, rows, view.layout)[NO_COLUMN]:
+                    yield describe_misfits(view.layout, NO_COLUMN, count)
+
+    def table(self, syntax: Syntax, path: TablePath, qualifier: Sequence[str]) -> Table | None:
+        """Returns a topic as a table; None for another name."""
+        wanted = [name.casefold() for name in path]
+        for known, topic in self._paths.items():
+            if [name.casefold() for name in known] == wanted:
+                fields = self._fields[topic]
+                return fields.as_table(syntax, self._catalog.name_of(known), qualifier, fields.origins)
+        return None
+
+    def members(self, origin: Origin) -> list[str]:
+        """Returns the names in a field's objects."""
+        self.depends_on_values = True
+        names = members.names_of(self._connection, self._fields[origin.topic], origin)
+        if len(names) > members.NAMES_MAX:
+            raise NeedsCast(f"{origin.label} has more than {members.NAMES_MAX:,} names; read them with json_each")
+        return names
+
+    def fetch(self, sql: str) -> list[tuple[Any, ...]]:
+        """Returns the rows of a rewritten query."""
+        self.depends_on_values = True
+        return self._relation(self._state.syntax.expanded(sql)).fetchall()
+
+    def settled(self, sql: str) -> str:
+        """Returns a query for the same rows without sent values."""
+        self.depends_on_values = True
+        typing = results.Typing((), lambda _number: "DOUBLE", drops_no_readings=True)
+        result = self._relation(self._state.syntax.expanded(sql))
+        return results.with_column_types(self._connection, result, next(self._tables), typing).sql_query()
+
+    def _add_topics(self, sql: str, nodes: Sequence[Node]) -> None:
+        names_a_row = not table_names(nodes).isdisjoint(filter(None, map(column_of, nodes)))
+        joins_naturally = any(node.get("ref_type") == "NATURAL" for node in nodes)
+        uses_all = not nodes or names_a_row or joins_naturally or uses_positions(nodes)
+        for topic, source in self._inputs.items():
+            text = without_columns_of(sql, names_of_others(nodes, topic, list(self._inputs)))
+            is_used: Callable[[str], bool] = lambda name, text=text: uses_all or may_use(text, name)  # type: ignore[misc]  # noqa: E731
+            self._fields[topic] = TopicFields(self._connection, source, is_used, self._fractions)
+            self.views[topic] = self._fields[topic].view
+        for path, topic in self._paths.items():
+            self._catalog.add(path, self.views[topic])
 
     def _add_null_columns(self, nodes: Sequence[Node]) -> bool:
         """Adds the named columns that have no value yet, and returns whether there are any."""
@@ -182,67 +209,60 @@ class _ColumnBinder:
             self._inputs[topic] = known._replace(rows=with_null_columns(known.rows, names))
             if is_empty(known.table):
                 self.notes.append(f"{topic} has no records yet, and is taken to have the columns {', '.join(names)}")
-        self._created = None
         return bool(found)
 
-    def _bind_with_types(self, sql: str, nodes: Sequence[Node], parameters: Any) -> duckdb.DuckDBPyRelation:
-        """Returns the query's result. If no types suit the query, raises the error of the preferred types."""
-
-        def bind(attempt: _Attempt) -> duckdb.DuckDBPyRelation:
-            self._create_views(attempt.corrections, attempt.choice)
-            self._created = None  # the catalog may add `_number`
-            result = self._catalog.bind(sql, parameters)
-            self.notes += attempt.types.notes(attempt.choice)
-            return result
-
-        attempts = self._attempts(sql, nodes)
-        preferred = next(attempts)
+    def _bind_with_number(self, sql: str, parameters: Any) -> duckdb.DuckDBPyRelation:
         try:
-            return bind(preferred)
-        except _UNSUITABLE as error:
-            cause = first_line(error)
-            if "Referenced column" in cause:  # no type mends a wrong name, and further attempts may scan the rows
+            return self._bind(sql, parameters)
+        except duckdb.BinderException as error:
+            if not has_name(first_line(error), NUMBER):
                 raise
-        for attempt in attempts:
-            with contextlib.suppress(*_UNSUITABLE):
-                result = bind(attempt)
-                if any(preferred.corrections.values()) and not any(attempt.corrections.values()):
-                    self.notes.append(f"the query uses the archive's types, since the schema's do not fit: {cause}")
-                return result
-        return bind(preferred)  # whoever explains the error needs these views
+        self._catalog.add_numbers()
+        return self._bind(sql, parameters)
 
-    def _attempts(self, sql: str, nodes: Sequence[Node]) -> Iterator[_Attempt]:
-        compatible = []
-        for corrections in self._corrections():
-            types = ExactTypes(sql, nodes, self._expressions, list(self._sources(corrections)))
-            self._create_views(corrections, types.plain)
-            compatible.append(_Attempt(corrections, types, types.compatible(self._catalog.view_names())))
-            yield compatible[-1]
-            yield _Attempt(corrections, types, types.plain)
-        for attempt in compatible:
-            for choice in attempt.types.further(attempt.choice):
-                if choice != attempt.choice:
-                    yield attempt._replace(choice=choice)
+    def _bind(self, sql: str, parameters: Any) -> duckdb.DuckDBPyRelation:
+        for fields in self._fields.values():
+            fields.forget_uses()
+        sql = without_semicolon(sql)
+        rewriter = Rewriter(Syntax(self._connection), self, sql, self._expressions.parameters)
+        self._state = state = rewriter.state
+        self._query = Query(self._catalog.renamed(sql), [])
+        try:
+            query = rewriter.rewrite()
+        except Unsupported as what:
+            if state.is_changed or any(fields.is_untidy for fields in self._fields.values()):
+                raise NeedsCast(
+                    f"with {what}, a query needs to know its fields' types; cast them in a subquery, as in "
+                    "(select x::double as x from …)"
+                ) from None
+        else:
+            self._query = query if state.is_changed else query._replace(sql=self._query.sql)
+        self.sql = self._query.sql
+        if not state.is_changed:
+            result = self._connection.sql(self.sql, params=parameters)
+            _ = result.columns  # has DuckDB check all names now
+            return result
+        try:
+            if state.unknown_names:
+                raise duckdb.BinderException(state.unknown_names[0])
+            return self._relation(self.sql)
+        except duckdb.BinderException as error:
+            raise _explained(error, state) from None
 
-    def _corrections(self) -> Iterator[_Corrections]:
-        """Yields the corrected types, then the stored types, and then all declared types."""
-        tables = {topic: one.table for topic, one in self._inputs.items()}
-        yield {topic: table.corrections for topic, table in tables.items()}
-        if any(table.corrections for table in tables.values()):
-            yield {topic: {} for topic in tables}
-        if any(table.retyped for table in tables.values()):
-            yield {topic: table.corrections | table.retyped for topic, table in tables.items()}
+    def _relation(self, sql: str) -> duckdb.DuckDBPyRelation:
+        result = self._connection.sql(sql, params=self._state.syntax.parameters_in(sql, self._expressions.parameters))
+        _ = result.columns
+        return result
 
-    def _sources(self, corrections: _Corrections) -> Iterator[Source]:
-        for topic, (table, rows, period, _) in self._inputs.items():
-            view = corrected_view(of_period(rows, period), table.layout, corrections[topic])
-            yield Source(view.rows, view.layout, table.declared)
 
-    def _create_views(self, corrections: _Corrections, choice: Choice) -> None:
-        if self._created == (corrections, choice):
-            return
-        for path, topic in self._paths.items():
-            table, rows, *_ = self._inputs[topic]
-            types = {field: kind for (owner, field), kind in choice.items() if owner == topic}
-            self.views[topic] = self._catalog.add(path, rows, table.layout, corrections[topic], types)
-        self._created = (corrections, choice)
+def _places(sql_type: str) -> int:
+    return int(sql_type[:-1].partition(",")[2]) if sql_type.startswith("DECIMAL") and sql_type[-1] == ")" else 0
+
+
+def _explained(error: duckdb.BinderException, state: Rewriting) -> Exception:
+    """Returns an error of a rewritten query that shows the user's own call."""
+    for node, sql in () if state.unknown_names else state.calls:
+        is_written = not any(one.get("class") == "KNOWN" for one in own_nodes(node))
+        if is_written and state.syntax.type_of(sql) == UNKNOWN_TYPE and (cause := state.syntax.error_of(sql)):
+            return InvalidRequest(message_of(cause, [f"in {state.syntax.text(node)}"]))
+    return error

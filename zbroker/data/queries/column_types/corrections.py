@@ -3,16 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from typing import Literal
 
 import msgspec
 
-from zbroker.data.archive.columns import PLAIN_TYPES, Column, ColumnType, Layout
+from zbroker.data.archive.columns import Column, ColumnType, Layout
 from zbroker.data.queries.statement import identifier, literal
 from zbroker.formats.record_json import VALUE
-
-QueryType = ColumnType | Literal["huge"]
-"""`huge` has unsigned numbers as signed integers of 128 bits, so that a difference may be negative."""
 
 NUMBER = "_number"
 """The column that has `_value` as a double."""
@@ -44,13 +40,10 @@ def corrected_layout(layout: Layout, declared: Mapping[str, ColumnType]) -> Layo
     """Returns a layout with the types of the topic's present schema.
 
     A double does not become an integer, which would lose older fractions. `json` also stands for several types.
-    Whether a column is unsigned or a time is left to `with_types`.
     """
     columns = []
     for column in layout.columns:
         wanted = declared.get(column.field, column.type)
-        if wanted != column.type:
-            wanted = PLAIN_TYPES.get(wanted, wanted)
         is_kept = wanted == "json" or (column.type, wanted) == ("double", "integer")
         columns.append(column if is_kept else msgspec.structs.replace(column, type=wanted))
     return msgspec.structs.replace(layout, columns=tuple(columns))
@@ -72,32 +65,6 @@ def corrected_rows(rows: str, stored: Layout, corrected: Layout, declared: Colle
         elif old.field in declared and old.type != "json":
             rows = _with_misfits(rows, old)
     return rows
-
-
-def with_types(rows: str, layout: Layout, types: Mapping[str, QueryType]) -> tuple[str, Layout]:
-    """Returns rows and their layout with other types for some fields. A double among these has only whole numbers."""
-    columns = []
-    casts = []
-    for column in layout.columns:
-        name = identifier(column.name)
-        chosen = types.get(column.field, column.type)
-        wanted: ColumnType = "unsigned" if chosen == "huge" else chosen
-        if (column.type, wanted) == ("double", "integer"):
-            casts.append(f"try_cast({name} as bigint) as {name}")  # a row outside the query's period may have a NaN
-        elif wanted != column.type:
-            rows = _with_type(rows, column, wanted)
-        if chosen == "huge":
-            casts.append(f"{name}::hugeint as {name}")
-        columns.append(msgspec.structs.replace(column, type=wanted))
-    if casts:
-        rows = f"select * replace ({', '.join(casts)}) from ({rows})"
-    return rows, msgspec.structs.replace(layout, columns=tuple(columns))
-
-
-def may_add_misfits(stored: Layout, converted: Layout) -> bool:
-    """Returns whether a stored value may not fit its column's new type."""
-    changes = {(old.type, new.type) for old, new in zip(stored.columns, converted.columns, strict=True) if old != new}
-    return bool(changes - {("double", "integer")})
 
 
 def misfit_of(column: Column) -> str:

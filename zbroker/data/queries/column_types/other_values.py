@@ -1,75 +1,77 @@
-"""The values that a query's types cannot hold, such as "n/a" in a mean."""
+"""The values that an operation leaves out, such as "n/a" in a mean."""
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from functools import partial
 from typing import NamedTuple
 
 import duckdb
 
 from zbroker.base.text import format_count
 from zbroker.data.queries.column_types.corrections import misfit_of
-from zbroker.data.queries.column_types.fields import CONTAINERS, RECORD_COLUMNS, Field, FieldType, json_as
+from zbroker.data.queries.column_types.topic_fields import RECORD_COLUMNS, TopicFields
 from zbroker.data.queries.scope import Scope
+from zbroker.data.queries.sent_values.casts import number_cast
+from zbroker.data.queries.sent_values.values import Takes, Value, time_in
 
-_HOLDS: dict[FieldType, str] = {
-    "integer": "numbers",
-    "double": "numbers",
-    "boolean": "booleans",
-    "strings": "strings",
-    "list": "lists",
-    "object": "objects",
-    "map": "objects",
-    "json": "objects and lists",
+_CAUSES = {
+    Takes.NUMBERS: "a calculation takes only numbers",
+    Takes.CAST_NUMBERS: "a cast to a number takes only numbers",
+    Takes.TIMES: "a time is compared only with times in ISO 8601",
+    Takes.LISTS: "only lists have items",
 }
-_PLAIN_TYPES = ["VARCHAR", "UBIGINT", "BIGINT", "DOUBLE", "BOOLEAN"]
 
 
 class OtherValues(NamedTuple):
-    """The values that one field leaves out.
+    """The values that a query leaves out of one field.
 
     Attributes:
         rows: the query for a row with `RECORD_COLUMNS` for each such value.
-        holds: the values that the field keeps; empty for a column of plain values, whose note names `_misfits`.
     """
 
     topic: str
     label: str
     rows: str
-    holds: str = ""
+    cause: str
 
-    def note(self, connection: duckdb.DuckDBPyConnection, scope: Scope) -> str | None:
-        """Returns a note that counts the values, if the query's scope has any."""
+    def count(self, connection: duckdb.DuckDBPyConnection, scope: Scope) -> int:
+        """Returns how many there are in the query's scope."""
         rows = scope.narrowed(self.rows)
-        [(count,)] = connection.execute(f"select count(*) from ({rows.sql})", rows.parameters).fetchall()
-        if not count:
-            return None
-        values = format_count(count, "value")
-        return f"the field {self.label!r} of {self.topic} has its {self.holds} here, and is null in place of {values}"
+        return int(connection.execute(f"select count(*) from ({rows.sql})", rows.parameters).fetchall()[0][0])
+
+    def describe(self, count: int) -> str:
+        """Returns the note about them."""
+        return f"the query leaves out {format_count(count, 'value')} of the field {self.label!r} of {self.topic}: {self.cause}"
 
 
-def in_misfits(field: Field, chosen: FieldType, typed_rows: str) -> OtherValues:
-    """Returns what an outermost field leaves out, given the rows as the query sees them."""
-    rows = f"select {RECORD_COLUMNS} from ({typed_rows}) where try({misfit_of(field.column)}) is not null"
-    return OtherValues(field.topic, field.label, rows, _HOLDS[chosen] if chosen in CONTAINERS else "")
+def find(fields: TopicFields) -> Iterator[OtherValues]:
+    """Yields what the rewritten query may leave out of a topic's fields."""
+    record = ", ".join(RECORD_COLUMNS)
+    for column in fields.declared_with_misfits:
+        rows = f"select {record} from ({fields.view.rows}) where try({misfit_of(column)}) is not null"
+        cause = f"the schema gives it the type {fields.declared[column.field]}, and _misfits has the others"
+        yield OtherValues(fields.topic, column.name, rows, cause)
+    for origin in (one for field in fields.origins.values() for one in field.family() if one.takes):
+        uses = sorted(origin.takes, key=lambda takes: takes.value)
+        # As a filter, the condition would parse the JSON again for each use of the value.
+        marked = fields.select(origin, partial(_marks, uses))
+        yield OtherValues(fields.topic, origin.label, f"select {record} from ({marked})", _CAUSES[uses[0]])
 
 
-def in_json(field: Field, chosen: FieldType, stored_rows: str) -> OtherValues | None:
-    """Returns what a mixed field inside JSON leaves out, or None if its type holds every value.
+def _marks(uses: list[Takes], value: Value) -> str:
+    """Returns an expression that gives a row if none of a query's uses takes a value."""
+    taken = " and ".join(f"({_taken(takes, value)}) is null" for takes in uses)
+    return f"unnest(case when {value.present} is not null and {taken} then [true] end)"
 
-    The type `json` stands for a field that only `->>` and the like read, which find nothing in a plain value.
-    """
-    if chosen not in _HOLDS:
-        return None
-    if chosen == "json":
-        condition = f"try(json_type(value)) in {_PLAIN_TYPES}"
-    elif chosen in CONTAINERS:
-        others = ["OBJECT"] if chosen == "list" else ["ARRAY"]
-        if field.path:  # an outermost field's plain values are in `_misfits`
-            others += _PLAIN_TYPES
-        condition = f"try(json_type(value)) in {others}"
-    else:
-        condition = f"{json_as(chosen, 'value')} is null and value::varchar <> 'null'"  # type: ignore[arg-type]
-    # As a filter, the condition would parse the JSON again for each use of the value.
-    marked = f"select {RECORD_COLUMNS}, unnest(if({condition}, [true], [])) from ({field.values(stored_rows)})"
-    rows = f"select {RECORD_COLUMNS} from ({marked})"
-    return OtherValues(field.topic, field.label, rows, _HOLDS[chosen])
+
+def _taken(takes: Takes, value: Value) -> str:
+    match takes:
+        case Takes.NUMBERS:
+            return value.parts.n
+        case Takes.CAST_NUMBERS:
+            return number_cast(value.sent, "DOUBLE", "try_cast")
+        case Takes.TIMES:
+            return f"coalesce(({time_in(value.parts.text)})::varchar, try_cast({value.parts.text} as time)::varchar)"
+        case Takes.LISTS:
+            return f"nullif(ascii({value.parts.inside}) = 91, false)"

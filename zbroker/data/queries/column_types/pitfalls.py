@@ -9,32 +9,29 @@ import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from zbroker.data.archive.columns import Layout
-from zbroker.data.queries.column_types.corrections import NUMBER, has_column, number_in
-from zbroker.data.queries.column_types.fields import is_json_number
+from zbroker.data.queries.column_types.corrections import NUMBER
 from zbroker.data.queries.expressions import (
     Expressions,
     arguments_of,
     column_named,
     column_of,
-    dotted,
     function_of,
     table_names,
     unqualified,
 )
 from zbroker.data.queries.joins import names_of_others
-from zbroker.data.queries.scope import KeyScope
+from zbroker.data.queries.sent_values.comparisons import is_zoned_time
 from zbroker.data.queries.statement import Node, literal, nodes_in
 from zbroker.formats.record_json import VALUE
 
 SAMPLE_VALUES = 200
-"""Text counts as numbers if half of its first values, up to so many, are numbers."""
+"""So many values of a text show in which form it has its times."""
 
 _ORDERS_ARGUMENTS = re.compile(r"min|max|median|quantile(_disc)?|least|greatest")
 _ORDERS_SECOND_ARGUMENT = re.compile(r"arg_?(min|max)\w*|(min|max)_by")
 _INEQUALITY = re.compile(r"COMPARE_(LESS|GREATER)THAN\w*")
 _EQUALITIES = ("COMPARE_EQUAL", "COMPARE_NOTEQUAL")
 _FRACTIONS = ("DOUBLE", "FLOAT")
-_TEXTS = ("varchar", "text", "string")
 _TIME = re.compile(r"\d{4}-\d\d-\d\d([ T])\d\d")
 _ZONED_TIME = re.compile(r"\d{4}-\d\d-\d\d[ T][\d:.]+(Z|[-+][\d:]+)")
 _WITHOUT_ZONE = ("date", "timestamp", "datetime")
@@ -42,12 +39,8 @@ _DATE = re.compile(r"(?:(?P<year>\d{4})|\d\d?)(?P<mark>[-./])\d\d?(?P=mark)(?(ye
 _WINTER_AND_SUMMER = "(select now() - to_months(months::integer) as moment from range(0, 12, 3) months(months))"
 
 
-class WrongResult(str):
-    """A note about a result that is certainly not what the query's author meant."""
-
-
 class WrongPeriod(str):
-    """A note about times that are compared as text with a limit in another format, as by Grafana's `$__timeFilter`."""
+    """A note about times that are compared as text with a limit in another format."""
 
 
 class Pitfalls:
@@ -70,8 +63,7 @@ class Pitfalls:
 
     def notes(self) -> list[str]:
         """Returns a note for each pitfall."""
-        about_texts = [*self._text_orders(), *self._text_times(), *self._ignored_zones(), *self._whole_texts()]
-        return list(dict.fromkeys([*about_texts, *self._divisions(), *self._rounded_decimals(), *self._buckets()]))
+        return list(dict.fromkeys([*self._text_times(), *self._ignored_zones(), *self._buckets()]))
 
     def compared_doubles(self, view: str, layout: Layout) -> list[Node]:
         """Returns a view's doubles whose order decides something without a test for NaN: columns, and casts of text."""
@@ -134,6 +126,8 @@ class Pitfalls:
             sides = [node[name] for name in ("left", "right", "input", "lower", "upper") if name in node]
             limits = [side for side in sides if side["class"] in ("CONSTANT", "PARAMETER")]
             constants = list(map(self._expressions.constant, limits))
+            if limits and all(map(is_zoned_time, constants)):  # texts are then compared as times
+                continue
             operands = [side for side in sides if side not in limits]
             if forms := _date_forms(constants):
                 yield from self._text_dates(operands, forms, is_ordered=node["type"] not in _EQUALITIES)
@@ -175,20 +169,6 @@ class Pitfalls:
                     f"for the query's time zone, write {text}::timestamptz::{wanted}"
                 )
 
-    def _whole_texts(self) -> Iterator[str]:
-        compared = [[node["left"], node["right"]] for node in self._nodes if node.get("type") in _EQUALITIES]
-        for node in nodes_in(compared):
-            operands = arguments_of(node) if function_of(node) in ("||", "concat") else []
-            if node.get("class") == "CAST" and node.get("type_expr", {}).get("type_name", "").lower() in _TEXTS:
-                operands = [node["child"]]
-            for written in operands:
-                operand = self._expanded(written)
-                cells = self._samples(written, "DOUBLE", "double") if column_of(operand) else []
-                if cells and all(cell.endswith(".0") for cell in cells):
-                    text = self._expressions.text(operand)
-                    remedy = f"printf('%.16g', {text})"
-                    yield f"{text} is a double, so it is compared as a text such as '{cells[0]}'; write {remedy}"
-
     def _samples(self, written: Node, kind: str, *column_types: str) -> list[str]:
         """Returns an expression's first values as text, if it has the SQL type `kind` and uses `column_types`."""
         operand = self._expanded(written)
@@ -205,69 +185,10 @@ class Pitfalls:
         text = self._expressions.text(operand)
         return f"select ({text})::varchar as cell from {view} where ({text}) is not null limit {SAMPLE_VALUES}"
 
-    def _text_orders(self) -> Iterator[str]:
-        for view, layout in self._views.items():
-            texts = _columns_of_type(layout, "text", "json")
-            for node in self._nodes:
-                # Keys are names, so any order suits a list of keys.
-                suspects = texts | ({"_misfits"} if "modifiers" in node else {"_misfits", "_key"})
-                for written in self._operands(node, view, layout):
-                    operand = self._expanded(written)
-                    if not suspects.isdisjoint(_columns_in(operand)):
-                        yield from self._text_order(operand, view, layout)
-
     def _is_of_other_topic(self, operand: Node, layout: Layout) -> bool:
         """Returns whether each column of an expression has the name or alias of another topic before it."""
         tables = {".".join(column["column_names"][:-1]).casefold() for column in filter(column_of, nodes_in(operand))}
         return bool(tables) and tables <= self._others[layout.topic]
-
-    def _selects_numbers(self, text: str, view: str, topic: str) -> bool:
-        """Returns whether the query may select a key that has a number in an expression."""
-        keys = KeyScope(self._nodes, topic, self._expressions)
-        senders = f"(select list(distinct _key) from {view} where {number_in(f'({text})::varchar')} is not null)"
-        return not keys.is_limited or keys.selects(senders)
-
-    def _text_order(self, operand: Node, view: str, layout: Layout) -> Iterator[str]:
-        if self._type(operand, view) not in ("VARCHAR", "JSON"):
-            return
-        text = self._expressions.text(operand)
-        sample = self._sample(operand, view)
-        # Digits with a leading zero are a code.
-        is_numeric = f"count({number_in('cell')}) * 2 >= count(*) and not bool_and(regexp_matches(cell, '^0[0-9]'))"
-        has_numbers = self._expressions.value(f"select {is_numeric} from ({sample})", operand)
-        if has_numbers and self._selects_numbers(text, view, layout.topic):
-            note = f"{text} of {layout.topic} is text, so its numbers are compared letter by letter, and 9 is above 10"
-            if (path := dotted(operand)) and takes_json_numbers(self._expressions, operand, view):
-                yield WrongResult(f"{note}; write {self._expressions.text(path)} instead")
-            elif column_of(operand) == VALUE and not has_column(layout, NUMBER):
-                yield f"{note}; write {NUMBER} instead"
-            else:
-                yield f"{note}; write try_cast({text} as double) instead"
-
-    def _divisions(self) -> Iterator[str]:
-        rounded = [one for node in self._nodes if function_of(node) in ("floor", "trunc") for one in arguments_of(node)]
-        for node in self._nodes:
-            if function_of(node) not in ("//", "divide") or node in rounded:
-                continue
-            # In a join, no single view may have both arguments.
-            if any(self._has_type(part, "DOUBLE") for part in (node, *arguments_of(node))):
-                left, right = map(self._expressions.text, arguments_of(node))
-                yield f"{left} // {right} is not rounded, because it divides doubles; write trunc({left} / {right})"
-
-    def _rounded_decimals(self) -> Iterator[str]:
-        """Yields a note for whole numbers that turn a cast to DECIMAL into a double, since they are doubles here."""
-        for node in self._nodes:
-            operands = arguments_of(node) if function_of(node) in ("*", "+", "-") else []
-            decimals = [one for one in operands if self._is_cast_to_decimal(self._expanded(one))]
-            for operand in operands if decimals else ():
-                cells = self._samples(operand, "DOUBLE", "double")
-                if cells and all(cell.endswith(".0") for cell in cells):
-                    text = self._expressions.text(operand)
-                    yield f"{text} is a double here, so its result with a decimal is not exact; cast it to decimal too"
-
-    def _is_cast_to_decimal(self, expression: Node) -> bool:
-        has_cast = any(part.get("type_expr", {}).get("type_name") == "DECIMAL" for part in nodes_in(expression))
-        return has_cast and any(str(self._type(expression, view)).startswith("DECIMAL") for view in self._views)
 
     def _buckets(self) -> Iterator[str]:
         for node in self._nodes:
@@ -304,15 +225,6 @@ class Pitfalls:
                 node.clear()
                 node.update(self._expanded(meant, expanding | {name}))
         return expanded
-
-
-def takes_json_numbers(expressions: Expressions, extraction: Node, view: str) -> bool:
-    """Returns whether an expression such as `air->>'celsius'` takes numbers without quotes out of a field's object."""
-    operands = arguments_of(extraction) or [extraction["lhs"], extraction["expr"]]
-    parent, key = map(expressions.text, operands)
-    is_number = is_json_number(f"json_extract({parent}, {key})")
-    sql = f"select true from {view} where {is_number} limit 1"
-    return "_misfits" not in _columns_in(extraction) and bool(expressions.value(sql, extraction))
 
 
 def _time_separators(values: Iterable[object]) -> set[str]:

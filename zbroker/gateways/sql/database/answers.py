@@ -132,7 +132,7 @@ class Answers:
                 self._check_rights(query)
                 while True:
                     query.prepare(self._copies, job)
-                    with job.holding(self._turns), query.bound(self._copies, job) as bound:
+                    with job.holding(self._turns), query.bound(self._copies, job, question.described) as bound:
                         if bound is not None:
                             query.note_expiry(self._client)
                             notes += query.notes

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 
 import duckdb
@@ -16,19 +16,19 @@ from zbroker.data.archive.columns import RAW_COLUMNS
 from zbroker.data.queries import record_notes
 from zbroker.data.queries.catalog import Catalog
 from zbroker.data.queries.column_types.binding import Binder
-from zbroker.data.queries.column_types.pitfalls import WrongPeriod, WrongResult
-from zbroker.data.queries.column_types.typed_rows import Input
+from zbroker.data.queries.column_types.members import UnknownMember
+from zbroker.data.queries.column_types.pitfalls import WrongPeriod
+from zbroker.data.queries.column_types.topic_fields import Fractions, Input
 from zbroker.data.queries.expressions import Expressions
 from zbroker.data.queries.joins import join_notes, names_of_others
 from zbroker.data.queries.names import check_case, explaining_columns, topic_at
 from zbroker.data.queries.needed_columns import needs_other_records
 from zbroker.data.queries.pasted import check_quotes
 from zbroker.data.queries.scope import Scope
-from zbroker.data.queries.sql_errors import first_line, may_lack_column
+from zbroker.data.queries.sql_errors import may_lack_column
 from zbroker.data.queries.statement import (
     TablePath,
     has_name,
-    identifier,
     may_use,
     rename_table,
     uses_positions,
@@ -41,6 +41,8 @@ from zbroker.formats.times import now_ms
 from zbroker.gateways.sql.database import guard
 from zbroker.gateways.sql.database.copies import Copies, Copy
 from zbroker.gateways.sql.database.job import Job
+from zbroker.gateways.sql.database.rows import ROWS_MAX
+from zbroker.gateways.sql.pg_types import BY_OID, Column
 from zbroker.gateways.sql.sql_error import SqlError, State
 from zbroker.protocol.messages import Topic
 
@@ -107,10 +109,18 @@ class TopicQuery:
             raise
 
     @contextlib.contextmanager
-    def bound(self, copies: Copies, job: Job) -> Iterator[duckdb.DuckDBPyRelation | None]:
-        """Yields the result, which DuckDB computes when it is fetched; None if `prepare` has to be called again."""
-        with copies.snapshot(self._connection, self._wishes(), self._bind, job) as result:
-            yield result
+    def bound(
+        self, copies: Copies, job: Job, described: Sequence[Column] | None
+    ) -> Iterator[duckdb.DuckDBPyRelation | None]:
+        """Yields the result, which can be fetched within the block; None if `prepare` has to be called again.
+
+        Args:
+            described: the columns that the client has been told.
+        """
+        with copies.snapshot(self._connection, self._wishes(), self._bind, job) as binder:
+            wanted = [BY_OID[column.oid].in_duckdb.upper() for column in described or ()]
+            rows_max = 0 if self._lacks_values else ROWS_MAX + 1
+            yield binder and binder.typed_result(drops_no_readings=True, rows_max=rows_max, wanted=wanted)
 
     def view_names(self) -> list[str]:
         """Returns the names of the bound query's tables in SQL."""
@@ -132,14 +142,14 @@ class TopicQuery:
     def _wishes(self) -> list[tuple[Topic, Need]]:
         return [(topic, Need(self._periods[name].since, raw=self._is_raw)) for name, topic in self.topics.items()]
 
-    def _bind(self, copies: Mapping[str, Copy]) -> duckdb.DuckDBPyRelation | None:
-        """Returns the result; None if it needs the columns of records outside the periods. Runs in the keeper."""
+    def _bind(self, copies: Mapping[str, Copy]) -> Binder | None:
+        """Binds the query; returns None if it needs the columns of records outside the periods. Runs in the keeper."""
         found = {name: copy.feed.copy for name, copy in copies.items() if copy.feed.copy is not None}
         limited = [name for name, period in self._periods.items() if period.since > EARLIEST]
         try:
-            binder, result = self._bind_types(found)
+            binder, _ = self._bind_types(found)
         except InvalidRequest as error:
-            if not (limited and (may_lack_column(error) or "Could not find key" in first_line(error))):
+            if not (limited and (may_lack_column(error) or isinstance(error, UnknownMember))):
                 raise
             self._mistake = str(error)
             self._periods |= dict.fromkeys(limited, ALWAYS)
@@ -152,28 +162,22 @@ class TopicQuery:
         if not self._lacks_values:
             self.notes = list(dict.fromkeys(self._find_notes(binder, copies, found)))
             for note in self.notes:
-                if isinstance(note, WrongResult | WrongPeriod):  # Grafana shows no notices
+                if isinstance(note, WrongPeriod):  # Grafana shows no notices
                     raise InvalidRequest(note)
             self._may_have_expired = [
                 self.topics[name]
                 for name, copy in copies.items()
                 if not copy.feed.archive and self._scopes[name].period.since < copy.feed.floor
             ]
-        return binder.without_variants(result)
+        return binder
 
     def _bind_types(self, copies: Mapping[str, TopicCopy]) -> tuple[Binder, duckdb.DuckDBPyRelation]:
-        """Binds the query. Without values, a number that is whole so far is a double, unless only integers will do."""
+        """Binds the query. Without values, a number that is whole so far is a double."""
         inputs = {
-            name: Input(copy.table, copy.rows_for(self._sql), self._periods[name], copy.survey)
-            for name, copy in copies.items()
+            name: Input(copy.table, copy.rows_for(self._sql), self._periods[name]) for name, copy in copies.items()
         }
-        if self._lacks_values:
-            with contextlib.suppress(InvalidRequest):
-                return self._bind_inputs({name: _with_fractions(one) for name, one in inputs.items()})
-        return self._bind_inputs(inputs)
-
-    def _bind_inputs(self, inputs: Mapping[str, Input]) -> tuple[Binder, duckdb.DuckDBPyRelation]:
-        binder = Binder(self._catalog, self._expressions, self._paths, inputs)
+        fractions: Fractions = "expected" if self._lacks_values else "found"
+        binder = Binder(self._catalog, self._expressions, self._paths, inputs, fractions=fractions)
         tables = {name: one.table for name, one in inputs.items()}
         with explaining_columns(tables, self._catalog, self._nodes, self._expressions):
             return binder, binder.bind(self._sql, self._nodes, None)
@@ -197,13 +201,3 @@ class TopicQuery:
                 yield from record_notes.about_window_ends(connection, view)
             yield from record_notes.about_unreadable(connection, view.layout, rows, sql, self._nodes)
         yield from binder.notes_on_other_values(self._scopes)
-
-
-def _with_fractions(source: Input) -> Input:
-    """Returns an input with one more row, in which each number of JSON has a fraction."""
-    doubles = [column.name for column in source.table.layout.columns if column.type == "double"]
-    fractions = [f"0.5::double as {identifier(name)}" for name in doubles]
-    if not fractions:
-        return source
-    rows = f"select * from (({source.rows}) union all by name select {', '.join(fractions)})"
-    return source._replace(rows=rows, period=ALWAYS)

@@ -1,0 +1,194 @@
+"""Shows a topic's fields to the rewriter: with a native type if that gives the same answers, and else as sent."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Sequence
+from typing import Literal, NamedTuple
+
+import duckdb
+
+from zbroker.client.periods import Period
+from zbroker.data.archive import columns as stored
+from zbroker.data.archive.traits import DIGITS, NO_TRAITS, Trait
+from zbroker.data.queries.catalog import View
+from zbroker.data.queries.column_types import corrections
+from zbroker.data.queries.sent_values import inside, parts
+from zbroker.data.queries.sent_values.scopes import Column, Table, named
+from zbroker.data.queries.sent_values.syntax import Syntax
+from zbroker.data.queries.sent_values.values import CONTAINERS, Origin, Value, of_parts
+from zbroker.data.queries.statement import identifier
+from zbroker.data.queries.table_contents import TopicTable
+from zbroker.data.queries.views import of_period
+from zbroker.formats.record_table import EXACT_IN_FLOAT
+
+RECORD_COLUMNS = ("_key", "_timestamp", "_partition", "_offset")
+SAMPLE_ROWS = 2048
+"""Most columns with fractions have a fraction in their first rows, which spares them a scan."""
+
+Fractions = Literal["found", "known", "expected"]
+"""How numbers count as whole: if the period's rows have no fraction, if no record is known to have one, or never."""
+
+_ALL_TRAITS = Trait.MISFITS | Trait.FRACTIONS | Trait.DIGITS
+
+
+class Input(NamedTuple):
+    """A topic's table, the query for its stored rows, and the period outside which the user's query selects no row."""
+
+    table: TopicTable
+    rows: str
+    period: Period
+
+
+class TopicFields:
+    """One topic in one query.
+
+    Args:
+        is_used: tells whether the query may use a column.
+
+    Attributes:
+        view: the rows with the schema's types, and with BIGINT for whole numbers.
+        origins: what the query does with each field, by the field's column.
+    """
+
+    def __init__(
+        self,
+        connection: duckdb.DuckDBPyConnection,
+        source: Input,
+        is_used: Callable[[str], bool],
+        fractions: Fractions,
+    ) -> None:
+        self._connection = connection
+        self._table = table = source.table
+        self._period = source.period
+        self.topic = table.layout.topic
+        self.declared = {field: kind for field, kind in table.declared.items() if kind != "json"}
+        self._columns = {one.name: one for one in table.layout.columns if one.field not in table.sql_types}
+        self._names = {name: _shown_name(one) for name, one in self._columns.items()}
+        used = [one for name, one in self._columns.items() if is_used(self._names[name])]
+        known = dict.fromkeys((one.field for one in used), _ALL_TRAITS) if table.traits is None else table.traits
+        converted = [field for field in self.declared if Trait.MISFITS in known.get(field, NO_TRAITS)]
+        declared = {field: kind for field, kind in self.declared.items() if field not in table.sql_types}
+        layout = corrections.corrected_layout(table.layout, declared)
+        rows = corrections.corrected_rows(source.rows, table.layout, layout, converted)
+        self.view = View(rows, layout)
+        self._traits = {one.name: known.get(one.field, NO_TRAITS) for one in used}
+        self._check_traits(fractions)
+        self._narrow()
+        self.forget_uses()
+
+    @property
+    def is_untidy(self) -> bool:
+        """Whether a used column lacks values of its field."""
+        return any(Trait.MISFITS in traits for traits in self._traits.values())
+
+    def forget_uses(self) -> None:
+        """Makes `origins` ready for another attempt at the query."""
+        self.origins = {name: Origin(self.topic, shown) for name, shown in self._names.items()}
+
+    @property
+    def declared_with_misfits(self) -> list[stored.Column]:
+        """The used columns whose declared type may not hold every value."""
+        return [
+            new
+            for old, new in zip(self._table.layout.columns, self.view.layout.columns, strict=True)
+            if new.field in self.declared
+            and new.name in self._traits
+            and (old != new or Trait.MISFITS in self._traits[new.name])
+        ]
+
+    def as_table(self, syntax: Syntax, sql: str, qualifier: Sequence[str], origins: dict[str, Origin]) -> Table:
+        """Returns the topic as a table, given the name of its view or a query for its rows."""
+        found = syntax.columns_of(f"from {sql}")
+        table = Table(syntax, sql, qualifier, [Column(name, Value("", sql_type)) for name, sql_type in found])
+        misfits = next(one.value for one in table.columns if one.name == "_misfits")
+        types = {one.name: one.type for one in self.view.layout.columns}
+        for number, (name, value, _) in enumerate(table.columns):
+            if name in self._columns:
+                value = self._field(value.but(origin=origins.get(name), is_from_field=True), name, types[name], misfits)
+            elif name in types:  # a view's column
+                value = value.but(is_exact=value.is_decimal, is_padded=value.type.startswith("DECIMAL(38,"))
+            shown = self._names.get(name, name)
+            table.columns[number] = Column(shown, value, shown != name)
+        return table
+
+    def select(self, origin: Origin, pick: Callable[[Value], str], *, of_any_period: bool = False) -> str:
+        """Returns the query for `RECORD_COLUMNS` and `v`, which is an expression of each value from an origin."""
+        syntax = Syntax(self._connection)
+        rows = self.view.rows if of_any_period else of_period(self.view.rows, self._period)
+        table = self.as_table(syntax, f"({rows})", (), {name: Origin("", one) for name, one in self._names.items()})
+
+        def selected(sql: str) -> str:
+            record = (f"{named(table.columns, name)[0].value.sql} as {name}" for name in RECORD_COLUMNS)
+            items = f"{', '.join(record)}, {sql} as v"
+            syntax.standing_for(items)
+            return f"select {items} from {table.text()}"
+
+        value = named(table.columns, origin.name)[0].value
+        for step in origin.path:
+            if step is not None:
+                value = inside.member(value, step) if isinstance(step, str) else inside.item(value, step)
+                continue
+            columns = [Column(name, Value("", "VARCHAR")) for name in (*RECORD_COLUMNS, "v")]
+            table = Table(syntax, f"({selected(f'unnest({inside.items_json(value.parts.inside)})')})", (), columns)
+            value = inside.of_json(table.columns[-1].value, table.columns[-1].value.sql, None)
+        return selected(pick(value))
+
+    def _field(self, value: Value, name: str, column_type: stored.ColumnType, misfits: Value) -> Value:
+        column = self._columns[name]
+        if column.field in self.declared or not value.kinds:
+            return value
+        traits = self._traits.get(name, _ALL_TRAITS)
+        if column_type == "json":
+            value = value.but(known_kinds=CONTAINERS)
+        if Trait.MISFITS not in traits:
+            return value.but(has_digits=column_type == "text" and Trait.DIGITS in traits)
+        assert value.add_column is not None
+        entry = f"try(json_extract({misfits.sql}, {corrections.pointer(column.field)}))::varchar"
+        entry = value.add_column(parts.when(f"{value.sql} is null and {misfits.sql} is not null", entry), "VARCHAR")
+        either = parts.first_of(value.sql, value.parts, parts.of_json(entry))
+        return of_parts(inside.in_columns(value, either), origin=value.origin).but(add_column=value.add_column)
+
+    def _check_traits(self, fractions: Fractions) -> None:
+        """Takes back the traits that the period's rows do not have, as far as these are worth a look."""
+        tests: dict[tuple[str, Trait], str] = {}
+        for old, new in zip(self._table.layout.columns, self.view.layout.columns, strict=True):
+            if new.name not in self._traits:
+                continue
+            name = identifier(new.name)
+            is_converted = new.field in self.declared and (old != new or Trait.MISFITS in self._traits[new.name])
+            if is_converted or fractions == "expected":
+                self._traits[new.name] |= Trait.FRACTIONS
+            if new.type == "double" and fractions == "found" and self.declared.get(new.field) != "double":
+                tests[new.name, Trait.FRACTIONS] = f"{name} <> trunc({name}) or abs({name}) > {EXACT_IN_FLOAT}"
+            if self._table.traits is None and fractions == "found":
+                tests[new.name, Trait.MISFITS] = f"try({corrections.misfit_of(new)}) is not null"
+                if new.type == "text":
+                    tests[new.name, Trait.DIGITS] = f"regexp_full_match({name}, '{DIGITS}')"
+        tests = {(name, trait): test for (name, trait), test in tests.items() if trait in self._traits[name]}
+        rows = of_period(self.view.rows, self._period)
+        for searched in (f"select * from ({rows}) limit {SAMPLE_ROWS}", rows):
+            if tests:
+                sql = f"select {', '.join(f'bool_or({test})' for test in tests.values())} from ({searched})"
+                [found] = self._connection.execute(sql).fetchall()
+                tests = {key: test for (key, test), is_found in zip(tests.items(), found, strict=True) if not is_found}
+        for name, trait in tests:
+            self._traits[name] &= ~trait
+
+    def _narrow(self) -> None:
+        whole = [
+            identifier(one.name)
+            for one in self.view.layout.columns
+            if one.type == "double"
+            and self.declared.get(one.field) != "double"
+            and Trait.FRACTIONS not in self._traits.get(one.name, _ALL_TRAITS)
+        ]
+        if whole:  # a row outside the query's period may have a NaN
+            casts = ", ".join(f"try_cast({name} as bigint) as {name}" for name in whole)
+            self.view = self.view._replace(rows=f"select * replace ({casts}) from ({self.view.rows})")
+
+
+def _shown_name(column: stored.Column) -> str:
+    """Returns a field's own name, if its column has a number only because of another spelling."""
+    is_numbered = re.fullmatch(rf"{re.escape(column.field)}_\d+", column.name) and not column.field.startswith("_")
+    return column.field if is_numbered else column.name

@@ -1,0 +1,20 @@
+"""Rewrites a query so that it follows the rule for untidy JSON. The entry is `rewriter.Rewriter`.
+
+1. A field has, in each record, the value that was sent.
+2. An operation takes the values of its kind, and counts the others as null.
+3. Sorting, `min` and `max` take numbers before texts.
+
+Each *use* of a value decides what it takes, from SQL types alone. A field whose values all have one native type keeps
+that type, which is only a faster way to the same answer. If no use needs a change, DuckDB runs the user's own text.
+
+| module | has |
+|---|---|
+| `parts`, `values` | the SQL for a value as it was sent; an expression with what is known of it |
+| `inside` | the members of objects and the items of lists |
+| `arithmetic`, `comparisons`, `casts` | what operators take |
+| `call`, `calls`, `aggregates`, `lists` | what functions take |
+| `syntax` | all that is asked of DuckDB: syntax trees, their text, and types |
+| `scopes`, `stars` | what names and `*` mean |
+| `operands`, `from_clauses`, `pivots`, `selects`, `rewriter` | the walk over a query, from the inside out |
+| `results` | a result's sent values as types that leave DuckDB |
+"""

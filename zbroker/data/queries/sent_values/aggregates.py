@@ -1,0 +1,126 @@
+"""What aggregates and window functions take. Pure."""
+
+from __future__ import annotations
+
+import re
+
+from zbroker.data.queries.sent_values import arithmetic, comparisons, parts
+from zbroker.data.queries.sent_values.call import Call
+from zbroker.data.queries.sent_values.parts import SENT, Kind, when
+from zbroker.data.queries.sent_values.values import Value, of_parts
+
+AGGREGATES = frozenset(
+    """
+    any_value approx_count_distinct approx_quantile approx_top_k arbitrary arg_max arg_max_null arg_max_nulls_last
+    arg_min arg_min_null arg_min_nulls_last argmax argmin array_agg avg bit_and bit_or bit_xor bitstring_agg bool_and
+    bool_or combine_aggr corr count count_if count_star countif covar_pop covar_samp decimal_average entropy favg first
+    fsum group_concat histogram histogram_exact kahan_sum kurtosis kurtosis_pop last list listagg lttb mad max max_by
+    mean median min min_by mode product quantile quantile_cont quantile_disc regr_avgx regr_avgy regr_count
+    regr_intercept regr_r2 regr_slope regr_sxx regr_sxy regr_syy reservoir_quantile sem skewness stddev stddev_pop
+    stddev_samp string_agg sum sum_no_overflow sumkahan var_pop var_samp variance variant_group_object
+    geomean geometric_mean json_group_array json_group_object json_group_structure wavg weighted_avg
+    """.split()  # noqa: SIM905
+)
+"""DuckDB's aggregates, and the macros that call one. Asking DuckDB for them would take longer than many a query."""
+
+_PICKS = frozenset(("first", "last", "any_value", "arbitrary", "first_value", "last_value", "nth_value"))
+_PICKS_BY = re.compile(r"arg_?(min|max)\w*|(min|max)_by")
+_OF_NUMBERS = re.compile(r"avg|mean|median|mad|(approx_|reservoir_)?quantile\w*")
+_JOINS_TEXTS = ("string_agg", "group_concat", "listagg")
+
+
+def rewritten(call: Call) -> Value | str | None:
+    """Returns a call with the operands that it takes; None if no rule here is about it."""
+    name, (first, *others) = call.name, call.args
+    if name in ("count", "approx_count_distinct", "entropy"):
+        is_keyed = first.is_sent and (call.is_distinct or name != "count")
+        return call.render(first.key if is_keyed else first.present)
+    if name in _PICKS:
+        return _picked(call, call.operands[1:])
+    if by := _PICKS_BY.fullmatch(name):
+        order = [one.rank(is_max="max" in by.groups()) if one.needs_rank else one.sql for one in others[:1]]
+        if len(others) > 1:
+            return first.storable.in_list(call.render(first.storable.sql, *order, *call.operands[2:]))
+        return _picked(call, order)
+    if name in ("lag", "lead"):
+        values = comparisons.merged([first, *others[1:2]])
+        sql = call.render(values[0].sql, *call.operands[1:2], *(one.sql for one in values[1:]))
+        return comparisons.one_of(sql, values, call.type_of)
+    if name in ("min", "max"):
+        return _extreme(call)
+    if name in ("list", "array_agg"):
+        return _listed(call, first.storable)
+    if not first.is_open:
+        return None
+    if name in _JOINS_TEXTS:
+        return call.with_first(first.spelt)
+    if name == "mode":
+        return first.elsewhere(call.render(_canonical(first).sql))
+    if name in ("histogram", "approx_top_k") and first.is_sent:
+        return call.with_first(first.number().sql if name == "histogram" and others else first.text)
+    if name == "sum" and not first.is_native_number:
+        return _sum(call)
+    if _OF_NUMBERS.fullmatch(name):
+        return call.with_first(first.number().sql)
+    return None
+
+
+def _picked(call: Call, others: list[str]) -> Value:
+    first = call.args[0]
+    if first.is_sent and first.origin is not None and first.origin.path and first.known_parts is not None:
+        # DuckDB keeps a text much faster than a struct, and a member's JSON is at hand.
+        json = call.render(first.parts.json, *others)
+        return of_parts(parts.parts_of(json, parts.of_json), first.kinds, first.origin)
+    return first.elsewhere(call.render(first.sql, *others))
+
+
+def _extreme(call: Call) -> Value:
+    first, *others = call.args
+    is_max = call.name == "max"
+    if others:
+        if not first.needs_rank:
+            return first.in_list(call.render(*call.operands))
+        ranks = call.with_first(first.sent.rank(is_max=is_max))
+        return first.sent.in_list(f"list_transform({ranks}, lambda zb__each: struct_extract(zb__each, 'v'))")
+    if not first.needs_rank:
+        return first.elsewhere(call.render(first.sql))
+    rank = first.rank(is_max=is_max)
+    if not first.is_sent or first.known_parts is None:
+        return first.elsewhere(f"struct_extract({call.render(rank)}, 'v')")
+    # Most values are plain numbers, whose extreme takes a tenth of the time.
+    is_other = f"({first.parts.plain}) is null and {first.present} is not null"
+    plain = Value(call.render(first.parts.plain), "DOUBLE").sent.rank(is_max=is_max)
+    other = call.render(when(is_other, rank), only=is_other)
+    return first.elsewhere(f"struct_extract({'greatest' if is_max else 'least'}({plain}, {other}), 'v')")
+
+
+def _canonical(value: Value) -> Value:
+    """Returns 17 for "17" if both may occur, for the functions that compare values without saying so."""
+    if not value.is_sent or Kind.NUMBER not in value.kinds:
+        return value
+    n, t, k, *_ = value.parts
+    return value.elsewhere(parts.pack(n, t, f"if(({t}) is null, {Kind.NUMBER:d}, {k})", k))
+
+
+def _listed(call: Call, item: Value) -> Value:
+    def without_twins(found: str) -> str:
+        each = Value("zb__each", SENT)
+        is_twin = f"{each.parts.k} = {Kind.TEXT:d} and {each.parts.t} is null and list_contains({found}, {_canonical(each).sql})"
+        return f"list_filter({found}, lambda zb__each: ({is_twin}) is not true)"
+
+    sql = call.render(item.sql)
+    return item.in_list(parts.let(sql, without_twins) if call.is_distinct and item.is_sent else sql)
+
+
+def _sum(call: Call) -> Value | None:
+    """Returns a sum. Booleans count only in a group without numbers."""
+    first = call.args[0]
+    if first.type == "BOOLEAN":
+        return None
+    number, whole = first.number().sql, f"({first.parts.whole})"
+    total = call.render(whole)
+    if Kind.BOOLEAN in first.kinds:
+        truth = f"case {first.parts.t} when 'true' then 1 when 'false' then 0 end"
+        total = f"coalesce({total}, {call.render(when(f'{number} is null', truth))})"
+    exact = when(f"{call.render(whole, name='count')} = {call.render(number, name='count')}", total)
+    return arithmetic.exact_number(exact, f"coalesce(({exact})::double, {call.render(number)})")

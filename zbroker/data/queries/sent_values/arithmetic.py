@@ -1,0 +1,124 @@
+"""What `+`, `-`, `*`, `/`, `//` and `%` take. Pure.
+
+A calculation with a sent value is made twice, with whole numbers and with doubles. The first counts wherever it has a
+result, so whole numbers stay exact, whatever other records have.
+"""
+
+from __future__ import annotations
+
+import re
+
+from zbroker.data.queries.sent_values import parts
+from zbroker.data.queries.sent_values.parts import NUMBER_TEXT, WHOLE_MAX, let, when
+from zbroker.data.queries.sent_values.values import INTEGERS, NUMBERS, TEXTS, Value, of_parts
+
+OPERATORS = frozenset(("+", "-", "*", "/", "//", "%"))
+ALIASES = {"add": "+", "subtract": "-", "multiply": "*", "divide": "//", "mod": "%"}
+FACTOR_PLACES = 9
+"""A field that multiplies a decimal becomes a decimal with so many places."""
+
+_INSTANT = "TIMESTAMP WITH TIME ZONE"
+_SMALL_FACTOR = 1000
+"""Times this, no whole number that a double holds overflows a BIGINT."""
+
+
+def exact_number(whole: str, double: str) -> Value:
+    """Returns a calculated number, given its exact value if that is whole, and its value as a double."""
+    return of_parts(parts.of_number(whole, double), NUMBERS)
+
+
+def negated(value: Value) -> Value | None:
+    """Returns `-value`; None if DuckDB's own operator is right."""
+    if not value.is_open or value.is_native_number:
+        return Value(f"(-{value.sql}::hugeint)", "HUGEINT") if _is_unsigned(value) else None
+    return exact_number(f"-({value.parts.whole})", f"-{value.number().sql}")
+
+
+def calculated(operator: str, left: Value, right: Value) -> Value | str | None:
+    """Returns the result of an operator; None if DuckDB's own operator is right."""
+    if left.is_time or right.is_time:
+        return _with_time(operator, left, right)
+    if left.is_open or right.is_open:
+        left, right = _as_number_literal(left), _as_number_literal(right)
+    if not all(one.is_open or one.is_native_number or one.is_null for one in (left, right)):
+        return None
+    a, b = left.number(), right.number()
+    if operator == "*" and (product := _decimal_product(left, right) or _decimal_product(right, left)):
+        return product
+    if operator == "/" or any(one.is_decimal or one.is_null for one in (left, right)):
+        x, y = (_beside(one, other) for one, other in ((a, b), (b, a)))
+        return _of_numbers(operator, x, y, is_whole=False, divisor=right)
+    if a is left and b is right:
+        if operator in ("*", "-") and _may_overflow(operator, a, b):
+            return f"{a.sql}::hugeint {operator} {b.sql}"
+        return _of_numbers(operator, a.sql, b.sql, is_whole={a.type, b.type} <= INTEGERS, divisor=right)
+    double = f"({_of_numbers(operator, f'{a.sql}::double', b.sql, is_whole=False, divisor=right)})"
+    whole = _of_numbers(operator, f"({left.parts.whole})", f"({right.parts.whole})", is_whole=True, divisor=right)
+    if operator == "*":
+        return exact_number(when(f"abs({double}) < {WHOLE_MAX}", whole), double)
+    return exact_number(whole, f"coalesce(({whole})::double, {double})")
+
+
+def _of_numbers(operator: str, x: str, y: str, *, is_whole: bool, divisor: Value) -> str:
+    if operator in ("//", "%") and divisor.is_from_field:  # one record's zero must not stop the query
+        y = let(y, lambda number: f"nullif({number}, 0)")
+    return f"trunc({x} / {y})" if operator == "//" and not is_whole else f"{x} {operator} {y}"
+
+
+def _as_number_literal(value: Value) -> Value:
+    """Returns 2 for '2', as a dashboard's variable is written."""
+    if value.kinds == TEXTS and value.constant is not None and re.fullmatch(NUMBER_TEXT, value.constant):
+        is_whole = "." not in value.constant
+        return Value(f"({value.constant}{'' if is_whole else '::double'})", "BIGINT" if is_whole else "DOUBLE")
+    return value
+
+
+def _beside(number: Value, other: Value) -> str:
+    """Returns a double beside a literal such as 0.5, as it would be if the field had a fraction."""
+    is_widened = number.is_from_field and number.type in INTEGERS and other.is_decimal and not other.is_exact
+    return f"{number.sql}::double" if is_widened else number.sql
+
+
+def _decimal_product(factor: Value, decimal: Value) -> Value | None:
+    is_field = factor.is_sent or (factor.origin is not None and factor.type not in INTEGERS and not factor.is_decimal)
+    if not (is_field and decimal.is_decimal and decimal.is_exact):
+        return None
+    places = int(decimal.type.removesuffix(")").partition(",")[2]) + FACTOR_PLACES
+    sql = f"(try_cast({factor.number().sql} as decimal(28, {FACTOR_PLACES})) * {decimal.sql})::decimal(38, {places})"
+    return Value(sql, f"DECIMAL(38,{places})", is_from_field=True, is_exact=True, is_padded=True)
+
+
+def _is_unsigned(value: Value) -> bool:
+    return value.is_from_field and value.type == "UBIGINT"
+
+
+def _may_overflow(operator: str, a: Value, b: Value) -> bool:
+    if not {a.type, b.type} <= INTEGERS - {"HUGEINT"}:
+        return False
+    if operator == "-":
+        return _is_unsigned(a) or _is_unsigned(b)
+    is_small = any(
+        one.origin is not None and other.constant is not None and abs(float(other.constant)) <= _SMALL_FACTOR
+        for one, other in ((a, b), (b, a))
+    )
+    return (a.is_from_field or b.is_from_field) and not is_small
+
+
+def _with_time(operator: str, left: Value, right: Value) -> str | None:
+    (x, x_type), (y, y_type) = (_beside_time(operator, one, other) for one, other in ((left, right), (right, left)))
+    are_moments = all(kind.startswith(("TIMESTAMP", "DATE", "VARCHAR")) for kind in (x_type, y_type))
+    if operator == "-" and are_moments and _INSTANT in (x_type, y_type):
+        # DuckDB would count the days of the calendar, which have 23 or 25 hours when the clocks change.
+        return " - ".join(f"make_timestamp(epoch_us({one}::timestamptz))" for one in (x, y))
+    return f"{x} {operator} {y}"
+
+
+def _beside_time(operator: str, value: Value, time: Value) -> tuple[str, str]:
+    """Returns an operand and its type: a factor of an interval, a number of days, or another time."""
+    if not value.is_open:
+        return value.sql, value.type
+    if operator not in ("+", "-"):
+        return value.number().sql, "DOUBLE"
+    if time.type == "DATE" and (value.is_sent or value.is_native_number):
+        return f"try_cast({value.number().sql} as integer)", "INTEGER"
+    return (value.sql, value.type) if value.is_native_number else (f"({value.time()})", _INSTANT)

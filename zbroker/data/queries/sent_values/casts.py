@@ -1,0 +1,123 @@
+"""What casts take, and how a sent value inside a list or a struct is converted. Pure."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+
+import duckdb
+from duckdb.sqltypes import DuckDBPyType
+
+from zbroker.data.queries.sent_values import arithmetic, inside
+from zbroker.data.queries.sent_values.parts import NUMBER_TEXT, SENT, let, when
+from zbroker.data.queries.sent_values.values import INTEGERS, NUMBERS, TEXTS, Takes, Value
+from zbroker.data.queries.statement import identifier, literal
+
+
+def cast(value: Value, target: str, word: str) -> Value:
+    """Returns a cast. `word` is `cast` or `try_cast`."""
+    result = Value(f"({converted(value, target, word)})", target)
+    return result.but(is_exact=result.is_decimal)
+
+
+def converted(value: Value, target: str, word: str) -> str:
+    """Returns a cast's SQL. A cast to a number or a boolean takes that kind, and a cast to a time fails for others."""
+    wanted = Value("", target)
+    if SENT in value.type and not value.is_sent:
+        if value.is_list and wanted.is_list:
+            item = converted(value.item("zb__each"), target.removesuffix("[]"), word)
+            return f"list_transform({value.sql}, lambda zb__each: {item})"
+        return f"{word}({as_json(value)} as {target})"
+    if not value.is_open or (value.is_native_number and (target != "VARCHAR" or value.type != "DOUBLE")):
+        return f"{word}({value.sql} as {target})"
+    if wanted.kinds == NUMBERS and value.type != "BOOLEAN":
+        if word == "cast":
+            value.note(Takes.CAST_NUMBERS)
+        return number_cast(value, target, word)
+    if target == "BOOLEAN" and value.type != target:
+        return value.truth
+    if wanted.is_list and target != "JSON[]":
+        return converted(inside.items(value), target, word)
+    if value.is_sent and (target == "JSON" or target.startswith(("STRUCT", "MAP", "JSON"))):
+        return f"{word}(coalesce({value.parts.inside}, {value.parts.json})::json as {target})"
+    return f"{word}({value.spelt} as {target})"
+
+
+def number_cast(value: Value, target: str, word: str) -> str:
+    """Returns a cast to a number. Unlike a calculation, it also takes "007", "1e3" and booleans."""
+
+    def of_text(text: str) -> str:
+        is_number = f"isfinite(try_cast({text} as double))"
+        truth = f"when {text} = 'true' then 1 when {text} = 'false' then 0"
+        return f"case when {is_number} then {word}({text} as {target}) {truth} end::{target}"
+
+    if not value.is_sent:
+        return let(value.sql, of_text)
+    rest = value.parts.t
+    return f"case when ({rest}) is null then {word}({value.parts.n} as {target}) else {let(rest, of_text)} end"
+
+
+def with_all_digits(value: Value, word: str) -> Value:
+    """Returns `value::numeric`. DuckDB would round to three places, where PostgreSQL keeps the number as it is."""
+    if value.constant is not None and re.fullmatch(NUMBER_TEXT, value.constant):
+        places = len(value.constant.partition(".")[2])
+        if len(value.constant) <= 38:
+            return cast(value, f"DECIMAL({max(len(value.constant), 18)},{places})", word)
+    if value.type in INTEGERS or value.is_decimal:
+        return value.but(is_exact=True)
+    double = cast(value, "DOUBLE", word)
+    if value.is_open and (value.is_sent or value.kinds == TEXTS):
+        return arithmetic.exact_number(value.parts.whole, double.sql).but(is_exact=True)
+    return double.but(is_exact=True, is_from_field=True)
+
+
+def as_json(value: Value) -> str:
+    """Returns a value of any type as JSON."""
+    if SENT not in value.type and not value.is_open:
+        return f"to_json({value.sql})"
+    if value.is_open:
+        return f"({value.parts.json})::json"
+    kind = duckdb.sqltype(value.type)
+    return f"to_json({each_sent(value.sql, kind, lambda one, _place: as_json(one))})"
+
+
+def each_sent(
+    sql: str, kind: DuckDBPyType, convert: Callable[[Value, tuple[str, ...]], str], place: tuple[str, ...] = ()
+) -> str:
+    """Returns an expression with each sent value converted, also inside lists and structs.
+
+    Args:
+        convert: also gets the SQL of the steps to the value, each with `{}` for the value before.
+    """
+    if str(kind) == SENT:
+        return convert(Value(sql, SENT), place)
+    if SENT not in str(kind):
+        return sql
+    if kind.id in ("list", "array"):
+        item = f"zb__each{len(place)}"
+        body = each_sent(item, _child(kind, 0), convert, (*place, "unnest({})"))
+        return f"list_transform({sql}, lambda {item}: {body})"
+    if kind.id == "map":
+        entries = duckdb.list_type(duckdb.struct_type({"key": _child(kind, 0), "value": _child(kind, 1)}))
+        return f"map_from_entries({each_sent(f'map_entries({sql})', entries, convert, (*place, 'map_entries({})'))})"
+
+    def rebuilt(struct: str) -> str:
+        members = []
+        for number, (name, _) in enumerate(kind.children):
+            step = f"struct_extract_at({{}}, {number + 1})"
+            member = each_sent(step.format(struct), _child(kind, number), convert, (*place, step))
+            members.append(f"{identifier(name)} := {member}" if name else member)
+        return when(f"{struct} is not null", f"{'struct_pack' if kind.children[0][0] else 'row'}({', '.join(members)})")
+
+    return let(sql, rebuilt)
+
+
+def _child(kind: DuckDBPyType, number: int) -> DuckDBPyType:
+    child = kind.children[number][1]
+    assert isinstance(child, DuckDBPyType)
+    return child
+
+
+def text_literal(text: str) -> Value:
+    """Returns a text as a constant."""
+    return Value(literal(text), "VARCHAR", text)

@@ -1,0 +1,211 @@
+"""What comparisons take, and how several values come to share a type. Pure."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Sequence
+
+from zbroker.data.queries.sent_values import casts, inside
+from zbroker.data.queries.sent_values.parts import NUMBER_TEXT, SENT, Kind, when
+from zbroker.data.queries.sent_values.values import BOOLEANS, INTEGERS, NUMBERS, TEXTS, Value
+from zbroker.formats.record_table import EXACT_IN_FLOAT
+
+OPERATORS = {
+    "COMPARE_EQUAL": "=",
+    "COMPARE_NOTEQUAL": "<>",
+    "COMPARE_LESSTHAN": "<",
+    "COMPARE_GREATERTHAN": ">",
+    "COMPARE_LESSTHANOREQUALTO": "<=",
+    "COMPARE_GREATERTHANOREQUALTO": ">=",
+    "COMPARE_DISTINCT_FROM": "is distinct from",
+    "COMPARE_NOT_DISTINCT_FROM": "is not distinct from",
+}
+BY_SIZE = ("<", ">", "<=", ">=")
+
+_ZONED_TIME = re.compile(r"\d{4}-\d\d-\d\d[ T]\d\d:\d\d(:\d\d(\.\d+)?)? ?(Z|[-+]\d\d(:?\d\d)?)")
+_TRUTHS = {"true": True, "t": True, "1": True, "false": False, "f": False, "0": False}
+
+
+def is_zoned_time(text: object) -> bool:
+    """Returns whether a literal is a time in ISO 8601 with a zone, so that texts are compared with it as times."""
+    return isinstance(text, str) and _ZONED_TIME.fullmatch(text) is not None
+
+
+def compare(a: Value, operator: str, b: Value) -> str:
+    """Returns a comparison."""
+    if a.row and len(a.row) == len(b.row) and operator in ("=", "<>") and any(one.is_open for one in a.row + b.row):
+        tests = [compare(x, "=", y) for x, y in zip(a.row, b.row, strict=True)]
+        if tests != [f"({x.sql} = {y.sql})" for x, y in zip(a.row, b.row, strict=True)]:
+            return f"(({' and '.join(tests)}) {operator} true)"
+    if _follows_rule(a, b):
+        if operator in BY_SIZE:
+            return _by_size(a, operator, b)
+        field, literal = (b, a) if a.constant is not None else (a, b)
+        if literal.constant is not None and (is_equal := _equals_literal(field, literal)):
+            return f"(({is_equal}) {operator} true)"
+    x, y = comparable(a, operator, b)
+    return f"({x} {operator} {y})"
+
+
+def comparable(a: Value, operator: str, b: Value) -> tuple[str, str]:
+    """Returns two operands that DuckDB compares as the rule does, for a join or a subquery."""
+    if not _follows_rule(a, b):
+        return _beside_other_type(a, b), _beside_other_type(b, a)
+    if operator in BY_SIZE:
+        return a.number().sql, b.number().sql
+    if _have_same_type(a, b):
+        return a.sql, b.sql
+    if any(one.type == "VARCHAR" for one in (a, b)):
+        return f"({a.parts.text})", f"({b.parts.text})"
+    return a.key, b.key
+
+
+def in_order(a: Value, operator: str, b: Value) -> str:
+    """Returns a comparison by size that has only one inequality, as an ASOF join needs."""
+    if not (_follows_rule(a, b) and a.needs_rank and b.needs_rank):
+        x, y = (a.sql, b.sql) if _have_same_type(a, b) else comparable(a, operator, b)
+        return f"({x} {operator} {y})"
+    x, y = (when(f"{one.present} is not null", f"row({', '.join(one.sent.sort_keys)})") for one in (a, b))
+    return f"({a.sort_number} is null) = ({b.sort_number} is null) and {x} {operator} {y}"
+
+
+def _follows_rule(a: Value, b: Value) -> bool:
+    """Returns whether two operands have JSON's kinds, and DuckDB might compare them otherwise than the rule."""
+    if not (a.kinds and b.kinds) or any(is_zoned_time(one.constant) for one in (a, b)):
+        return False
+    if _have_same_type(a, b):
+        return a.has_digits or b.has_digits
+    return a.is_open or b.is_open
+
+
+def _have_same_type(a: Value, b: Value) -> bool:
+    return not a.is_sent and (a.type == b.type or (a.is_native_number and b.is_native_number))
+
+
+def _beside_other_type(value: Value, other: Value) -> str:
+    is_text = value.is_sent or (value.kinds == TEXTS and value.constant is None)
+    if is_text and (other.is_time or is_zoned_time(other.constant)):
+        return f"({value.time(other.type if other.is_time else 'TIMESTAMPTZ')})"
+    if value.is_open and other.is_list and not value.kinds.isdisjoint({Kind.LIST}):
+        return inside.items(value).sql if SENT in other.type else casts.converted(value, other.type, "try_cast")
+    return value.text if value.is_sent else value.sql
+
+
+def _by_size(a: Value, operator: str, b: Value) -> str:
+    """Compares numbers with numbers, and texts with texts."""
+    a, b = (_as_number_literal(one) if other.is_native_number else one for one, other in ((a, b), (b, a)))
+    if a.is_native_number and b.is_native_number:
+        return f"({a.sql} {operator} {b.sql})"
+    has_number = NUMBERS in (a.kinds, b.kinds)
+    x, y = (one.number().sql if has_number else one.sort_number for one in (a, b))
+    test = f"{x} {operator} {y}"
+    if not any(_is_short_literal(one) for one in (a, b)):
+        exact = f"coalesce(({a.parts.whole}) {operator} ({b.parts.whole}), {test})"
+        test = f"case when abs({x}::double) >= {EXACT_IN_FLOAT} then {exact} else {test} end"
+    if has_number:
+        return f"({test})"
+    u, v = (
+        when(f"({one.parts.k}) <> {Kind.NUMBER:d}", one.parts.text) if one.is_sent else one.parts.text for one in (a, b)
+    )
+    return f"coalesce({test}, ({u}) {operator} ({v}))"
+
+
+def _is_short_literal(value: Value) -> bool:
+    return value.constant is not None and len(value.constant) <= 15 and "e" not in value.constant.lower()
+
+
+def _as_number_literal(value: Value) -> Value:
+    if value.kinds == TEXTS and value.constant is not None and re.fullmatch(NUMBER_TEXT, value.constant):
+        return Value(f"({value.constant})", "DOUBLE" if "." in value.constant else "HUGEINT", value.constant)
+    return value
+
+
+def _equals_literal(field: Value, literal: Value) -> str | None:
+    """Returns whether a value equals a literal; None if DuckDB's own comparison is right.
+
+    A dashboard's variables come in quotes, so '20.0' also means the number 20.
+    """
+    if _have_same_type(field, literal):
+        return None
+    assert literal.constant is not None
+    number = _as_number_literal(literal)
+    truth = _TRUTHS.get(literal.constant.lower())
+    if literal.kinds == BOOLEANS:
+        number = Value(str(int(bool(truth))), "INTEGER", str(int(bool(truth))))
+    is_long = number.type in INTEGERS and not _is_short_literal(number)
+    own = field.sql if field.is_native_number else f"({field.parts.whole if is_long else field.parts.n})"
+    is_number = f"{own} = {number.sql}" if number.kinds == NUMBERS else "false"
+    is_truth = "false" if truth is None else f"({field.parts.text}) = '{str(truth).lower()}'"
+    is_text = f"({field.parts.text}) = {literal.sql}::varchar"
+    tests = {
+        Kind.NUMBER: is_number,
+        Kind.BOOLEAN: is_truth,
+        Kind.TEXT: is_number if literal.kinds == NUMBERS else is_text,
+    }
+    cases = [f"when {kind:d} then coalesce({tests.get(kind, is_text)}, false)" for kind in sorted(field.kinds)]
+    if field.is_native_number and number.kinds == NUMBERS:
+        return is_number
+    return f"case {field.parts.k} {' '.join(cases)} end"
+
+
+def merged(values: Sequence[Value]) -> list[Value]:
+    """Returns values that can share a type, as the branches of a `case` or a `union` must."""
+    given = [one for one in values if not one.is_null]
+    if any(SENT in one.type and one.is_list for one in given) or (
+        any(one.is_list for one in given) and any(one.is_open for one in given)
+    ):
+        return [_as_sent_list(one) for one in values]
+    if not any(one.is_open for one in given):
+        return list(values)
+    if other := next((one for one in given if not one.kinds), None):
+        return [_as_type_of(one, other) for one in values]
+    fields = [one for one in given if one.constant is None]
+    # A literal is written for the field's type, as in `coalesce(n, '0')` and `coalesce(is_on, 0)`.
+    natives = {_literal_kinds(one, fields) for one in given}
+    if len(natives) > 1 or any(one.is_sent for one in given):
+        return [one if one.is_null else one.sent for one in values]
+    if any(one.is_decimal and not one.is_exact for one in given):
+        return [
+            one.elsewhere(f"{one.sql}::double").but(typed="DOUBLE") if one.is_open and one.type in INTEGERS else one
+            for one in values
+        ]
+    return list(values)
+
+
+def _literal_kinds(value: Value, fields: Sequence[Value]) -> frozenset[Kind]:
+    wanted = fields[0].kinds
+    if value.constant is None:
+        return value.kinds
+    fits = _as_number_literal(value).kinds == NUMBERS if wanted == NUMBERS else value.constant.lower() in _TRUTHS
+    return wanted if fits and wanted in (NUMBERS, BOOLEANS) else value.kinds
+
+
+def _as_sent_list(value: Value) -> Value:
+    if not value.is_list or SENT in value.type:
+        return inside.items(value)
+    item = value.item("zb__each").sent
+    return item.in_list(f"list_transform({value.sql}, lambda zb__each: {item.sql})")
+
+
+def _as_type_of(value: Value, other: Value) -> Value:
+    if not value.is_open or value.is_native_number:
+        return value
+    sql = value.time(other.type) if other.is_time else casts.converted(value, other.type, "try_cast")
+    return Value(f"({sql})", "TIMESTAMP WITH TIME ZONE" if other.type.startswith(("DATE", "TIMESTAMP")) else other.type)
+
+
+def one_of(sql: str, values: Sequence[Value], type_of: Callable[[str], str]) -> Value:
+    """Returns an expression that picks one of some merged values."""
+    given = [one for one in values if not one.is_null]
+    has_one_type = len({one.type for one in given}) == 1
+    origins = {one.origin for one in given if one.constant is None and one.is_from_field}
+    return Value(
+        sql,
+        given[0].type if has_one_type else type_of,
+        origin=origins.pop() if len(origins) == 1 else None,
+        is_from_field=any(one.is_from_field for one in given),
+        is_exact=any(one.is_exact for one in given),
+        is_padded=any(one.is_padded for one in given),
+        has_digits=has_one_type and any(one.has_digits for one in given),
+        known_kinds=frozenset().union(*(one.kinds for one in given)) if has_one_type else None,
+    )

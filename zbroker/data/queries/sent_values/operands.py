@@ -1,0 +1,448 @@
+"""Walks an expression, and gives each operation the values that it takes."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+
+from zbroker.data.queries.expressions import arguments_of, function_of
+from zbroker.data.queries.sent_values import calls, casts, comparisons, inside, parts
+from zbroker.data.queries.sent_values.aggregates import AGGREGATES
+from zbroker.data.queries.sent_values.call import Call
+from zbroker.data.queries.sent_values.parts import Kind
+from zbroker.data.queries.sent_values.scopes import Rewriting, Scope, Unsupported
+from zbroker.data.queries.sent_values.syntax import column, known, operand, own_nodes, without_locations
+from zbroker.data.queries.sent_values.values import NULL_TYPE, TEXTS, UNKNOWN_TYPE, NeedsCast, Value, of_parts
+from zbroker.data.queries.statement import Node, identifier
+
+_SCHEMAS = ("main", "pg_catalog", "system")
+_QUANTILES = ("quantile_cont", "quantile_disc")
+
+
+def shape_of(node: Node) -> str:
+    """Returns a text that is equal for two expressions that are written alike."""
+    return json.dumps(without_locations(node | {"alias": ""}), default=lambda value: value.sql)
+
+
+def is_aggregate(node: Node) -> bool:
+    """Returns whether a node calls an aggregate, and not as a window function."""
+    return node.get("class") == "FUNCTION" and function_of(node) in AGGREGATES
+
+
+class Operands:
+    """The expressions in one place of a query."""
+
+    def __init__(self, rewriting: Rewriting, scope: Scope) -> None:
+        self._rewriting = rewriting
+        self._scope = scope
+        self._syntax = rewriting.syntax
+
+    def value(self, node: Node) -> Value:
+        """Returns an expression, rewritten."""
+        groups = self._scope.groups
+        if groups and groups.by_shape and (key := groups.by_shape.get(shape_of(node))):
+            return key
+        value = self._rewritten(node)
+        self._rewriting.is_changed |= value.known_parts is not None
+        return groups.by_sql.get(value.sql, value) if groups else value
+
+    def condition(self, node: Node) -> str:
+        """Returns an expression as a condition."""
+        value = self.value(node)
+        return self._noting(value.truth, value.sql)
+
+    def orders(self, order: Node, value: Value) -> list[tuple[Node, str]]:
+        """Returns the entries of `order by` that sort a value, each with its expression."""
+        if not value.needs_rank:
+            return [(order, value.sql)]
+        self._rewriting.is_changed = True
+        nulls = [(order | {"type": "DESCENDING"}, f"({value.present} is null)")] * ("FIRST" in order["null_order"])
+        return [*nulls, *((order | {"null_order": "NULLS LAST"}, key) for key in value.sort_keys)]
+
+    def _noting(self, sql: str, plain: str) -> str:
+        """Returns rewritten SQL, and notes whether that differs from what the user has written."""
+        self._rewriting.is_changed |= sql != plain
+        return sql
+
+    def _within(self, **changes: object) -> Operands:
+        return Operands(self._rewriting, replace(self._scope, **changes))  # type: ignore[arg-type]
+
+    def _rewritten(self, node: Node) -> Value:
+        match node["class"]:
+            case "KNOWN":
+                value: Value = node["value"]
+                return value
+            case "COLUMN_REF":
+                return self._named(node["column_names"])
+            case "POSITIONAL_REFERENCE" if node["index"] <= len(self._scope.columns):
+                return self._scope.columns[node["index"] - 1].value
+            case "CONSTANT":
+                return self._constant(node)
+            case "PARAMETER":
+                return self._parameter(node["identifier"])
+            case "CAST":
+                return self._cast(node)
+            case "CASE":
+                return self._case(node)
+            case "COLLATE":
+                value = self.value(node["child"])
+                text = self._syntax.filled(node | {"child": operand(0)}, [value.text])
+                return Value(f"({text})", "VARCHAR")
+            case "SUBQUERY":
+                return self._subquery(node)
+            case "FUNCTION" | "WINDOW":
+                return self._call(node)
+            case "LAMBDA" if node["syntax_type"] == "SINGLE_ARROW":
+                return self._call(self._call_of("json_extract", [node["lhs"], node["expr"]]))
+            case "COMPARISON" | "BETWEEN" | "CONJUNCTION":
+                return Value(f"({self._test(node)})", "BOOLEAN")
+            case "OPERATOR":
+                return self._operator(node)
+        raise Unsupported(node["class"].lower().replace("_", " "))
+
+    def _named(self, names: Sequence[str]) -> Value:
+        scope: Scope | None = self._scope
+        while scope is not None:
+            if found := self._found_in(scope, names):
+                value, rest = found
+                for name in rest:
+                    value = self._step(value, casts.text_literal(name))
+                    value = scope.groups.by_sql.get(value.sql, value) if scope.groups else value
+                return value
+            scope = scope.outer
+        value = Value(".".join(map(identifier, names)), self._syntax.type_of)  # such as `current_date`
+        if value.type == UNKNOWN_TYPE:
+            self._rewriting.miss(".".join(names))
+        return value
+
+    def _found_in(self, scope: Scope, names: Sequence[str]) -> tuple[Value, Sequence[str]] | None:
+        first = names[0].casefold()
+        if first in scope.variables:
+            return scope.variables[first], names[1:]
+        columns, rest = scope.find(names)
+        grouped = scope.groups.by_sql.get(columns[0].value.sql) if columns and scope.groups else None
+        # Behind the grouping, a column that is no key is gone, and its name is free for an alias.
+        is_gone = scope.groups is not None and grouped is None and len(names) == 1
+        if first in scope.aliases and (not columns or is_gone):
+            others = {name: item for name, item in scope.aliases.items() if name != first}
+            return Operands(self._rewriting, replace(scope, aliases=others)).value(scope.aliases[first]), names[1:]
+        if len(columns) > 1:
+            self._rewriting.unknown_names.append(
+                f'Binder Error: Ambiguous reference to column name "{columns[0].name}"'
+            )
+        if columns:
+            self._rewriting.is_changed |= columns[0].is_renamed or columns[0].value.is_sent
+            return grouped or columns[0].value, rest
+        if len(names) == 1 and (tables := scope.tables_named(names)):
+            members = [known(one.value, one.name) for one in tables[0].columns]
+            return Operands(self._rewriting, scope)._call(self._call_of("struct_pack", members)), []
+        return None
+
+    def _call_of(self, name: str, arguments: Sequence[Node]) -> Node:
+        [call] = self._syntax.parse(f"select {name}()")["select_list"]
+        node: Node = call | {"arguments": [{"name": one["alias"], "expression": one} for one in arguments]}
+        return node
+
+    def _constant(self, node: Node) -> Value:
+        kind, text = node["literal"]["kind"], node["literal"].get("text", "")
+        if kind == "STRING":
+            return casts.text_literal(text)
+        if kind == "NULL_LITERAL":
+            return Value("NULL", NULL_TYPE)
+        if kind in ("INTEGER", "NUMERIC", "BOOLEAN"):
+            return Value(f"({text})", "BOOLEAN" if kind == "BOOLEAN" else self._syntax.type_of, text.replace("_", ""))
+        return Value(f"({self._syntax.text(node)})", self._syntax.type_of)
+
+    def _parameter(self, name: str) -> Value:
+        if name.casefold() not in self._rewriting.parameters:
+            raise Unsupported(f"the placeholder ${name} without a value")
+        given = self._rewriting.parameters[name.casefold()]
+        if type(given) is str and "\0" not in given:
+            return casts.text_literal(given)
+        if type(given) in (int, bool):
+            return Value(f"({given})", self._syntax.type_of, str(given).lower())
+        [(sql_type,)] = self._syntax.connection.execute("select typeof(?)", [given]).fetchall()
+        token = self._syntax.standing_for(f"${name.casefold()}", sql_type)
+        return Value(f"({token})", sql_type, str(given) if isinstance(given, float) else None)
+
+    def _cast(self, node: Node) -> Value:
+        value = self.value(node["child"])
+        word = "try_cast" if node["try_cast"] else "cast"
+        written = node.get("type_expr") or {"children": True}
+        if not written["children"] and written["type_name"].upper() == "DECIMAL":
+            self._rewriting.is_changed = True
+            return casts.with_all_digits(value, word)
+        null = self._syntax.filled(node | {"child": operand(0)}, ["NULL"])
+        target = self._syntax.type_of(null)
+        if target == UNKNOWN_TYPE or target.startswith(("ENUM", "UNION")):
+            return Value(self._syntax.filled(node | {"child": operand(0)}, [value.spelt]), target)
+        plain = f"({word}({value.sql} as {target}))"
+        if target == "FLOAT" and not written["children"]:  # DuckDB's tree has the same name for `real`
+            is_bare = re.match(rb"float\b", self._rewriting.sql.encode()[written["query_location"] :], re.IGNORECASE)
+            target = "DOUBLE" if is_bare else target
+        result = casts.cast(value, target, word)
+        self._noting(result.sql, plain)
+        return result
+
+    def _case(self, node: Node) -> Value:
+        checks = node["case_checks"]
+        tests = [self.condition(one["when_expr"]) for one in checks]
+        values = self._merged([*(one["then_expr"] for one in checks), node["else_expr"]])
+        branches = " ".join(f"when {test} then {value.sql}" for test, value in zip(tests, values, strict=False))
+        sql = f"(case {branches} else {values[-1].sql} end)"
+        # What a condition takes out is not left out by mistake.
+        return comparisons.one_of(sql, values, self._syntax.type_of).but(origin=None)
+
+    def _merged(self, nodes: Sequence[Node]) -> list[Value]:
+        given = list(map(self.value, nodes))
+        values = comparisons.merged(given)
+        self._rewriting.is_changed |= [one.sql for one in values] != [one.sql for one in given]
+        return values
+
+    def _compared(self, a: Value, operator: str, b: Value) -> str:
+        return self._noting(comparisons.compare(a, operator, b), f"({a.sql} {operator} {b.sql})")
+
+    def _test(self, node: Node) -> str:
+        if node["class"] == "CONJUNCTION":
+            return f" {node['type'].removeprefix('CONJUNCTION_')} ".join(map(self.condition, node["children"]))
+        if node["class"] == "COMPARISON":
+            return self._compared(
+                self.value(node["left"]), comparisons.OPERATORS[node["type"]], self.value(node["right"])
+            )
+        value, lower, upper = (self.value(node[name]) for name in ("input", "lower", "upper"))
+        tests = [self._compared(value, ">=", lower), self._compared(value, "<=", upper)]
+        is_plain = tests == [f"({value.sql} >= {lower.sql})", f"({value.sql} <= {upper.sql})"]
+        return f"{value.sql} between {lower.sql} and {upper.sql}" if is_plain else " and ".join(tests)
+
+    def _operator(self, node: Node) -> Value:
+        children = node["children"]
+        match node["type"]:
+            case "OPERATOR_NOT":
+                return Value(f"(not {self.condition(children[0])})", "BOOLEAN")
+            case "OPERATOR_IS_NULL" | "OPERATOR_IS_NOT_NULL" as name:
+                return Value(f"({self.value(children[0]).present} is {'not ' * ('NOT' in name)}null)", "BOOLEAN")
+            case "OPERATOR_COALESCE":
+                values = self._merged(children)
+                return comparisons.one_of(
+                    f"coalesce({', '.join(one.sql for one in values)})", values, self._syntax.type_of
+                )
+            case "COMPARE_IN" | "COMPARE_NOT_IN" as name:
+                return Value(f"({'not ' * ('NOT' in name)}({self._is_in(*map(self.value, children))}))", "BOOLEAN")
+            case "STRUCT_EXTRACT" | "ARRAY_EXTRACT":
+                return self._step(*map(self.value, children))
+            case "ARRAY_CONSTRUCTOR":
+                return self._call(self._call_of("list_value", children))
+            case "ARRAY_SLICE":
+                return self._slice(node)
+            case "OPERATOR_TRY":
+                value = self.value(children[0])
+                return value.elsewhere(f"try({value.sql})")
+            case "GROUPING_FUNCTION":
+                keys = self._scope.groups.keys if self._scope.groups else {}
+                operands = (keys.get(one.sql, one.sql) for one in map(self.value, children))
+                return Value(self._syntax.standing_for(f"grouping({', '.join(operands)})", "BIGINT"), "BIGINT")
+        raise Unsupported(node["type"].lower().replace("_", " "))
+
+    def _is_in(self, value: Value, *others: Value) -> str:
+        tests = [self._compared(value, "=", one) for one in others]
+        if tests == [f"({value.sql} = {one.sql})" for one in others]:
+            return f"{value.sql} in ({', '.join(one.sql for one in others)})"
+        return " or ".join(tests)
+
+    def _step(self, value: Value, step: Value) -> Value:
+        """Returns `value[step]`, which a dot also is."""
+        if value.is_null:
+            return value
+        is_name = step.kinds == TEXTS or step.is_sent
+        if not value.is_open or (value.type == "VARCHAR" and value.origin is None and not is_name):
+            sql = f"({value.sql})[{step.number().sql if step.is_sent and value.is_list else step.spelt}]"
+            return (
+                value.item(sql)
+                if value.is_list
+                else Value(sql, self._syntax.type_of, is_from_field=value.is_from_field)
+            )
+        self._rewriting.is_changed = True
+        if step.constant is not None and (is_name or step.constant.lstrip("-").isdigit()):
+            return inside.member(value, step.constant) if is_name else inside.item(value, int(step.constant))
+        if step.kinds == TEXTS:
+            return inside.computed_member(value, step.sql)
+        items = inside.items(value.but(origin=None) if is_name else value)
+        item = items.item(f"({items.sql})[try_cast({step.number().sql} as bigint)]")
+        return (
+            item.elsewhere(f"coalesce({inside.computed_member(value, step.text).sql}, {item.sql})") if is_name else item
+        )
+
+    def _slice(self, node: Node) -> Value:
+        """Returns `value[a:b]`: some of a list's items, or a part of any other value's text."""
+        value = self.value(node["children"][0])
+        # DuckDB's tree has an empty list for a limit that is left out.
+        limits = [
+            "" if function_of(one) == "list_value" else self.value(one).number().sql for one in node["children"][1:]
+        ]
+        limits[1] = limits[1] or ("-" if len(limits) > 2 else "")
+        brackets = f"[{':'.join(limits)}]"
+        if not value.is_open or Kind.LIST not in value.kinds:
+            sql = f"({self._noting(value.text, value.sql)}){brackets}"
+            return (
+                value.elsewhere(sql)
+                if value.is_list
+                else Value(sql, self._syntax.type_of, is_from_field=value.is_from_field)
+            )
+        self._rewriting.is_changed = True
+        items = f"to_json(({inside.items_json(value.parts.inside)}){brackets}::json[])::varchar"
+        text = items if len(limits) > 2 else f"to_json({value.text}{brackets})::varchar"
+        found = f"case when ({value.parts.k}) = {Kind.LIST:d} then {items} when ({value.parts.k}) < {Kind.LIST:d} then {text} end"
+        return of_parts(parts.parts_of(found, parts.of_json))
+
+    def _subquery(self, node: Node) -> Value:
+        query = self._rewriting.query(node["subquery"]["node"], self._scope)
+        first = query.columns[0].value
+        if node["subquery_type"] == "SCALAR":
+            return first.elsewhere(f"({self._syntax.standing_for(f'({query.sql})', first.type)})")
+        if node["subquery_type"] != "ANY":
+            sql = f"{'not ' * ('NOT' in node['subquery_type'])}exists ({query.sql})"
+            return Value(f"({self._syntax.standing_for(sql, 'BOOLEAN')})", "BOOLEAN")
+        operator = comparisons.OPERATORS[node["comparison_type"]]
+        child = self.value(node["child"])
+        sought = child.row if len(child.row) == len(query.columns) > 1 else (child,)
+        found = [one.value.elsewhere(f"zb__found{number}") for number, one in enumerate(query.columns)]
+        pairs = [comparisons.comparable(a, operator, b) for a, b in zip(sought, found, strict=False)]
+        left, right = (", ".join(side) for side in zip(*pairs, strict=True))
+        self._rewriting.is_changed |= pairs != [(a.sql, b.sql) for a, b in zip(sought, found, strict=False)]
+        rows = f"select {right} from ({query.sql}) as zb__found({', '.join(one.sql for one in found)})"
+        return Value(f"({self._syntax.standing_for(f'({left}) {operator} any ({rows})', 'BOOLEAN')})", "BOOLEAN")
+
+    def _call(self, written: Node) -> Value:
+        node = self._without_receiver(written)
+        name = function_of(node)
+        place = self._within(groups=None) if is_aggregate(node) and self._scope.groups else self
+        args = place._arguments(node)
+        if name in ("struct_extract", "array_extract") and len(args) == 2 and args[0].is_open:
+            return self._step(*args)
+        clauses: list[str] = []
+        node = place._with_clauses(node, clauses)
+
+        def render(*operands: str, name: str = "", only: str = "") -> str:
+            return self._rendered(node, clauses, operands, name, only)
+
+        call = Call(name, args, render, self._syntax.type_of, node["distinct"])
+        plain = render(*call.operands)
+        try:
+            found = calls.rewritten(call) or plain
+        except NeedsCast as error:
+            raise NeedsCast(f"{error}\nin {self._user_text(written)}") from None
+        value = found if isinstance(found, Value) else Value(found, self._syntax.type_of)
+        self._noting(value.sql, plain)
+        self._rewriting.calls.append((written, value.sql))
+        if not isinstance(found, Value):
+            value = value.but(
+                is_from_field=any(one.is_from_field for one in args),
+                is_exact=any(one.is_exact for one in args),
+                is_padded=any(one.is_padded for one in args),
+                row=tuple(args) if name == "row" else (),
+            )
+        return value.but(sql=f"({value.sql})")
+
+    def _user_text(self, node: Node) -> str:
+        has_known = any(one.get("class") == "KNOWN" for one in own_nodes(node))
+        return f"{function_of(node)}(…)" if has_known else self._syntax.text(node)
+
+    def _without_receiver(self, node: Node) -> Node:
+        """Returns `upper(name)` for `name.upper()`."""
+        *receiver, name = node["qualified_name"]["path"] or [""]
+        if not receiver or receiver[0].lower() in _SCHEMAS:
+            return node
+        arguments = [{"name": "", "expression": column(*receiver)}, *node["arguments"]]
+        return node | {"schema": "", "catalog": "", "qualified_name": {"path": [name]}, "arguments": arguments}
+
+    def _arguments(self, node: Node) -> list[Value]:
+        args: list[Value] = []
+        for one in arguments_of(node):
+            if one["class"] == "LAMBDA" and one["syntax_type"] != "SINGLE_ARROW" and args:
+                self._rewriting.is_changed |= args[0].is_open
+                args[0] = inside.items(args[0])
+                args.append(self._lambda(one, function_of(node), args[0]))
+            else:
+                args.append(self.value(one))
+        return args
+
+    def _lambda(self, node: Node, function: str, items: Value) -> Value:
+        names = [one["column_names"][0] for one in own_nodes(node["lhs"]) if one.get("column_names")]
+        item, place = items.item(""), Value("", "BIGINT")
+        kinds = [item, item, place] if "reduce" in function else [item, place]
+        variables = {
+            name.casefold(): kind.elsewhere(self._syntax.token(kind.type, name))
+            for name, kind in zip(names, kinds, strict=False)
+        }
+        body = self._within(variables={**self._scope.variables, **variables}).value(node["expr"])
+        sql = (
+            body.truth
+            if "filter" in function
+            else body.sent.sql
+            if item.is_sent and "reduce" in function
+            else body.storable.sql
+        )
+        self._noting(sql, body.sql)
+        return Value(
+            f"lambda {', '.join(one.sql for one in variables.values())}: {sql}",
+            "LAMBDA",
+            is_from_field=body.is_from_field,
+        )
+
+    def _with_clauses(self, node: Node, clauses: list[str]) -> Node:
+        """Returns a call with operands for the expressions of its filter, its orders and its window."""
+
+        def placed(sql: str) -> Node:
+            clauses.append(sql)
+            return operand(len(clauses) - 1)
+
+        def sorting(orders: Sequence[Node], *, takes_numbers: bool = False) -> Iterator[Node]:
+            for order in orders:
+                value = self.value(order["expression"])
+                if takes_numbers and value.is_open:
+                    self._noting(value.number().sql, value.sql)
+                    value = value.number()
+                elif function_of(node) == "mode" and not node["arguments"]:
+                    value = Value(self._noting(value.spelt if value.is_sent else value.sql, value.sql), "VARCHAR")
+                yield from (entry | {"expression": placed(sql)} for entry, sql in self.orders(order, value))
+
+        node = dict(node)
+        for name in ("filter", "filter_expr"):
+            if node.get(name):
+                node[name] = placed(self.condition(node[name]))
+        if node["class"] == "FUNCTION":
+            orders = sorting(node["order_bys"]["orders"], takes_numbers=function_of(node) in _QUANTILES)
+            return node | {"order_bys": node["order_bys"] | {"orders": list(orders)}}
+        for name in ("start_expr", "end_expr"):
+            if node.get(name):
+                node[name] = placed(self.value(node[name]).number().sql)
+        has_range = any(re.fullmatch("EXPR_.*_RANGE", node[name]) for name in ("start", "end"))
+        keys = map(self.value, node["partitions"])
+        return node | {
+            "partitions": [placed(one.key if one.is_sent else one.sql) for one in keys],
+            "orders": list(sorting(node["orders"], takes_numbers=has_range)),
+            "arg_orders": list(sorting(node["arg_orders"])),
+        }
+
+    def _rendered(self, node: Node, clauses: Sequence[str], operands: Sequence[str], name: str, only: str) -> str:
+        texts = [*clauses, *(one if one.startswith("lambda ") or _is_closed(one) else f"({one})" for one in operands)]
+        arguments = [
+            {"name": one["name"], "expression": operand(len(clauses) + number) | {"alias": one["expression"]["alias"]}}
+            for number, one in enumerate(node["arguments"][: len(operands)])
+        ]
+        node = node | {"arguments": arguments}
+        if name:
+            node |= {"function_name": name, "qualified_name": {"path": [name]}}
+        if only:
+            key = "filter" if node["class"] == "FUNCTION" else "filter_expr"
+            own = f" and {self._syntax.filled(node[key], texts)}" if node[key] else ""
+            node[key] = operand(len(texts))
+            texts.append(f"({only}){own}")
+        text = self._syntax.filled(node, texts)
+        return text[1:-1] if node.get("is_operator") and text[0] == "(" and len(operands) == 2 else text
+
+
+def _is_closed(sql: str) -> bool:
+    return sql.isidentifier() or re.fullmatch(r"'(?:[^']|'')*'", sql) is not None

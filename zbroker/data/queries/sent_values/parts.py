@@ -1,0 +1,237 @@
+"""The SQL for a value as it was sent. Pure.
+
+Between queries such a value has the type `SENT`. `zn` is the number that it is or spells. `zt` is its text, and null if
+that is just the number's spelling. `zk` is its kind. So two values are equal if their `zn` and `zt` are, and a whole
+number that a double would round has its digits in `zt`.
+"""
+
+from __future__ import annotations
+
+import enum
+import re
+from collections.abc import Callable
+from typing import NamedTuple
+
+from zbroker.formats.record_table import EXACT_IN_FLOAT
+
+SENT = "STRUCT(zn DOUBLE, zt VARCHAR, zk TINYINT)"
+NUMBER_TEXT = r"-?(0|[1-9]\d*)(\.\d+)?"
+"""The texts that a calculation takes. With a leading zero, digits are a code."""
+WHOLE_MAX = "1e30"
+"""Larger numbers count as inexact, so that no sum of whole numbers overflows."""
+NO_NUMBER = "null::double"
+NO_TEXT = "null::varchar"
+NO_WHOLE = "null::hugeint"
+
+_WHOLE_DOUBLE_MAX = "1e19"
+_NAME = re.compile(r"\w+")
+_VARIABLE = re.compile(r"zb__v(\d+)")
+
+
+class Kind(enum.IntEnum):
+    """JSON's kinds of values."""
+
+    NUMBER = 0
+    TEXT = 1
+    BOOLEAN = 2
+    LIST = 3
+    OBJECT = 4
+
+
+class Parts(NamedTuple):
+    """The ways to one value. An operation takes the cheapest that serves it, and DuckDB computes no other.
+
+    Attributes:
+        n, t, k, packed: the members of `SENT`, and all three as that type.
+        present: null if and only if the value is.
+        text, json: its spelling, without and with the quotes of a text.
+        whole: its number as a HUGEINT, if that is whole.
+        plain: its number, if that has no quotes and a double holds it. It may be null for any value.
+        inside: JSON that has the value's members or items, if there are any. A text may be such JSON too.
+    """
+
+    n: str
+    t: str
+    k: str
+    packed: str
+    present: str
+    text: str
+    json: str
+    whole: str
+    plain: str
+    inside: str
+
+
+PART_TYPES = Parts(
+    "DOUBLE", "VARCHAR", "TINYINT", SENT, "TINYINT", "VARCHAR", "VARCHAR", "HUGEINT", "DOUBLE", "VARCHAR"
+)
+
+
+def let(operand: str, body: Callable[[str], str]) -> str:
+    """Returns an expression that may use an operand several times, but spells and computes it once."""
+    if _NAME.fullmatch(operand):
+        return body(operand)
+    variable = _variable_for(operand)
+    return _bound(operand, variable, body(variable))
+
+
+def parts_of(operand: str, build: Callable[[str], Parts]) -> Parts:
+    """Returns the parts that a function builds from a name, for an operand of any length."""
+    if _NAME.fullmatch(operand):
+        return build(operand)
+    variable = _variable_for(operand)
+    return Parts(*(_bound(operand, variable, part) for part in build(variable)))
+
+
+def _variable_for(operand: str) -> str:
+    return f"zb__v{max(map(int, _VARIABLE.findall(operand)), default=0) + 1}"
+
+
+def _bound(operand: str, variable: str, body: str) -> str:
+    pieces = re.split(rf"\b{variable}\b", body)
+    if len(pieces) == 1 or (len(pieces) == 2 and "lambda" not in body and "try(" not in body):
+        return f"({operand})".join(pieces)
+    return f"list_transform([{operand}], lambda {variable}: {body})[1]"
+
+
+def when(condition: str, value: str) -> str:
+    """Returns a value that is null unless a condition holds."""
+    return f"case when {condition} then {value} end"
+
+
+def pack(n: str, t: str, k: str, present: str) -> str:
+    """Returns a value of the type `SENT`."""
+    return when(f"{present} is not null", f"struct_pack(zn := {n}, zt := {t}, zk := ({k})::tinyint)")
+
+
+def spelling(double: str) -> str:
+    """Returns a double's text, which is `4` for 4.0."""
+    return let(double, lambda n: f"case when {_is_whole(n)} then {n}::hugeint::varchar else {n}::varchar end")
+
+
+def _is_whole(n: str) -> str:
+    return f"{n} = trunc({n}) and abs({n}) < {_WHOLE_DOUBLE_MAX}"
+
+
+def _number_in(text: str) -> str:
+    return when(f"regexp_full_match({text}, '{NUMBER_TEXT}')", f"try_cast({text} as double)")
+
+
+def _whole_in(text: str, n: str) -> str:
+    """Returns a number as a HUGEINT. Its text has the digits that the double lacks."""
+    has_digits = rf"abs({n}) < {WHOLE_MAX} and regexp_full_match({text}, '-?\d+(\.0+)?')"
+    return (
+        f"case when abs({n}) >= {EXACT_IN_FLOAT} and {has_digits} then {text}::hugeint "
+        f"when {_is_whole(n)} then {n}::hugeint end"
+    )
+
+
+def _json_in(text: str) -> str:
+    return when(f"ascii({text}) in (91, 123) and json_valid({text})", text)
+
+
+def _of_one_kind(name: str, kind: Kind, n: str, t: str, text: str, whole: str) -> Parts:
+    k = when(f"{name} is not null", f"{kind:d}::tinyint")
+    json = f"to_json({text})::varchar" if kind == Kind.TEXT else text
+    plain = when(f"abs({n}) < {EXACT_IN_FLOAT}", n) if kind == Kind.NUMBER else NO_NUMBER
+    inside = _json_in(text) if kind == Kind.TEXT else NO_TEXT
+    return Parts(n, t, k, pack(n, t, f"{kind:d}", name), k, text, json, whole, plain, inside)
+
+
+def of_double(name: str) -> Parts:
+    """Returns the parts of a number that may have a fraction."""
+    whole = when(_is_whole(name), f"{name}::hugeint")
+    return _of_one_kind(name, Kind.NUMBER, f"{name}::double", NO_TEXT, spelling(name), whole)
+
+
+def of_integer(name: str) -> Parts:
+    """Returns the parts of a whole number."""
+    n = f"{name}::double"
+    digits = when(f"abs({n}) >= {EXACT_IN_FLOAT}", f"nullif({name}::varchar, {spelling(n)})")
+    return _of_one_kind(name, Kind.NUMBER, n, digits, f"{name}::varchar", f"{name}::hugeint")
+
+
+def of_text(name: str) -> Parts:
+    """Returns the parts of a text."""
+    n = _number_in(name)
+    rest = f"nullif({name}, {spelling(n)})"
+    return _of_one_kind(name, Kind.TEXT, n, rest, name, let(n, lambda number: _whole_in(name, number)))
+
+
+def of_boolean(name: str) -> Parts:
+    """Returns the parts of a boolean."""
+    return _of_one_kind(name, Kind.BOOLEAN, NO_NUMBER, f"{name}::varchar", f"{name}::varchar", NO_WHOLE)
+
+
+def of_container(name: str) -> Parts:
+    """Returns the parts of an object or a list, given its JSON."""
+    k = when(f"{name} is not null", f"if(ascii({name}) = 91, {Kind.LIST:d}, {Kind.OBJECT:d})::tinyint")
+    return Parts(NO_NUMBER, name, k, pack(NO_NUMBER, name, k, name), k, name, name, NO_WHOLE, NO_NUMBER, name)
+
+
+def of_json(name: str) -> Parts:
+    """Returns the parts of any JSON but `null`."""
+    first = f"ascii({name})"
+    k = f"case {first} when 34 then 1 when 116 then 2 when 102 then 2 when 91 then 3 when 123 then 4 else 0 end"
+    k = when(f"{name} is not null", f"{k}::tinyint")
+    is_number = f"{first} not in (34, 116, 102, 91, 123)"
+    bare = f"try_cast({name} as double)"
+    string = rf"if(contains({name}, '\'), json_extract_string({name}, '$'), {name}[2:-2])"
+    quoted = parts_of(string, of_text)
+    long_digits = f"strlen({name}) > 15 and regexp_full_match({name}, '-?[0-9]+')"
+
+    def either(number: str, text: str, other: str) -> str:
+        return f"case when {is_number} then {number} when {first} = 34 then {text} else {other} end"
+
+    n = either(bare, quoted.n, "null")
+    t = either(when(long_digits, f"nullif({name}, {spelling(bare)})"), quoted.t, name)
+    return Parts(
+        n,
+        t,
+        k,
+        pack(n, t, k, name),
+        present=when(f"{name} is not null", "0::tinyint"),
+        text=either(f"if({long_digits}, {name}, {spelling(bare)})", string, name),
+        json=name,
+        whole=either(let(bare, lambda number: _whole_in(name, number)), quoted.whole, "null"),
+        plain=when(f"{is_number} and (strlen({name}) <= 15 or contains({name}, '.'))", bare),
+        inside=either("null", quoted.inside, name),
+    )
+
+
+def of_members(n: str, t: str, k: str, packed: str = "") -> Parts:
+    """Returns the parts of a value, given the members of `SENT`."""
+    text = f"coalesce({t}, {spelling(n)})"
+    return Parts(
+        n,
+        t,
+        k,
+        packed or pack(n, t, k, k),
+        present=k,
+        text=text,
+        json=f"if({k} = {Kind.TEXT:d}, to_json({text})::varchar, {text})",
+        whole=_whole_in(t, n),
+        plain=when(f"{k} = {Kind.NUMBER:d} and {t} is null", n),
+        inside=f"if({k} >= {Kind.LIST:d}, {t}, {_json_in(t)})",
+    )
+
+
+def of_packed(name: str) -> Parts:
+    """Returns the parts of a value of the type `SENT`."""
+    n, t, k = (f"struct_extract({name}, '{member}')" for member in ("zn", "zt", "zk"))
+    return of_members(n, t, k, name)
+
+
+def of_number(whole: str, double: str) -> Parts:
+    """Returns the parts of a calculated number, given its exact value if that is whole, and its value as a double."""
+
+    def build(pair: str) -> Parts:
+        exact, rounded = (f"struct_extract({pair}, '{member}')" for member in "wd")
+        return first_of(exact, of_integer(exact), of_double(rounded))
+
+    return parts_of(f"struct_pack(w := {whole}, d := {double})", build)._replace(n=double, whole=whole)
+
+
+def first_of(name: str, own: Parts, other: Parts) -> Parts:
+    """Returns the parts of a value, and those of another value where the first is null."""
+    return Parts(*(f"case when {name} is not null then {a} else {b} end" for a, b in zip(own, other, strict=True)))

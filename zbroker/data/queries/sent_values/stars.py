@@ -1,0 +1,128 @@
+"""Spells out `*`, `columns(…)` and `air.*`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from zbroker.data.queries.expressions import arguments_of
+from zbroker.data.queries.sent_values import inside
+from zbroker.data.queries.sent_values.scopes import Column, Rewriting, Scope, Unsupported
+from zbroker.data.queries.sent_values.syntax import column, known, own_nodes, replaced
+from zbroker.data.queries.sent_values.values import NeedsCast, Value
+from zbroker.data.queries.statement import Node, identifier, literal
+
+
+class Stars:
+    """The stars in one place of a query.
+
+    Args:
+        value_of: rewrites an expression.
+    """
+
+    def __init__(self, rewriting: Rewriting, scope: Scope, value_of: Callable[[Node], Value]) -> None:
+        self._rewriting = rewriting
+        self._scope = scope
+        self._value_of = value_of
+
+    def expanded(self, item: Node) -> Iterator[Node]:
+        """Yields an expression once for each column of its star, with the column's name as its alias."""
+        item = self._unpacked(item)
+        star = next((one for one in own_nodes(item) if one.get("class") == "STAR"), None)
+        if star is None:
+            yield item
+        elif star is item or star["columns"]:
+            for name, found in self._columns(star, item["alias"]):
+                each = replaced(item, lambda node, found=found: found if node.get("class") == "STAR" else None)  # type: ignore[misc]
+                yield each | {"alias": name}
+        elif arguments_of(item)[:1] == [star]:  # as in `* like 'a%'`
+            yield from (found | {"alias": name} for name, found in self._picked(item, star))
+        else:
+            raise Unsupported("this use of *")
+
+    def _unpacked(self, tree: Any) -> Any:
+        """Returns an expression with each `*columns(…)` as several operands."""
+        if isinstance(tree, dict):
+            return {key: one if key == "subquery" else self._unpacked(one) for key, one in tree.items()}
+        if not isinstance(tree, list):
+            return tree
+        found = []
+        for one in tree:
+            inner = one.get("expression", one) if isinstance(one, dict) else {}
+            if inner.get("type") != "OPERATOR_UNPACK":
+                found.append(self._unpacked(one))
+                continue
+            columns = self.expanded(inner["children"][0])
+            found += [each if inner is one else one | {"expression": each} for each in columns]
+        return found
+
+    def _columns(self, star: Node, alias: str) -> list[tuple[str, Node]]:
+        if star["expr"] is None:
+            return [(alias or name, found) for name, found in self._listed(star)]
+        if star["expr"]["class"] == "STAR":
+            return self._columns(star["expr"], alias)
+        return self._picked(star | {"alias": alias}, star)
+
+    def _picked(self, item: Node, star: Node) -> list[tuple[str, Node]]:
+        """Has DuckDB pick the columns by a pattern or a lambda, from a row in which each has its number."""
+        syntax = self._rewriting.syntax
+        listed = self._listed(star)
+        bare = star | {"relation_name": "", "exclude_list": [], "qualified_exclude_list": [], "replace_list": []}
+        bare |= {"rename_list": []}
+        text = syntax.text(replaced(item, lambda node: bare if node.get("class") == "STAR" else None))
+        alias = f" as {identifier(item['alias'])}" if item["alias"] else ""
+        row = ", ".join(f"{number} as {identifier(name)}" for number, (name, _) in enumerate(listed))
+        picked = syntax.connection.sql(f"select {text}{alias} from (select {row})")
+        [numbers] = picked.fetchall()
+        return [
+            (name if alias else listed[one][0], listed[one][1])
+            for name, one in zip(picked.columns, numbers, strict=True)
+        ]
+
+    def _listed(self, star: Node) -> list[tuple[str, Node]]:
+        columns = self._all_columns(star["relation_name"])
+        excluded = [(name, "") for name in star["exclude_list"]]
+        excluded += [(one["column"], one["table"]) for one in star["qualified_exclude_list"]]
+        replacements = {one["key"].casefold(): one["value"] for one in star["replace_list"]}
+        names = {one["key"]["column"].casefold(): one["value"] for one in star["rename_list"]}
+        if unknown := {*(name.casefold() for name, _ in excluded), *replacements} - {
+            one.name.casefold() for one in columns
+        }:
+            self._rewriting.miss(min(unknown))
+        found = []
+        for one in columns:
+            name = one.name.casefold()
+            if not any(other.casefold() == name and self._is_in(one, table) for other, table in excluded):
+                self._rewriting.is_changed |= one.is_renamed
+                found.append((names.get(name, one.name), replacements.get(name) or known(one.value)))
+        return found
+
+    def _is_in(self, one: Column, table: str) -> bool:
+        return not table or any(one in found.columns for found in self._scope.tables_named([table]))
+
+    def _all_columns(self, relation: str) -> list[Column]:
+        if not relation:
+            if not self._scope.columns:
+                raise Unsupported("* without a table")
+            return self._scope.columns
+        if tables := self._scope.tables_named([relation]):
+            return tables[0].columns
+        value = self._value_of(column(relation))
+        if value.type.startswith("STRUCT") and not value.is_sent:
+            names = [
+                name for name, _ in self._rewriting.syntax.columns_of(f"select s.* from (select null::{value.type} s)")
+            ]
+            type_of = self._rewriting.syntax.type_of
+            return [
+                Column(
+                    name,
+                    Value(f"struct_extract({value.sql}, {literal(name)})", type_of, is_from_field=value.is_from_field),
+                )
+                for name in names
+            ]
+        if not value.is_open:
+            raise Unsupported(f"{relation}.*")
+        if value.origin is None or not (names := self._rewriting.topics.members(value.origin)):
+            raise NeedsCast(f"{relation}.* finds no field's objects; name the members, as in {relation}.name")
+        self._rewriting.is_changed = True
+        return [Column(name, inside.member(value, name)) for name in names]

@@ -1,0 +1,291 @@
+"""An expression, and what is known of its values. Pure."""
+
+from __future__ import annotations
+
+import enum
+import re
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from typing import Any
+
+from zbroker.data.archive.traits import DIGITS
+from zbroker.data.queries.sent_values import parts
+from zbroker.data.queries.sent_values.parts import SENT, Kind, Parts, let, when
+from zbroker.errors import InvalidRequest
+from zbroker.formats.record_table import EXACT_IN_FLOAT
+
+NULL_TYPE = '"NULL"'
+UNKNOWN_TYPE = "?"
+INTEGERS = frozenset(
+    f"{sign}{size}" for sign in ("", "U") for size in ("TINYINT", "SMALLINT", "INTEGER", "BIGINT", "HUGEINT")
+)
+FLOATS = ("DOUBLE", "FLOAT")
+
+ANY_KIND = frozenset(Kind)
+NUMBERS = frozenset({Kind.NUMBER})
+TEXTS = frozenset({Kind.TEXT})
+BOOLEANS = frozenset({Kind.BOOLEAN})
+CONTAINERS = frozenset({Kind.LIST, Kind.OBJECT})
+
+_DECIMAL = re.compile(r"DECIMAL\(\d+,\d+\)")
+
+Step = str | int | None
+"""A member's name, an item's position, or None for all items."""
+
+
+class NeedsCast(InvalidRequest):
+    """The rule has no answer unless the query names a type."""
+
+
+class Takes(enum.Enum):
+    """The values that an operation takes."""
+
+    NUMBERS = enum.auto()
+    CAST_NUMBERS = enum.auto()
+    TIMES = enum.auto()
+    LISTS = enum.auto()
+
+
+@dataclass(eq=False)
+class Origin:
+    """A topic's field or something inside it, and what one query does with it.
+
+    Attributes:
+        name: the field's spelling in the query.
+        steps: those that the query takes from here.
+        spellings: the origins of all its spellings together, by the spelling that comes first.
+    """
+
+    topic: str
+    name: str
+    path: tuple[Step, ...] = ()
+    takes: set[Takes] = field(default_factory=set)
+    steps: dict[Step, Origin] = field(default_factory=dict)
+    spellings: dict[str, Origin] = field(default_factory=dict)
+
+    @property
+    def label(self) -> str:
+        """The name in a message, such as `items[].price`."""
+        return self.name + "".join(f".{one}" if isinstance(one, str) else f"[{one or ''}]" for one in self.path)
+
+    def after(self, step: Step) -> Origin:
+        """Returns what a step leads to."""
+        return self.steps.setdefault(step, Origin(self.topic, self.name, (*self.path, step)))
+
+    def spelt(self, name: str) -> Origin:
+        """Returns the origin of all spellings of this field together."""
+        return self.spellings.setdefault(name, Origin(self.topic, name))
+
+    def family(self) -> Iterable[Origin]:
+        """Yields this origin, and then all inside it."""
+        yield self
+        for inner in (*self.steps.values(), *self.spellings.values()):
+            yield from inner.family()
+
+
+@dataclass(frozen=True, eq=False)
+class Value:
+    """An expression in the rewritten query.
+
+    Attributes:
+        typed: its type, or a function that finds the type of its SQL.
+        constant: a literal's text.
+        origin: the field whose values it has unchanged. For a list, the origin of its items.
+        is_from_field: whether a field's stored type may have decided its type. A cast ends that.
+        is_exact: whether the user has asked for decimals in it.
+        is_padded: whether it is a decimal with places that whole numbers would not have needed.
+        has_digits: whether it is a VARCHAR whose digits sort as numbers.
+        known_kinds: its possible kinds, if its type does not tell them.
+        known_parts: shorter ways to its parts than through its SQL.
+        add_column: has the FROM table compute an expression of its own columns, and returns the new column's name.
+        row: the members of `(a, b)`.
+    """
+
+    sql: str
+    typed: str | Callable[[str], str]
+    constant: str | None = None
+    origin: Origin | None = None
+    is_from_field: bool = False
+    is_exact: bool = False
+    is_padded: bool = False
+    has_digits: bool = False
+    known_kinds: frozenset[Kind] | None = None
+    known_parts: Parts | None = None
+    add_column: Callable[[str, str], str] | None = None
+    row: tuple[Value, ...] = ()
+
+    @cached_property
+    def type(self) -> str:
+        """DuckDB's name of its type, or `UNKNOWN_TYPE` if DuckDB refuses the expression."""
+        return self.typed if isinstance(self.typed, str) else self.typed(self.sql)
+
+    @cached_property
+    def kinds(self) -> frozenset[Kind]:
+        """The kinds that its values may have; none for a null, and for types that JSON lacks."""
+        if self.known_kinds is not None:
+            return self.known_kinds
+        if self.type in INTEGERS or self.type in FLOATS or self.is_decimal:
+            return NUMBERS
+        return {SENT: ANY_KIND, "VARCHAR": TEXTS, "BOOLEAN": BOOLEANS}.get(self.type, frozenset())
+
+    @property
+    def is_sent(self) -> bool:
+        """Whether it has the type `SENT`."""
+        return self.type == SENT
+
+    @property
+    def is_null(self) -> bool:
+        """Whether it is a null without a type."""
+        return self.type == NULL_TYPE
+
+    @property
+    def is_decimal(self) -> bool:
+        """Whether it is a DECIMAL."""
+        return _DECIMAL.fullmatch(self.type) is not None
+
+    @property
+    def is_time(self) -> bool:
+        """Whether it is a date, a time or an interval."""
+        return self.type.startswith(("DATE", "TIME", "INTERVAL")) and not self.is_list
+
+    @property
+    def is_list(self) -> bool:
+        """Whether it is one of DuckDB's lists."""
+        return self.type.endswith("[]")
+
+    @property
+    def is_open(self) -> bool:
+        """Whether other records could have given it another type, so that it has to follow the rule."""
+        return self.is_sent or (self.is_from_field and bool(self.kinds))
+
+    @property
+    def is_native_number(self) -> bool:
+        """Whether it has one of DuckDB's numeric types."""
+        return self.kinds == NUMBERS and not self.is_sent
+
+    @property
+    def needs_rank(self) -> bool:
+        """Whether DuckDB's own order of it may differ from the rule's."""
+        return self.is_sent or self.has_digits
+
+    @cached_property
+    def parts(self) -> Parts:
+        """Its parts. A type that JSON lacks counts as its text."""
+        if self.known_parts is not None:
+            return self.known_parts
+        if self.is_sent:
+            return parts.parts_of(self.sql, parts.of_packed)
+        if self.type in INTEGERS:
+            return parts.parts_of(self.sql, parts.of_integer)
+        if self.kinds == NUMBERS:
+            return parts.parts_of(self.sql if self.type == "DOUBLE" else f"{self.sql}::double", parts.of_double)
+        if self.kinds == BOOLEANS:
+            return parts.parts_of(self.sql, parts.of_boolean)
+        text = self.sql if self.type == "VARCHAR" else f"{self.sql}::varchar"
+        return parts.parts_of(text, parts.of_container if self.kinds == CONTAINERS else parts.of_text)
+
+    @property
+    def sent(self) -> Value:
+        """The same value with the type `SENT`."""
+        if self.is_sent:
+            return self
+        return self.but(sql=f"({self.parts.packed})", typed=SENT, known_kinds=self.kinds, known_parts=self.parts)
+
+    @property
+    def present(self) -> str:
+        """Something that is null if and only if the value is."""
+        return f"({self.parts.present})" if self.known_parts else self.sql
+
+    @property
+    def text(self) -> str:
+        """Its spelling."""
+        return f"({self.parts.text})" if self.is_sent or (self.is_open and self.type != "VARCHAR") else self.sql
+
+    @property
+    def spelt(self) -> str:
+        """What a function takes that would turn it into text by itself."""
+        return self.text if self.is_sent or self.type == "DOUBLE" else self.sql
+
+    @property
+    def truth(self) -> str:
+        """What a condition takes."""
+        if not self.is_open or (not self.is_sent and self.kinds in (BOOLEANS, NUMBERS)):
+            return self.sql
+        return f"coalesce(({self.parts.n}) <> 0, try_cast({self.parts.t} as boolean))"
+
+    @property
+    def key(self) -> str:
+        """Something that is equal for equal values, whatever their types."""
+        return f"({when(f'{self.present} is not null', f'row({self.parts.n}, {self.parts.t})')})"
+
+    @property
+    def sort_number(self) -> str:
+        """The number as which it sorts. Unlike a calculation, sorting also takes "01067"."""
+        if self.kinds.isdisjoint(TEXTS):
+            return f"({self.parts.n})"
+        text = self.parts.t if self.is_sent else self.sql
+        digits = let(text, lambda t: when(f"regexp_full_match({t}, '{DIGITS}')", f"try_cast({t} as double)"))
+        return f"coalesce({self.parts.n}, {digits})" if self.is_sent else f"({digits})"
+
+    @property
+    def sort_keys(self) -> list[str]:
+        """The keys that sort it in both directions, if nulls come last."""
+        long = when(f"abs({self.parts.n}) >= {EXACT_IN_FLOAT}", self.parts.whole)
+        return [self.sort_number, f"({long})", f"({self.parts.t})" if self.is_sent else self.sql]
+
+    def rank(self, *, is_max: bool) -> str:
+        """Returns a struct whose greatest or least has in `v` the value that the rule picks."""
+        number, long, _ = self.sort_keys
+        is_first = f"{number} is {'not null' if is_max else 'null'}"
+        return f"({when(f'{self.present} is not null', f'struct_pack(f := {is_first}, n := {number}, l := {long}, v := {self.sql})')})"
+
+    def number(self) -> Value:
+        """Returns what a calculation takes, as one of DuckDB's numbers."""
+        if self.is_native_number or not self.is_open:
+            return self
+        self.note(Takes.NUMBERS)
+        return Value(f"({self.parts.n})", "DOUBLE", is_from_field=True)
+
+    def time(self, sql_type: str = "TIMESTAMPTZ") -> str:
+        """Returns what a comparison with a time takes."""
+        self.note(Takes.TIMES)
+        return time_in(self.text, sql_type)
+
+    def note(self, takes: Takes) -> None:
+        """Records that an operation takes only some of the field's values."""
+        if self.origin is not None:
+            self.origin.takes.add(takes)
+
+    def but(self, **changes: Any) -> Value:
+        """Returns the value with other attributes."""
+        return replace(self, **changes)
+
+    def elsewhere(self, sql: str) -> Value:
+        """Returns another expression that has the same values, such as a subquery's column."""
+        return self.but(sql=sql, typed=self.type, constant=None, known_parts=None, add_column=None, row=())
+
+    def in_list(self, sql: str) -> Value:
+        """Returns a list whose items are like this value."""
+        return Value(sql, f"{self.type}[]", origin=self.origin, is_from_field=self.is_from_field)
+
+    def item(self, sql: str) -> Value:
+        """Returns an item of this list."""
+        return Value(sql, self.type.removesuffix("[]"), origin=self.origin, is_from_field=self.is_from_field)
+
+    @property
+    def storable(self) -> Value:
+        """The value with a type that tells all about it, as the item of a list or a struct needs."""
+        return self.sent if self.has_digits or self.kinds == CONTAINERS else self
+
+
+def of_parts(found: Parts, kinds: frozenset[Kind] = ANY_KIND, origin: Origin | None = None) -> Value:
+    """Returns a value of the type `SENT`."""
+    return Value(f"({found.packed})", SENT, origin=origin, is_from_field=True, known_kinds=kinds, known_parts=found)
+
+
+def time_in(text: str, sql_type: str = "TIMESTAMPTZ") -> str:
+    """Returns the time in a text, or null. A cast alone would also take "epoch" and the version "1-2-3"."""
+    if sql_type.startswith(("TIMESTAMP", "DATE")):
+        return let(text, lambda t: when(rf"regexp_matches({t}, '^\d{{4}}[-/]')", f"try_cast({t} as timestamptz)"))
+    return f"try_cast({text} as {sql_type})"
