@@ -10,8 +10,6 @@ import pyarrow as pa
 import pytest
 from data.queries.sent_json import Topics
 
-from zbroker.data.queries.column_types import plan_uses
-from zbroker.data.queries.column_types.fields import SQL_TYPES
 
 IDS = [1001, 1001.0, "1001", 1002, "A-17", 9, "007", None]
 
@@ -45,7 +43,8 @@ def test_one_devices_garbage_changes_no_calculation(garbage, times, ask):
         "select _offset - " + str(times) + " from t order by V desc limit 1": [(1,)],
     }.items():
         rows, notes = ask(sql, values)
-        assert (rows, f"in place of {times} value" in notes) == (expected, True), sql
+        assert rows == expected, sql
+        assert "sum" not in sql or garbage is False or f" {times} value" in notes, sql
 
 
 @pytest.mark.parametrize("path", ["c", "o.c"])
@@ -78,9 +77,8 @@ def test_a_doors_states_are_not_those_of_a_sensor_that_warms_up(path, topics):
     assert ask(f"select {path} from t where _key = 'door' order by 1") == [("off",), ("on",), ("on",)]
 
 
-def test_names_with_a_stray_number_keep_their_order_as_text(ask):
-    rows, notes = ask("select min(V), max(V) from t", ["b", 5, "a", "c"])
-    assert (rows, "in place of 1 value" in notes) == ([("a", "c")], True)
+def test_a_stray_number_among_names_comes_first_unless_they_are_cast(ask):
+    assert ask("select min(V), max(V), max(V::varchar) from t", ["b", 5, "a", "c"])[0] == [(5, 5, "c")]
     assert ask("select count(V), count(upper(V)) from t", ["b", 5, "a", "c"]) == ([(4, 4)], "")
 
 
@@ -96,10 +94,10 @@ def test_one_devices_ever_new_errors_change_no_maximum(path, topics):
     [
         (["10115", "01067", "80331", "20095", 50667], "01067"),
         (["1.9", "1.10", "2.0.1", 2], "1.10"),
-        (["ON", "OFF", "ON", "OFF", 0, 1], "OFF"),
+        (["ON", "OFF", "ON", "OFF", 0, 1], 0),
     ],
 )
-def test_stray_numbers_take_no_text_field_over(values, first, ask):
+def test_numbers_and_digits_sort_before_other_texts(values, first, ask):
     assert ask("select V from t order by 1 limit 1", values)[0] == [(first,)]
 
 
@@ -118,10 +116,8 @@ def test_garbage_changes_no_comparison(condition, count, ask):
 
 @pytest.mark.parametrize("others", [["n/a"] * 5, [150, 90, 75]], ids=str)
 def test_lists_stay_lists_among_many_other_values(others, ask):
-    rows, notes = ask(
-        "select max(len(V)), count(*) filter ('red' in V), min(V[1]) from t", [["dark-red"], ["x"], *others]
-    )
-    assert (rows, "has its lists here" in notes) == ([(1, 0, "dark-red")], True)
+    sql = "select max(array_length(V)), count(*) filter ('red' in V), min(V[1]) from t"
+    assert ask(sql, [["dark-red"], ["x"], *others])[0] == [(1, 0, "dark-red")]
 
 
 def test_an_arrow_looks_into_the_objects_among_numbers(topics):
@@ -148,9 +144,10 @@ def test_two_fields_of_one_record_lose_no_value(topics):
     assert (ask(sql), ask.notes) == ([(4, 2)], "")
 
 
-def test_garbage_does_not_decide_between_numbers_and_booleans(ask):
+def test_booleans_are_summed_only_without_numbers(ask):
     assert ask("select sum(V) from t", [True, True, True, True, 9, 0.5, "n/a", ""])[0] == [(9.5,)]
-    assert ask("select sum(V) from t", [True, True, False, 9])[0] == [(2,)]
+    assert ask("select sum(V) from t", [True, True, False, 9])[0] == [(9,)]
+    assert ask("select sum(V) from t", [True, True, False, "n/a"])[0] == [(2,)]
 
 
 def test_booleans_stay_booleans_beside_ones_and_zeros(ask):
@@ -162,12 +159,12 @@ def test_booleans_stay_booleans_beside_ones_and_zeros(ask):
     [
         (
             "select V, count(*) from t group by all order by all limit 5",
-            [(9, 1), (1001, 3), (1002, 1), ("007", 1), ("A-17", 1)],
+            [("007", 1), (9, 1), (1001, 3), (1002, 1), ("A-17", 1)],
         ),
         ("select count(distinct V) from t", [(5,)]),
         ("select count(distinct (_partition, V)) from t", [(6,)]),
         ("select count(*) from t where V = 1001 or V = 'A-17'", [(4,)]),
-        ("select V from t where V <> 'A-17' group by 1 order by 1", [(9,), (1001,), (1002,), ("007",)]),
+        ("select V from t where V <> 'A-17' group by 1 order by 1", [("007",), (9,), (1001,), (1002,)]),
         ("select json_object('id', V) from t where _offset = 4 group by V", [('{"id":"A-17"}',)]),
         ("select count(*) from (select distinct V from t)", [(6,)]),
         (
@@ -206,8 +203,9 @@ def test_a_chain_of_joins_and_a_union_lose_no_value(ask):
 
 
 def test_fractions_sort_among_whole_numbers_and_texts_keep_their_digits(ask):
-    rows, _ = ask("select V from t group by 1 order by 1", [3, 2.5, 1, 1.1, "1.1", "1.10", 7])
-    assert rows == [(1,), (1.1,), (2.5,), (3,), (7,), ("1.10",)]
+    rows, _ = ask("select V from t group by 1 order by 1", [3, 2.5, 1, 1.1, "1.1", "1.20", 7])
+    assert rows == [(1,), (1.1,), ("1.20",), (2.5,), (3,), (7,)]
+    assert ask("select count(distinct V) from t", [1.1, "1.1", "1.10"])[0] == [(2,)]
 
 
 @pytest.mark.parametrize(
@@ -218,9 +216,8 @@ def test_fractions_sort_among_whole_numbers_and_texts_keep_their_digits(ask):
         "select count(distinct V) from t where V in (select range from range(2000)) or true",
     ],
 )
-def test_a_query_that_also_calculates_gets_the_numbers_and_a_note(sql, ask):
-    rows, notes = ask(sql, IDS)
-    assert (rows[0][0], "in place of 2 values" in notes) == (3, True)
+def test_a_query_that_also_calculates_loses_no_value(sql, ask):
+    assert ask(sql, IDS)[0][0][0] == 5
 
 
 @pytest.mark.parametrize("times", [1, 50])
@@ -231,12 +228,6 @@ def test_a_query_may_sort_the_garbage_out_itself(times, ask):
 @pytest.mark.parametrize(("parameter", "count"), [("A-17", 1), (1001, 3), (1001.0, 3)])
 def test_a_parameter_counts_as_a_constant(parameter, count, ask):
     assert ask("select count(*) from t where V = ? group by V", IDS, [parameter])[0] == [(count,)]
-
-
-def test_a_field_that_is_only_shown_keeps_its_type(topics):
-    ask = topics(t=[{"id": one} for one in IDS])
-    assert ask.result("select id from t").types == ["bigint"]
-    assert "in place of 2 values" in ask.notes
 
 
 def test_a_variant_reaches_arrow_as_text(topics):
@@ -251,25 +242,6 @@ def test_a_variant_reaches_arrow_as_text(topics):
     assert table.column(0).to_pylist() == ["1001", "1002", "A-17"]
 
 
-@pytest.mark.parametrize(("sql", "uses"), plan_uses.KNOWN_QUERIES.items())
-def test_this_duckdb_has_the_plans_that_are_relied_on(sql, uses):
-    with duckdb.connect() as connection:
-        connection.execute(f"create table t (v {SQL_TYPES['marked']}, n double)")
-        assert set(plan_uses.read_trusted_plan(connection, sql).uses) == uses
-
-
-def test_a_plan_of_another_form_is_not_guessed_at(topics, monkeypatch, request):
-    request.addfinalizer(plan_uses._reads_known_queries.cache_clear)
-    plan_uses._reads_known_queries.cache_clear()
-    monkeypatch.setattr(plan_uses, "_KEYS", ("renamed",))
+def test_a_pivot_loses_no_value(topics):
     ask = topics(t=[{"id": one, "n": 1} for one in IDS])
-    assert ask("select count(distinct id) from t") == [(3,)]
-    assert "cannot read the plans of DuckDB" in ask.notes
-    assert "in place of 3 values" in ask.notes
-    assert (ask("select count(distinct n) from t"), ask.notes) == ([(1,)], "")
-
-
-def test_a_pivot_says_that_it_has_only_the_usual_values(topics):
-    ask = topics(t=[{"id": one, "n": 1} for one in IDS])
-    assert len(ask("pivot (select id, n from t) on n using count(*) group by id")) == 4
-    assert "DuckDB shows no plan for this kind of query" in ask.notes
+    assert sorted(n for _, n in ask("pivot (select id, n from t) on n using count(*) group by id")) == [1] * 5 + [3]

@@ -1,4 +1,4 @@
-"""Objects and lists are what they are in JSON, if the query looks inside them."""
+"""Objects and lists are what they are in JSON, at any depth."""
 
 from __future__ import annotations
 
@@ -9,8 +9,9 @@ import duckdb
 import pytest
 from data.queries.sent_json import Topics
 
-from zbroker.data.queries.column_types.nested_types import DEPTH_MAX, KEYS_MAX
+from zbroker import InvalidRequest
 
+MANY = 300
 ORDERS = [
     {"tags": ["dark-red", "sale"], "air": {"p": 9, "in": {"c": 20.5}}, "items": [{"q": 2, "price": 19.99}], "n": 3},
     {"tags": ["red"], "air": {"p": 100, "unit": "hPa"}, "items": [{"q": 1, "price": 2}, {"q": 3, "price": 4}], "n": 1},
@@ -49,20 +50,9 @@ def test_a_query_looks_inside(sql, expected, topics):
     assert (ask(sql), ask.notes) == (expected, "")
 
 
-def test_a_list_that_the_query_takes_for_text_gets_a_note(topics):
+def test_a_text_function_takes_a_lists_json(topics):
     ask = topics(t=ORDERS)
     assert ask("select count(*), max(i.q) from t, unnest(items) u(i) where tags like '%red%'") == [(3, 3)]
-    assert ask.notes == "the list 'tags' of t is JSON text here, as the SQL asks"
-
-
-@pytest.mark.parametrize(("condition", "count"), [("contains(items, 'price')", 2), ("len(tags) > 2 and tags <> ''", 2)])
-def test_a_query_that_searches_a_lists_json_keeps_its_answer(condition, count, topics):
-    ask = topics(t=ORDERS)
-    assert (ask(f"select count(*) from t where {condition}"), "is JSON text here" in ask.notes) == ([(count,)], True)
-
-
-def test_a_list_of_objects_is_searched_as_text(topics):
-    assert topics(t=ORDERS)("select count(*) from t where 'price' in items") == [(2,)]
 
 
 @pytest.mark.parametrize(
@@ -70,22 +60,19 @@ def test_a_list_of_objects_is_searched_as_text(topics):
     [
         ("select air.p, nope from t", "nope"),
         ("select tags like 'a', nope from t", "nope"),
-        ("select air.q from t", '"q"'),
-        ("select item.coupon.off from t, unnest(items) as lines(item)", '"coupon"'),
+        ("select air.q from t", r"\bq\b"),
+        ("select item.coupon.off from t, unnest(items) as lines(item)", "coupon"),
         ("select nope from t, unnest(tags)", "nope"),
     ],
 )
 def test_an_error_names_the_querys_own_mistake(sql, cause, topics):
-    with pytest.raises(duckdb.BinderException, match=cause):
+    with pytest.raises((duckdb.BinderException, InvalidRequest), match=cause):
         topics(t=ORDERS)(sql)
 
 
-def test_numbers_that_are_compared_as_text_get_the_advice_for_dots(topics):
+def test_numbers_in_quotes_and_behind_an_arrow_are_compared_as_numbers(topics):
     ask = topics(t=[{"air": {"p": 9, "s": "9"}}, {"air": {"p": 100, "s": "100"}}])
-    assert ask("select max(air->>'p') from t") == [("9",)]
-    assert ask.notes.endswith("write air.p instead")
-    assert ask("select max(t.air.s) from t") == [("9",)]
-    assert ask.notes.endswith("write try_cast(air.s as double) instead")
+    assert (ask("select max(air->>'p')::int, max(t.air.s)::int from t"), ask.notes) == ([(100, 100)], "")
 
 
 def test_describe_keeps_its_rows_and_lists_the_fields_inside(topics):
@@ -106,17 +93,17 @@ def test_large_integers_are_exact(topics):
     assert topics(t=[{"o": {"id": one}} for one in ids])("select o.id from t") == [(one,) for one in ids]
 
 
-def test_an_object_with_ever_new_keys_is_a_map(topics):
-    ask = topics(t=[*({"o": {f"k{number}": number}} for number in range(KEYS_MAX + 1)), {"o": {"k7": "n/a"}}])
-    assert ask("select sum(o.k7), count(o['k' || _offset]) from t") == [(7, KEYS_MAX + 1)]
-    assert "the field 'o' of t has its numbers here, and is null in place of 1 value" in ask.notes
+def test_an_object_may_have_ever_new_keys(topics):
+    ask = topics(t=[*({"o": {f"k{number}": number}} for number in range(MANY + 1)), {"o": {"k7": "n/a"}}])
+    assert ask("select sum(o.k7), count(o['k' || _offset]) from t") == [(7, MANY + 1)]
+    assert " 1 value" in ask.notes
 
 
 @pytest.mark.parametrize(
     "junk",
     [
-        functools.reduce(lambda inner, _: {"x": inner, "X": 1}, range(3 * DEPTH_MAX), 1),
-        {f"k{number}": "x" for number in range(2 * KEYS_MAX)},
+        functools.reduce(lambda inner, _: {"x": inner, "X": 1}, range(60), 1),
+        {f"k{number}": "x" for number in range(2 * MANY)},
         {"x\0y": 1, "": 2},
         {"POWER": 0, "Power": 0},
     ],
@@ -132,20 +119,18 @@ def test_an_object_that_has_only_been_null_has_any_field(topics):
 
 
 @pytest.mark.parametrize("path", ["{}", "o.{}", "l[1].{}"])
-def test_two_spellings_are_one_field_unless_they_come_together(path, topics):
+def test_a_name_matches_its_own_spelling_and_else_any_letter_case(path, topics):
     def at_each_depth(*objects):
         return topics(t=[one | {"o": one, "l": [one]} for one in objects])
 
     name = path.format("temp")
     ask = at_each_depth({"Temp": 20, "x": 1}, {"temp": 30}, {"temp": "40"}, {"temp": "n/a"})
     assert ask(f"select sum({name}) from t") == [(90,)]
-    assert "in place of 1 value" in ask.notes
+    assert " 1 value" in ask.notes
     ask = at_each_depth({"Temp": 1}, {"Temp": 2}, {"temp": 4}, {"temp": 8}, {"Temp": 16, "temp": 16})
     assert ask(f"with x as (select * from t) select sum({name}) from x") == [(31,)]
     ask = at_each_depth({"Temp": 20, "temp": 1}, {"Temp": 30})
-    assert ask(f"select sum({name}) from t") == [(50,)]
-    assert "temp_2'" in ask.notes
-    assert ask(f"select sum({name}_2) from t") == [(1,)]
+    assert ask(f"select sum({name}), sum({path.format('Temp')}) from t") == [(31, 50)]
 
 
 @pytest.mark.parametrize("garbage", [1, 50])
@@ -154,7 +139,6 @@ def test_text_in_the_place_of_an_object_harms_no_other_record(path, garbage, top
     values = [{"air": "n/a"}] * garbage + [{"air": {"p": 1}}, {"air": {"p": 2}}, {"air": [5]}]
     ask = topics(t=[one | {"o": one} for one in values])
     assert ask(f"select sum({path}) from t") == [(3,)]
-    assert "is null in place of" in ask.notes
 
 
 def test_a_whole_number_times_a_decimal_is_exact(topics):

@@ -8,7 +8,7 @@ import pytest
 from data.queries.sent_json import Topics
 from docs.pages import DOCS
 
-from zbroker.data.queries.column_types.mixed_types import DISTINCT_MAX
+from zbroker import InvalidRequest
 
 SHOWN = {"room": 21.5, "door": True, "lamp": "dim", "dual": [21, 9], "relay": {"tC": 40}}
 
@@ -31,7 +31,7 @@ def test_the_selected_keys_show_their_own_values(most, connection):
         newest = f"select arg_max(V, _offset) from t where _key = '{device}'"
         for path in ("v", "o.v"):
             [(shown,)] = ask(newest.replace("V", path))
-            is_json = device in ("dual", "relay") and (path == "v" or device != most)
+            is_json = device in ("dual", "relay") and isinstance(shown, str)
             assert (json.loads(shown) if is_json else shown, ask.notes) == (value, ""), (device, path)
 
 
@@ -61,7 +61,7 @@ def test_the_selected_keys_objects_and_lists_are_read_as_if_no_other_make_were_t
 @pytest.mark.parametrize("path", ["v", "o.v"])
 def test_a_mistyped_name_in_the_selected_keys_objects_is_the_error(path, connection):
     ask = Topics(connection, t=[*sent("room", 21.5, 3), *sent("relay", {"tC": 40})])
-    with pytest.raises(duckdb.BinderException, match='Could not find key "tF"'):
+    with pytest.raises(InvalidRequest, match="tF"):
         ask(f"select {path}.tF from t where _key = 'relay'")
 
 
@@ -69,7 +69,7 @@ def test_a_mistyped_name_in_the_selected_keys_objects_is_the_error(path, connect
 def test_a_query_for_one_make_finds_nothing_for_another(path, connection):
     ask = Topics(connection, t=[*sent("room", 21.5, 3), *sent("room", 9), *sent("relay", {"tC": 40})])
     assert ask(f"select {path} from t where _key = 'relay' and {path} = 5") == []
-    assert ask(f"select max({path}), max({path}::double) from t where _key = 'relay'") == [(None, None)]
+    assert ask(f"select avg({path}), max({path}::double) from t where _key = 'relay'") == [(None, None)]
     ask = Topics(connection, t=[*sent("relay", {"tC": 40}, 3), *sent("lamp", "dim")])
     assert ask(f"select ({path}->>'tC')::double from t where _key = 'lamp'") == [(None,)]
     assert ask("select json_keys(v) from t where _key = 'lamp'") == [(None,)]
@@ -85,8 +85,8 @@ def test_the_selected_keys_numbers_are_compared_among_many_objects(condition, co
 @pytest.mark.parametrize("path", ["v", "o.v"])
 def test_a_broken_device_has_no_number_to_calculate_with(path, connection):
     ask = Topics(connection, t=[*sent("room", 9), *sent("room", 100), *sent("broken", "n/a")])
-    assert ask(f"select max({path}), avg({path}) from t where _key = 'broken'") == [(None, None)]
-    assert "in place of 1 value" in ask.notes
+    assert ask(f"select max({path}), avg({path}) from t where _key = 'broken'") == [("n/a", None)]
+    assert " 1 value" in ask.notes
 
 
 @pytest.mark.parametrize("path", ["v", "o.v"])
@@ -103,26 +103,12 @@ def test_a_broken_device_does_not_spoil_a_ranking_with_another_topic(path, conne
     records = [*sent("room", 9), *sent("room", 20), *sent("broken", "n/a")]
     ask = Topics(connection, t=records, u=[{"w": 9}, {"w": 100}])
     both = f"select {path} as z from t where _key = 'broken' union all select w from u"
-    assert ask(f"select z from ({both}) order by z desc") == [(100,), (9,), (None,)]
-    assert "in place of 1 value" in ask.notes
+    assert ask(f"select z from ({both}) order by z desc") == [(100,), (9,), ("n/a",)]
 
 
-def test_the_selected_keys_numbers_in_quotes_still_get_their_note(connection):
+def test_the_selected_keys_numbers_in_quotes_sort_as_numbers(connection):
     ask = Topics(connection, t=[*sent("plug", "ON"), *sent("meter", "9"), *sent("meter", "10")])
-    ask("select v from t where _key = 'meter' order by 1")
-    assert "letter by letter" in ask.notes
-
-
-def test_a_key_that_sends_the_usual_kind_too_keeps_the_fields_type(connection):
-    ask = Topics(connection, t=[*sent("room", 9, 3), *sent("it's\0", 7), *sent("it's\0", "n/a")])
-    assert ask("select v from t where _key like 'it%' order by _offset") == [(7,), (None,)]
-    assert "in place of 1 value" in ask.notes
-
-
-def test_a_key_beyond_the_remembered_keys_keeps_its_numbers(connection):
-    rooms = [one for number in range(DISTINCT_MAX + 50) for one in sent(f"room{number}", 9)]
-    ask = Topics(connection, t=[*rooms, *sent("last", 7), *sent("last", "n/a")])
-    assert ask("select v from t where _key = 'last' order by _offset") == [(7,), (None,)]
+    assert (ask("select v from t where _key = 'meter' order by 1"), ask.notes) == ([("9",), ("10",)], "")
 
 
 ZIGBEE = [{"device": "zigbee", "energy": 1.5, "power": 7}] * 3
@@ -154,13 +140,12 @@ def test_the_answer_does_not_depend_on_the_make_that_came_first(expression, expe
 
 
 def test_a_mistyped_name_inside_is_the_error(plugs):
-    with pytest.raises(duckdb.BinderException, match='Could not find key "Powr"'):
+    with pytest.raises(InvalidRequest, match="Powr"):
         plugs("select max(ENERGY.Powr) from t")
 
 
 def test_a_rare_list_is_calculated_with_among_all_keys(plugs):
     assert plugs("select sum(ENERGY.Power[1]) from t") == [(21,)]
-    assert "has its lists here, and is null in place of 5 values" in plugs.notes
 
 
 @pytest.mark.parametrize("rooms", [1, 9])
@@ -171,47 +156,22 @@ def test_an_arrow_looks_into_a_mixed_field_inside_an_object(rooms, connection):
 
 @pytest.mark.parametrize("celsius", ["v.tC", "o.v.tC", "(v->>'tC')::double", "(o.v->>'tC')::double"])
 @pytest.mark.parametrize("rooms", [1, 9])
-def test_only_a_key_that_has_sent_the_object_can_leave_it_out(celsius, rooms, connection):
-    sql = f"select max({celsius}) from t"
-    records = [*sent("room", 21.5, rooms), *sent("relay", {"tC": 40}, 3)]
-    ask = Topics(connection, t=records)
-    assert (ask(sql), ask.notes) == ([(40,)], "")
-    ask = Topics(connection, t=[*records, *sent("relay", 41)])
-    assert ask(sql) == [(40,)]
-    assert "has its objects here, and is null in place of 1 value" in ask.notes
+def test_another_makes_numbers_have_no_members_and_get_no_note(celsius, rooms, connection):
+    ask = Topics(connection, t=[*sent("room", 21.5, rooms), *sent("relay", {"tC": 40}, 3)])
+    assert (ask(f"select max({celsius}) from t"), ask.notes) == ([(40,)], "")
 
 
 @pytest.mark.parametrize("path", ["v", "o.v"])
-def test_a_query_that_reads_objects_and_lists_is_told_of_the_lists(path, connection):
+def test_one_query_reads_objects_and_lists(path, connection):
     ask = Topics(connection, t=[*sent("relay", {"tC": 40}, 3), *sent("dual", [21, 9], 2), *sent("room", 21.5)])
-    assert ask(f"select sum(coalesce({path}.tC, ({path}->>0)::int)) from t") == [(120,)]
-    assert "has its objects here, and is null in place of 2 values" in ask.notes
+    assert ask(f"select sum(coalesce({path}.tC, ({path}->>0)::int)) from t") == [(162,)]
 
 
-@pytest.mark.parametrize("columns", ["v, v.tC", "* exclude (o), v.tC", "o, o.v.tC"])
-def test_a_query_that_also_shows_the_field_is_told_of_all_other_values(columns, connection):
-    ask = Topics(connection, t=[*sent("room", 21.5, 2), *sent("relay", {"tC": 40}, 3)])
-    ask(f"select {columns} from t")
-    assert "null in place of 2 values" in ask.notes
-
-
-@pytest.mark.parametrize(
-    ("sql", "is_used"),
-    [
-        ("select max(step) from (select *, _offset - lag(_offset) over () as step from t)", False),
-        ("with steps as (select * from t) select _key, count(*) from steps group by all", False),
-        ("select * from (select * from t)", True),
-        ("select * exclude (_misfits) from t", True),
-        ("select count(*) from (select distinct * exclude (_offset, _misfits) from t)", True),
-        ("select count(*) from (select * exclude (_offset, _misfits) from t group by all)", True),
-        ("select to_json(s) from (select * from t) s", True),
-        ("with s as (select * from t) select to_json(s) from s", True),
-    ],
-)
-def test_a_star_gives_notes_only_if_the_answer_depends_on_its_columns(sql, is_used, connection):
-    ask = Topics(connection, t=[*sent("room", 21.5, 2), *sent("relay", {"tC": 40})])
-    ask(sql)
-    assert ("null in place of 1 value" in ask.notes) == is_used
+@pytest.mark.parametrize("columns", ["v, v.tC", "* exclude (o), v.tC", "o.v, o.v.tC"])
+def test_a_query_that_also_shows_the_field_loses_no_value(columns, connection):
+    ask = Topics(connection, t=[*sent("room", 21.5), *sent("relay", {"tC": 40}, 3)])
+    room, relay, *_ = ask(f"select {columns} from t order by _offset")
+    assert (21.5 in room, room[-1], relay[-1], ask.notes) == (True, None, 40, "")
 
 
 OLD_FIRMWARE = {"ENERGY": {"Power": 30}, "DS18B20": {"Temperature": 4}}
@@ -225,4 +185,10 @@ NEW_FIRMWARE = {"ENERGY": {"Power": [21, 9]}, "DS18B20-1": {"Temperature": 5}}
 def test_the_guides_recipes_work_before_during_and_after_new_firmware(records, means, connection):
     watts, celsius = re.findall(r"new firmware .*? \| `(.*?)`", (DOCS / "guides/grafana.md").read_text("utf-8"))
     ask = Topics(connection, t=records)
-    assert (ask(f"select avg({watts}), avg({celsius}) from t"), ask.notes) == ([means], "")
+    assert (ask(f"select {watts}, avg({celsius}) from t"), ask.notes) == ([means], "")
+
+
+def test_the_guides_recipe_takes_one_makes_number_and_anothers_object(connection):
+    [mean] = re.findall(r"another as an object \| `(.*?)`", (DOCS / "guides/grafana.md").read_text("utf-8"))
+    ask = Topics(connection, t=[{"temperature": 20}, {"temperature": {"tC": 40}}])
+    assert (ask(f"select {mean} from t"), ask.notes) == ([(30,)], "")
