@@ -28,6 +28,7 @@ from zbroker.errors import DataFolderError
 from zbroker.node import development, systemd
 from zbroker.node.config import Config
 from zbroker.node.disk import data_folder_info
+from zbroker.node.disk.column_cleaner import ColumnCleaner
 from zbroker.node.disk.data_folder import DataFolder
 from zbroker.node.disk.disk_monitor import INTERVAL_S, DiskMonitor
 from zbroker.node.disk.file_system_flush import FileSystemFlush
@@ -45,6 +46,7 @@ from zbroker.node.monitoring import event_log, metrics
 from zbroker.node.peers.peer_transport import ZmqPeerTransport
 from zbroker.node.reactor import Reactor, monotonic_ms
 from zbroker.node.services.deployment import Deployed
+from zbroker.node.services.launch import state_folder
 from zbroker.node.services.supervisor import Supervisor
 from zbroker.node.signals import Signals
 from zbroker.protocol.frame_size import FRAME_MAX
@@ -174,8 +176,12 @@ def run_node(
         deployed = Deployed(config.node, file)
         broker.health.facts.is_deployed = deployed.is_deployed
 
+        column_cleaner = ColumnCleaner(state_folder(config), broker)
+        stack.callback(column_cleaner.close)
+
         def on_tick() -> None:
             metrics_cache.on_tick()
+            column_cleaner.on_tick(monotonic_ms())
             supervisor.on_tick()
             reports_file.save(broker.report_saver.saved)
             broker.health.facts.apps_left_stopped = deployed.apps_left_stopped(supervisor.names)

@@ -102,6 +102,7 @@ def test_a_field_keeps_its_column(archive, topic, tmp_path):
 def test_large_parts_are_written_a_few_at_a_time(archive, topic, tmp_path, monkeypatch):
     monkeypatch.setattr("zbroker.cli.commands.consume.POLL_MAX_RECORDS", 1)
     monkeypatch.setattr("zbroker.data.archive.log_reader.PIECE_BYTES", 1)
+    monkeypatch.setattr("zbroker.data.columns.writing.GROUP_BYTES", 1)
     monkeypatch.setattr(parquet_output, "GROUP_BYTES", 15_000)
     monkeypatch.setattr(query_output, "PART_BYTES_AT_ONCE", 15_000)
     frames = [os.urandom(10_000) for _ in range(6)]

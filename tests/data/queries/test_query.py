@@ -207,9 +207,9 @@ def test_ctrl_c_ends_a_long_query(servers, topic, tmp_path):
     arguments = [sys.executable, "-m", "zbroker", "query", sql, "--servers", servers]
     with subprocess.Popen(arguments, env=os.environ | {"TMPDIR": str(tmp_path)}) as process:
         try:
-            wait_for(lambda: list(tmp_path.glob("zbroker-query-*/*")), PATIENCE, "the query to begin")
+            wait_for(lambda: list(tmp_path.glob("zbroker-query-*")), PATIENCE, "the query to begin")
             before = psutil.Process(process.pid).cpu_times().user
-            wait_for(lambda: psutil.Process(process.pid).cpu_times().user > before + 0.5, PATIENCE, "DuckDB to work")
+            wait_for(lambda: psutil.Process(process.pid).cpu_times().user > before + 1, PATIENCE, "DuckDB to work")
             process.send_signal(signal.SIGINT)
             assert process.wait(PATIENCE) == 130
         finally:

@@ -176,7 +176,8 @@ class Broker:
             peers=self.peers,
         )  # fmt: skip
         self._queue_reads = QueueReads(settings.node, self.peers, self.replica_manager, transport)
-        audit = OffsetAudit(lambda: self.metadata, self._queue_reads.ask)
+        self.ask_leader = self._queue_reads.ask
+        audit = OffsetAudit(lambda: self.metadata, self.ask_leader)
         self.groups = GroupService(
             settings, self.quorum, channel, self.replica_manager, request_channel=self.request_channel, audit=audit,
             had_clean_shutdown=lambda: self.registration.had_clean_shutdown, report=report,

@@ -14,6 +14,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from zbroker.data.archive.file_writer import GROUP_ROWS
+from zbroker.data.archive.log_reader import PIECE_BYTES
 from zbroker.data.columns.folder import ColumnFolder, NoRoom
 from zbroker.data.columns.parts import Part, PartWriter
 from zbroker.data.columns.pieces import Piece, schema_of
@@ -81,7 +82,7 @@ def _groups(pieces: Iterable[Piece]) -> Iterator[list[Piece]]:
         group.append(piece)
         rows += len(piece.table)
         size += piece.table.get_total_buffer_size()
-        if rows >= GROUP_ROWS or size >= GROUP_BYTES:
+        if rows >= GROUP_ROWS or size >= (PIECE_BYTES if piece.summary.is_mostly_large else GROUP_BYTES):
             yield group
             group = []
             rows = size = 0

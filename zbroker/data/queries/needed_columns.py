@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from zbroker.data.archive.columns import ARRIVAL, FIRST_COLUMNS, LAST_COLUMNS, RAW_COLUMNS
 from zbroker.data.queries.column_types.corrections import NUMBER
 from zbroker.data.queries.expressions import CLOCK_NAMES, column_of, table_names
-from zbroker.data.queries.joins import names_of_others
+from zbroker.data.queries.joins import names_of_others, table_of
 from zbroker.data.queries.statement import Node, nodes_in, uses_positions
 from zbroker.data.queries.topic_table import TopicTable
 from zbroker.formats.record_json import VALUE
@@ -27,6 +27,10 @@ def needs_other_records(nodes: Sequence[Node], topic: str, tables: Mapping[str, 
         tables: each of the query's topics, as read for its period. Without them, only the SQL decides.
     """
     if not nodes or uses_positions(nodes) or any(map(_takes_all_columns, nodes)):
+        return True
+    # A `*` shows the columns of the records that are read, unless they have to match those of another table.
+    is_matched = sum(map(bool, map(table_of, nodes))) > 1 or any("setop_type" in node for node in nodes)
+    if is_matched and any(node.get("class") == "STAR" for node in nodes):
         return True
     if tables is None:
         return False
@@ -47,7 +51,8 @@ def needs_other_records(nodes: Sequence[Node], topic: str, tables: Mapping[str, 
 
 
 def _takes_all_columns(node: Node) -> bool:
-    return node.get("class") == "STAR" or node.get("ref_type") == "NATURAL" or "show_type" in node
+    is_pattern = node.get("class") == "STAR" and (node["columns"] or node["expr"])
+    return bool(is_pattern or node.get("ref_type") == "NATURAL" or "show_type" in node)
 
 
 def _fields_of(table: TopicTable) -> set[str]:

@@ -28,6 +28,7 @@ from zbroker.data.queries.catalog import Catalog, View
 from zbroker.data.queries.column_types.binding import Binder
 from zbroker.data.queries.column_types.topic_fields import Input
 from zbroker.data.queries.expressions import CLOCK_NAMES, Expressions
+from zbroker.data.queries.few_rows import Look, Window, find_look, find_windows
 from zbroker.data.queries.joins import join_notes, names_of_others
 from zbroker.data.queries.left_out import AHEAD_MAX_MS, describe_far_ahead
 from zbroker.data.queries.names import check_syntax, explaining_columns, explaining_topics, listed, topics_by_path
@@ -54,9 +55,16 @@ from zbroker.data.queries.topic_table import (
     describe_outage,
     load_tables,
 )
-from zbroker.data.queries.views import needed_files, of_period, select_records, select_stored, with_arrival_if_named
+from zbroker.data.queries.views import (
+    hides_versions,
+    needed_files,
+    of_period,
+    select_records,
+    select_stored,
+    with_arrival_if_named,
+)
 from zbroker.data.queries.zone_names import set_named_zone
-from zbroker.errors import InvalidRequest, ZBrokerError
+from zbroker.errors import InvalidRequest, OffsetOutOfRange, ZBrokerError
 from zbroker.formats.row_versions import UPDATE_HEADER
 from zbroker.formats.times import now_ms
 
@@ -108,6 +116,7 @@ class QuerySession:
         self._columns = ColumnFolder()
         self._checked_files = self._columns.files
         self._parts: list[Part] = []
+        self._window = Window()
         self.connection = connect(self._folder, memory or MEMORY_BYTES, self._checked_files)
         self._remove_folder = weakref.finalize(self.connection, _remove, self._folder, self._columns, self._parts)
         self._catalog = Catalog(self.connection)
@@ -148,7 +157,8 @@ class QuerySession:
             }
             loaders = {topic: self._loader(topic, client, live, sql) for topic in names}
             bind = partial(self._bind, sql, parameters, paths, topics, expressions)
-            binder, result = self._load_and_bind(client, loaders, bind)
+            look = find_look(self.connection, self._nodes, expressions, is_fetched_now=is_fetched_now)
+            binder, result = self._load_and_bind(client, loaders, look, bind)
             self._views = binder.views
             self._binder = binder
             for note in dict.fromkeys([*binder.notes, *self._catalog.notes(sql, parameters, self._scopes)]):
@@ -180,16 +190,24 @@ class QuerySession:
         self._remove_folder()
 
     def _load_and_bind(
-        self, client: BatchClient, loaders: Mapping[str, TableLoader], bind: Callable[[], _Bound]
+        self, client: BatchClient, loaders: Mapping[str, TableLoader], look: Look | None, bind: Callable[[], _Bound]
     ) -> _Bound:
         """Reads only the periods that `where` sets, unless the query turns out to need other records' columns."""
-        for topic, loader in loaders.items():
-            if not needs_other_records(self._nodes, topic):
-                loader.limit(self._scopes[topic].find_log_period())
+        periods = {
+            topic: self._scopes[topic].find_log_period()
+            for topic in loaders
+            if not needs_other_records(self._nodes, topic)
+        }
+        if look is not None and len(loaders) == len(periods) == 1:
+            [(topic, period)] = periods.items()
+            with contextlib.suppress(InvalidRequest, OffsetOutOfRange):
+                if bound := self._bind_few(client, topic, loaders[topic], period, look, bind):
+                    return bound
+            self._window = Window()  # reading all records reports any error that is real
+        for topic, period in periods.items():
+            loaders[topic].limit(period)
         while True:
-            self._tables = dict(zip(loaders, load_tables(client, list(loaders.values())), strict=True))
-            self._parts[:] = [part for table in self._tables.values() for part in table.parts]
-            self._add_named_fields()
+            self._load(client, loaders)
             limited = [topic for topic, loader in loaders.items() if loader.is_limited]
             lacking = list(filter(self._lacks_columns, limited))
             if not lacking:
@@ -200,6 +218,35 @@ class QuerySession:
                         raise
             for topic in lacking or limited:
                 loaders[topic].limit(ALWAYS)
+
+    def _bind_few(
+        self,
+        client: BatchClient,
+        topic: str,
+        loader: TableLoader,
+        period: Period,
+        look: Look,
+        bind: Callable[[], _Bound],
+    ) -> _Bound | None:
+        """Returns the result from a few records, if these give all of its rows."""
+        found = loader.prepare()
+        for self._window in () if found is None else find_windows(client, found, look):
+            loader.limit(period, self._window)
+            self._load(client, {topic: loader})
+            table = self._tables[topic]
+            if table.has_rows or hides_versions(table, self._files_of(topic), self._selection, ALWAYS):
+                return None  # any later record may replace a row
+            if not self._lacks_columns(topic):
+                binder, result = bind()
+                with explaining_errors():
+                    if len(result) == look.rows:
+                        return binder, result
+        return None
+
+    def _load(self, client: BatchClient, loaders: Mapping[str, TableLoader]) -> None:
+        self._tables = dict(zip(loaders, load_tables(client, list(loaders.values())), strict=True))
+        self._parts[:] = [part for table in self._tables.values() for part in table.parts]
+        self._add_named_fields()
 
     def _add_named_fields(self) -> None:
         for topic, table in self._tables.items():
@@ -254,7 +301,8 @@ class QuerySession:
     def _period_of(self, topic: str) -> Period:
         """Returns the period outside which the query selects no row of a topic."""
         columns = {column.name.casefold() for table in self._tables.values() for column in table.layout.columns}
-        return ALWAYS if columns & CLOCK_NAMES else self._scopes[topic].file_period  # a field may hide the clock
+        period = ALWAYS if columns & CLOCK_NAMES else self._scopes[topic].file_period  # a field may hide the clock
+        return period & self._window.period
 
     def _select(self, topic: str, sql: str) -> str:
         """Returns the query for a topic's rows. They have `_frames` if records have further parts, or it is named."""
@@ -262,6 +310,9 @@ class QuerySession:
         files = self._files_of(topic)
         table = self._tables[topic]
         rows = select_records(self.connection, self._checked_files, table, files, self._selection, period)
+        rows = of_period(rows, self._window.period)
+        if self._window.first_offset:
+            rows = f"select * from ({rows}) where _offset >= {self._window.first_offset}"
         if self._selection.is_recent and self._selection.until is None:
             rows = self._without_far_ahead(topic, rows)
         rows = with_arrival_if_named(rows, table.layout, sql)

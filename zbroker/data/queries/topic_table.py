@@ -32,6 +32,7 @@ from zbroker.data.archive.store import ArchiveError
 from zbroker.data.columns.folder import ColumnFolder
 from zbroker.data.columns.parts import ColumnsDamaged
 from zbroker.data.queries.expressions import CLOCK_NAMES
+from zbroker.data.queries.few_rows import Window
 from zbroker.data.queries.log_parts import read_parts
 from zbroker.data.queries.outdated_files import find_outdated
 from zbroker.data.queries.replaced_rows import have_removable_rows, newest_files_have
@@ -100,6 +101,7 @@ class TableLoader:
 
     Attributes:
         logs: the partitions for which the cluster has answered in the last load.
+        window: limits what is read from the log. The archive's records are not limited here.
     """
 
     def __init__(
@@ -116,6 +118,7 @@ class TableLoader:
         uses_raw: bool = True,
     ) -> None:
         self.logs: dict[int, LivePartition] = {}
+        self.window = Window()
         self._name = name
         self._client = client
         self._archive = archive
@@ -135,11 +138,12 @@ class TableLoader:
     def is_limited(self) -> bool:
         """Whether a `limit` leaves records of the selection unread."""
         period = self._selection.period
-        return self._read_selection.period & period != period
+        return self._read_selection.period & period != period or self.window != Window()
 
-    def limit(self, period: Period) -> None:
+    def limit(self, period: Period, window: Window | None = None) -> None:
         """Has the log read only for a period, unless a record of another time may replace a row of that period."""
-        period &= self._selection.period
+        self.window = window or Window()
+        period &= self._selection.period & self.window.period
         since = period.since if period.since > 0 else self._selection.since
         self._read_selection = Selection(since, None if period.until == LATEST else period.until)
 
@@ -381,7 +385,13 @@ class TableLoader:
 
     def _add_cuts(self, logs: list[LivePartition], table: TopicTable) -> None:
         assert self._client is not None
-        reads = [(log, offsets, generation) for log in logs for offsets, generation in log.reads]
+        reads = []
+        left = self.window.offsets_max
+        for log in logs:
+            for offsets, generation in log.reads:
+                wanted = range(max(offsets.start, self.window.first_offset), offsets.stop)[:left]
+                left = None if left is None else left - len(wanted)
+                reads.append((log, wanted, generation))
         total = sum(len(offsets) for _, offsets, _ in reads)
         done = 0
         for log, offsets, generation in reads:

@@ -64,7 +64,7 @@ def _counted(
 ) -> str:
     """Returns the query for those of the stored rows that count at the selection's end."""
     searched = ALWAYS if table.has_removable_rows else period & selection.period
-    if _hides_versions(table, archive, selection, period):
+    if hides_versions(table, archive, selection, period):
         rows = without_replaced(connection, rows, of_period(rows, searched), table.layout)
     if selection.until is not None:
         rows = f"select * from ({rows}) where _timestamp < {time_literal(selection.until)}"
@@ -107,7 +107,7 @@ def with_null_keys(rows: str) -> str:
     return f"select * replace (nullif(_key, {literal(NULL_KEY.decode())}) as _key) from ({rows})"
 
 
-def _hides_versions(table: TopicTable, archive: TopicFiles | None, selection: Selection, period: Period) -> bool:
+def hides_versions(table: TopicTable, archive: TopicFiles | None, selection: Selection, period: Period) -> bool:
     """Returns whether the records may have replaced versions of rows, which the query is not to see."""
     if selection.all_versions or table.is_newest_only:
         return False

@@ -28,6 +28,11 @@ def command(service: ServiceConfig) -> list[str]:
     return [*ZBROKER, *service.words] if service.is_zbroker else list(service.words)
 
 
+def state_folder(config: Config) -> Path:
+    """Returns the folder in which a node's services keep their local state."""
+    return Path(os.environ.get("ZBROKER_STATE_DIR") or config.data / STATE_FOLDER)
+
+
 def node_environment(config: Config) -> dict[str, str]:
     """Returns the variables that all services of a node get."""
     variables = dict(os.environ)
@@ -39,7 +44,7 @@ def node_environment(config: Config) -> dict[str, str]:
     addresses = dict.fromkeys(str(node.address) for node in (config.this_node, *config.cluster.nodes))
     variables["ZBROKER_SERVERS"] = ",".join(addresses)
     # A stream app keeps its state in the home folder otherwise, and the user of a systemd unit has none.
-    variables.setdefault("ZBROKER_STATE_DIR", str(config.data / STATE_FOLDER))
+    variables["ZBROKER_STATE_DIR"] = str(state_folder(config))
     return variables
 
 

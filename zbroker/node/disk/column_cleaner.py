@@ -1,0 +1,82 @@
+"""Cleans the Parquet files that the node's services keep for SQL, also while none of these services runs.
+
+The files are only a cache, so they go before the node lacks room for records. All work on files happens on a thread of
+its own, and goes by names alone.
+"""
+
+from __future__ import annotations
+
+import os
+import queue
+import threading
+import time
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+
+from zbroker.core.broker.broker import Broker
+from zbroker.protocol.messages import ListOffsets, ListOffsetsReply
+from zbroker.shared import column_files
+from zbroker.shared.column_files import TopicFolder
+
+ROOM_INTERVAL_S = 2.0
+INTERVAL_S = 60.0
+"""How often the files are compared with the topics."""
+
+
+class ColumnCleaner:
+    """The node's loop calls `on_tick`.
+
+    Args:
+        state_folder: that of the node's services.
+    """
+
+    def __init__(self, state_folder: Path, broker: Broker) -> None:
+        self._root = state_folder / column_files.FOLDER
+        self._broker = broker
+        self._interval_s = float(os.environ.get("_ZBROKER_COLUMNS_INTERVAL_S", INTERVAL_S))  # private, for tests
+        self._found: queue.SimpleQueue[tuple[TopicFolder, set[int]]] = queue.SimpleQueue()
+        self._removals: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
+        threading.Thread(target=self._run, name="columns", daemon=True).start()
+
+    def on_tick(self, now: int) -> None:
+        """Finds out what has become of a topic that has files."""
+        if self._found.empty():
+            return
+        folder, partitions = self._found.get()
+        metadata = self._broker.metadata
+        if self._broker.state != "serving" or folder.cluster_id != metadata.cluster_id:
+            return
+        topic = metadata.topics.get(folder.topic_id)
+        if topic is None or topic.settings.compacts:
+            self._removals.put(folder.remove)
+            return
+        for number, partition in enumerate(topic.partitions):
+            if number in partitions and partition.leader is not None:
+                request = ListOffsets(topic_id=topic.topic_id, partition=number)
+                self._broker.ask_leader(partition.leader, request, False, partial(self._on_ends, folder, number), now)
+
+    def close(self) -> None:
+        """Ends the thread after its present step."""
+        self._removals.put(None)
+
+    def _on_ends(self, folder: TopicFolder, partition: int, answer: object, _body: object, _now: int) -> None:
+        if isinstance(answer, ListOffsetsReply) and answer.log_start_offset:
+            self._removals.put(partial(folder.remove_before, partition, answer.log_start_offset))
+
+    def _run(self) -> None:
+        look_at = 0.0
+        while True:
+            column_files.give_way(self._root, takes_from_readers=True)
+            if time.monotonic() >= look_at and self._found.empty():
+                look_at = time.monotonic() + self._interval_s
+                column_files.remove_unused(self._root)
+                for folder in column_files.topic_folders(self._root):
+                    self._found.put((folder, {number for number, _ in folder.partitions()}))
+            try:
+                remove = self._removals.get(timeout=min(ROOM_INTERVAL_S, self._interval_s))
+            except queue.Empty:
+                continue
+            if remove is None:
+                return
+            remove()
