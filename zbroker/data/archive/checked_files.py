@@ -32,8 +32,8 @@ class Source(Protocol):
     def failure(self, cause: Damaged | OSError) -> Exception:
         """Returns the error for a read that has failed."""
 
-    def check_unsealed(self) -> None:
-        """Raises an error unless the file can be trusted without a seal."""
+    def check_unsealed(self, *, reads_data: bool) -> None:
+        """Raises an error unless a read of the footer, or of the data, can be trusted without a seal."""
 
 
 def read_file(path: str | Path, size: int, start: int) -> bytes:
@@ -105,8 +105,8 @@ class _ArchivedFile:
         path = self._folder.describe(self._name)
         return ArchiveError(f"{path} was deleted, or its storage fails ({cause.strerror}); run the query again")
 
-    def check_unsealed(self) -> None:
-        if not self._is_verified:
+    def check_unsealed(self, *, reads_data: bool) -> None:
+        if reads_data and not self._is_verified:
             self._folder.verify(self._name)
             self._is_verified = True
 
@@ -133,8 +133,8 @@ class _Handle:
             reader = self._reader or SealedReader(file.read_at, file.size)
             self._reader = reader
             data = reader.read(start, size)
-            if not reader.is_sealed and start + len(data) <= reader.data_size:
-                file.check_unsealed()
+            if not reader.is_sealed:
+                file.check_unsealed(reads_data=start + len(data) <= reader.data_size)
         except ArchiveError:
             raise
         except (Damaged, OSError) as error:

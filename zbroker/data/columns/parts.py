@@ -151,7 +151,7 @@ class Part:
         self.unshare()
         return ColumnsDamaged()
 
-    def check_unsealed(self) -> None:
+    def check_unsealed(self, *, reads_data: bool = True) -> None:  # noqa: ARG002
         """Raises `Damaged`, since every part was written with a seal."""
         raise Damaged("it has no seal")
 
