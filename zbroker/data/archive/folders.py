@@ -177,9 +177,13 @@ class TopicFiles:
 
     def may_have(self, file: DataFile, period: range) -> bool:
         """Returns whether a file may have a timestamp of a period."""
-        with self._opening(file.name) as source:
-            times = SealedReader(source.read_at, source.size()).times
+        times = self.times_of(file)
         return times.start < period.stop and period.start < times.stop
+
+    def times_of(self, file: DataFile) -> range:
+        """Returns a range that has all of a file's timestamps."""
+        with self._opening(file.name) as source:
+            return SealedReader(source.read_at, source.size()).times
 
     def verify(self, name: str) -> None:
         """Reads a whole file. Raises `ArchiveError` if a part of it does not match its checksum."""

@@ -442,9 +442,13 @@ def explaining_errors() -> Iterator[None]:
     except duckdb.Error as error:
         if is_damage(error):
             raise ColumnsDamaged from None
-        if found := _ARCHIVE_ERROR.search(str(error)):
-            raise ArchiveError(found[1]) from None
-        raise InvalidRequest(message_of(error)) from None
+        raise archive_error_in(error) or InvalidRequest(message_of(error)) from None
+
+
+def archive_error_in(error: Exception) -> ArchiveError | None:
+    """Returns the error of an archive's file that has ended a statement, if that is what has ended it."""
+    found = _ARCHIVE_ERROR.search(str(error))
+    return ArchiveError(found[1]) if found else None
 
 
 def open_archive(location: str) -> Store:

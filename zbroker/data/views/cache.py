@@ -1,4 +1,4 @@
-"""The database with a process's copies of topics. It is thrown away at the end, and its SQL reaches no other file."""
+"""The database with a process's copies of topics. It is thrown away at the end, and its SQL reaches only its files."""
 
 from __future__ import annotations
 
@@ -17,6 +17,8 @@ import duckdb
 
 from zbroker.base.local_state import local_state_folder
 from zbroker.base.system.locks import lock_file
+from zbroker.data.archive.checked_files import CheckedFiles
+from zbroker.data.columns.folder import ColumnFolder
 from zbroker.data.queries.session import explaining_errors, prepare_connection
 from zbroker.data.queries.sql_errors import first_line
 from zbroker.data.queries.statement import literal
@@ -28,6 +30,7 @@ RUN_MAX_S = 60.0
 CHECKPOINT_BYTES = 16 << 20
 """So much new data is collected in memory, because a checkpoint writes each table's last rows again."""
 _PREFIX = "view-cache-"
+_EMPTY = '"zbroker cache".main.empty'
 _REWRITTEN = range(1000, 500_000)
 """Sizes of tables, with their deleted rows. DuckDB frees such rows only by merging groups of 122,880 rows."""
 _LACK_OF_MEMORY = re.compile("out of memory|could not allocate|failed to (allocate|pin)", re.IGNORECASE)
@@ -76,6 +79,7 @@ class Cache:
 
     Attributes:
         connection: for the copies.
+        columns: the Parquet files. DuckDB can open only those that this process has been given by a node's consent.
 
     Raises:
         CacheFailed: see there.
@@ -88,11 +92,13 @@ class Cache:
             self.folder = self._stack.enter_context(_own_folder())
         except OSError as error:
             raise CacheFailed(local_state_folder("views"), error) from None
+        self.columns = self._stack.enter_context(contextlib.closing(ColumnFolder()))
         self._numbers = itertools.count(1)
         self.connection = duckdb.connect(
             config={
                 "autoinstall_known_extensions": False,
                 "autoload_known_extensions": False,
+                "enable_external_file_cache": False,
                 "memory_limit": f"{self.memory}B",
                 "temp_directory": str(self.folder / "spilled"),
                 "max_temp_directory_size": SPILL_MAX,
@@ -101,6 +107,7 @@ class Cache:
         )
         self._connections = {self.connection: ""}
         """Each with the database that has its names."""
+        self.connection.register_filesystem(self.columns.files)
         prepare_connection(self.connection)
         file = literal(str(self.folder / "cache.db"))
         try:
@@ -108,8 +115,10 @@ class Cache:
         except duckdb.IOException as error:
             self.close()
             raise CacheFailed(self.folder.parent, error) from None
+        self.connection.execute(f"create table {_EMPTY} (nothing boolean)")
         self._size_after_checkpoint = 0
         if not reads_files:
+            self.connection.execute(f"set allowed_directories = ['{CheckedFiles.protocol}://']")
             self.connection.execute("set enable_external_access = false")
 
     def connect(self) -> duckdb.DuckDBPyConnection:
@@ -130,6 +139,10 @@ class Cache:
         connection.close()
         with self.connection.cursor() as other:  # the connection itself may just have been interrupted
             other.execute(f"detach {name}")
+
+    def begin_snapshot(self, connection: duckdb.DuckDBPyConnection) -> None:
+        """Fixes which rows of the tables a connection's transaction sees. DuckDB would wait for the first read."""
+        connection.execute(f"from {_EMPTY}")
 
     def new_table_name(self) -> str:
         """Returns an unused name for a table in the file."""

@@ -70,6 +70,7 @@ class Note(msgspec.Struct, frozen=True, omit_defaults=True, tag_field="kind", ta
         refreshed_at: when the rows were last brought up to date, in ms; 0 before the first time.
         restores: digests of the restored inputs' ids, so that each restore is logged only once.
         worker: whether the nodes should expect reports. A newer version may have further states.
+        basis: with `--each`, the digest of what all rows rest on at these offsets. Empty while any period is due.
     """
 
     definition: Definition
@@ -79,6 +80,7 @@ class Note(msgspec.Struct, frozen=True, omit_defaults=True, tag_field="kind", ta
     is_cut: bool = False
     restores: tuple[str, ...] = ()
     worker: str = ""
+    basis: str = ""
 
 
 def digest_of(value: object) -> str:
@@ -87,12 +89,16 @@ def digest_of(value: object) -> str:
 
 
 def encode_note(
-    definition: Definition, turn: int, refreshed_at: int, restores: tuple[str, ...] = (), worker: WorkerState = ""
+    definition: Definition,
+    turn: int,
+    refreshed_at: int,
+    restores: tuple[str, ...] = (),
+    worker: WorkerState = "",
+    basis: str = "",
 ) -> str:
     """Returns a note as an offset's metadata."""
-    note = Note(
-        replace(definition, archive=""), definition.digest, turn, refreshed_at, restores=restores, worker=worker
-    )
+    shown = replace(definition, archive="")
+    note = Note(shown, definition.digest, turn, refreshed_at, restores=restores, worker=worker, basis=basis)
     text = msgspec.json.encode(note).decode()
     while len(text) > NOTE_MAX:
         sql = note.definition.sql

@@ -1,103 +1,63 @@
 """Keeps one topic's copy up to date with its log.
 
-Each partition is copied in its order, a slice at a time, so that no backlog holds the worker up. While a backlog lasts,
-the records of the urgent period are fetched ahead of their turn, and replaced when their turn comes.
-
-When a query needs an earlier time than the copy has, a backfill adds the missing period, after the new records.
+`read` only finds out where the log starts and ends. Each query then has its own records copied, a slice at a time, so
+that a long period holds up only the queries that need it.
 """
 
 from __future__ import annotations
 
+import contextlib
 import time
-from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
-from typing import NamedTuple
 
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.log_ends import list_ends
 from zbroker.client.admin.partition_history import PartitionHistory, run_operation
 from zbroker.client.expiry import find_newest_before
 from zbroker.client.periods import ALWAYS, EARLIEST, LATEST, Period
-from zbroker.data.archive.conversion import NO_COLUMN
-from zbroker.data.archive.coverage import Gap
-from zbroker.data.archive.gaps import describe_gaps
-from zbroker.data.archive.log_reader import FETCH_BYTES, LogReader
-from zbroker.data.queries.topic_table import learn_newest_fields
-from zbroker.data.views.archived import ArchiveBackfill, ArchiveChanged
-from zbroker.data.views.backfill import LogBackfill
+from zbroker.data.columns.parts import is_damage
+from zbroker.data.queries.topic_table import SAMPLE_RECORDS
 from zbroker.data.views.cache import Cache
-from zbroker.data.views.calendar import STEP_MS
-from zbroker.data.views.topic_copy import Span, TopicCopy
+from zbroker.data.views.filed_copy import FiledCopy
+from zbroker.data.views.keyed_copy import KeyedCopy
+from zbroker.data.views.listing import Listing
+from zbroker.data.views.readers import NEVER, Need, Reader, spanning
+from zbroker.data.views.topic_copy import CopyIsWrong, Origin, TopicCopy
 from zbroker.errors import Diverged, NotReady, OffsetOutOfRange, TopicChanged, ZBrokerError
 from zbroker.formats.times import now_ms
 from zbroker.protocol import messages
 
 SLICE_S = 0.25
-NEVER = Period(0, 0)
-
-
-class Need(NamedTuple):
-    """What a query needs of a topic.
-
-    Attributes:
-        since: its oldest timestamp.
-        urgent: the timestamps that should not wait for a backlog.
-        raw: whether it may use the records' exact bytes.
-        kept: the timestamps whose records it goes on seeing after the topic has deleted them.
-    """
-
-    since: int = EARLIEST
-    urgent: Period | None = None
-    raw: bool = False
-    kept: Period | None = None
-
-
-@dataclass
-class Reader:
-    """One query's use of a feed.
-
-    Attributes:
-        spans: by quarter of an hour, the times of the rows that have changed since the query has taken them.
-        is_reset: whether the copy was begun again meanwhile.
-        on_progress: is called after each piece of a long read.
-    """
-
-    need: Need = field(default_factory=Need)
-    spans: dict[int, Span] = field(default_factory=dict)
-    is_reset: bool = False
-    on_progress: Callable[[], None] = field(default=lambda: None)
-
-    def add(self, spans: list[Span]) -> None:
-        """Notes changed rows."""
-        for oldest, newest in spans:
-            known = self.spans.get(oldest // STEP_MS, (oldest, newest))
-            self.spans[oldest // STEP_MS] = (min(known[0], oldest), max(known[1], newest))
+FEW_OFFSETS = 8192
+"""So many new offsets of a partition are copied whatever their times are, and however long other partitions take."""
 
 
 @dataclass
 class _Partition:
     """
     Attributes:
-        start: the copy has no earlier record from the log, apart from those of `Need.kept`.
-        end: where the committed records ended at the last look.
-        ahead: the copy has the urgent period's records up to this offset.
+        log_start: as of the last look.
+        start: no query needs an earlier record, apart from those of `Need.kept`.
         missing_end: the offset behind the last record that the copy has removed or has never had.
-        pruned_for: the start and the kept period for which deleted records were last removed.
+        fresh: every query waits for the records from this offset on. They give a period without records its columns.
+        firsts: for some times, the offset before which all records are older.
     """
 
-    log: LogReader
-    start: int
-    end: int
-    generation: int = 1
-    ahead: int = 0
+    log_start: int
+    start: int = LATEST
     missing_end: int = 0
-    pruned_for: tuple[int, Period] | None = None
+    fresh: int = 0
+    firsts: dict[int, int] = field(default_factory=dict)
+
+    def first(self, since: int) -> int:
+        """Returns an offset before which the log is known to have no record from a time on."""
+        return max([self.log_start, *(offset for known, offset in self.firsts.items() if known <= since)])
 
 
-class _CopyIsWrong(Exception):
-    """The log no longer continues the copy."""
+_Goal = tuple[Period, Callable[[int], int]]
+"""The timestamps that are copied, and by partition from which offset on."""
 
 
 class Feed:
@@ -109,7 +69,7 @@ class Feed:
     Attributes:
         topic: its newest metadata.
         copy: None before the first `read`.
-        complete: the timestamps of which the copy has every record that existed at the last `read`.
+        is_read: whether the last `read` has succeeded, and nothing has called for another since.
         floor: the time from which the topic has lost no record.
         copy_floor: the time from which the copy has every record, since it keeps some that the topic has lost.
     """
@@ -120,7 +80,7 @@ class Feed:
         self.topic = topic
         self.archive = archive
         self.copy: TopicCopy | None = None
-        self.complete = NEVER
+        self.is_read = False
         self.floor = self.copy_floor = EARLIEST
         self._cache = cache
         self._client = client
@@ -128,20 +88,25 @@ class Feed:
         self._readers: list[Reader] = []
         self._partitions: dict[int, _Partition] = {}
         self._copied = Need()
-        """What the copy was made or extended for. Its `urgent` is the period that was fetched ahead."""
-        self._backfill: LogBackfill | ArchiveBackfill | None = None
-        self._has_newest = False
-        """Whether the last `read` has reached the ends of all partitions."""
+        """What the copy was made or extended for."""
+        self._covered: dict[Period, bool] = {}
+        """The answers of `covers` since the last change."""
+        self._listing: Listing | None = None
+        self._is_listing_old = False
         self._topic_id = topic.topic_id
-        self._origin: object = None
-        self._is_first_load = True
-        self._has_removable_rows = False
-        self._misfits_max: dict[str, int] = {}
+        self._metadata: object = None
+        self._deleted_until = EARLIEST
+        self._next_partition = 0
+
+    @property
+    def origin(self) -> object:
+        """What the copy rests on, apart from the log's records. The copy is begun again when it changes."""
+        return self._metadata, self._listing and self._listing.identity
 
     @property
     def positions(self) -> dict[int, int]:
-        """By partition, the next offset to copy."""
-        return {number: partition.log.offset for number, partition in self._partitions.items()}
+        """By partition, where the log ended at the last `read`."""
+        return {} if self.copy is None else dict(self.copy.ends)
 
     @property
     def starts(self) -> dict[int, int]:
@@ -154,61 +119,93 @@ class Feed:
         return {number: partition.missing_end for number, partition in self._partitions.items()}
 
     @property
-    def lacks_older(self) -> bool:
-        """Whether a query needs an earlier time than the copy has."""
-        return self._backfill is not None and bool(self._readers) and self._need().since < self._backfill.since
-
-    def covers(self, since: int) -> bool:
-        """Returns whether the copy has every record from a time on that existed at the last `read`."""
-        if self._backfill is None or not self._has_newest:
+    def can_resume(self) -> bool:
+        """Whether only later offsets can change the copy's rows, and each only those of its own time."""
+        copy = self.copy
+        if copy is None or copy.has_damage:  # a repair may bring the records back
             return False
-        return self._backfill.since <= (EARLIEST if self._needs_all_times else since)
+        return copy.table.is_newest_only or not copy.table.has_removable_rows
 
-    def progress(self) -> tuple[int, int]:
-        """Returns how many offsets are copied, and how many the queries need, as of the last `read`."""
-        backfill = self._backfill
-        if backfill is None or not self._partitions:
+    @property
+    def is_due(self) -> bool:
+        """Whether the queries wait for a `read`."""
+        need = self._need()
+        is_wider = need.since < self._copied.since or need.raw > self._copied.raw
+        return not self.is_read or is_wider or (self.copy is not None and self.copy.is_damaged)
+
+    @property
+    def is_loading(self) -> bool:
+        """Whether any query lacks records."""
+        return any(self.complete_for(reader) != ALWAYS for reader in self._readers)
+
+    def covers(self, period: Period) -> bool:
+        """Returns whether the copy has every record of a period that existed at the last `read`."""
+        if not self.is_read:
+            return False
+        if period not in self._covered:
+            self._covered[period] = not any(map(self._lacks, (self._fresh_goal(), self._goal(period))))
+        return self._covered[period]
+
+    def complete_for(self, reader: Reader) -> Period:
+        """Returns `ALWAYS` if the copy has all that a reader needs, or else its urgent period, or else `NEVER`."""
+        need = reader.need
+        if self.is_due:
+            return NEVER
+        if self.covers(need.period) and not any(map(self._lacks, self._late_goals(reader))):
+            return ALWAYS
+        return need.urgent if need.urgent and self.covers(need.urgent & need.period) else NEVER
+
+    def progress(self, period: Period) -> tuple[int, int]:
+        """Returns how many of a period's offsets are copied, and of how many."""
+        if self.copy is None:
             return 0, 0
-        if isinstance(backfill, ArchiveBackfill):
-            copied, total = backfill.progress(self.positions)
-        else:
-            offsets = {number: range(one.start, one.log.offset) for number, one in self._partitions.items()}
-            copied, total = backfill.progress(self._need().since, offsets)
-        backlog = sum(max(0, one.end - one.log.offset) for one in self._partitions.values())
-        return copied, total + backlog
+        goal = self._goal(period)
+        total = sum(len(self._offsets(goal, number)) for number in self._partitions)
+        missing = sum(self._missing(goal, number) for number in self._partitions)
+        return max(0, total - missing), max(total, missing)
 
     def add_reader(self) -> Reader:
-        """Returns a new reader, for which all records count as changed."""
-        reader = Reader()
-        if self.copy is not None:
-            reader.add(self.copy.all_spans())
-        self._readers.append(reader)
-        return reader
+        """Returns a new reader."""
+        self._readers.append(Reader())
+        return self._readers[-1]
 
     def remove_reader(self, reader: Reader) -> bool:
         """Forgets a reader, and returns whether it was the last. The copy is then freed."""
-        self._readers = [other for other in self._readers if other is not reader]
+        self._readers.remove(reader)
         if not self._readers:
             self._discard()
         return not self._readers
 
     def read(self) -> None:
-        """Copies new records. If `complete` is less than `ALWAYS` afterwards, there are more."""
-        self.complete = NEVER
-        self._has_newest = False
-        try:
+        """Finds out where the log starts and ends."""
+        self.is_read = False
+        with self._changing():
             self._read()
-        except OffsetOutOfRange:
-            pass  # the next look at the log's ends shows why
-        except (_CopyIsWrong, ArchiveChanged, Diverged):
-            self._discard()
-        except ZBrokerError as error:
-            if isinstance(error, TopicChanged):
-                self._discard()
-            raise
-        except BaseException:
-            self._discard()
-            raise
+            self.is_read = True
+
+    def fill(self, reader: Reader) -> None:
+        """Copies the records that a reader lacks, for a short while. Its urgent period comes first."""
+        if self.is_due:
+            return
+        need = reader.need
+        if self.complete_for(reader) != ALWAYS:
+            deadline = time.monotonic() + SLICE_S
+            periods = [need.urgent & need.period, need.period] if need.urgent else [need.period]
+            with self._changing():
+                if self._reach(self._fresh_goal(), reader, deadline):
+                    for number, partition in self._partitions.items():
+                        partition.fresh = self.positions[number]
+                    self._settle()  # the newest records may show that records of all times are needed
+                    if all(self._reach_period(period, reader, deadline) for period in periods):
+                        all(self._reach(goal, reader, deadline) for goal in self._late_goals(reader))
+        if self.complete_for(reader) == ALWAYS:
+            reader.reached = self.positions
+
+    def doubt_archive(self) -> None:
+        """Has the archive's files listed again, since one could not be read."""
+        if self._listing is not None:
+            self._is_listing_old = True
+            self.is_read = False
 
     def describe_replacement(self) -> str:
         """Returns the warning that the topic has taken the place of an earlier topic with its name."""
@@ -217,295 +214,233 @@ class Feed:
         return f"{self.topic.name} was {event}; the rows are computed again, and only {records} count"
 
     def trim(self) -> None:
-        """Removes the records that are too old for all queries."""
+        """Frees the records that are too old for all queries."""
         since = self._need().since
-        if self.copy is not None and self._backfill is not None and since > self._copied.since:
+        if self.copy is not None and since > self._copied.since:
             self._copied = self._copied._replace(since=since)
-            self._backfill.trim(since, self.positions)
-            self.copy.remove_older(since)
+            self.copy.forget(since)
+            self._covered.clear()
+            for partition in self._partitions.values():
+                partition.firsts.clear()
 
     @property
     def _needs_all_times(self) -> bool:
         """Whether a record of any time may replace a row."""
-        return self._has_removable_rows or self.topic.settings["cleanup"] != "delete"
+        has_removable_rows = self.copy is not None and self.copy.table.has_removable_rows
+        return has_removable_rows or self.topic.settings["cleanup"] != "delete"
 
     def _need(self) -> Need:
         needs = [reader.need for reader in self._readers]
-        raw = any(need.raw for need in needs)
-        kept = _spanning([need.kept for need in needs if need.kept])
-        if self._needs_all_times:
-            return Need(raw=raw, kept=kept)
-        urgent = _spanning([need.urgent for need in needs if need.urgent])
-        return Need(min(need.since for need in needs), urgent, raw, kept)
+        since = EARLIEST if self._needs_all_times else min(need.since for need in needs)
+        kept = spanning([need.kept for need in needs if need.kept])
+        return Need(since, raw=any(need.raw for need in needs), kept=kept)
 
-    def _report_progress(self) -> None:
+    @contextlib.contextmanager
+    def _changing(self) -> Iterator[None]:
+        """Tells the readers what a block has changed. A copy is given up if an error may have left it half changed."""
+        self._covered.clear()
+        try:
+            try:
+                yield
+            except (ZBrokerError, OSError) as error:
+                self.is_read = False
+                if not isinstance(error, OffsetOutOfRange):  # the next look at the log's ends shows why
+                    raise
+            else:
+                self._settle()
+        except (CopyIsWrong, Diverged):
+            self._discard()
+        except BaseException as error:
+            self.is_read = False
+            is_harmless = isinstance(error, ZBrokerError | OSError) or is_damage(error)
+            if isinstance(error, TopicChanged) or not is_harmless:
+                self._discard()
+            raise
+
+    def _settle(self) -> None:
+        assert self.copy is not None
+        news = self.copy.settle(lambda: not self._lacks((ALWAYS, self._log_start)))
+        self._covered.clear()
         for reader in self._readers:
-            reader.on_progress()
+            for added in news.added:
+                reader.on_added(*added)
+            reader.on_changed(news.changed)
+
+    def _discard(self) -> None:
+        copy = self.copy
+        self.copy = self._listing = None
+        self.is_read = False
+        self.floor = self.copy_floor = self._deleted_until = EARLIEST
+        self._partitions = {}
+        for reader in self._readers:
+            reader.on_reset()
+        if copy is not None:
+            copy.drop()
+
+    # The log's ends ---
 
     def _read(self) -> None:
-        need = self._need()
         topic = self.topic
         for partition in topic.partitions:
             if partition.leader is None:  # a request would hold up the other views until its timeout
                 raise NotReady(f"{topic.name}/{partition.partition} has no leader")
         losses = {one.partition: one.lost_from for one in topic.partitions if one.lost_from >= 0}
-        origin = (topic.topic_id, topic.settings["cleanup"], topic.schema, losses)
+        metadata = (topic.topic_id, topic.settings["cleanup"], topic.schema, losses)
         if topic.topic_id != self._topic_id:
             self._topic_id = topic.topic_id
             self._note(self.describe_replacement())
-        if origin != self._origin or need.raw > self._copied.raw:
+        if metadata != self._metadata or self._need().raw > self._copied.raw:
             self._discard()
+        need = self._need()
         copy = self.copy or self._begin(need)
-        self._origin = origin
-        if need.since < self._copied.since:
+        self._metadata = metadata
+        is_wider = need.since < self._copied.since
+        copy.reach_back(need.since)
+        for number, ends in self._list_ends(copy).items():
+            self._follow(copy, number, ends, need, is_wider=is_wider)
+        if is_wider:
             # What the topic has deleted of the earlier period cannot be added.
             self.copy_floor = max(self.copy_floor, min(self.floor, self._copied.since))
             self._copied = self._copied._replace(since=need.since)
-        copy.table.partitions = len(topic.partitions)
-        for (_, number), ends in list_ends(self._client, [topic]).items():
-            if isinstance(ends, ZBrokerError):
-                raise ends
-            if number not in self._partitions:
-                self._add_partition(number, ends, need)
-            self._follow_ends(number, ends, need.since)
-            self._reach_back(number, ends, need.since)
-            self._remove_deleted(copy, number, need.kept)
-        self._copy_records(copy, need)
-
-    def _copy_records(self, copy: TopicCopy, need: Need) -> None:
-        """Copies a slice, the new records first, and finds out what is complete afterwards."""
-        assert self._backfill is not None
-        backfill = self._backfill
-        deadline = time.monotonic() + SLICE_S
-        has_newest = self._copy_slice(copy)
-        if has_newest:
-            self._extend(backfill, need, deadline)
-        elif need.urgent:
-            self._fetch_ahead(copy, need.urgent)
-        was_first_load = self._is_first_load
-        if has_newest and was_first_load and backfill.since < LATEST:
-            self._end_first_load(copy, backfill.since)
-        spans = copy.settle()
-        for reader in self._readers:
-            reader.add(spans)
-        self._has_removable_rows = copy.table.has_removable_rows
-        need = self._need()  # which removable rows have just widened
-        is_complete = has_newest and backfill.since <= need.since
-        if is_complete and self._has_wrong_type(copy) and not was_first_load:
-            raise _CopyIsWrong
-        self._has_newest = has_newest and not self._is_first_load
-        if is_complete:
-            self.complete = ALWAYS
-        elif need.urgent and backfill.since <= max(need.urgent.since, need.since):
-            self.complete = need.urgent
-
-    def _goals(self, need: Need) -> list[int]:
-        """Returns the times to which the copy is extended, the latest first, so that short periods do not wait."""
-        if self._needs_all_times:
-            return [EARLIEST]
-        times = {reader.need.since for reader in self._readers}
-        if need.urgent:
-            times.add(max(need.urgent.since, need.since))
-        return sorted(times, reverse=True)
-
-    def _extend(self, backfill: LogBackfill | ArchiveBackfill, need: Need, deadline: float) -> None:
-        for since in self._goals(need):
-            if since >= backfill.since:
-                continue
-            if isinstance(backfill, ArchiveBackfill):
-                backfill.extend(since, deadline, self.positions)
-            else:
-                backfill.extend(since, deadline)
-            if since < backfill.since or time.monotonic() > deadline:
-                return
+        if copy.has_lost_kept_records:
+            copy.has_lost_kept_records = False
+            self.copy_floor = self.floor
+        self.copy_floor = max(self.copy_floor, min(self.floor, need.kept.since if need.kept else LATEST))
 
     def _begin(self, need: Need) -> TopicCopy:
-        self._copied = need._replace(urgent=None)
-        if not self.archive:
-            self.copy = TopicCopy(self._cache, self.topic, raw=need.raw)
-            self._backfill = LogBackfill(self.copy, self._find_first, self._open_log, self._report_progress)
-            return self.copy
-        self._backfill = archived = ArchiveBackfill(
-            self._cache,
-            self._client,
-            self.topic,
-            self.archive,
-            need.since,
-            raw=need.raw,
-            note=self._note,
-            on_progress=self._report_progress,
-        )
-        self.copy = archived.copy
-        self.floor = self.copy_floor = archived.complete_from
-        for number, (end, generation) in archived.ends.items():
-            self._partitions[number] = _Partition(self._open_log(number, end), 0, end, generation)
+        self._copied = need
+        origin = Origin(self._cache, self._client, self.topic, need.raw, self._note)
+        self._is_listing_old = False
+        if self.archive:
+            self._listing = Listing(origin, self.archive, self._report_progress)
+            self.floor = self.copy_floor = self._listing.complete_from
+        kind = FiledCopy if self.topic.settings["cleanup"] == "delete" else KeyedCopy
+        self.copy = kind(origin, self._listing)
         return self.copy
 
-    def _discard(self) -> None:
-        copy, backfill = self.copy, self._backfill
-        self.copy = self._backfill = None
-        self.floor = self.copy_floor = EARLIEST
-        self._partitions = {}
-        self._is_first_load = True
-        for reader in self._readers:
-            reader.spans.clear()
-            reader.is_reset = True
-        if isinstance(backfill, ArchiveBackfill):
-            backfill.close()
-        if copy is not None:
-            copy.drop()
+    def _list_ends(self, copy: TopicCopy) -> dict[int, messages.ListOffsetsReply]:
+        """Returns the log's ends. If the log has lost records that the archive had not had, lists the archive again."""
+        found = {}
+        for (_, number), ends in list_ends(self._client, [self.topic]).items():
+            if isinstance(ends, ZBrokerError):
+                raise ends
+            found[number] = ends
+        listing = self._listing
+        if listing and (self._is_listing_old or listing.is_damaged or listing.is_behind(found)):
+            if not isinstance(copy, FiledCopy):  # a table keeps its records, and needs each file only once
+                if self._is_listing_old or listing.is_damaged:
+                    raise CopyIsWrong
+                return found
+            self._listing = listing.renewed(self.topic)
+            self._is_listing_old = False
+            copy.move_to(self._listing)
+            return self._list_ends(copy)
+        return found
 
-    def _open_log(self, number: int, offset: int, period: Period = ALWAYS) -> LogReader:
-        def note_damage(offsets: range) -> None:
-            for text in describe_gaps(self.topic.name, [Gap(number, 1, offsets, "damaged")]):
-                self._note(text)
-
-        return LogReader(self._client, self.topic, number, offset, note_damage, period=period)
-
-    def _find_first(self, number: int, since: int) -> int:
-        """Returns the offset before which all of a partition's records are older than a time."""
-        return PartitionHistory(self._client, self.topic, number).first_newer(since - 1) if since > 0 else 0
-
-    def _add_partition(self, number: int, ends: messages.ListOffsetsReply, need: Need) -> None:
-        """Chooses the offset from which a partition is copied in its order."""
-        since = self._copied.since
-        start = min(max(self._find_first(number, since), ends.log_start_offset), ends.high_watermark)
-        self._raise_floor(number, ends, is_copied=False)
-        log = self._open_log(number, start)
-        if isinstance(self._backfill, LogBackfill):
-            # A backfill passes over the old records behind a record from a clock that was ahead. But a query that
-            # keeps a period also counts such records, as late ones.
-            if since > EARLIEST and need.kept is None and start < ends.high_watermark:
-                log = self._open_log(number, ends.high_watermark - 1)
-                deque(log.pieces(ends.high_watermark), maxlen=0)  # with this record's epoch, it notices a truncation
-            self._backfill.add_partition(number, range(ends.log_start_offset, start), since, log.offset)
-        self._partitions[number] = _Partition(log, start, log.offset, missing_end=start)
-
-    def _follow_ends(self, number: int, ends: messages.ListOffsetsReply, since: int) -> None:
-        """Takes note of where a partition's log starts and ends now."""
+    def _follow(
+        self, copy: TopicCopy, number: int, ends: messages.ListOffsetsReply, need: Need, *, is_wider: bool
+    ) -> None:
         start = ends.log_start_offset
-        partition = self._partitions[number]
-        if ends.offset < partition.log.offset or (self.archive and start > partition.log.offset):
-            raise _CopyIsWrong
-        partition.end = ends.high_watermark
-        if not isinstance(self._backfill, LogBackfill):
-            return
-        if start > partition.start:
-            lacking = self._backfill.lacking(number, since)
-            is_copied = start <= (lacking[0].start if lacking else partition.log.offset)
+        partition = self._partitions.get(number) or _Partition(0)
+        is_new = number not in self._partitions
+        if self.archive:
+            partition.start = 0
+        elif start > partition.log_start:
+            deleted = range(partition.first(need.since), start)
+            is_copied = not is_new and not copy.missing(number, deleted, need.period)
             self._raise_floor(number, ends, is_copied=is_copied)
-            partition.start = start
+            partition.start = max(partition.start, start)
             if not is_copied:
-                partition.missing_end = start
-            if start > partition.log.offset:
-                partition.log = self._open_log(number, start)
-        self._backfill.forget_before(number, start)
-
-    def _reach_back(self, number: int, ends: messages.ListOffsetsReply, since: int) -> None:
-        """Moves a partition's start back to the first record that the backfill may add."""
-        if not isinstance(self._backfill, LogBackfill):
-            return
-        partition = self._partitions[number]
-        self._backfill.skip_older(number, since)
-        lacking = self._backfill.lacking(number, since)
-        if lacking and lacking[0].start < partition.start:
-            partition.start = partition.missing_end = lacking[0].start
-            self._raise_floor(number, ends, is_copied=False)  # deletions before the old start have not counted
-
-    def _remove_deleted(self, copy: TopicCopy, number: int, kept: Period | None) -> None:
-        """Removes the records that the topic has deleted, unless a query keeps them."""
-        partition = self._partitions[number]
-        wanted = (partition.start, kept or NEVER)
-        if not partition.start or partition.pruned_for == wanted:
-            return
-        removed_end = copy.remove_deleted(number, partition.generation, *wanted)
+                partition.missing_end = max(partition.missing_end, start)
+        partition.log_start = start
+        if (is_new or is_wider) and not self.archive:
+            first = min(self._find_first(partition, number, need.since), ends.high_watermark)
+            if first < partition.start:
+                partition.start = partition.missing_end = first
+        copy.follow(number, ends)
+        self._partitions[number] = partition
+        if is_new or copy.ends[number] - partition.fresh > FEW_OFFSETS:
+            partition.fresh = max(0, copy.ends[number] - SAMPLE_RECORDS)
+        removed_end = copy.remove_deleted(number, start, need.kept or NEVER, self._deleted_until)
         partition.missing_end = max(partition.missing_end, removed_end)
-        partition.pruned_for = wanted
-        self.copy_floor = max(self.copy_floor, min(self.floor, kept.since if kept else LATEST))
+
+    def _find_first(self, partition: _Partition, number: int, since: int) -> int:
+        if since > 0 and since not in partition.firsts:
+            partition.firsts[since] = PartitionHistory(self._client, self.topic, number).first_newer(since - 1)
+        return partition.first(since)
 
     def _raise_floor(self, number: int, ends: messages.ListOffsetsReply, *, is_copied: bool) -> None:
-        if not ends.log_start_offset:
-            return
         newest = ends.removed_until
         if newest is None:
             find = partial(find_newest_before, self.topic, number, ends.log_start_offset)
             newest = run_operation(self._client, find)
         floor = now_ms() if newest == LATEST else newest + 1
+        self._deleted_until = max(self._deleted_until, min(newest + 1, LATEST))
         self.floor = max(self.floor, floor)
         if not is_copied:
             self.copy_floor = max(self.copy_floor, floor)
 
-    def _copy_slice(self, copy: TopicCopy) -> bool:
-        """Copies records for a short while, and returns whether that has reached all ends."""
-        deadline = time.monotonic() + SLICE_S
+    # The records ---
+
+    def _log_start(self, number: int) -> int:
+        return self._partitions[number].log_start
+
+    def _fresh_goal(self) -> _Goal:
+        return ALWAYS, lambda number: self._partitions[number].fresh
+
+    def _goal(self, period: Period) -> _Goal:
+        wanted = ALWAYS if self._needs_all_times else period
+        return wanted, lambda number: self._partitions[number].first(wanted.since)
+
+    def _late_goals(self, reader: Reader) -> list[_Goal]:
+        """Returns what a reader that keeps a period needs beside its records: it counts the older ones as late."""
+        need = reader.need
+        if need.kept is None or need.since == EARLIEST:
+            return []
+        return [(ALWAYS, lambda number: reader.reached.get(number, self._partitions[number].first(need.since)))]
+
+    def _offsets(self, goal: _Goal, number: int) -> range:
+        assert self.copy is not None
+        return range(max(goal[1](number), self._log_start(number)), self.copy.ends[number])
+
+    def _missing(self, goal: _Goal, number: int) -> int:
+        assert self.copy is not None
+        return self.copy.missing(number, self._offsets(goal, number), goal[0])
+
+    def _lacks(self, goal: _Goal) -> bool:
+        return any(self._missing(goal, number) for number in self._partitions)
+
+    def _reach_period(self, period: Period, reader: Reader, deadline: float) -> bool:
+        goal = self._goal(period)
         for number, partition in self._partitions.items():
-            while (first := partition.log.offset) < partition.end:
-                if time.monotonic() > deadline:
-                    return False
-                self._copy_piece(copy, number, partition)
-                if partition.log.offset == first:  # a new leader does not know the end yet
-                    raise NotReady(f"{self.topic.name}/{number} cannot be read from offset {first} yet")
+            if self._missing(goal, number):
+                self._find_first(partition, number, goal[0].since)
+        return self._reach(goal, reader, deadline)
+
+    def _reach(self, goal: _Goal, reader: Reader, deadline: float) -> bool:
+        """Gives the partitions a step each, in turn, and returns whether the goal is reached.
+
+        A partition that lacks little gets its step also after the deadline. Otherwise a topic with many busy
+        partitions would have new records in the first ones before the last ones are read, and never be complete.
+        """
+        assert self.copy is not None
+        count = len(self._partitions)
+        waiting = [(self._next_partition + step) % count for step in range(count)]
+        has_begun = False
+        while lacking := {number: missing for number in waiting if (missing := self._missing(goal, number))}:
+            if has_begun and time.monotonic() > deadline:
+                return False
+            for number, missing in lacking.items():
+                if missing > FEW_OFFSETS:
+                    if has_begun and time.monotonic() > deadline:
+                        continue
+                    self._next_partition = number + 1
+                self.copy.convert(number, self._offsets(goal, number), goal[0], deadline)
+                has_begun = True
+                reader.on_progress()
+            waiting = list(lacking)
         return True
 
-    def _copy_piece(self, copy: TopicCopy, number: int, partition: _Partition) -> None:
-        log = partition.log
-        first = log.offset
-        try:
-            pieces = list(log.pieces(partition.end, log.size + FETCH_BYTES))
-        except BaseException:
-            partition.log = self._open_log(number, first)
-            raise
-        if log.tombstones_removed_below > first and not self._is_first_load:
-            raise _CopyIsWrong  # the copy would keep a deleted key
-        # Compaction may have removed a record because of a record behind the end.
-        partition.end = max(partition.end, min(log.compacted_below, log.stable_end))
-        if first < partition.ahead:
-            copy.remove_offsets(number, partition.generation, range(first, log.offset))
-        for records in pieces:
-            copy.add(records, partition.generation)
-        self._report_progress()
-
-    def _fetch_ahead(self, copy: TopicCopy, urgent: Period) -> None:
-        if urgent != self._copied.urgent:
-            self._drop_ahead(copy)
-            self._copied = self._copied._replace(urgent=urgent)
-        for number, partition in self._partitions.items():
-            log = self._open_log(number, max(partition.log.offset, partition.ahead), urgent)
-            for records in log.pieces(partition.end):
-                partition.ahead = records[-1].offset + 1
-                if selected := urgent.select(records):
-                    copy.add(selected, partition.generation)
-                self._report_progress()
-            partition.ahead = log.offset
-            if log.offset < partition.end:
-                raise NotReady(f"{self.topic.name}/{number} cannot be read from offset {log.offset} yet")
-
-    def _drop_ahead(self, copy: TopicCopy) -> None:
-        for number, partition in self._partitions.items():
-            if partition.log.offset < partition.ahead:
-                copy.remove_offsets(number, partition.generation, range(partition.log.offset, partition.ahead))
-            partition.ahead = 0
-
-    def _end_first_load(self, copy: TopicCopy, since: int) -> None:
-        if since > EARLIEST and not self.archive:
-            histories = [PartitionHistory(self._client, self.topic, number) for number in self._partitions]
-            learn_newest_fields(self._client, histories, copy.converter)
-        self._is_first_load = False
-
-    def _has_wrong_type(self, copy: TopicCopy) -> bool:
-        """Returns whether most of a column's values do not fit, so that a query may choose another type by now.
-
-        A new field's type comes from its first values, and here that may be a single record. If a new copy chooses the
-        same type, the misfits have to double before the next attempt.
-        """
-        is_wrong = False
-        for column, count in copy.misfits.items():
-            if column != NO_COLUMN and count >= self._misfits_max.get(column, 0):
-                values = copy.count_values(column)
-                self._misfits_max[column] = max(2 * count, values)
-                is_wrong |= count >= values
-        return is_wrong
-
-
-def _spanning(periods: list[Period]) -> Period | None:
-    return Period(min(one.since for one in periods), max(one.until for one in periods)) if periods else None
+    def _report_progress(self) -> None:
+        for reader in self._readers:
+            reader.on_progress()

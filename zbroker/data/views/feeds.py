@@ -17,11 +17,13 @@ from zbroker.client.admin import operations
 from zbroker.client.admin.batch_client import StreamsClient
 from zbroker.client.admin.partition_history import run_operation
 from zbroker.client.network.network_client import Body, ReplyOrError
-from zbroker.client.periods import ALWAYS
 from zbroker.data.archive.folders import archived_topics
+from zbroker.data.archive.store import ArchiveError
+from zbroker.data.columns.parts import is_damage
 from zbroker.data.queries.session import open_archive
 from zbroker.data.views.cache import Cache
-from zbroker.data.views.feed import Feed, Reader
+from zbroker.data.views.feed import Feed
+from zbroker.data.views.readers import Reader
 from zbroker.errors import UnknownTopic, ZBrokerError
 from zbroker.protocol import messages
 
@@ -31,6 +33,8 @@ CHECKPOINT_S = 60.0
 """How often old records are removed, and the cache decides whether to write its file."""
 LOADING_CHECKPOINT_S = 5.0
 """While a backlog is copied, new rows would otherwise fill the memory."""
+DAMAGES_MAX = 10
+"""So often in a row a query is run again because a file of the cache has failed. Then the disk is to blame."""
 
 
 class Feeds:
@@ -51,7 +55,7 @@ class Feeds:
         self._described_at: dict[Feed, float] = {}
         self._watched: set[tuple[Feed, int]] = set()
         self._checkpoint_at = time.monotonic()
-        self._has_changed = False
+        self._is_cleaned = False
 
     def open(self, topic: messages.Topic, archive: str) -> tuple[Feed, Reader]:
         """Returns a topic's feed with a new reader. An archive that lacks the topic does not count."""
@@ -73,7 +77,7 @@ class Feeds:
 
     def due_at(self, feeds: Iterable[Feed]) -> float:
         """Returns when any of some feeds should be read next."""
-        times = (-math.inf if feed.lacks_older else self._read_at.get(feed, -math.inf) + LOOK_S for feed in feeds)
+        times = (-math.inf if feed.is_due else self._read_at.get(feed, -math.inf) + LOOK_S for feed in feeds)
         return min(times, default=math.inf)
 
     def expect_news(self, topic: str) -> None:
@@ -91,20 +95,35 @@ class Feeds:
             if now >= self._described_at.get(feed, -math.inf) + LOOK_S:
                 feed.topic = self._describe(feed.topic.name)
                 self._described_at[feed] = now
-            before = feed.positions, feed.starts
+            starts = feed.starts
             self._read_at[feed] = now  # first, so that news during the read is not lost
             feed.read()
-            if feed.starts != before[1]:  # whether rows may follow depends on the settings that deleted the records
+            if feed.starts != starts:  # whether rows may follow depends on the settings that deleted the records
                 feed.topic = msgspec.structs.replace(feed.topic, settings=self._describe(feed.topic.name).settings)
         except BaseException:
             self._read_at.pop(feed, None)
             self._described_at.pop(feed, None)
             raise
-        self._has_changed |= before != (feed.positions, feed.starts)
-        if feed.complete == ALWAYS:
+        if not self._is_cleaned:  # no earlier, since it would wait for a cluster that is away
+            self._is_cleaned = True
+            self.cache.columns.clean(self.client)
+        if feed.is_read:
             self._watch(feed)
-        else:
-            self._read_at.pop(feed, None)
+
+    def fill(self, feed: Feed, reader: Reader) -> None:
+        """Copies the records that a reader lacks, for a short while."""
+        try:
+            feed.fill(reader)
+        except BaseException:
+            self._described_at.pop(feed, None)
+            raise
+
+    def is_damage(self, error: BaseException) -> bool:
+        """Returns whether work has failed because of a file of the cache, and will succeed after the next reads."""
+        if isinstance(error, ArchiveError):
+            for feed in self._feeds.values():
+                feed.doubt_archive()
+        return is_damage(error)
 
     def tidy_soon(self) -> None:
         """Makes the next `tidy` work, however recent the last one is."""
@@ -112,20 +131,18 @@ class Feeds:
 
     def tidy(self) -> None:
         """Keeps the cache's size in step with the records that are needed. Raises `CacheFailed`."""
-        is_loading = any(feed.complete != ALWAYS for feed in self._feeds.values())
+        is_loading = any(feed.is_loading for feed in self._feeds.values())
         pause = LOADING_CHECKPOINT_S if is_loading else CHECKPOINT_S
         if time.monotonic() < self._checkpoint_at + pause:
             return
         try:
-            if self._has_changed:
-                for feed in self._feeds.values():
-                    feed.trim()
+            for feed in self._feeds.values():
+                feed.trim()
             self.cache.checkpoint()
         except duckdb.InterruptException:
             raise KeyboardInterrupt from None
         except duckdb.Error as error:
             raise self.cache.failure(error) from None
-        self._has_changed = False
         self._checkpoint_at = time.monotonic()
 
     def _describe(self, name: str) -> messages.Topic:

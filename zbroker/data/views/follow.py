@@ -10,11 +10,12 @@ import duckdb
 
 from zbroker.client.cluster_wait import is_cluster_away
 from zbroker.client.periods import ALWAYS
+from zbroker.data.columns.parts import ColumnsDamaged
 from zbroker.data.queries.expressions import may_read_clock
 from zbroker.data.queries.session import explaining_errors
 from zbroker.data.queries.statement import identifier
 from zbroker.data.views.definition import Definition
-from zbroker.data.views.feeds import LOOK_S, Feeds
+from zbroker.data.views.feeds import DAMAGES_MAX, LOOK_S, Feeds
 from zbroker.data.views.live_query import InputIsEmpty, LiveQuery, visible_at
 from zbroker.data.views.schedule import CLOCK_S, rest_after, retry_pause
 from zbroker.errors import ZBrokerError
@@ -44,6 +45,7 @@ class Follower:
         self._query.open()
         shown = None
         pause = 0.0
+        damages = 0
         while not self._is_stopping:
             self._feeds.bell.clear()
             cpu_before = time.thread_time()
@@ -51,6 +53,11 @@ class Follower:
             try:
                 with explaining_errors():
                     found = self._run_if_due()
+            except ColumnsDamaged:
+                damages += 1
+                if damages > DAMAGES_MAX:
+                    raise
+                self._ran_at = -math.inf
             except (InputIsEmpty, ZBrokerError) as error:
                 if isinstance(error, ZBrokerError) and not is_cluster_away(error):
                     raise
@@ -59,6 +66,7 @@ class Follower:
                 time.sleep(pause)
             else:
                 pause = 0.0
+                damages = 0 if found else damages
                 if found is not None and found[1] != shown:
                     shown = found[1]
                     yield found[0]
@@ -81,13 +89,11 @@ class Follower:
             query.ask(name, visible.since)
         for feed in query.feeds:
             self._feeds.read(feed)
-        readers = [reader for _, reader in query.inputs.values()]
-        has_news = any(reader.spans or reader.is_reset for reader in readers)
-        if query.complete() != ALWAYS or not (has_news or time.monotonic() >= self._next_run()):
+        query.fill()
+        if query.complete() != ALWAYS or not (query.has_news or time.monotonic() >= self._next_run()):
             return None
-        for reader in readers:
-            reader.spans.clear()
-            reader.is_reset = False
+        for _, reader in query.inputs.values():
+            reader.take_news()
         self._ran_at = time.monotonic()
         result = query.bind(list(query.inputs) if visible != ALWAYS else [], visible, afresh=True)
         self._waits_for = ""

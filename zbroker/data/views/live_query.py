@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator, Mapping
 
 import duckdb
 
 from zbroker.base.log_limits import LogLimiter
 from zbroker.client.periods import ALWAYS, LATEST, Period
 from zbroker.data.archive.columns import RAW_COLUMNS
+from zbroker.data.columns.parts import ColumnsDamaged
+from zbroker.data.columns.union import Offsets
 from zbroker.data.queries.catalog import Catalog
 from zbroker.data.queries.column_types.binding import Binder
 from zbroker.data.queries.column_types.other_values import OtherValues
@@ -29,19 +32,16 @@ from zbroker.data.queries.statement import (
     syntax_tree,
     uses_positions,
 )
-from zbroker.data.queries.views import time_literal
 from zbroker.data.queries.zone_names import set_named_zone
+from zbroker.data.views import topic_copy
 from zbroker.data.views.definition import Definition
-from zbroker.data.views.feed import NEVER, Feed, Need, Reader
+from zbroker.data.views.feed import Feed
 from zbroker.data.views.feeds import Feeds
 from zbroker.data.views.other_values import OtherValueSenders
-from zbroker.data.views.topic_copy import TopicCopy
+from zbroker.data.views.readers import NEVER, Need, Reader
+from zbroker.data.views.topic_copy import QueryRows, TopicCopy
 from zbroker.errors import InvalidRequest
 from zbroker.formats.times import now_ms
-
-_LIMITS = "_timestamp >= getvariable('zbroker since') and _timestamp < getvariable('zbroker until')"
-_TIME_MAX = 10**15
-"""In ms. No record's timestamp is as far from 1970."""
 
 
 class InputIsEmpty(Exception):
@@ -78,7 +78,10 @@ class LiveQuery:
         self._told = LogLimiter()
         self._paths: dict[TablePath, str] = {}
         self._catalog = Catalog(self.connection)
-        self._limits: dict[str, int] = {}
+        self._rows: dict[str, QueryRows] = {}
+        self._limited: Collection[str] = ()
+        self._shown: dict[str, str] = {}
+        """By topic, the query that its view has at present."""
         self._shape: object = None
         self._depends_on_values = False
         self._is_new = True
@@ -92,6 +95,16 @@ class LiveQuery:
     def feeds(self) -> list[Feed]:
         """The feeds of the query's topics."""
         return [feed for feed, _ in self.inputs.values()]
+
+    @property
+    def has_news(self) -> bool:
+        """Whether any record has changed since the readers' news were taken."""
+        return any(reader.has_news for _, reader in self.inputs.values())
+
+    @property
+    def columns(self) -> list[str]:
+        """The names of the bound result's columns."""
+        return [] if self._result is None else self._result.columns
 
     @property
     def doubt(self) -> str:
@@ -132,6 +145,8 @@ class LiveQuery:
 
     def close(self) -> None:
         """Lets go of the feeds, until `open` is called again."""
+        self._result = None
+        self._rows = {}
         while self.inputs:
             self._feeds.close(*self.inputs.popitem()[1])
 
@@ -141,21 +156,42 @@ class LiveQuery:
         """Says which records of a topic the next runs need."""
         self.inputs[name][1].need = Need(since, urgent, self._uses_raw, kept)
 
+    def fill(self) -> None:
+        """Copies the records that the query lacks, for a short while."""
+        for feed, reader in self.inputs.values():
+            self._feeds.fill(feed, reader)
+
     def complete(self) -> Period:
-        """Returns the timestamps of which all copies have all records."""
+        """Returns `ALWAYS` if the copies have all that the query needs, and else the timestamps that they have."""
         period = ALWAYS
         for feed, reader in self.inputs.values():
-            # Another query's urgent period is of no use to a query that needs the whole topic.
-            period &= feed.complete if reader.need.urgent or feed.complete == ALWAYS else NEVER
-        return period
+            period &= feed.complete_for(reader)
+        return period if period.since < period.until else NEVER
 
-    def limit(self, period: Period) -> None:
-        """Sets the timestamps that the next runs see of the limited topics."""
-        for name, time in (("since", period.since), ("until", period.until)):
-            if self._limits.get(name) != time:
-                moment = time_literal(max(-_TIME_MAX, min(time, _TIME_MAX)))
-                self.connection.execute(f'set variable "zbroker {name}" = {moment}')
-                self._limits[name] = time
+    def limit(self, period: Period, offsets: Mapping[str, Offsets] | None = None) -> None:
+        """Sets the records that the next runs see. It holds until a feed is read, and `bind` calls it again.
+
+        Args:
+            period: the timestamps of the limited topics.
+            offsets: by topic. All offsets of the other topics count.
+        """
+        for number, (name, rows) in enumerate(self._rows.items()):
+            sql = rows.select(self._choice(name, period, (offsets or {}).get(name)))
+            if self._shown.get(name) != sql:
+                self._shown.pop(name, None)
+                self.connection.execute(f"create or replace temp view {_view_name(number)} as {sql}")
+                self._shown[name] = sql
+
+    @contextlib.contextmanager
+    def at_one_moment(self, period: Period) -> Iterator[None]:
+        """Has `now()` stay the same in a block that looks only at a period, and undoes what the block writes."""
+        self.limit(period)  # which may write to the cache, and the transaction would not see that
+        self.connection.begin()
+        try:
+            yield
+        finally:
+            self._shown = {}  # the views are rolled back too
+            self.connection.rollback()
 
     def bind(self, limited: Collection[str], period: Period, *, afresh: bool = False) -> duckdb.DuckDBPyRelation:
         """Returns the query's result, which DuckDB computes each time it is fetched.
@@ -173,15 +209,17 @@ class LiveQuery:
         shape = ([copy.shape for copy in copies.values()], sorted(limited))
         if self._result is None or shape != self._shape or afresh or self._depends_on_values:
             self._result = None
-            self.limit(period)
+            self._limited = list(limited)
             try:
-                self._result = self._bind(copies, limited, has_notes=shape != self._shape)
+                self._result = self._bind(copies, period, has_notes=shape != self._shape)
             except InvalidRequest as error:
+                self._check_files(copies)
                 empty = [name for name, copy in copies.items() if not copy.table.layout.columns]
                 if empty and may_lack_column(error):
                     raise InputIsEmpty(f"waiting for the first records of {', '.join(empty)}") from error
                 raise
             self._shape = shape
+        self.limit(period)
         for name in limited:
             self._note_far_ahead(name, copies[name], period.until)
         return self._result
@@ -192,16 +230,22 @@ class LiveQuery:
             self.limit(period)
         self._senders.search(self._other_values, {name: feed for name, (feed, _) in self.inputs.items()}, now_ms())
 
-    def _bind(
-        self, copies: dict[str, TopicCopy], limited: Collection[str], *, has_notes: bool
-    ) -> duckdb.DuckDBPyRelation:
+    def _bind(self, copies: dict[str, TopicCopy], period: Period, *, has_notes: bool) -> duckdb.DuckDBPyRelation:
         expressions = Expressions(self.connection)
-        tables = {name: copy.table for name, copy in copies.items()}
+        self._shown = {}
+        with explaining_errors():
+            self._rows = {
+                name: QueryRows(copy, self.connection, self._sql, self.nodes, self._choice(name, period))
+                for name, copy in copies.items()
+            }
+            self.limit(period)
+        tables = {name: rows.table for name, rows in self._rows.items()}
         inputs = {
-            name: Input(copy.table, self._rows(name, copy, name in limited), ALWAYS) for name, copy in copies.items()
+            name: Input(table, f"select * from {_view_name(number)}", ALWAYS)
+            for number, (name, table) in enumerate(tables.items())
         }
         binder = Binder(self._catalog, expressions, self._paths, inputs, fractions="known", allows_unknown_members=True)
-        sees_all = self._is_new and not limited and self.complete() == ALWAYS
+        sees_all = self._is_new and not self._limited and self.complete() == ALWAYS
         self._is_new = False
         with explaining_errors():
             if not self.nodes:
@@ -217,11 +261,17 @@ class LiveQuery:
                 notes += [] if self.mistake else binder.unknown_members
                 for note in (*notes, *binder.notes_on_other_values(scopes)):
                     self._note(note)
+        self._check_files(copies)
         return result
 
-    def _rows(self, name: str, copy: TopicCopy, is_limited: bool) -> str:
+    def _check_files(self, copies: dict[str, TopicCopy]) -> None:
+        """Raises `ColumnsDamaged` if a file has failed, which the binder may have taken for a mistake in the SQL."""
+        if any(copy.is_damaged for copy in copies.values()):
+            raise ColumnsDamaged
+
+    def _choice(self, name: str, period: Period, offsets: Offsets | None = None) -> topic_copy.Choice:
         with_deleted = self.inputs[name][1].need.kept is not None
-        return copy.rows_for(self._sql, with_deleted=with_deleted, condition=_LIMITS if is_limited else "")
+        return topic_copy.Choice(period if name in self._limited else ALWAYS, offsets, with_deleted)
 
     def _drop_pivot_types(self) -> None:
         """Drops the types that DuckDB creates for each run of a PIVOT."""
@@ -230,9 +280,16 @@ class LiveQuery:
             self.connection.execute(f"drop type if exists {identifier(name)}")
 
     def _note_far_ahead(self, name: str, copy: TopicCopy, until: int) -> None:
-        if copy.newest >= until and (note := describe_far_ahead(self.connection, name, Rows(copy.rows(), {}), until)):
-            self._note(note)
+        if copy.newest >= until:
+            rows = copy.rows(Period(until))
+            if note := describe_far_ahead(self.connection, name, Rows(rows, {}), until):
+                self._note(note)
 
     def _note(self, note: str) -> None:
         if self._told.admits(re.sub(r"[\d,]+ (\w+?)s?\b", r"\1", note)):  # a count may have grown
             self._on_note(note)
+
+
+def _view_name(number: int) -> str:
+    """Returns the name of the view with an input's chosen records. No topic has a space in its name."""
+    return identifier(f"zbroker input {number}")

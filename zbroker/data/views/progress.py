@@ -38,12 +38,18 @@ def offsets_of(feeds: Iterable[Feed], *, at_start: bool = False) -> Offsets:
 
 
 class Topics(NamedTuple):
-    """A view's topics. `split` are the inputs that `--each` splits into periods."""
+    """A view's topics.
+
+    Attributes:
+        split: the inputs that `--each` splits into periods.
+        fetch_basis: returns `Note.basis` for the offsets of a commit.
+    """
 
     inputs: Sequence[Feed]
     split: Sequence[Feed]
     output_id: str
     fetch_output_ends: Callable[[], list[int]]
+    fetch_basis: Callable[[Offsets], str]
 
 
 class Progress:
@@ -57,6 +63,7 @@ class Progress:
         turn: that of this worker; None before it has taken the view over.
         refreshed_at: see `Note`.
         worker: see `Note`.
+        has_basis: whether the next note will have a basis.
     """
 
     def __init__(self, client: BatchClient, name: str, definition: Definition) -> None:
@@ -67,6 +74,7 @@ class Progress:
         self.turn: int | None = None
         self.refreshed_at = 0
         self.worker: WorkerState = ""
+        self.has_basis = False
         self._client = client
         self._name = name
         self._definition = definition
@@ -148,6 +156,7 @@ class Progress:
             and (note.turn, note.refreshed_at) == (self.turn, self.refreshed_at)
             and note.worker == self._noted_worker()  # a second worker may have waited, and may have been stopped
             and self.done.items() <= self.committed.items()
+            and (bool(note.basis) or not self.has_basis)
         )
         if is_current:
             return math.inf
@@ -158,14 +167,16 @@ class Progress:
         """Commits `done`, with the note. With `--each`, an offset in the view's topic carries `FinalRows`."""
         assert self.turn is not None
         self._committed_at = time.monotonic()
-        restores = tuple(_restored(topics.inputs))
-        note = encode_note(self._definition, self.turn, self.refreshed_at, restores, self._noted_worker())
-        metadata = {feed.topic.name: note for feed in topics.inputs}
         places = {**(others or {}), **self.done}
+        metadata = {}
         if topics.split:
             ends = topics.fetch_output_ends()
             places[self._name, topics.output_id, 0] = ends[0]
             metadata[self._name] = msgspec.json.encode(self.final_rows.updated(topics.split, max(ends))).decode()
+        restores = tuple(_restored(topics.inputs))
+        basis = topics.fetch_basis(places)
+        note = encode_note(self._definition, self.turn, self.refreshed_at, restores, self._noted_worker(), basis)
+        metadata |= {feed.topic.name: note for feed in topics.inputs}
         offsets = [
             GroupOffset(
                 topic=topic,

@@ -21,6 +21,21 @@ RETRY_MIN_S = 1.0
 RETRY_MAX_S = 15.0
 RETRY_FACTOR = 10
 """A failed run is repeated no sooner than after so many times its duration."""
+HEAD_START_S = 5.0
+"""For so long, a view of the recent records catches up before the other views do."""
+
+
+def rank(busy_s: float, since: int | None) -> tuple[bool, float]:
+    """Returns a view's place among those that have to catch up: the shortest first, and then the least served.
+
+    Args:
+        busy_s: for how long the view has worked since it was last up to date.
+        since: where a moving `--from` begins; None without one.
+
+    >>> rank(1, 900) < rank(0, 100) < rank(0, None) < rank(1, None) < rank(HEAD_START_S, 900)
+    True
+    """
+    return (False, -since) if since is not None and busy_s < HEAD_START_S else (True, busy_s)
 
 
 def rest_after(cpu_seconds: float) -> float:
@@ -58,11 +73,14 @@ class Schedule:
     Attributes:
         floor: a period that needs an earlier timestamp is final.
         due: the periods whose rows may be outdated, the longest waiting first.
+        is_partial: whether there may be further periods with records, as after a restart.
+        needs_all: whether those further periods are due too.
     """
 
     def __init__(self, period_at: Callable[[int], Period], margin: int) -> None:
         self.floor = EARLIEST
         self.due: dict[Period, None] = {}
+        self.is_partial = self.needs_all = False
         self._period_at = period_at
         self._margin = margin
         self._periods: list[Period] = []
@@ -133,6 +151,15 @@ class Schedule:
                     self._with_records.add(period)
             timestamp = period.until
 
+    def touch_row(self, timestamp: int) -> None:
+        """Makes the period due that a row's time belongs to."""
+        if not self.is_final(period := self._find_or_add(timestamp)):
+            self.due[period] = None
+
+    def note_records(self, period: Period) -> None:
+        """Notes that a known period has records of its own, which have not changed."""
+        self._with_records.add(period)
+
     def touch_known(self, oldest: int, newest: int) -> None:
         """Notes that any records between two timestamps have changed. It adds no period."""
         first = bisect.bisect_right(self._periods, oldest - self._margin, key=lambda period: period.until)
@@ -142,6 +169,7 @@ class Schedule:
     def touch_all(self) -> None:
         """Notes a change that may affect any period."""
         self.due |= dict.fromkeys(reversed(self._periods))
+        self.needs_all = self.is_partial
 
     def raise_floor(self, floor: int) -> None:
         """Forgets the periods that have become final."""

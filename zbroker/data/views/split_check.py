@@ -87,9 +87,7 @@ def find_difference(query: LiveQuery, rows: Rows, periods: Sequence[Period], mar
     """Returns a sentence about a row that splitting changes, or None if there is no such row."""
     connection = query.connection
     span = Period(periods[0].since, periods[-1].until)
-    connection.begin()  # `now()` stays the same
-    try:
-        query.limit(widened(span, margin))
+    with query.at_one_moment(widened(span, margin)):
         store(connection, rows, _PLAIN, len(periods))
         connection.execute(f"create temp table {_SPLIT} as from {_PLAIN} limit 0")
         for period in periods:
@@ -109,8 +107,6 @@ def find_difference(query: LiveQuery, rows: Rows, periods: Sequence[Period], mar
             for plain, split in pairs:
                 if plain is None or split is None or not _is_same_row(plain, split):
                     return _describe(plain, split)
-    finally:
-        connection.rollback()
     return None
 
 

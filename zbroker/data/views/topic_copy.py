@@ -1,37 +1,32 @@
-"""One topic's records as a table of the cache, with the columns and the versions of rows that a query has.
+"""One topic's records for the queries of a process, with the columns and the versions of rows that a query has.
 
-A query looks for replaced records each time it runs. A copy does so when records arrive, and marks each row.
+A `Feed` decides what is copied and when. A copy stores it, and gives the SQL that selects it.
 """
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+import abc
+import copy
+import itertools
+from collections.abc import Callable, Mapping, Sequence
+from typing import NamedTuple
 
-import pyarrow as pa
-import pyarrow.compute as pc
+import duckdb
 
+from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.periods import ALWAYS, EARLIEST, LATEST, Period
-from zbroker.client.records import Record
 from zbroker.data.archive.columns import Layout, declared_types
-from zbroker.data.archive.conversion import Converter
-from zbroker.data.archive.traits import traits_of, united
+from zbroker.data.archive.coverage import Gap
+from zbroker.data.archive.gaps import describe_gaps
+from zbroker.data.columns.union import Offsets
 from zbroker.data.queries import parts_column
 from zbroker.data.queries.left_out import LeftOut, sum_up
-from zbroker.data.queries.replaced_rows import find_replaced
 from zbroker.data.queries.scope import Rows
-from zbroker.data.queries.statement import identifier
+from zbroker.data.queries.statement import Node
+from zbroker.data.queries.stored_fields import add_named_fields, names_in
 from zbroker.data.queries.topic_table import LIVE_ARRIVAL, TopicTable
-from zbroker.data.queries.view_columns import find_types, with_types
-from zbroker.data.queries.views import (
-    SQL_TYPES,
-    last_in_partitions,
-    newest_of_each_key,
-    of_period,
-    time_literal,
-    with_arrival_if_named,
-    with_null_keys,
-)
+from zbroker.data.queries.view_columns import with_types
+from zbroker.data.queries.views import time_literal, with_arrival_if_named, with_null_keys
 from zbroker.data.views.cache import Cache
 from zbroker.data.views.calendar import STEP_MS
 from zbroker.protocol import messages
@@ -39,251 +34,249 @@ from zbroker.protocol import messages
 Span = tuple[int, int]
 """The oldest and the newest timestamp of some records within one quarter of an hour, and so within one period."""
 
-_IS_SHOWN = identifier("\x01is shown")
-"""Null for a new row. No field's column has a control character in its name."""
-_IS_DELETED = identifier("\x01is deleted")
-"""True for a record that the topic has deleted, and null for the others."""
-_NEW_ROWS = "zbroker new rows"
-_TOUCHED = identifier("zbroker rows of touched keys")
-_PLACE = ("_partition", "_generation", "_offset")
-"""Identifies a row. A field may hide DuckDB's `rowid`."""
+ARCHIVED_OFFSET = -1
+"""Where offsets are selected, this one stands for all records of an archive's earlier generations."""
+_TIME_MAX = 10**15
+"""In ms. No record's timestamp is as far from 1970."""
+_NUMBERS = itertools.count()
 
 
-class TopicCopy:
-    """The table.
+class CopyIsWrong(Exception):
+    """The log or the archive no longer continues the copy."""
 
-    Args:
-        raw: whether the records' exact bytes are kept.
-        table: what a query has found out about the topic's archive.
+
+class Origin(NamedTuple):
+    """What a copy is made from.
 
     Attributes:
-        table: the columns and their types, as a query's binder takes them.
-        misfits: by column, how many values have had another type.
-        newest: no record has a later timestamp, as of the last `settle`.
+        raw: whether a query may use the records' exact bytes.
+        note: gets what the user has to know about missing records.
     """
 
-    def __init__(self, cache: Cache, topic: messages.Topic, *, raw: bool, table: TopicTable | None = None) -> None:
-        self.table = table or TopicTable(Layout(topic.name, arrival=LIVE_ARRIVAL))
-        self.table.is_newest_only = topic.settings["cleanup"] != "delete"
-        self.table.partitions = len(topic.partitions)
-        self.table.declared = declared_types(topic.schema)
-        self.converter = Converter(
-            self.table.layout, self.table.add_columns, self.table.declared, raw=raw, schema=topic.schema
-        )
-        self.misfits: Counter[str] = self.converter.misfits
+    cache: Cache
+    client: BatchClient
+    topic: messages.Topic
+    raw: bool
+    note: Callable[[str], None]
+
+
+class Choice(NamedTuple):
+    """Which of a copy's records are selected.
+
+    Attributes:
+        offsets: None selects all.
+        with_deleted: whether those count that the copy has kept after the topic has deleted them.
+    """
+
+    period: Period = ALWAYS
+    offsets: Offsets | None = None
+    with_deleted: bool = False
+
+
+class News(NamedTuple):
+    """What has changed in a copy.
+
+    Attributes:
+        added: partitions and offsets, each with a period that has their timestamps.
+        changed: the timestamps of the rows that were deleted or replaced.
+    """
+
+    added: list[tuple[int, range, Period]]
+    changed: list[Period]
+
+
+class TopicCopy(abc.ABC):
+    """The records. The SQL that it returns is valid until the feed changes the copy, or as long as `held` is kept.
+
+    Attributes:
+        table: the columns, their types and their traits, as a query's binder takes them.
+        ends: by partition, the offset behind the records that the copy has or is about to get.
+        newest: no record has a later timestamp, as of the last `settle`.
+        has_damage: whether the log had records that could not be read.
+        has_lost_kept_records: whether a file with records that the topic has deleted was damaged. The feed resets it.
+    """
+
+    def __init__(self, origin: Origin, archived: TopicTable | None) -> None:
+        self.ends: dict[int, int] = {}
         self.newest = EARLIEST
-        self._connection = cache.connection
-        self._name = cache.new_table_name()
-        self._raw = raw
-        self._columns: set[str] = set()
-        self._spans: list[Span] = []
-        self._connection.execute(f"create table {self._name} ({_IS_SHOWN} boolean, {_IS_DELETED} boolean)")
-        self._add_columns()
+        self.has_damage = self.has_lost_kept_records = False
+        self._origin = origin
+        self._connection = origin.cache.connection
+        self._number = next(_NUMBERS)
+        self._news = News([], [])
+        self.table = self._new_table(archived)
 
     @property
     def shape(self) -> object:
         """Changes whenever a query might be bound with other columns or types."""
         table = self.table
-        flags = (self._has_versions, table.is_table, self.has_parts, tuple(table.sql_types.items()))
-        return self._name, table.layout, dict(table.traits or {}), flags
+        flags = (
+            table.has_rows,
+            table.has_removable_rows,
+            table.is_table,
+            table.has_more_fields,
+            table.part_bytes is None,
+        )
+        types = dict(table.traits or {}), dict(table.sql_types), frozenset(table.null_fields)
+        return self._number, table.layout.columns, types, flags
 
     @property
-    def has_parts(self) -> bool:
-        """Whether a record has had further parts."""
-        return self.converter.part_bytes is not None or self.table.part_bytes is not None
+    def held(self) -> object:
+        """Keeps the files open to SQL that the present records are in."""
+        return None
 
     @property
-    def _has_versions(self) -> bool:
-        return self.table.is_newest_only or self.table.has_rows
+    def is_damaged(self) -> bool:
+        """Whether a file has failed since the last `follow`."""
+        return False
 
-    def rows(self, *, with_deleted: bool = False) -> str:
-        """Returns the query for the rows that a query of the topic sees, and perhaps the kept deleted records."""
-        is_shown = _IS_SHOWN if self._has_versions else "true"
-        exists = "true" if with_deleted else f"{_IS_DELETED} is null"
-        rows = f"{self._all_rows()} where {is_shown} and {exists}"
-        return with_null_keys(rows) if self.table.is_table else rows
+    @abc.abstractmethod
+    def follow(self, number: int, ends: messages.ListOffsetsReply) -> None:
+        """Takes note of where a partition's log starts and ends. Raises `CopyIsWrong`."""
 
-    def rows_for(self, sql: str, *, with_deleted: bool = False, condition: str = "") -> str:
-        """Returns `rows` with the columns that a query gets: `_arrival` only if it is named, and perhaps `_frames`."""
-        layout = self.table.layout
-        rows = with_types(self.rows(with_deleted=with_deleted), self.table)
-        rows = f"select * from ({rows}) where {condition}" if condition else rows
-        rows = with_arrival_if_named(rows, layout, sql)
-        if self.has_parts or parts_column.is_named(sql, layout):
-            return parts_column.with_parts(rows, layout)
-        return rows
+    @abc.abstractmethod
+    def missing(self, number: int, offsets: range, period: Period, /) -> int:
+        """Returns how many of some offsets the copy lacks, as far as they may have records of a period."""
 
-    def add(self, records: Sequence[Record], generation: int) -> None:
-        """Appends records of one partition."""
-        for part in self.converter.tables(records, generation):
-            self.add_table(part)
+    @abc.abstractmethod
+    def convert(self, number: int, offsets: range, period: Period, deadline: float, /) -> None:
+        """Adds a piece of what is `missing`, however near the monotonic deadline is. Raises `CopyIsWrong`."""
 
-    def add_table(self, part: pa.Table) -> None:
-        """Appends rows that have some of the layout's columns."""
-        if not self._raw and "_raw" in part.column_names:
-            part = part.drop_columns(["_raw"])
-        self._add_columns()
-        self._connection.register(_NEW_ROWS, part)
-        try:
-            self._connection.execute(f"insert into {self._name} by name from {identifier(_NEW_ROWS)}")
-        finally:
-            self._connection.unregister(_NEW_ROWS)
-        layout = self.table.layout
-        with_misfits = [column.field for column in layout.columns if column.name in self.misfits]
-        self.table.traits = united(self.table.traits or {}, traits_of(part, layout, with_misfits))
-        self._spans += _spans_of(part["_timestamp"].cast(pa.int64()))
+    @abc.abstractmethod
+    def remove_deleted(self, number: int, start: int, kept: Period, deleted_until: int, /) -> int:
+        """Removes the records below a partition's start, apart from those of a period.
 
-    def remove_offsets(self, partition: int, generation: int, offsets: range) -> None:
-        """Removes some of a partition's records."""
-        self._change(f"delete from {self._name}", _of_offsets(partition, generation, offsets))
-
-    def remove_period(self, period: Period) -> None:
-        """Removes the records of a period."""
-        self._change(f"delete from {self._name}", _in_period(period))
-
-    def remove_deleted(self, partition: int, generation: int, start: int, kept: Period) -> int:
-        """Removes the records below a partition's start, but only marks those of a period.
+        Args:
+            deleted_until: these records are older than this.
 
         Returns:
             The offset behind the last removed record, or 0.
         """
-        deleted = _of_offsets(partition, generation, range(start))
-        removed = f"{deleted} and not ({_in_period(kept)})"
-        [(last,)] = self._connection.execute(f"select max(_offset) from {self._name} where {removed}").fetchall()
-        self._change(f"delete from {self._name}", removed)
-        self._change(f"update {self._name} set {_IS_DELETED} = true", f"{deleted} and {_IS_DELETED} is null")
-        return 0 if last is None else int(last) + 1
 
-    def remove_older(self, timestamp: int) -> None:
-        """Removes the records that no query sees any more."""
-        self._connection.execute(f"delete from {self._name} where _timestamp < {time_literal(timestamp)}")
+    @abc.abstractmethod
+    def reach_back(self, since: int) -> None:
+        """Takes note that a query needs the records from a time on."""
 
-    def settle(self) -> list[Span]:
-        """Brings the types and the marks up to date, and returns the times of the rows that have changed."""
-        table = self.table
-        converter = self.converter
-        had_versions = self._has_versions
-        table.has_rows |= converter.has_rows or table.layout.has_rows
-        table.has_removable_rows |= converter.has_removable_rows
-        table.is_table |= converter.is_table
-        table.foreign_format = table.foreign_format or converter.foreign_format
-        table.null_fields |= converter.null_fields
-        table.misfits |= self.misfits
-        table.correct_types(lambda column, _is_changed: column.name in self.misfits)
-        self._add_columns()
-        spans = self._spans
-        self._spans = []
-        self.newest = max([self.newest, *(newest for _, newest in spans)])
-        if spans and table.is_newest_only:
-            self._mark_newest_of_keys()
-        elif table.has_rows and (spans or not had_versions):
-            # Unless a record can remove rows, the versions of a row have the same timestamp.
-            is_local = had_versions and not table.has_removable_rows
-            period = Period(min(spans)[0], max(newest for _, newest in spans) + 1) if is_local else ALWAYS
-            spans += self._mark_newest_versions(period)
-        if spans:
-            find_types(self._connection, table, self._all_rows(), self.rows)
-            self._add_columns()
-        return spans
+    @abc.abstractmethod
+    def forget(self, before: int) -> None:
+        """Frees records that are older than a time."""
 
-    def all_spans(self) -> list[Span]:
-        """Returns the times of all records."""
-        return self._select_spans(f"from {self._name}")
-
-    def count_values(self, column: str) -> int:
-        """Returns how many records have a value in a column."""
-        return int(self._connection.execute(f"select count({identifier(column)}) from {self._name}").fetchall()[0][0])
-
-    def find_older(self, timestamp: int, starts: Mapping[int, int]) -> LeftOut | None:
-        """Returns the records, from an offset of each partition on, that are older than a time; None without any."""
-        new = " or ".join(f"(_partition = {number} and _offset >= {offset})" for number, offset in starts.items())
-        is_new = f"_offset >= {min(starts.values())} and ({new})"
-        older = f"from {self._name} where _timestamp < {time_literal(timestamp)} and {is_new}"
-        return sum_up(self._connection, Rows(older, {}))
-
+    @abc.abstractmethod
     def drop(self) -> None:
-        """Frees the table."""
-        self._connection.execute(f"drop table {self._name}")
+        """Frees everything."""
 
-    def _all_rows(self) -> str:
-        columns = ", ".join(map(identifier, self.table.layout.schema(raw=True).names))
-        return f"select {columns} from {self._name}"
+    def settle(self, is_whole: Callable[[], bool]) -> News:
+        """Brings the table and the replaced rows up to date, and returns what has changed since the last call.
 
-    def _change(self, statement: str, condition: str) -> None:
-        """Deletes or updates the rows that meet a condition, and notes their times."""
-        if spans := self._select_spans(f"from {self._name} where {condition}"):
-            self._spans += spans
-            self._connection.execute(f"{statement} where {condition}")
+        Args:
+            is_whole: returns whether the copy has the records of all times.
+        """
+        self._settle(is_whole)
+        news, self._news = self._news, News([], [])
+        return news
 
-    def _add_columns(self) -> None:
-        for column in self.table.layout.schema(raw=True):
-            if column.name not in self._columns:
-                self._connection.execute(
-                    f"alter table {self._name} add {identifier(column.name)} {SQL_TYPES[column.type]}"
-                )
-                self._columns.add(column.name)
+    def rows(self, period: Period = ALWAYS, offsets: Offsets | None = None, *, with_deleted: bool = False) -> str:
+        """Returns the query for the rows that a query of the topic sees."""
+        return self.select(self.table, Choice(period, offsets, with_deleted))
 
-    def _mark_newest_of_keys(self) -> None:
-        """Compacts the keys that have new records. A key's last record in each partition stays."""
-        name = self._name
-        own = f"_key, _raw_key, _timestamp, _partition, _generation, _offset, _tombstone, {self._arrival}"
-        self._connection.execute(f"""
-            create or replace temp table {_TOUCHED} as
-            from (select {own} from {name}) one
-            semi join (select _key from {name} where {_IS_SHOWN} is null) new on one._key is not distinct from new._key
-        """)
-        touched = f"from {_TOUCHED}"
-        newest = newest_of_each_key(self._connection, touched, self.table)
-        place = ", ".join(_PLACE)
-        is_same = " and ".join(f"{name}.{column} = found.{column}" for column in _PLACE)
-        self._connection.execute(f"""
-            delete from {name}
-            using (select {place} {touched} except select {place} from ({last_in_partitions(touched)})) found
-            where {is_same};
-            update {name} set {_IS_SHOWN} = found.is_shown is not null
-            from ({touched} left join (select {place}, true as is_shown from ({newest})) using ({place})) found
-            where {is_same};
-            drop table {_TOUCHED}
-        """)
+    def select(self, table: TopicTable, choice: Choice) -> str:
+        """Returns `rows` for a table that may have further columns."""
+        rows = self._select(table, choice, all_versions=False)
+        return with_null_keys(rows) if table.is_table else rows
 
-    def _mark_newest_versions(self, period: Period) -> list[Span]:
-        """Marks the versions of rows in a period, and returns the times of those whose mark has changed."""
-        candidates = of_period(self._all_rows(), period)
-        is_kept = find_replaced(self._connection, candidates, self.table.layout) or "true"
-        changed = f"{_IS_SHOWN} is distinct from ({is_kept})"
-        if period != ALWAYS:
-            changed += f" and {_in_period(period)}"
-        spans = self._select_spans(f"from {self._name} where {changed}")
-        self._connection.execute(f"update {self._name} set {_IS_SHOWN} = ({is_kept}) where {changed}")
-        return spans
-
-    @property
-    def _arrival(self) -> str:
-        return identifier(self.table.layout.arrival)
-
-    def _select_spans(self, rows: str) -> list[Span]:
-        times = f"select epoch_ms(_timestamp) as time {rows}"
+    def spans(self, period: Period = ALWAYS, offsets: Offsets | None = None) -> list[Span]:
+        """Returns the times of some records, whether or not they are replaced or deleted."""
+        times = f"select epoch_ms(_timestamp) as time from ({self._records(period, offsets)})"
         sql = f"select min(time), max(time) from ({times}) group by time // {STEP_MS}"
         return self._connection.execute(sql).fetchall()
 
+    def find_older(self, timestamp: int, starts: Mapping[int, int]) -> LeftOut | None:
+        """Returns the records, from an offset of each partition on, that are older than a time; None without any."""
+        offsets = {number: range(start, self.ends[number]) for number, start in starts.items()}
+        return sum_up(self._connection, Rows(self._records(Period(until=timestamp), offsets), {}))
 
-def _of_offsets(partition: int, generation: int, offsets: range) -> str:
-    place = f"_partition = {partition} and _generation = {generation}"
-    return f"{place} and _offset >= {offsets.start} and _offset < {offsets.stop}"
+    @abc.abstractmethod
+    def _settle(self, is_whole: Callable[[], bool]) -> None:
+        """Does the work of `settle`."""
+
+    @abc.abstractmethod
+    def _select(self, table: TopicTable, choice: Choice, *, all_versions: bool) -> str:
+        """Returns the query for some records, with the columns of a table's layout."""
+
+    def _records(self, period: Period = ALWAYS, offsets: Offsets | None = None) -> str:
+        choice = Choice(period, offsets, with_deleted=True)
+        return self._select(self.table, choice, all_versions=True)
+
+    def _new_table(self, archived: TopicTable | None) -> TopicTable:
+        topic = self._origin.topic
+        table = TopicTable(Layout(topic.name, arrival=LIVE_ARRIVAL)) if archived is None else copy_of(archived)
+        table.is_newest_only = topic.settings["cleanup"] != "delete"
+        table.partitions = max(len(topic.partitions), len(self.ends))
+        table.schema = topic.schema
+        table.declared = declared_types(topic.schema)
+        return table
+
+    def _note_damage(self, number: int, offsets: range) -> None:
+        self.has_damage = True
+        for text in describe_gaps(self._origin.topic.name, [Gap(number, 1, offsets, "damaged")]):
+            self._origin.note(text)
 
 
-def _in_period(period: Period) -> str:
-    since = "true" if period.since == EARLIEST else f"_timestamp >= {time_literal(period.since)}"
-    until = "true" if period.until == LATEST else f"_timestamp < {time_literal(period.until)}"
-    return f"{since} and {until}"
+class QueryRows:
+    """A copy as one query sees it: with a column for each named field, `_arrival` if it is named, and `_frames`.
+
+    Args:
+        whole: the records among which a named field is looked for.
+
+    Attributes:
+        table: for the query's binder. It does not change with the copy.
+    """
+
+    def __init__(
+        self, source: TopicCopy, connection: duckdb.DuckDBPyConnection, sql: str, nodes: Sequence[Node], whole: Choice
+    ) -> None:
+        self.table = table = copy_of(source.table)
+        self._source = source
+        self._sql = sql
+        add_named_fields(connection, table, lambda: source.select(table, whole), names_in(nodes))
+
+    def select(self, choice: Choice) -> str:
+        """Returns the query for some rows."""
+        table = self.table
+        rows = with_types(self._source.select(table, choice), table)
+        rows = with_arrival_if_named(rows, table.layout, self._sql)
+        if table.part_bytes is not None or parts_column.is_named(self._sql, table.layout):
+            return parts_column.with_parts(rows, table.layout)
+        return rows
 
 
-def _spans_of(times: pa.ChunkedArray) -> Iterable[Span]:
-    limits = pc.min_max(times).as_py()
-    if limits["min"] is None:
-        return []
-    if limits["min"] // STEP_MS == limits["max"] // STEP_MS:
-        return [(limits["min"], limits["max"])]
-    steps = pa.table({"step": pc.divide(times, STEP_MS), "time": times})
-    found = steps.group_by("step", use_threads=False).aggregate([("time", "min"), ("time", "max")])
-    return zip(found["time_min"].to_pylist(), found["time_max"].to_pylist(), strict=True)
+def copy_of(table: TopicTable) -> TopicTable:
+    """Returns a table that can be changed without changing another."""
+    found = copy.copy(table)
+    vars(found).update({name: one.copy() for name, one in vars(table).items() if isinstance(one, dict | set | list)})
+    return found
+
+
+def in_period(period: Period) -> str:
+    """Returns the condition that a record is of a period."""
+    since, until = (time_literal(max(-_TIME_MAX, min(time, _TIME_MAX))) for time in (period.since, period.until))
+    limits = [f"_timestamp >= {since}"] * (period.since > EARLIEST) + [f"_timestamp < {until}"] * (
+        period.until < LATEST
+    )
+    return " and ".join(limits) or "true"
+
+
+def at_offsets(offsets: Offsets, generations: Mapping[int, int]) -> str:
+    """Returns the condition that a record has one of some offsets.
+
+    Args:
+        generations: by partition, that of the log's newest records.
+    """
+    conditions = []
+    for number, found in offsets.items():
+        within = f"_generation = {generations.get(number, 1)} and _offset >= {found.start} and _offset < {found.stop}"
+        earlier = f" or _generation <> {generations.get(number, 1)}" if ARCHIVED_OFFSET in found else ""
+        conditions.append(f"(_partition = {number} and ({within}{earlier}))")
+    if ARCHIVED_OFFSET in offsets.get(0, ()):  # an earlier topic with this name may have had more partitions
+        conditions.append(f"_partition >= {len(generations)}")
+    return f"({' or '.join(conditions) or 'false'})"

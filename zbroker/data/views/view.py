@@ -36,7 +36,7 @@ class Messages(NamedTuple):
 
 
 class View:
-    """One view. The worker calls `plan`, reads the feeds, and calls `refresh`.
+    """One view. The worker calls `plan`, reads the feeds, and calls `fill` and `refresh`.
 
     Args:
         on_progress: is called during long copies and writes, and before each run of the SQL. It has to be cheap.
@@ -103,8 +103,7 @@ class View:
 
     def due_at(self) -> float:
         """Returns when the view has something to do, unless records arrive earlier."""
-        inputs = self.query.inputs.values()
-        if not self.is_current or any(reader.spans or reader.is_reset for _, reader in inputs):
+        if not self.is_current or self.query.has_news or self.query.complete() != ALWAYS:
             return -math.inf
         times = [self._feeds.due_at(self.query.feeds), self._periods.schedule.retry_at or math.inf]
         if not self.is_waiting:
@@ -138,6 +137,16 @@ class View:
             self._periods.plan(self._sources(), is_proven=self.is_proven)
         return self.query.feeds
 
+    @property
+    def recent_since(self) -> int | None:
+        """Where a moving `--from` begins, as of the last plan; None without one."""
+        return self._periods.visible.since if self._definition.has_moving_start else None
+
+    def fill(self) -> None:
+        """Copies the records that the view lacks, for a short while."""
+        with explaining_errors():
+            self.query.fill()
+
     def refresh(self) -> None:
         """Brings rows up to date for a short while."""
         try:
@@ -157,7 +166,7 @@ class View:
 
     def _open(self) -> None:
         self.query.topics_among([])  # a syntax error does not wait for the cluster
-        self.progress.look()
+        self._writer.open()
         self._was_stored |= self.progress.is_stored
         self.query.open()
         for _, reader in self.query.inputs.values():
@@ -174,11 +183,23 @@ class View:
             self._writer.look()
         self._check_sources()  # a new retention may have deleted records since the plan
         self._take_changes()
-        complete = self.query.complete()
+        periods = self._periods
+        if periods.may_resume and self.query.complete() == ALWAYS:
+            self._resume()
+        complete = periods.computable()
         if complete == ALWAYS:
             self._refresh_all()
-        elif self.is_proven and self._periods.ready(complete):
+        elif self.is_proven and periods.ready(complete):
             self._refresh_ahead(complete)
+
+    def _resume(self) -> None:
+        with contextlib.suppress(InputIsEmpty, InvalidRequest):  # the refresh meets it again
+            self._writer.resume(self._bind())
+        self._periods.may_resume = False
+        self._take_changes()
+
+    def _store_progress(self) -> None:
+        self._writer.store_progress(is_doubted=bool(self._check.difference or self._runs.strays))
 
     def _take_changes(self) -> None:
         periods = self._periods
@@ -191,8 +212,9 @@ class View:
             self._runs.forget_final_periods()
             if writer.output is not None:
                 writer.output.forget_before(periods.schedule.open_from())
-        if periods.take_changes():
-            writer.losses.expect_late_records()
+        with explaining_errors():
+            if periods.take_changes():
+                writer.losses.expect_late_records()
 
     def _refresh_all(self) -> None:
         schedule = self._periods.schedule
@@ -200,7 +222,7 @@ class View:
         if writer.output is not None and not schedule.due and not self._check.is_due():
             writer.delete_lost_periods()
             self.is_current = True
-            writer.store_progress()
+            self._store_progress()
             return
         try:
             rows = self._bind()
@@ -212,6 +234,8 @@ class View:
             self.is_waiting = self.is_current = True
             return
         self.is_waiting = False
+        if self._periods.is_behind:  # the result has other columns, so the periods from before the restart are due
+            return
         if not self.is_proven:
             if self.query.mistake:
                 raise InvalidRequest(self.query.mistake)
@@ -222,12 +246,12 @@ class View:
         self._run_periods(rows, ALWAYS)
         if writer.output is None and not schedule.due:
             writer.take_over(rows, schedule.open_from())
-        self.is_current = not self._periods.ready(ALWAYS)
+        self.is_current = not (self._periods.ready(ALWAYS) or self._periods.is_behind)
         if writer.output is not None:
             writer.delete_lost_periods()
-            writer.store_progress()
             if self.is_current and self._check.is_due():
                 self._check_split(rows)
+            self._store_progress()
 
     def _refresh_ahead(self, complete: Period) -> None:
         """Computes the present period while the copies still lack older records."""

@@ -23,12 +23,12 @@ from zbroker.data.queries.session import explaining_errors
 from zbroker.data.views import rules
 from zbroker.data.views.cache import Cache, CacheFailed
 from zbroker.data.views.definition import Definition
-from zbroker.data.views.feed import Feed
-from zbroker.data.views.feeds import LOOK_S, Feeds
+from zbroker.data.views.feed import SLICE_S, Feed
+from zbroker.data.views.feeds import DAMAGES_MAX, LOOK_S, Feeds
 from zbroker.data.views.findings import Trouble
 from zbroker.data.views.pause import Pause
 from zbroker.data.views.progress import offsets_of
-from zbroker.data.views.schedule import rest_after, retry_pause
+from zbroker.data.views.schedule import rank, rest_after, retry_pause
 from zbroker.data.views.view import Messages, Replaced, View
 from zbroker.data.views.watchdog import Watchdog
 from zbroker.errors import (
@@ -71,6 +71,8 @@ class _Job:
     Attributes:
         upstream: the names of this worker's views whose rows this view reads.
         turn_at: when the view's last turn ended.
+        busy_s: for how long the view has worked since it was last up to date; None while it is.
+        damages: how many turns in a row have met a damaged file of the cache.
         error: the error of the view's last turn, if that turn failed.
         has_caught_up: whether the view has ever been up to date, or has waited for its first record.
         logged: the problem that was logged last.
@@ -83,6 +85,8 @@ class _Job:
     every: Pause
     turn_at: float = -math.inf
     rests_until: float = -math.inf
+    busy_s: float | None = 0.0
+    damages: int = 0
     error: Exception | None = None
     failing_since: float = math.inf
     pause: float = 0.0
@@ -201,16 +205,37 @@ class Worker:
                 with self._turn(job):
                     planned[name] = job.view.plan()
         read: dict[Feed, Exception | None] = {}
-        for name, feeds in planned.items():
-            job = self._jobs[name]
-            if not self._is_stopping:
-                with self._turn(job):
-                    for feed in feeds:
-                        self._read_once(feed, read)
-                    if time.monotonic() >= job.every.until:
-                        job.view.refresh()
-                        self._on_success(job)
-                    job.every.end_by(job.view.latest_refresh_at())
+        jobs = [(self._jobs[name], feeds) for name, feeds in planned.items()]
+        behind = [(job, feeds) for job, feeds in jobs if job.busy_s is not None]
+        behind.sort(key=lambda found: rank(found[0].busy_s or 0, found[0].view.recent_since))
+        for job, feeds in jobs:
+            if job.busy_s is None:
+                self._give_turn(job, feeds, read)
+        # However many views have to catch up, they hold the others up for one turn, or for one slice.
+        deadline = time.monotonic() + SLICE_S
+        for job, feeds in behind:
+            self._give_turn(job, feeds, read)
+            if time.monotonic() > deadline:
+                break
+
+    def _give_turn(self, job: _Job, feeds: list[Feed], read: dict[Feed, Exception | None]) -> None:
+        if self._is_stopping:
+            return
+        began = time.monotonic()
+        with self._turn(job):
+            for feed in feeds:
+                self._read_once(feed, read)
+            job.view.fill()
+            is_paused = time.monotonic() < job.every.until
+            if not is_paused:
+                job.view.refresh()
+                self._on_success(job)
+            job.every.end_by(job.view.latest_refresh_at())
+            job.damages = 0
+            if job.view.is_current or (is_paused and job.view.query.complete() == ALWAYS):
+                job.busy_s = None
+                return
+        job.busy_s = (job.busy_s or 0) + time.monotonic() - began
 
     def stop(self, *, is_wanted: bool = True) -> None:
         """Makes `run` return soon.
@@ -329,6 +354,11 @@ class Worker:
         except duckdb.FatalException as error:
             raise self._cache.failure(error) from None
         except Exception as error:
+            if self._feeds.is_damage(error):
+                job.view.is_current = False
+                job.damages += 1
+                if job.damages <= DAMAGES_MAX:
+                    return  # the next turn converts the file's records again
             self._on_failure(job, error, time.thread_time() - cpu_before)
         else:
             self._has_reached_cluster = True

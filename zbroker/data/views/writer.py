@@ -6,11 +6,13 @@ import contextlib
 import math
 import time
 from collections.abc import Callable, Iterator
+from functools import partial
 
 from zbroker.client.admin.partition_history import find_topic
 from zbroker.client.periods import EARLIEST, Period
 from zbroker.data.queries.session import explaining_errors
 from zbroker.data.views import rules
+from zbroker.data.views.basis import Basis, Fingerprints, find_basis, find_later_rows
 from zbroker.data.views.definition import Definition
 from zbroker.data.views.feeds import Feeds
 from zbroker.data.views.late_records import Losses
@@ -68,6 +70,37 @@ class Writer:
         """Offsets that are done once some periods are."""
         self._unread_while_replaced: Offsets = {}
         self._written_before = 0
+        self._fingerprints = Fingerprints(feeds.client)
+        self._former: tuple[str, Offsets] = ("", {})
+        """The last worker's basis, and the offsets that it has committed with that basis."""
+        self._basis: tuple[Basis, Output, int] | None = None
+        """As of the last refresh, if that has left nothing due; with the turn, and how much it had written."""
+
+    def open(self) -> None:
+        """Fetches the last worker's progress."""
+        progress = self.progress
+        progress.look()
+        if progress.note is not None and progress.is_stored and not self.has_taken_over:
+            self._former = (progress.note.basis, progress.committed)
+            self._periods.may_resume = bool(progress.note.basis)
+
+    def resume(self, rows: Rows) -> None:
+        """Takes the last worker's rows as right, if they have the present basis. The copies must be complete."""
+        digest, offsets = self._former
+        periods = self._periods
+        if (basis := self._find_basis()) is None:
+            return
+        with explaining_errors():
+            output = self.take_over(rows, periods.present.since)  # so that the last worker writes no further row
+        topic = output.topic
+        first = offsets.get((topic.name, topic.topic_id, 0))
+        if first is None or len(topic.partitions) > 1 or not offsets.keys() >= offsets_of(self._query.feeds).keys():
+            return
+        [ends] = output.wait_for_readers()
+        if first >= ends.log_start_offset and self._fingerprints.digest(basis, topic, offsets) == digest:
+            times = find_later_rows(self._feeds.client, topic, range(first, ends.offset), rows.layout)
+            if times is not None:
+                periods.resume(offsets, times)
 
     def look(self) -> None:
         """Notices a newer worker, and a topic that was deleted or restored."""
@@ -119,7 +152,7 @@ class Writer:
         try:
             output.take_over(self._new_producer, read_from, self._periods.final_before())
             if not self.losses.is_counting:
-                self._resume(output)
+                self._resume_counting(output)
             self.progress.take_turn(self._topics(output))
         except BaseException:
             output.close()
@@ -142,6 +175,9 @@ class Writer:
         # A row that the present records give is written all the same, or those records would silently not count.
         kept_below = 0 if self._periods.schedule.has_records(period) else self.progress.final_rows.first_offset
         with self._writing():
+            if self._periods.schedule.is_partial:  # the output would otherwise read all of its rows
+                oldest = min(one.since for one in (period, *self._periods.schedule.due))
+                output.read_back_to(oldest, self._periods.final_before())
             output.write(rows, period, self._periods.final_before(), kept_below)
         if self._awaited is not None:
             self._awaited[1].discard(period)
@@ -152,17 +188,28 @@ class Writer:
             return
         periods = self._periods
         first_offset = self.progress.final_rows.first_offset
-        with self._writing():
-            self.output.delete_outside(periods.schedule.periods, first_offset, periods.final_before())
+        if periods.is_behind:
+            return
+        if not periods.schedule.is_partial:  # otherwise the last worker has deleted them
+            with self._writing():
+                self.output.delete_outside(periods.schedule.periods, first_offset, periods.final_before())
         self._may_have_lost_periods = False
 
-    def store_progress(self) -> None:
-        """Commits the offsets whose rows are written, even if newer records keep some period due."""
-        if (output := self.output) is None:
+    def store_progress(self, *, is_doubted: bool) -> None:
+        """Commits the offsets whose rows are written, even if newer records keep some period due.
+
+        Args:
+            is_doubted: whether a run has found a fault in some rows, which a restart has to find again.
+        """
+        if (output := self.output) is None or self._periods.is_behind:
             return
         progress = self.progress
         self.losses.find()
         self._advance(output)
+        is_settled = not (is_doubted or self._periods.schedule.due or self._may_have_lost_periods)
+        basis = self._find_basis() if is_settled and len(output.topic.partitions) == 1 else None
+        self._basis = basis and (basis, output, output.written)
+        progress.has_basis = basis is not None
         self.losses.note_done(self._query.feeds)
         if time.monotonic() >= progress.commit_at() or progress.final_rows.is_behind(self._periods.split_feeds):
             self.look()  # a commit would overwrite a newer worker's note
@@ -188,6 +235,7 @@ class Writer:
         """Ends the present turn, and forgets the periods that it waits for."""
         self.close()
         self._awaited = None
+        self._fingerprints.forget()
 
     @contextlib.contextmanager
     def _writing(self) -> Iterator[None]:
@@ -200,7 +248,7 @@ class Writer:
                 self.close()  # it is not known which rows the topic has now
                 raise
 
-    def _resume(self, output: Output) -> None:
+    def _resume_counting(self, output: Output) -> None:
         """Goes on from the last worker's offsets, and logs the restores that it has not seen."""
         restored = self.progress.newly_restored(self._query.feeds)
         if restored and any(output.end_offsets()):
@@ -227,4 +275,14 @@ class Writer:
         progress.done = {place: done.get(place, start) for place, start in starts.items()}
 
     def _topics(self, output: Output) -> Topics:
-        return Topics(self._query.feeds, self._periods.split_feeds, output.topic.topic_id, output.end_offsets)
+        feeds, split = self._query.feeds, self._periods.split_feeds
+        return Topics(feeds, split, output.topic.topic_id, output.end_offsets, partial(self._fetch_basis, output))
+
+    def _find_basis(self) -> Basis | None:
+        return find_basis(self._query.feeds, self._periods.split_feeds, self._query.columns)
+
+    def _fetch_basis(self, output: Output, offsets: Offsets) -> str:
+        if self._basis is None or self._basis[1:] != (output, output.written):
+            return ""
+        output.wait_for_readers()  # its last record is a part of the basis
+        return self._fingerprints.digest(self._basis[0], output.topic, offsets)

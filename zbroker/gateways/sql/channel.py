@@ -63,7 +63,7 @@ class Cancel(msgspec.Struct, tag=True, frozen=True):
 
 
 class Rows(msgspec.Struct, tag=True, frozen=True):
-    """Whole messages for the client, each with one row."""
+    """Whole messages for the client, each with one row. Without any, the earlier rows do not count."""
 
     number: int
     data: bytes

@@ -42,7 +42,10 @@ class Result:
         self._rows = tempfile.SpooledTemporaryFile(RESULT_MEMORY_BYTES)  # noqa: SIM115 (closed by `close`)
 
     def add(self, rows: bytes) -> None:
-        """Appends rows. Raises `OSError` on a full disk, and `ValueError` after `close`."""
+        """Appends rows; no rows begin again. Raises `OSError` on a full disk, and `ValueError` after `close`."""
+        if not rows:
+            self._rows.truncate(0)
+            self.size = self._rows.seek(0)
         self.size += self._rows.write(rows)
 
     def finish(self, answer: Answer) -> Result:

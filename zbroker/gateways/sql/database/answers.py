@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import itertools
 import shutil
 import threading
 from collections.abc import Callable, Iterator, Mapping
@@ -12,7 +13,8 @@ from typing import NoReturn
 import duckdb
 
 from zbroker.client.admin.batch_client import StreamsClient
-from zbroker.data.queries.session import SHOW_TABLES
+from zbroker.data.archive.store import ArchiveError
+from zbroker.data.queries.session import SHOW_TABLES, archive_error_in
 from zbroker.data.queries.sql_errors import first_line
 from zbroker.data.queries.statement import literal, syntax_nodes
 from zbroker.data.queries.zone_names import set_named_zone
@@ -59,25 +61,26 @@ class Answers:
         Raises:
             SqlError, ZBrokerError, duckdb.Error: the question has no answer.
         """
-        has_sent = False
-
-        def send_and_note(data: bytes) -> None:
-            nonlocal has_sent
-            has_sent = True
-            send(data)
-
-        try:
-            return self._attempt(question, job, send_and_note)
-        except duckdb.OutOfMemoryException:
-            if has_sent:
-                raise
-        # All queries share the limit, so this one may have met another that was about to fail and free the memory.
-        job.pause()
-        return self._attempt(question, job, send)
+        has_lacked_memory = False
+        for failures in itertools.count():
+            try:
+                return self._attempt(question, job, send)
+            except duckdb.OutOfMemoryException:
+                if has_lacked_memory:
+                    raise
+                # All queries share the limit, so this one may have met another that was about to fail and free it.
+                has_lacked_memory = True
+            except (duckdb.Error, OSError, ArchiveError) as error:
+                if not self._copies.may_mend(archive_error_in(error) or error, failures):
+                    raise
+            send(b"")
+            job.pause()
+        raise AssertionError
 
     def remove_files(self) -> None:
         """Removes the copies from the disk, although queries may be running. Where it cannot, the next process does."""
         shutil.rmtree(self._cache.folder, ignore_errors=True)
+        self._cache.columns.close()
 
     def _attempt(self, question: Question, job: Job, send: Send) -> Answer:
         if question.action == "zone":

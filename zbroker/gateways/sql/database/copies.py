@@ -18,12 +18,17 @@ import duckdb
 from zbroker.client.admin.batch_client import StreamsClient
 from zbroker.client.cluster_wait import is_cluster_away
 from zbroker.client.logger import log
-from zbroker.client.periods import ALWAYS, EARLIEST
+from zbroker.client.periods import EARLIEST, LATEST
+from zbroker.data.archive.store import ArchiveError
+from zbroker.data.columns.folder import NoRoom
+from zbroker.data.columns.parts import is_damage
 from zbroker.data.queries.sql_errors import first_line
 from zbroker.data.views.cache import Cache, CacheFailed
-from zbroker.data.views.feed import Feed, Need
-from zbroker.data.views.feeds import Feeds
+from zbroker.data.views.feed import Feed
+from zbroker.data.views.feeds import DAMAGES_MAX, Feeds
+from zbroker.data.views.readers import Need
 from zbroker.errors import ZBrokerError
+from zbroker.formats.times import now_ms
 from zbroker.gateways.sql.database.headroom import Headroom
 from zbroker.gateways.sql.database.job import POLL_S, Job
 from zbroker.gateways.sql.database.keeper import Keeper
@@ -33,12 +38,13 @@ from zbroker.protocol.messages import Topic
 WAIT_MAX_S = 20.0
 """For a copy. Proxies and browsers commonly give up after 30 s, and then nobody would see how far the copy is."""
 UNUSED_MAX_S = 3600.0
-RECORDS_MAX = 200_000_000
 UPKEEP_S = 60.0
 RETRY_S = 1.0
 NOTES_MAX = 20
 _STEP_MS = 60_000
 """Starts are rounded down to this, so that a dashboard's refreshes ask for the same."""
+_RECENT_MS = 86_400_000
+"""A period that has ended later than this before now counts as open, for the same reason."""
 
 Bound = TypeVar("Bound")
 Wish = tuple[Topic, Need]
@@ -51,7 +57,7 @@ class Copy:
         asked: when each need was last asked for.
         notes: about records that the copy lacks.
         read_at: when the last read that has succeeded began.
-        progress: the offsets that are copied, and those that are needed.
+        progress: for each need that is not met, the offsets that are copied, and how many it has.
         trouble: why the last read has failed; empty if it has not.
     """
 
@@ -62,29 +68,35 @@ class Copy:
         self.asked: dict[Need, float] = {}
         self.notes: dict[str, None] = {}
         self.read_at = 0.0
-        self.progress = (0, 0)
+        self.progress: dict[Need, tuple[int, int]] = {}
         self.trouble = ""
         self._raw = False
 
     def has(self, need: Need) -> bool:
         """Returns whether the copy has all that a query needs, as of the last read."""
-        return self.feed.covers(need.since) and self._raw >= need.raw
+        return self._raw >= need.raw and not self.feed.is_due and self.feed.covers(need.period)
 
-    def read(self) -> None:
-        """Copies records for a short while. The shortest period that is missing comes first."""
+    def read(self, need: Need) -> None:
+        """Looks at the log's ends, and copies the records of one need for a short while."""
         began_at = monotonic()
-        since = min(need.since for need in self.asked)
-        self._raw |= any(need.raw for need in self.asked)
-        self._widest.need = Need(since, raw=self._raw)
-        self._next.need = Need(max((need.since for need in self.asked if not self.has(need)), default=since))
+        self.follow_needs()
+        self._next.need = need
         self._feeds.expect_news(self.feed.topic.name)
         self._feeds.read(self.feed)
-        self._widest.spans.clear()
-        self._next.spans.clear()
+        self._feeds.fill(self.feed, self._next)
+        for reader in (self._widest, self._next):
+            reader.take_news()
+            reader.rewritten.clear()
         self.read_at = began_at
-        self.progress = self.feed.progress()
-        if self.progress[1] > RECORDS_MAX and self.feed.complete != ALWAYS:
-            self.asked = {need: at for need, at in self.asked.items() if need.since > since}
+        if self.has(need):
+            self.progress.pop(need, None)
+        else:
+            self.progress[need] = self.feed.progress(need.period)
+
+    def follow_needs(self) -> None:
+        """Tells the feed how far back the queries have asked."""
+        self._raw |= any(need.raw for need in self.asked)
+        self._widest.need = self._next.need = Need(min(need.since for need in self.asked), raw=self._raw)
 
     def close(self) -> None:
         """Frees the copy."""
@@ -109,7 +121,8 @@ class Copies:
         self._end = end
         self._copies: dict[str, Copy] = {}
         self._reading: Copy | None = None
-        self._snapshots: set[duckdb.DuckDBPyConnection] = set()
+        self._snapshots: dict[duckdb.DuckDBPyConnection, list[object]] = {}
+        """Each with what keeps its files open."""
         self._keeper = Keeper(self._keep_up)
 
     def feed_of(self, topic: Topic) -> Feed | None:
@@ -121,15 +134,22 @@ class Copies:
         """Frees a topic's copy soon."""
         self._keeper.submit(partial(self._drop, name))
 
+    def may_mend(self, error: Exception, failures: int) -> bool:
+        """Returns whether a query that has failed some times before is worth another run, since a file has failed."""
+        self._keeper.submit(partial(self._feeds.is_damage, error))
+        # An archive's file may have been removed on purpose, which a new listing shows.
+        return failures < (DAMAGES_MAX if is_damage(error) else isinstance(error, ArchiveError))
+
     def wait_for(self, wishes: list[Wish], job: Job) -> None:
         """Returns once the copies have what a query needs, with all records that were committed before the job began.
 
         Raises:
-            SqlError: a copy is not ready in time, or would be too large.
+            SqlError: a copy is not ready in time, or the disk has no room for it.
         """
         for topic, need in wishes:
-            step = partial(self._step, topic, _rounded(need), job.started_at)
-            while not self._result_in_time(self._keeper.submit(step), topic, job):
+            rounded = _rounded(need)
+            step = partial(self._step, topic, rounded, job.started_at)
+            while not self._result_in_time(self._keeper.submit(step), (topic, rounded), job):
                 if (copy := self._copies.get(topic.name)) and copy.trouble:
                     job.pause()
 
@@ -156,16 +176,16 @@ class Copies:
             if connection in self._snapshots:
                 with contextlib.suppress(duckdb.Error):  # if it is interrupted, closing the connection does the same
                     connection.rollback()
-                self._snapshots.remove(connection)
+                del self._snapshots[connection]
 
-    def _result_in_time(self, step: Future[bool], topic: Topic, job: Job) -> bool:
+    def _result_in_time(self, step: Future[bool], wish: Wish, job: Job) -> bool:
         while not wait([step], POLL_S).done and monotonic() < job.started_at + WAIT_MAX_S:
             job.check()
         if step.done() and step.result():
             return True
         job.check()
         if monotonic() >= job.started_at + WAIT_MAX_S:
-            raise SqlError(State.NOT_READY, _describe_wait(topic.name, self._copies.get(topic.name)))
+            raise SqlError(State.NOT_READY, _describe_wait(wish, self._copies.get(wish[0].name)))
         return False
 
     # In the keeper's thread ---
@@ -180,21 +200,15 @@ class Copies:
         if copy.read_at < asked_at or not copy.has(need):
             if not copy.trouble:  # otherwise the feed has asked for newer metadata than the query's
                 copy.feed.topic = topic
-            self._read(topic.name, copy)
-        if need not in copy.asked:
-            raise SqlError(
-                State.TOO_LARGE,
-                f"the query needs {copy.progress[1]:,} records of {topic.name}, and the limit is {RECORDS_MAX:,}; name "
-                "its columns and a shorter period, or draw long periods from a view with --each hour",
-            )
+            self._read(topic.name, copy, need)
         return copy.read_at >= asked_at and copy.has(need)
 
-    def _read(self, name: str, copy: Copy) -> None:
+    def _read(self, name: str, copy: Copy, need: Need) -> None:
         """Reads once. It raises only errors that no further attempt would mend."""
         self._reading = copy
         try:
             with self._headroom.raised():
-                copy.read()
+                copy.read(need)
             copy.trouble = ""
         except duckdb.OutOfMemoryException as error:  # a query may hold the memory for now
             copy.trouble = f"{first_line(error)}; give the port more with --memory"
@@ -203,9 +217,14 @@ class Copies:
             if not is_cluster_away(error):
                 self._drop(name)
                 raise
-        finally:
-            if not copy.asked:
-                self._drop(name)
+        except (duckdb.Error, OSError) as error:
+            if is_damage(error):
+                copy.trouble = "its files in the state folder keep failing"
+                return
+            self._drop(name)
+            if isinstance(error, NoRoom):
+                raise SqlError(State.OUT_OF_RESOURCES, str(error)) from None
+            raise
 
     def _bind(
         self,
@@ -220,11 +239,9 @@ class Copies:
             if copy is None or copy.read_at < job.started_at or not copy.has(need):
                 return None
         bound = bind(copies)
-        self._snapshots.add(connection)
+        self._snapshots[connection] = [copy.feed.copy.held for copy in copies.values() if copy.feed.copy]
         connection.begin()
-        for copy in copies.values():
-            assert copy.feed.copy is not None
-            connection.execute(f"from ({copy.feed.copy.rows()}) limit 0")  # a snapshot begins with the first read
+        self._feeds.cache.begin_snapshot(connection)
         return bound
 
     def _keep_up(self, is_idle: bool) -> float | None:
@@ -245,16 +262,22 @@ class Copies:
 
     def _go_on(self) -> None:
         for name, copy in self._incomplete().items():
-            with contextlib.suppress(ZBrokerError):  # the next query meets the same error, and reports it
-                self._read(name, copy)
+            # The next query meets the same error, and reports it.
+            with contextlib.suppress(ZBrokerError, SqlError):
+                self._read(name, copy, max(copy.progress or copy.asked, key=lambda need: need.since))
 
     def _incomplete(self) -> dict[str, Copy]:
-        return {name: copy for name, copy in self._copies.items() if copy.feed.complete != ALWAYS}
+        for copy in self._copies.values():
+            copy.progress = {need: done for need, done in copy.progress.items() if not copy.has(need)}
+        return {name: copy for name, copy in self._copies.items() if copy.progress or copy.trouble}
 
     def _expire(self, oldest: float) -> None:
         for name, copy in list(self._copies.items()):
             copy.asked = {need: at for need, at in copy.asked.items() if at > oldest}
-            if not copy.asked:
+            copy.progress = {need: done for need, done in copy.progress.items() if need in copy.asked}
+            if copy.asked:
+                copy.follow_needs()
+            else:
                 self._drop(name)
 
     def _drop(self, name: str) -> None:
@@ -267,11 +290,13 @@ class Copies:
 
 
 def _rounded(need: Need) -> Need:
-    return need._replace(since=max(EARLIEST, need.since // _STEP_MS * _STEP_MS))
+    until = LATEST if need.until > now_ms() - _RECENT_MS else need.until
+    return need._replace(since=max(EARLIEST, need.since // _STEP_MS * _STEP_MS), until=until)
 
 
-def _describe_wait(name: str, copy: Copy | None) -> str:
-    copied, total = copy.progress if copy else (0, 0)
+def _describe_wait(wish: Wish, copy: Copy | None) -> str:
+    name = wish[0].name
+    copied, total = copy.progress.get(wish[1], (0, 0)) if copy else (0, 0)
     if copy and copy.trouble:
         return f"{name} cannot be read now: {copy.trouble}"
     done = f"{100 * copied // total} % of {total:,} records are read" if total else "it has just begun"

@@ -11,8 +11,9 @@ import duckdb
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import run_operation
 from zbroker.client.expiry import find_expiry_note
-from zbroker.client.periods import ALWAYS, EARLIEST, Period
+from zbroker.client.periods import ALWAYS, Period
 from zbroker.data.archive.columns import RAW_COLUMNS
+from zbroker.data.columns.parts import ColumnsDamaged
 from zbroker.data.queries import record_notes
 from zbroker.data.queries.catalog import Catalog
 from zbroker.data.queries.column_types.binding import Binder
@@ -34,8 +35,8 @@ from zbroker.data.queries.statement import (
     uses_positions,
     without_columns_of,
 )
-from zbroker.data.views.feed import Need
-from zbroker.data.views.topic_copy import TopicCopy
+from zbroker.data.views.readers import Need
+from zbroker.data.views.topic_copy import Choice, QueryRows
 from zbroker.errors import InvalidRequest, UnknownTopic
 from zbroker.formats.times import now_ms
 from zbroker.gateways.sql.database import guard
@@ -102,7 +103,7 @@ class TopicQuery:
         try:
             copies.wait_for(self._wishes(), job)
         except SqlError as error:
-            if self._mistake and error.state in (State.NOT_READY, State.TOO_LARGE):
+            if self._mistake and error.state in (State.NOT_READY, State.OUT_OF_RESOURCES):
                 raise SqlError(
                     error.state, f"{self._mistake}. Older records may have that column, but {error}"
                 ) from None
@@ -140,12 +141,25 @@ class TopicQuery:
         return Period(now_ms()) if self._lacks_values else self._scopes[name].find_log_period()
 
     def _wishes(self) -> list[tuple[Topic, Need]]:
-        return [(topic, Need(self._periods[name].since, raw=self._is_raw)) for name, topic in self.topics.items()]
+        needs = {name: Need(one.since, raw=self._is_raw, until=one.until) for name, one in self._periods.items()}
+        return [(topic, needs[name]) for name, topic in self.topics.items()]
 
     def _bind(self, copies: Mapping[str, Copy]) -> Binder | None:
         """Binds the query; returns None if it needs the columns of records outside the periods. Runs in the keeper."""
-        found = {name: copy.feed.copy for name, copy in copies.items() if copy.feed.copy is not None}
-        limited = [name for name, period in self._periods.items() if period.since > EARLIEST]
+        try:
+            return self._bind_copies(copies)
+        finally:
+            # The binder may have taken a file's failure for a mistake in the SQL.
+            if any(copy.feed.copy and copy.feed.copy.is_damaged for copy in copies.values()):
+                raise ColumnsDamaged
+
+    def _bind_copies(self, copies: Mapping[str, Copy]) -> Binder | None:
+        found = {
+            name: QueryRows(copy.feed.copy, self._connection, self._sql, self._nodes, Choice(self._periods[name]))
+            for name, copy in copies.items()
+            if copy.feed.copy is not None
+        }
+        limited = [name for name, period in self._periods.items() if period != ALWAYS]
         try:
             binder, _ = self._bind_types(found)
         except InvalidRequest as error:
@@ -171,10 +185,11 @@ class TopicQuery:
             ]
         return binder
 
-    def _bind_types(self, copies: Mapping[str, TopicCopy]) -> tuple[Binder, duckdb.DuckDBPyRelation]:
+    def _bind_types(self, copies: Mapping[str, QueryRows]) -> tuple[Binder, duckdb.DuckDBPyRelation]:
         """Binds the query. Without values, a number that is whole so far is a double."""
         inputs = {
-            name: Input(copy.table, copy.rows_for(self._sql), self._periods[name]) for name, copy in copies.items()
+            name: Input(copy.table, copy.select(Choice(self._periods[name])), self._periods[name])
+            for name, copy in copies.items()
         }
         fractions: Fractions = "expected" if self._lacks_values else "found"
         binder = Binder(self._catalog, self._expressions, self._paths, inputs, fractions=fractions)
@@ -182,7 +197,7 @@ class TopicQuery:
         with explaining_columns(tables, self._catalog, self._nodes, self._expressions):
             return binder, binder.bind(self._sql, self._nodes, None)
 
-    def _find_notes(self, binder: Binder, copies: Mapping[str, Copy], found: Mapping[str, TopicCopy]) -> Iterator[str]:
+    def _find_notes(self, binder: Binder, copies: Mapping[str, Copy], found: Mapping[str, QueryRows]) -> Iterator[str]:
         connection = self._connection
         yield from binder.notes
         yield from self._catalog.notes(self._sql, None, self._scopes)
@@ -194,7 +209,7 @@ class TopicQuery:
             sql = without_columns_of(self._sql, names_of_others(self._nodes, name, list(found)))
             yield from copies[name].notes
             if not copy.table.is_newest_only:
-                if copy.converter.has_updates and not copy.table.is_table:
+                if copy.table.has_updates and not copy.table.is_table:
                     yield from record_notes.about_updates(connection, name, rows)
                 yield from record_notes.about_changes(connection, view.layout, rows, sql)
             if has_name(sql, "_timestamp"):

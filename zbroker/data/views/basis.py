@@ -1,0 +1,92 @@
+"""What the rows of a view with `--each` rest on, so that a restart computes only the periods of later records.
+
+Committed offsets alone do not prove that the earlier rows are right: the SQL, a schema or the version may have changed,
+and a log that has lost records gives their offsets to others. So the view's note has a digest of all that, and of the
+last record before each offset. The note has it only while no period is due.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import duckdb
+
+from zbroker.client.admin.batch_client import BatchClient
+from zbroker.client.admin.partition_history import PartitionHistory
+from zbroker.client.positions import digest_of as digest_of_record
+from zbroker.data.archive.log_reader import LogReader
+from zbroker.data.views.definition import digest_of
+from zbroker.data.views.feed import Feed
+from zbroker.data.views.progress import Offsets, offsets_of
+from zbroker.formats.row_versions import VIEW_HEADER
+from zbroker.protocol import messages
+from zbroker.version import __version__
+
+_BOTH = (False, True)
+
+
+class Basis(NamedTuple):
+    """What a view's rows rest on, apart from the records.
+
+    Attributes:
+        inputs: the topics that the view reads.
+        context: whatever else would change rows.
+    """
+
+    inputs: Sequence[messages.Topic]
+    context: object
+
+
+def find_basis(inputs: Sequence[Feed], split: Sequence[Feed], columns: Sequence[str]) -> Basis | None:
+    """Returns the basis of rows that are computed from the present copies; None if a restart must compute all rows."""
+    if not split or not all(feed.can_resume for feed in inputs):
+        return None
+    # Any change of an input that is not split may change any row.
+    whole = [sorted(offsets_of([feed], at_start=at).items()) for feed in inputs if feed not in split for at in _BOTH]
+    context = (__version__, duckdb.__version__, columns, [feed.origin for feed in inputs], whole)
+    return Basis([feed.topic for feed in inputs], context)
+
+
+class Fingerprints:
+    """Fetches the last records before some offsets. It remembers them until the offsets change."""
+
+    def __init__(self, client: BatchClient) -> None:
+        self._client = client
+        self._known: dict[tuple[str, int, int], object] = {}
+
+    def digest(self, basis: Basis, output: messages.Topic, offsets: Offsets) -> str:
+        """Returns what the note stores for a basis, and for offsets in the inputs and in the view's own topic."""
+        found = {}
+        for topic in (*basis.inputs, output):
+            for partition in topic.partitions:
+                number = partition.partition
+                place = (topic.topic_id, number, offsets.get((topic.name, topic.topic_id, number), 0))
+                found[place] = self._known[place] if place in self._known else self._fetch(topic, *place[1:])
+        self._known = found
+        return digest_of((basis.context, list(found.items())))
+
+    def forget(self) -> None:
+        """Has all records fetched again, since a log may have lost some."""
+        self._known = {}
+
+    def _fetch(self, topic: messages.Topic, partition: int, offset: int) -> object:
+        history = PartitionHistory(self._client, topic, partition)
+        last = next(history.records_before(offset), None)
+        return offset <= history.end, last and (last.offset, last.timestamp, last.arrival, digest_of_record(last))
+
+
+def find_later_rows(client: BatchClient, output: messages.Topic, offsets: range, layout: str) -> set[int] | None:
+    """Returns the times of the rows that were written to some offsets; None if any of them is not known.
+
+    A worker that was killed has written rows behind its last commit, perhaps from records that the input has lost.
+    """
+    damaged: list[range] = []
+    reader = LogReader(client, output, 0, offsets.start, damaged.append)
+    times = set()
+    for records in reader.pieces(offsets.stop):
+        if any(dict(record.headers).get(VIEW_HEADER) != layout.encode() for record in records):
+            return None
+        times.update(record.timestamp for record in records)
+    is_whole = not damaged and reader.offset >= offsets.stop and reader.tombstones_removed_below <= offsets.start
+    return times if is_whole else None

@@ -1,0 +1,317 @@
+"""The copy of a topic that is not compacted: an archive's files, shared Parquet files, and their small tails in memory.
+
+Files are merged, dropped and converted again while their records stay the same. So readers are told of offsets, and of
+each offset only once.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Iterable, Iterator
+from typing import NamedTuple
+
+from zbroker.client.periods import ALWAYS, LATEST, Period
+from zbroker.data.columns.chains import uncovered
+from zbroker.data.columns.partition_files import PartitionFiles
+from zbroker.data.columns.parts import Part
+from zbroker.data.columns.summary import Summary
+from zbroker.data.columns.union import Cut, select_cuts, select_nothing
+from zbroker.data.queries.stored_fields import add_stored_fields
+from zbroker.data.queries.topic_table import SAMPLE_RECORDS, TopicTable
+from zbroker.data.queries.view_columns import find_types
+from zbroker.data.views.hidden_rows import HiddenRows
+from zbroker.data.views.listing import Listing
+from zbroker.data.views.topic_copy import ARCHIVED_OFFSET, Choice, CopyIsWrong, Origin, TopicCopy, in_period
+from zbroker.protocol import messages
+
+
+class _Read(NamedTuple):
+    """Offsets of one generation that the log supplies. The last read of a partition has no end of its own."""
+
+    files: PartitionFiles
+    offsets: range
+    generation: int
+
+
+class FiledCopy(TopicCopy):
+    """The parts. A part may reach beyond `ends`, if another reader has made it, and counts only up to there."""
+
+    def __init__(self, origin: Origin, listing: Listing | None) -> None:
+        super().__init__(origin, listing and listing.table)
+        self._listing = listing
+        self._reads: dict[int, list[_Read]] = {}
+        self._deleted: dict[int, list[Cut]] = {}
+        """What the topic has deleted since the last `remove_deleted`, or a query keeps."""
+        self._kept: dict[int, Period] = {}
+        self._removed_until: dict[int, int] = {}
+        """By partition, the offset below which the readers know of all deletions."""
+        self._told: dict[int, list[range]] = {}
+        """The offsets that the readers know of."""
+        self._told_parts: set[str] = set()
+        self._facts: set[object] = set()
+        """Those of the parts from which the table was made."""
+        self._is_described = False
+        self._since = LATEST
+        """The columns are those of the records from this time on, and of the newest records."""
+        self._hidden: HiddenRows | None = None
+        self._unmarked: list[Period] = []
+        """The times whose replaced rows may have changed."""
+
+    @property
+    def held(self) -> object:
+        return self._parts(), self._listing
+
+    @property
+    def is_damaged(self) -> bool:
+        return any(part.is_damaged for part in self._parts()) or bool(self._listing and self._listing.is_damaged)
+
+    def follow(self, number: int, ends: messages.ListOffsetsReply) -> None:
+        if ends.offset < self.ends.get(number, 0):
+            raise CopyIsWrong
+        if number not in self._reads:
+            self._reads[number] = self._open(number, [])
+            self._is_described = False
+        end = max(ends.high_watermark, self.ends.get(number, 0))
+        for files, offsets, _ in self._reads[number]:
+            start = max(offsets.start, ends.log_start_offset)
+            deleted = [Cut(part, range(part.offsets.start, min(start, part.offsets.stop))) for part in files.parts]
+            if not files.follow(start, min(offsets.stop, end), ends.leader_epoch):
+                raise CopyIsWrong
+            if self._listing is None and (deleted := [cut for cut in deleted if cut.offsets]):
+                self._deleted.setdefault(number, []).extend(deleted)
+                self._kept.pop(number, None)
+        self.ends[number] = end
+
+    def move_to(self, listing: Listing) -> None:
+        """Takes those records from a newer listing of the archive that the log has supplied so far."""
+        assert self._listing is not None
+        if listing.identity != self._listing.identity:
+            raise CopyIsWrong
+        for number, reads in self._reads.items():
+            archived = range(self._listing.reads(number)[-1][0].start, listing.reads(number)[-1][0].start)
+            self._tell(number, archived, ALWAYS)
+            self._reads[number] = self._open(number, reads, listing)
+        self._listing = listing
+        self._is_described = False
+
+    def missing(self, number: int, offsets: range, period: Period) -> int:
+        gaps = (read.files.missing(_common(offsets, read.offsets), period) for read in self._reads[number])
+        return sum(map(len, itertools.chain.from_iterable(gaps)))
+
+    def convert(self, number: int, offsets: range, period: Period, deadline: float) -> None:
+        for files, supplied, _ in self._reads[number]:
+            if files.missing(wanted := _common(offsets, supplied), period):
+                known = len(files.damaged)
+                self._unmarked += map(_period_of, files.convert(wanted, period, deadline))
+                for damaged, _ in files.damaged[known:]:
+                    self._note_damage(number, damaged)
+                return
+
+    def remove_deleted(self, number: int, start: int, kept: Period, deleted_until: int) -> int:
+        cuts = self._deleted.get(number, [])
+        if self._listing is None and start > self._removed_until.setdefault(number, start):
+            # The times of the parts will not do: one may have been dropped, although subtotals have its records.
+            self._removed_until[number] = start
+            self._on_removed([Period(until=deleted_until)])
+        if self._kept.get(number) == kept and not any(cut.part.is_damaged for cut in cuts):
+            return 0
+        is_lost = [cut for cut in cuts if cut.part.is_damaged and cut.part.may_have(kept)]
+        self.has_lost_kept_records |= bool(is_lost)
+        staying = [cut for cut in cuts if cut.part.may_have(kept) and not cut.part.is_damaged]
+        removed_end = max((cut.offsets.stop for cut in cuts if cut not in staying), default=0)
+        if staying:
+            rows = f"from ({select_cuts(staying, self.table.layout)}) where not ({in_period(kept)})"
+            [(last,)] = self._connection.execute(f"select max(_offset) {rows}").fetchall()
+            removed_end = max(removed_end, 0 if last is None else last + 1)
+        if cuts:
+            self._on_removed([_period_of(cut.part) & Period(until=deleted_until) for cut in cuts])
+        self._deleted[number] = staying
+        self._kept[number] = kept
+        return removed_end
+
+    def reach_back(self, since: int) -> None:
+        self._is_described &= since >= self._since
+        self._since = min(self._since, since)
+
+    def forget(self, before: int) -> None:
+        self._since = before
+        for reads in self._reads.values():
+            for read in reads:
+                read.files.forget(before)
+        if self._hidden is not None:
+            self._hidden.forget(before)
+
+    def drop(self) -> None:
+        self._reads = {}
+        self._deleted = {}
+        if self._hidden is not None:
+            self._hidden.drop()
+
+    def _open(self, number: int, former: list[_Read], listing: Listing | None = None) -> list[_Read]:
+        """Returns a partition's reads. The last of them keeps the parts that it has had."""
+        origin = self._origin
+        listing = listing or self._listing
+        reads = []
+        for offsets, generation in listing.reads(number) if listing else [(range(LATEST), 1)]:
+            if former and offsets.stop == LATEST:
+                files = former[-1].files
+            else:
+                files = PartitionFiles(
+                    origin.cache.columns, origin.client, origin.topic, number, raw=origin.raw, generation=generation
+                )
+            reads.append(_Read(files, offsets, generation))
+        return reads
+
+    def _on_removed(self, periods: list[Period]) -> None:
+        self._news.changed.extend(periods)
+        self._unmarked += periods
+
+    def _cuts(self) -> Iterator[Cut]:
+        """Yields the records that the log supplies, by partition and offset."""
+        for number, reads in sorted(self._reads.items()):
+            for files, offsets, _ in reads:
+                counted = range(offsets.start, min(offsets.stop, self.ends.get(number, 0)))
+                yield from (Cut(part, _common(part.offsets, counted)) for part in files.parts)
+
+    def _parts(self) -> list[Part]:
+        deleted = [cut.part for cuts in self._deleted.values() for cut in cuts]
+        return deleted + [part for _, reads in sorted(self._reads.items()) for one in reads for part in one.files.parts]
+
+    def _settle(self, is_whole: Callable[[], bool]) -> None:
+        told_parts = set()
+        for part, offsets in self._cuts():
+            if part.url not in self._told_parts:
+                is_history = any(one.start >= offsets.stop for one in self._told.get(part.partition, ()))
+                if self._tell(part.partition, offsets, _period_of(part)):
+                    self._is_described &= not is_history  # the order of the columns is that of their first values
+                self._is_described &= self._facts.issuperset(_facts_of(part.summary))
+                self.newest = max(self.newest, part.summary.newest)
+            if offsets == part.offsets:
+                told_parts.add(part.url)
+        self._told_parts = told_parts
+        if not self._is_described:
+            self._describe()
+        if self.table.has_rows:
+            self._hide_replaced(is_whole)
+        else:
+            self._unmarked = []
+
+    def _tell(self, number: int, offsets: range, times: Period) -> bool:
+        """Adds those of some offsets to the news that the readers do not know of. Returns whether there are any."""
+        told = self._told.get(number, [])
+        if new := uncovered(offsets, told):
+            self._news.added.extend((number, one, times) for one in new)
+            self._told[number] = _joined([*told, *new])
+            self._unmarked.append(times)
+        return bool(new)
+
+    def _describe(self) -> None:
+        """Makes the table. What the copy has had stays, so that no query fails because a field's last value is gone."""
+        former = self.table
+        period = Period(self._since)
+        cuts = [cut for cuts in self._deleted.values() for cut in cuts] + [cut for cut in self._cuts() if cut.offsets]
+        newest = [
+            Cut(part, _common(one, range(self.ends[part.partition] - SAMPLE_RECORDS, LATEST))) for part, one in cuts
+        ]
+        table = self._new_table(self._listing and self._listing.table)
+        for table.cuts, table.period in ((cuts, period), ([cut for cut in newest if cut.offsets], ALWAYS)):
+            add_stored_fields(table)
+        table.add_columns({column.field: column.type for column in former.layout.columns})
+        if table.has_more_fields:  # the added columns may have their values in `_misfits`
+            table.cuts, table.period = cuts, period
+            add_stored_fields(table)
+        table.cuts, table.period = [], ALWAYS
+        table.correct_types(lambda column, _is_changed: column.name in table.misfits)
+        table.null_fields |= former.null_fields
+        table.has_rows |= former.has_rows or table.layout.has_rows
+        table.has_removable_rows |= former.has_removable_rows
+        table.is_table |= former.is_table
+        table.sql_types = former.sql_types
+        if table.part_bytes is None:
+            table.part_bytes = former.part_bytes
+        if table.has_removable_rows > former.has_removable_rows:
+            self._unmarked.append(ALWAYS)
+        if self._listing is not None:
+            self.newest = max(self.newest, self._listing.newest)
+        self.table = table
+        self._facts = {fact for part, _ in cuts if part.may_have(period) for fact in _facts_of(part.summary)}
+        fields = {column.field for column in table.layout.columns}
+        self._facts -= {fact for fact in self._facts if isinstance(fact, str) and fact not in fields}
+        self._is_described = True
+
+    def _hide_replaced(self, is_whole: Callable[[], bool]) -> None:
+        if self._hidden is None:
+            self._hidden = HiddenRows(self._origin.cache, lambda period: (self._records(period), self.table.layout))
+            self._unmarked.append(ALWAYS)
+        if not self.table.has_removable_rows:
+            for period in _joined_periods(self._unmarked):
+                self._news.changed.extend(self._hidden.update(period))
+        elif self._unmarked and is_whole():
+            self._news.changed.extend(self._hidden.update_all())
+            find_types(self._connection, self.table, self._records(), self.rows)
+        else:
+            self._unmarked = self._unmarked[:1]
+            return
+        self._unmarked = []
+
+    def _select(self, table: TopicTable, choice: Choice, *, all_versions: bool) -> str:
+        period, offsets, with_deleted = choice
+        layout = table.layout
+
+        def chosen(cuts: Iterable[Cut]) -> list[Cut]:
+            found = (self._within(cut, choice) for cut in cuts if cut.part.may_have(period))
+            return [cut for cut in found if cut.offsets]
+
+        selects = []
+        if self._listing is not None and (files := self._listing.find(period, offsets)):
+            selects.append(self._listing.select(layout, files, offsets))
+        for number, cuts in sorted(self._deleted.items()) if with_deleted else ():
+            if kept := chosen(cuts):
+                condition = in_period(self._kept.get(number, ALWAYS))
+                selects.append(f"select * from ({select_cuts(kept, layout)}) where {condition}")
+        if cuts := chosen(self._cuts()):
+            selects.append(select_cuts(cuts, layout))
+        rows = " union all ".join(selects) or select_nothing(layout.schema(raw=True))
+        conditions = [] if period == ALWAYS else [in_period(period)]
+        if self._hidden is not None and not all_versions:
+            conditions.append(self._hidden.condition(period))
+        return f"select * from ({rows}) where {' and '.join(conditions)}" if conditions else rows
+
+    def _within(self, cut: Cut, choice: Choice) -> Cut:
+        if choice.offsets is None:
+            return cut
+        wanted = choice.offsets.get(cut.part.partition, range(0))
+        if cut.part.generation != self._reads[cut.part.partition][-1].generation:
+            wanted = cut.offsets if ARCHIVED_OFFSET in wanted else range(0)
+        return Cut(cut.part, _common(cut.offsets, wanted))
+
+
+def _facts_of(summary: Summary) -> list[object]:
+    """Returns all that a part adds to a table, apart from numbers of values."""
+    flags = (summary.has_rows, summary.has_removable_rows, summary.is_table, summary.has_updates)
+    others = (*flags, summary.has_more_fields, summary.part_bytes is None)
+    columns = [column for column, _ in summary.columns]
+    return [others, *columns, *summary.fields, *summary.traits.items(), *((name,) for name in summary.null_fields)]
+
+
+def _period_of(part: Part) -> Period:
+    return Period(part.times.start, part.times.stop)
+
+
+def _common(one: range, other: range) -> range:
+    return range(max(one.start, other.start), min(one.stop, other.stop))
+
+
+def _joined(ranges: list[range]) -> list[range]:
+    """Returns the same numbers in the fewest ranges."""
+    joined: list[range] = []
+    for one in sorted(filter(None, ranges), key=lambda one: one.start):
+        if joined and one.start <= joined[-1].stop:
+            joined[-1] = range(joined[-1].start, max(joined[-1].stop, one.stop))
+        else:
+            joined.append(one)
+    return joined
+
+
+def _joined_periods(periods: list[Period]) -> list[Period]:
+    return [Period(one.start, one.stop) for one in _joined([range(one.since, one.until) for one in periods])]

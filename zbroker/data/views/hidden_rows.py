@@ -1,0 +1,88 @@
+"""The replaced versions of rows in a copy's files, which cannot be marked in the files themselves.
+
+`zbroker query` looks them up for each query. A copy looks a period up once, and again when it gets new records.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from zbroker.client.periods import ALWAYS, Period
+from zbroker.data.archive.columns import Layout
+from zbroker.data.queries.replaced_rows import find_replaced
+from zbroker.data.views.cache import Cache
+from zbroker.data.views.calendar import STEP_MS
+from zbroker.data.views.readers import spanning
+
+_PLACE = "(_offset::hugeint << 64) + (_partition::bigint << 32) + _generation"
+_FOUND = '"zbroker hidden rows"'
+
+
+class HiddenRows:
+    """A table of the cache.
+
+    Args:
+        records: returns the query for all records of a period, and their layout.
+    """
+
+    def __init__(self, cache: Cache, records: Callable[[Period], tuple[str, Layout]]) -> None:
+        self._connection = cache.connection
+        self._records = records
+        self._name = cache.new_table_name()
+        self._known: Period | None = None
+        """The table has the replaced rows of this period."""
+        self._connection.execute(f"create table {self._name} (place hugeint, time bigint)")
+
+    def condition(self, period: Period) -> str:
+        """Returns the condition that a record of a period is not replaced."""
+        known = self._known or Period(period.since, period.since)
+        wider = spanning([known, period])
+        assert wider is not None
+        for added in (Period(wider.since, known.since), Period(known.until, wider.until)):
+            self._look_up(added)
+        self._known = wider
+        return f"{_PLACE} not in (select place from {self._name})"
+
+    def update(self, period: Period) -> list[Period]:
+        """Looks at a period whose records have changed. Returns the times of the rows that appear or disappear.
+
+        The versions of a row have the same timestamp, so only what is known of that period can be outdated.
+        """
+        return [] if self._known is None else self._look_up(period & self._known)
+
+    def update_all(self) -> list[Period]:
+        """Does the same for a topic in which a record may remove a row of any time."""
+        changed = self._look_up(ALWAYS)
+        self._known = ALWAYS
+        return changed
+
+    def forget(self, before: int) -> None:
+        """Forgets the rows that are older than a time."""
+        if self._known is not None and self._known.since < before:
+            self._known = Period(before, self._known.until) if before < self._known.until else None
+            self._connection.execute(f"delete from {self._name} where time < {before}")
+
+    def drop(self) -> None:
+        """Frees the table."""
+        self._connection.execute(f"drop table {self._name}")
+
+    def _look_up(self, period: Period) -> list[Period]:
+        if period.since >= period.until:
+            return []
+        connection = self._connection
+        records, layout = self._records(period)
+        is_kept = find_replaced(connection, records, layout) or "true"
+        known = f"from {self._name} where time >= ({period.since}) and time < ({period.until})"
+        connection.execute(f"""
+            create or replace temp table {_FOUND} as
+            select place, time, old.place is null as is_new
+            from (select {_PLACE} as place, epoch_ms(_timestamp) as time from ({records}) where not ({is_kept})) new
+            full join ({known}) old using (place, time) where old.place is null or new.place is null
+        """)
+        spans = connection.execute(f"select min(time), max(time) + 1 from {_FOUND} group by time // {STEP_MS}")
+        if changed := [Period(*span) for span in spans.fetchall()]:
+            connection.execute(f"""
+                delete from {self._name} where place in (select place from {_FOUND} where not is_new);
+                insert into {self._name} select place, time from {_FOUND} where is_new
+            """)
+        return changed

@@ -1,0 +1,227 @@
+"""The copy of a compacted topic: a table of the cache with each key's last record in each partition.
+
+Shared files would keep the values that the topic has replaced. A query looks for each key's newest value each time it
+runs. This copy does so when records arrive, and marks each row.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from zbroker.client.periods import ALWAYS, LATEST, Period
+from zbroker.client.records import Record
+from zbroker.data.archive.conversion import NO_COLUMN, Converter
+from zbroker.data.archive.log_reader import FETCH_BYTES, LogReader
+from zbroker.data.archive.traits import traits_of, united
+from zbroker.data.columns.union import SQL_TYPES
+from zbroker.data.queries.statement import identifier
+from zbroker.data.queries.topic_table import TopicTable
+from zbroker.data.queries.view_columns import find_types
+from zbroker.data.queries.views import last_in_partitions, newest_of_each_key
+from zbroker.data.views.listing import Listing
+from zbroker.data.views.topic_copy import Choice, CopyIsWrong, Origin, TopicCopy, at_offsets, in_period
+from zbroker.errors import NotReady
+from zbroker.protocol import messages
+
+_IS_SHOWN = identifier("\x01is shown")
+"""Null for a new row. No field's column has a control character in its name."""
+_NEW_ROWS = "zbroker new rows"
+_TOUCHED = identifier("zbroker rows of touched keys")
+_PLACE = ("_partition", "_generation", "_offset")
+"""Identifies a row. A field may hide DuckDB's `rowid`."""
+
+
+@dataclass
+class _Read:
+    """Offsets of one generation that the log supplies. The last read of a partition has no end of its own."""
+
+    log: LogReader
+    stop: int
+    generation: int
+
+
+class KeyedCopy(TopicCopy):
+    """The table. Any record may replace a row, so it copies each partition whole and in its order."""
+
+    def __init__(self, origin: Origin, listing: Listing | None) -> None:
+        super().__init__(origin, listing and listing.table)
+        table = self.table
+        self._listing = listing
+        self._archived = [] if listing is None else list(reversed(listing.table.archived))
+        """The archive's files that are still to be copied."""
+        self._converter = Converter(
+            table.layout, table.add_columns, table.declared, raw=origin.raw, schema=origin.topic.schema
+        )
+        table.traits = table.traits or {}
+        self.newest = listing.newest if listing else self.newest
+        self._name = origin.cache.new_table_name()
+        self._columns: set[str] = set()
+        self._reads: dict[int, list[_Read]] = {}
+        self._starts: dict[int, int] = {}
+        self._has_new_rows = self._was_whole = False
+        self._connection.execute(f"create table {self._name} ({_IS_SHOWN} boolean)")
+        self._add_columns()
+
+    def follow(self, number: int, ends: messages.ListOffsetsReply) -> None:
+        start = ends.log_start_offset
+        if number not in self._reads:
+            reads = self._listing.reads(number) if self._listing else [(range(start, LATEST), 1)]
+            self._reads[number] = [_Read(self._open(number, one.start), one.stop, kind) for one, kind in reads]
+            self.table.partitions = max(self.table.partitions, number + 1)
+        reads = self._reads[number]
+        if ends.offset < reads[-1].log.offset or (self._listing and start > reads[0].log.offset):
+            raise CopyIsWrong
+        if start > reads[-1].log.offset:
+            reads[-1].log = self._open(number, start)
+        self.ends[number] = max(ends.high_watermark, reads[-1].log.offset, min(self.ends.get(number, 0), ends.offset))
+
+    def missing(self, number: int, _offsets: range, _period: Period) -> int:
+        archived = 0 if number else sum(file.end - file.first for file in self._archived)
+        return archived + sum(max(0, min(one.stop, self.ends[number]) - one.log.offset) for one in self._reads[number])
+
+    def convert(self, number: int, _offsets: range, _period: Period, _deadline: float) -> None:
+        if self._archived and not number:
+            self._copy_archived_file()
+            return
+        reads = self._reads[number]
+        read = reads[0]
+        log = read.log
+        first = log.offset
+        end = min(read.stop, self.ends[number])
+        try:
+            pieces = list(log.pieces(end, log.size + FETCH_BYTES))
+        except BaseException:
+            read.log = self._open(number, first)
+            raise
+        if log.offset == first < end:  # a new leader does not know the end yet
+            raise NotReady(f"{self._origin.topic.name}/{number} cannot be read from offset {first} yet")
+        if log.tombstones_removed_below > first and self._was_whole:
+            raise CopyIsWrong  # the copy would keep a deleted key
+        # Compaction may have removed a record because of a record behind the end.
+        self.ends[number] = max(self.ends[number], min(log.compacted_below, log.stable_end))
+        for records in pieces:
+            self.add(records, read.generation)
+        if log.offset >= read.stop:
+            del reads[0]
+
+    def add(self, records: Sequence[Record], generation: int) -> None:
+        """Appends records of one partition."""
+        table = self.table
+        for part in self._converter.tables(records, generation):
+            self._add_columns()
+            self._connection.register(_NEW_ROWS, part)
+            try:
+                self._connection.execute(f"insert into {self._name} by name from {identifier(_NEW_ROWS)}")
+            finally:
+                self._connection.unregister(_NEW_ROWS)
+            with_misfits = [one.field for one in table.layout.columns if one.name in self._converter.misfits]
+            table.traits = united(table.traits or {}, traits_of(part, table.layout, with_misfits))
+            self.newest = max(self.newest, pc.max(part["_timestamp"].cast(pa.int64())).as_py())
+            self._has_new_rows = True
+
+    def remove_deleted(self, number: int, start: int, _kept: Period, _deleted_until: int) -> int:
+        if self._listing is None and start > self._starts.get(number, 0):
+            deleted = f"delete from {self._name} where _partition = {number} and _offset < {start}"
+            if self._connection.execute(deleted).fetchall() != [(0,)]:
+                # The newest value of a deleted record's key may now be in another partition.
+                self._connection.execute(f"update {self._name} set {_IS_SHOWN} = null")
+                self._has_new_rows = True
+            self._starts[number] = start
+        return 0
+
+    def reach_back(self, since: int) -> None:
+        """Has all records anyway."""
+
+    def forget(self, before: int) -> None:
+        """Keeps all, since a key's newest value may have any time."""
+
+    def drop(self) -> None:
+        self._connection.execute(f"drop table {self._name}")
+
+    def _settle(self, is_whole: Callable[[], bool]) -> None:
+        table = self.table
+        converter = self._converter
+        table.has_rows |= converter.has_rows or table.layout.has_rows
+        table.has_removable_rows |= converter.has_removable_rows
+        table.is_table |= converter.is_table
+        table.foreign_format = table.foreign_format or converter.foreign_format
+        table.null_fields |= converter.null_fields
+        table.misfits |= converter.misfits
+        if converter.part_bytes is not None:
+            table.part_bytes = max(table.part_bytes or 0, converter.part_bytes)
+        table.correct_types(lambda column, _is_changed: column.name in table.misfits)
+        if NO_COLUMN in converter.misfits:
+            table.has_more_fields = True
+            table.archived_fields = table.archived_fields or {column.field for column in converter.layout.columns}
+        self._add_columns()
+        self._was_whole = self._was_whole or is_whole()
+        if self._has_new_rows:
+            self._mark_newest_of_keys()
+            find_types(self._connection, table, self._records(), self.rows)
+            self._add_columns()
+            self._has_new_rows = False
+            self._news.changed.append(ALWAYS)
+
+    def _select(self, table: TopicTable, choice: Choice, *, all_versions: bool) -> str:
+        columns = ", ".join(
+            identifier(one.name)
+            if one.name in self._columns
+            else f"null::{SQL_TYPES[one.type]} as {identifier(one.name)}"
+            for one in table.layout.schema(raw=True)
+        )
+        conditions = [in_period(choice.period), "true" if all_versions else _IS_SHOWN]
+        if choice.offsets is not None:
+            generations = {number: reads[-1].generation for number, reads in self._reads.items()}
+            conditions.append(at_offsets(choice.offsets, generations))
+        return f"select {columns} from {self._name} where {' and '.join(conditions)}"
+
+    def _open(self, number: int, offset: int) -> LogReader:
+        origin = self._origin
+        return LogReader(origin.client, origin.topic, number, offset, functools.partial(self._note_damage, number))
+
+    def _copy_archived_file(self) -> None:
+        assert self._listing is not None
+        self._add_columns()
+        rows = self._listing.select(self.table.layout, self._archived[-1:])
+        if not self._origin.raw:
+            rows = f"select * exclude (_raw) from ({rows})"
+        self._connection.execute(f"insert into {self._name} by name {rows}")
+        self._archived.pop()
+        self._has_new_rows = True
+
+    def _add_columns(self) -> None:
+        for column in self.table.layout.schema(raw=True):
+            if column.name not in self._columns:
+                self._connection.execute(
+                    f"alter table {self._name} add {identifier(column.name)} {SQL_TYPES[column.type]}"
+                )
+                self._columns.add(column.name)
+
+    def _mark_newest_of_keys(self) -> None:
+        """Compacts the keys that have new records. A key's last record in each partition stays."""
+        name = self._name
+        arrival = identifier(self.table.layout.arrival)
+        own = f"_key, _raw_key, _timestamp, _partition, _generation, _offset, _tombstone, {arrival}"
+        self._connection.execute(f"""
+            create or replace temp table {_TOUCHED} as
+            from (select {own} from {name}) one
+            semi join (select _key from {name} where {_IS_SHOWN} is null) new on one._key is not distinct from new._key
+        """)
+        touched = f"from {_TOUCHED}"
+        newest = newest_of_each_key(self._connection, touched, self.table)
+        place = ", ".join(_PLACE)
+        is_same = " and ".join(f"{name}.{column} = found.{column}" for column in _PLACE)
+        self._connection.execute(f"""
+            delete from {name}
+            using (select {place} {touched} except select {place} from ({last_in_partitions(touched)})) found
+            where {is_same};
+            update {name} set {_IS_SHOWN} = found.is_shown is not null
+            from ({touched} left join (select {place}, true as is_shown from ({newest})) using ({place})) found
+            where {is_same};
+            drop table {_TOUCHED}
+        """)

@@ -1,0 +1,113 @@
+"""What a query needs of a topic's copy, and what has changed in the copy since the query has looked. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from zbroker.client.periods import EARLIEST, LATEST, Period
+
+NEVER = Period(0, 0)
+CHANGES_MAX = 1000
+"""More changes than this are joined, so that a reader which never takes them stays small."""
+
+Stretch = tuple[int, range]
+"""A partition, and some of its offsets."""
+
+
+class Need(NamedTuple):
+    """What a query needs of a topic.
+
+    Attributes:
+        since, until: its timestamps, without `until`.
+        urgent: the timestamps that should not wait for the others.
+        raw: whether it may use the records' exact bytes.
+        kept: the timestamps whose records it goes on seeing after the topic has deleted them.
+    """
+
+    since: int = EARLIEST
+    urgent: Period | None = None
+    raw: bool = False
+    kept: Period | None = None
+    until: int = LATEST
+
+    @property
+    def period(self) -> Period:
+        """The timestamps from `since` to `until`."""
+        return Period(self.since, self.until)
+
+
+@dataclass(eq=False)
+class Reader:
+    """One query's use of a feed.
+
+    Attributes:
+        added: the offsets that the copy has got since `take_news`.
+        changed: the timestamps of the rows that were deleted or replaced since then.
+        is_reset: whether the reader is new, or the copy was begun again since then. All rows then count as added.
+        rewritten: the timestamps of the rows below `reached` that were deleted, replaced or added. Subtotals clear it.
+        reached: by partition, where the log ended when the copy last had all that the reader needs.
+        on_progress: is called after each piece of a long read.
+    """
+
+    need: Need = field(default_factory=Need)
+    added: list[Stretch] = field(default_factory=list)
+    changed: list[Period] = field(default_factory=list)
+    is_reset: bool = True
+    rewritten: list[Period] = field(default_factory=list)
+    reached: dict[int, int] = field(default_factory=dict)
+    on_progress: Callable[[], None] = field(default=lambda: None)
+
+    @property
+    def has_news(self) -> bool:
+        """Whether any row may have changed since `take_news`."""
+        return bool(self.added or self.changed or self.is_reset)
+
+    def take_news(self) -> tuple[list[Stretch], list[Period]]:
+        """Returns `added` and `changed`, and forgets them and the reset."""
+        news = self.added, self.changed
+        self.added, self.changed, self.is_reset = [], [], False
+        return news
+
+    def on_added(self, partition: int, offsets: range, times: Period) -> None:
+        """Notes records that are new in the copy, and a period that has their timestamps."""
+        self.added.append((partition, offsets))
+        if len(self.added) > CHANGES_MAX:
+            self.added = hulls(self.added)
+        if offsets.start < self.reached.get(partition, 0):
+            self.rewritten = _bounded([*self.rewritten, times])
+
+    def on_changed(self, periods: Sequence[Period]) -> None:
+        """Notes the timestamps of rows that were deleted or replaced."""
+        self.changed = _bounded([*self.changed, *periods])
+        self.rewritten = _bounded([*self.rewritten, *periods])
+
+    def on_reset(self) -> None:
+        """Notes that the copy is begun again."""
+        self.take_news()
+        self.is_reset = True
+        self.rewritten = [Period()]
+        self.reached = {}
+
+
+def spanning(periods: Sequence[Period]) -> Period | None:
+    """Returns the shortest period that has some periods; None without any."""
+    return Period(min(one.since for one in periods), max(one.until for one in periods)) if periods else None
+
+
+def hulls(stretches: Iterable[Stretch]) -> list[Stretch]:
+    """Returns for each partition the shortest stretch that has all of its stretches.
+
+    >>> hulls([(0, range(2, 4)), (1, range(1)), (0, range(7, 9))])
+    [(0, range(2, 9)), (1, range(0, 1))]
+    """
+    found: dict[int, range] = {}
+    for partition, offsets in stretches:
+        known = found.get(partition, offsets)
+        found[partition] = range(min(known.start, offsets.start), max(known.stop, offsets.stop))
+    return list(found.items())
+
+
+def _bounded(periods: list[Period]) -> list[Period]:
+    return [joined] if len(periods) > CHANGES_MAX and (joined := spanning(periods)) else periods
