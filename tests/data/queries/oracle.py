@@ -45,6 +45,12 @@ def number(value, form=_NUMBER):
     return value if type(value) in (int, float) else None
 
 
+def _cast(value):
+    """Returns a value as a cast to a double takes it, which also reads "01067" and booleans."""
+    found = value if isinstance(value, bool) else number(value, _DIGITS)
+    return None if found is None else float(found)
+
+
 def spelling(value):
     """Returns a value as a text function takes it. Values with the same spelling are one value."""
     if value is None or isinstance(value, str):
@@ -165,7 +171,7 @@ QUESTIONS = {
     "select n as id, V as v from t": _each(lambda value: (value,)),
     "select n as id, x from (select *, V as x from t)": _each(lambda value: (value,)),
     "select n as id, V + 1 as v from t": _each(_calculated(lambda found: found + 1)),
-    "select n as id, V::double as v from t": _each(_calculated(float)),
+    "select n as id, V::double as v from t": _each(lambda value: (_cast(value),)),
     "with a as (select n, V as x from t) select n as id, -x as v from a": _each(_calculated(lambda found: -found)),
     "select n as id, 'is ' || V as v from t": _each(lambda value: (None if value is None else f"is {_text(value)}",)),
     "select n as id, V is null as v from t": _each(lambda value: (value is None,)),

@@ -46,7 +46,7 @@ def tidy_records(chance):
             "air": {"p": chance.choice([2, 9, 100]), "c": chance.choice([9.5, 10.25]), "unit": chance.choice("ac")},
             "tags": chance.sample(["red", "dark-red", "sale"], chance.randint(1, 3)),
             "l": chance.sample([2, 9, 100], chance.randint(1, 3)),
-            "items": [{"qty": chance.randrange(12), "price": 2.5} for _ in range(chance.randint(1, 2))],
+            "items": [{"qty": chance.randint(1, 11), "price": 2.515625} for _ in range(chance.randint(1, 2))],
         }
 
     return [

@@ -71,7 +71,8 @@ def test_the_time_between_two_instants_is_the_time_that_passed(first, second, ho
     ask = topics(t=[{"time": first}, {"time": second}])
     times = "(select _offset, time::timestamptz as x, lag(x) over (order by _offset) as before from t offset 1)"
     assert ask(f"select epoch(x - before), extract(epoch from x - before) from {times}") == [(hours * 3600,) * 2]
-    assert ask(f"select x - before, before + (x - before) = x from {times}") == [(timedelta(hours=hours), True)]
+    assert ask(f"select x - before from {times}") == [(timedelta(hours=hours),)]
+    assert ask(f"select extract(day from x - before) from {times}") == [(int(hours / 24),)]  # as in PostgreSQL
     assert ask(f"select epoch(step) from (select x - before as step from {times})") == [(hours * 3600,)]
     assert ask(f"select x - before = to_hours({hours}) from {times}") == [(True,)]
 

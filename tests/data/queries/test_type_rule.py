@@ -130,7 +130,7 @@ def test_an_error_shows_only_the_users_sql(sql, archive, topic):
     with pytest.raises(InvalidRequest) as error:
         archive.query(sql, archive="")
     message = str(error.value)
-    assert not re.search(r"(?i)_misfits|json_|variant|try_cast|case when|zbroker|\\x0|[\x00-\x09]", message), message
+    assert not re.search(r"(?i)zb__|zn double|json_|variant|try_cast|case when|zbroker|\\x0|[\x00-\x09]", message), message
     for quoted in re.findall(r"LINE \d+: (.*)", message):
         assert quoted.strip(". ") in sql.replace("T", f'"{topic}"')
 

@@ -62,10 +62,10 @@ with recursive r(k) as (select max(i) from t where OK union all select k // 2 fr
 select * exclude (air, tags, l, items) replace (i + 1 as i) from (select n, i, air, tags, l, items from t where OK)
 select j + 1 from (select * rename (i as j) from t where OK)
 select max(columns('^(i|x)$')), min(columns(['s', 'n'])) from t where OK
-select n, coalesce(*columns('^(i|x)$')) from t where OK
+select n, coalesce(*columns('^(i|x)$')) as either from t where OK
 select #2 + 1, #1 from (select n, i from t where OK)
 select n, p + 1, c, unit from (select n, air.* from t where OK)
-select n, p, unit from (select n, unnest(air) from t where OK)
+select string_agg(distinct i, '+' order by i desc), list(distinct s order by s nulls first) from t where OK
 select a, a.i + 1, to_json(a) from (select n, i, s from t where OK) a
 select n, {'k': i, 's': s}, [i, air.p], {'k': i}.k + 1, struct_pack(v := x).v, [i, 1][1] * 2 from t where OK
 select n, json_object('i', i, 's', s), air->>'unit', json_extract_string(tags, '$[0]'), json_array_length(l) from t where OK
@@ -83,3 +83,8 @@ pivot (select device, b, air.p as p from t where OK) on device using max(p) grou
 from (select s, n % 2 as odd, x from t where OK) pivot (avg(x) for s in ('a', 'b') group by odd)
 unpivot (select n, i, air.p as p from t where OK) on i, p into name what value v
 select n, s.upper(), i.abs(), (i + 1).abs(), "I", T."X", AIR.P from t where OK
+select n, format('{:,} {:05} {:+} {:>4}', air.p * 1000, i, l[1], s), format('{:,}', air.c) from t where OK and i > 0
+select n, tags @> ['red'], ['red', 'sale'] @> tags, tags && ['sale'], l <@ [2, 9], len(list_zip(l, tags)) from t where OK
+select n, ['a', 'b', 'c'][l[1]], ['a', 'b', 'c'][i], map {9: 'nine'}[air.p], map {'a': 1}[air.unit] from t where OK
+select list_sum(flatten(list(l))), list_sort(list({'p': air.p}))[1].p, ('0x1' || max(air.unit))::int from t where OK
+select n, fill(x) over (order by n) from t where OK

@@ -52,6 +52,11 @@ class Expressions:
             self._texts[tree] = self._sql_of(tree).removeprefix("SELECT ")
         return self._texts[tree]
 
+    def parse(self, sql: str) -> Node:
+        """Returns the tree of an expression."""
+        [expression] = syntax_tree(self._connection, f"select {sql}")["statements"][0]["node"]["select_list"]
+        return dict(expression)
+
     def value(self, sql: str, expression: Node | list[Node]) -> Any:
         """Returns the first value of a query that contains an expression's text; None if the query fails.
 

@@ -24,7 +24,7 @@ from zbroker.data.queries.sent_values import results
 from zbroker.data.queries.sent_values.arithmetic import FACTOR_PLACES
 from zbroker.data.queries.sent_values.rewriter import Rewriter
 from zbroker.data.queries.sent_values.scopes import Query, Rewriting, Table, Unsupported
-from zbroker.data.queries.sent_values.syntax import Syntax, own_nodes
+from zbroker.data.queries.sent_values.syntax import Syntax
 from zbroker.data.queries.sent_values.values import UNKNOWN_TYPE, NeedsCast, Origin
 from zbroker.data.queries.sql_errors import first_line, may_lack_column, message_of
 from zbroker.data.queries.statement import (
@@ -37,7 +37,7 @@ from zbroker.data.queries.statement import (
     without_columns_of,
 )
 from zbroker.errors import InvalidRequest
-from zbroker.formats.record_table import schema_fields
+from zbroker.shared.schemas.fields import schema_fields
 
 
 class Binder:
@@ -262,7 +262,6 @@ def _places(sql_type: str) -> int:
 def _explained(error: duckdb.BinderException, state: Rewriting) -> Exception:
     """Returns an error of a rewritten query that shows the user's own call."""
     for node, sql in () if state.unknown_names else state.calls:
-        is_written = not any(one.get("class") == "KNOWN" for one in own_nodes(node))
-        if is_written and state.syntax.type_of(sql) == UNKNOWN_TYPE and (cause := state.syntax.error_of(sql)):
+        if state.syntax.type_of(sql) == UNKNOWN_TYPE and (cause := state.syntax.error_of(sql)):
             return InvalidRequest(message_of(cause, [f"in {state.syntax.text(node)}"]))
     return error

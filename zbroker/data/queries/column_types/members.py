@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import difflib
 from collections.abc import Collection, Iterator
+from functools import partial
 
 import duckdb
 
 from zbroker.data.queries.column_types.topic_fields import TopicFields
 from zbroker.data.queries.sent_values import inside
-from zbroker.data.queries.sent_values.values import Origin
+from zbroker.data.queries.sent_values.values import Origin, Value
 from zbroker.errors import InvalidRequest
 
 NAMES_MAX = 1000
@@ -43,18 +44,20 @@ def find_unknown(
     def exists(values: str) -> bool:
         return bool(connection.execute(f"select 1 from ({values}) where v is not null limit 1").fetchall())
 
+    def member_of(name: str, value: Value) -> str:
+        return inside.member_json(value.parts.inside, name)
+
     in_schema = {name.casefold() for name in declared}
     parents = [parent for origin in fields.origins.values() for parent in origin.family()]
-    for parent, name in ((parent, step) for parent in parents for step in parent.steps if isinstance(step, str)):
+    for parent, name in [(one, step) for one in parents for step in one.steps if isinstance(step, str)]:
         origin = parent.steps[name]
         names = [origin.name, *(step for step in origin.path if isinstance(step, str))]
         if ".".join(names).casefold() in in_schema:
             continue
-        found = fields.select(
-            parent, lambda value, name=name: inside.member_json(value.parts.inside, name), of_any_period=True
-        )  # type: ignore[misc]
+        found = fields.select(parent, partial(member_of, name), of_any_period=True)
         if not exists(found) and exists(fields.select(parent, lambda value: value.present, of_any_period=True)):
-            yield f"no record of {fields.topic} has {origin.label}; {_advice(name, parent, names_of(connection, fields, parent))}"
+            advice = _advice(name, parent, names_of(connection, fields, parent))
+            yield f"no record of {fields.topic} has {origin.label}; {advice}"
 
 
 def _advice(name: str, parent: Origin, names: list[str]) -> str:

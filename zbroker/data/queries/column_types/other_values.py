@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import dataclass
 from functools import partial
-from typing import NamedTuple
 
 import duckdb
 
@@ -19,11 +19,12 @@ _CAUSES = {
     Takes.NUMBERS: "a calculation takes only numbers",
     Takes.CAST_NUMBERS: "a cast to a number takes only numbers",
     Takes.TIMES: "a time is compared only with times in ISO 8601",
-    Takes.LISTS: "only lists have items",
+    Takes.LISTS: "only lists have items, and NAME.* gives an object's members",
 }
 
 
-class OtherValues(NamedTuple):
+@dataclass(frozen=True)
+class OtherValues:
     """The values that a query leaves out of one field.
 
     Attributes:
@@ -42,7 +43,8 @@ class OtherValues(NamedTuple):
 
     def describe(self, count: int) -> str:
         """Returns the note about them."""
-        return f"the query leaves out {format_count(count, 'value')} of the field {self.label!r} of {self.topic}: {self.cause}"
+        values = format_count(count, "value")
+        return f"the query leaves out {values} of the field {self.label!r} of {self.topic}: {self.cause}"
 
 
 def find(fields: TopicFields) -> Iterator[OtherValues]:
@@ -56,7 +58,12 @@ def find(fields: TopicFields) -> Iterator[OtherValues]:
         uses = sorted(origin.takes, key=lambda takes: takes.value)
         # As a filter, the condition would parse the JSON again for each use of the value.
         marked = fields.select(origin, partial(_marks, uses))
-        yield OtherValues(fields.topic, origin.label, f"select {record} from ({marked})", _CAUSES[uses[0]])
+        yield OtherValues(
+            fields.topic,
+            origin.label,
+            f"select {record} from ({marked})",
+            _CAUSES[uses[0]].replace("NAME", origin.label),
+        )
 
 
 def _marks(uses: list[Takes], value: Value) -> str:

@@ -21,7 +21,9 @@ from zbroker.data.queries.expressions import (
 )
 from zbroker.data.queries.joins import names_of_others
 from zbroker.data.queries.sent_values.comparisons import is_zoned_time
-from zbroker.data.queries.statement import Node, literal, nodes_in
+from zbroker.data.queries.sent_values.inside import member_json
+from zbroker.data.queries.sent_values.syntax import replaced
+from zbroker.data.queries.statement import Node, identifier, literal, nodes_in
 from zbroker.formats.record_json import VALUE
 
 SAMPLE_VALUES = 200
@@ -171,7 +173,7 @@ class Pitfalls:
 
     def _samples(self, written: Node, kind: str, *column_types: str) -> list[str]:
         """Returns an expression's first values as text, if it has the SQL type `kind` and uses `column_types`."""
-        operand = self._expanded(written)
+        operand = replaced(self._expanded(written), self._member_text)
         cells: list[str] = []
         for view, layout in self._views.items():
             if self._is_of_other_topic(written, layout):
@@ -180,6 +182,14 @@ class Pitfalls:
                 sql = f"select list(cell) from ({self._sample(operand, view)})"
                 cells += self._expressions.value(sql, operand) or []
         return cells
+
+    def _member_text(self, node: Node) -> Node | None:
+        """Returns the text of a member such as `air.time`, since a view has only its object's JSON."""
+        field, *members = node.get("column_names") or [""]
+        json = identifier(field)
+        for name in members:
+            json = member_json(json, name)
+        return self._expressions.parse(f"json_extract_string({json}, '$')") if members else None
 
     def _sample(self, operand: Node, view: str) -> str:
         text = self._expressions.text(operand)

@@ -16,7 +16,7 @@ from zbroker.data.queries.column_types import corrections
 from zbroker.data.queries.sent_values import inside, parts
 from zbroker.data.queries.sent_values.scopes import Column, Table, named
 from zbroker.data.queries.sent_values.syntax import Syntax
-from zbroker.data.queries.sent_values.values import CONTAINERS, Origin, Value, of_parts
+from zbroker.data.queries.sent_values.values import Origin, Value, of_parts
 from zbroker.data.queries.statement import identifier
 from zbroker.data.queries.table_contents import TopicTable
 from zbroker.data.queries.views import of_period
@@ -139,14 +139,15 @@ class TopicFields:
         if column.field in self.declared or not value.kinds:
             return value
         traits = self._traits.get(name, _ALL_TRAITS)
+        own = value.sql
         if column_type == "json":
-            value = value.but(known_kinds=CONTAINERS)
+            value = inside.stored_container(value)
         if Trait.MISFITS not in traits:
             return value.but(has_digits=column_type == "text" and Trait.DIGITS in traits)
         assert value.add_column is not None
         entry = f"try(json_extract({misfits.sql}, {corrections.pointer(column.field)}))::varchar"
-        entry = value.add_column(parts.when(f"{value.sql} is null and {misfits.sql} is not null", entry), "VARCHAR")
-        either = parts.first_of(value.sql, value.parts, parts.of_json(entry))
+        entry = value.add_column(parts.when(f"{own} is null and {misfits.sql} is not null", entry), "VARCHAR")
+        either = parts.first_of(own, value.parts, parts.of_json(entry))
         return of_parts(inside.in_columns(value, either), origin=value.origin).but(add_column=value.add_column)
 
     def _check_traits(self, fractions: Fractions) -> None:

@@ -15,6 +15,6 @@ that type, which is only a faster way to the same answer. If no use needs a chan
 | `call`, `calls`, `aggregates`, `lists` | what functions take |
 | `syntax` | all that is asked of DuckDB: syntax trees, their text, and types |
 | `scopes`, `stars` | what names and `*` mean |
-| `operands`, `from_clauses`, `pivots`, `selects`, `rewriter` | the walk over a query, from the inside out |
+| `operands`, `call_site`, `from_clauses`, `pivots`, `selects`, `rewriter` | the walk over a query |
 | `results` | a result's sent values as types that leave DuckDB |
 """

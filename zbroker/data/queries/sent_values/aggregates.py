@@ -7,7 +7,7 @@ import re
 from zbroker.data.queries.sent_values import arithmetic, comparisons, parts
 from zbroker.data.queries.sent_values.call import Call
 from zbroker.data.queries.sent_values.parts import SENT, Kind, when
-from zbroker.data.queries.sent_values.values import Value, of_parts
+from zbroker.data.queries.sent_values.values import NeedsCast, Value, of_parts
 
 AGGREGATES = frozenset(
     """
@@ -25,20 +25,24 @@ AGGREGATES = frozenset(
 
 _PICKS = frozenset(("first", "last", "any_value", "arbitrary", "first_value", "last_value", "nth_value"))
 _PICKS_BY = re.compile(r"arg_?(min|max)\w*|(min|max)_by")
-_OF_NUMBERS = re.compile(r"avg|mean|median|mad|(approx_|reservoir_)?quantile\w*")
-_JOINS_TEXTS = ("string_agg", "group_concat", "listagg")
+_OF_NUMBERS = re.compile(r"avg|mean|median|mad|fill|(approx_|reservoir_)?quantile\w*")
+JOINS_TEXTS = ("string_agg", "group_concat", "listagg")
+LISTS = ("list", "array_agg")
+_OF_ONE_OPERAND = frozenset(("count", "approx_count_distinct", "entropy", "mode", "sum", *LISTS))
 
 
 def rewritten(call: Call) -> Value | str | None:
     """Returns a call with the operands that it takes; None if no rule here is about it."""
     name, (first, *others) = call.name, call.args
+    if others and name in _OF_ONE_OPERAND:
+        raise NeedsCast(f"{name} takes one argument")
     if name in ("count", "approx_count_distinct", "entropy"):
         is_keyed = first.is_sent and (call.is_distinct or name != "count")
         return call.render(first.key if is_keyed else first.present)
     if name in _PICKS:
         return _picked(call, call.operands[1:])
     if by := _PICKS_BY.fullmatch(name):
-        order = [one.rank(is_max="max" in by.groups()) if one.needs_rank else one.sql for one in others[:1]]
+        order = [_order_of(one, is_max="max" in by.groups()) for one in others[:1]]
         if len(others) > 1:
             return first.storable.in_list(call.render(first.storable.sql, *order, *call.operands[2:]))
         return _picked(call, order)
@@ -48,11 +52,11 @@ def rewritten(call: Call) -> Value | str | None:
         return comparisons.one_of(sql, values, call.type_of)
     if name in ("min", "max"):
         return _extreme(call)
-    if name in ("list", "array_agg"):
+    if name in LISTS:
         return _listed(call, first.storable)
     if not first.is_open:
         return None
-    if name in _JOINS_TEXTS:
+    if name in JOINS_TEXTS:
         return call.with_first(first.spelt)
     if name == "mode":
         return first.elsewhere(call.render(_canonical(first).sql))
@@ -63,6 +67,13 @@ def rewritten(call: Call) -> Value | str | None:
     if _OF_NUMBERS.fullmatch(name):
         return call.with_first(first.number().sql)
     return None
+
+
+def _order_of(value: Value, *, is_max: bool) -> str:
+    """Returns what `arg_max` or `arg_min` compares, also for a row such as `(celsius, _timestamp)`."""
+    if any(one.needs_rank for one in value.row):
+        return f"row({', '.join(_order_of(one, is_max=is_max) for one in value.row)})"
+    return value.rank(is_max=is_max) if value.needs_rank else value.sql
 
 
 def _picked(call: Call, others: list[str]) -> Value:
@@ -105,7 +116,8 @@ def _canonical(value: Value) -> Value:
 def _listed(call: Call, item: Value) -> Value:
     def without_twins(found: str) -> str:
         each = Value("zb__each", SENT)
-        is_twin = f"{each.parts.k} = {Kind.TEXT:d} and {each.parts.t} is null and list_contains({found}, {_canonical(each).sql})"
+        is_quoted = f"{each.parts.k} = {Kind.TEXT:d} and {each.parts.t} is null"
+        is_twin = f"{is_quoted} and list_contains({found}, {_canonical(each).sql})"
         return f"list_filter({found}, lambda zb__each: ({is_twin}) is not true)"
 
     sql = call.render(item.sql)

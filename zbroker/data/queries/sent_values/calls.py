@@ -16,7 +16,9 @@ _READS_JSON = re.compile(r"->>?|(from_)?json\w*")
 _GIVES_JSON_TEXT = ("->>", "json_extract_string", "json_extract_path_text")
 _KEEPS_WHOLE_NUMBERS = ("round", "floor", "ceil", "ceiling", "trunc", "round_even")
 _PRINTF_FIELD = re.compile(r"%[^a-zA-Z%]*l*([a-zA-Z])")
-_FORMAT_FIELD = re.compile(r"\{(?::[^{}]*?([a-zA-Z]?))?\}")
+_FORMAT_FIELD = re.compile(r"\{:?([^{}]*)\}")
+_NUMBER_FORMAT = re.compile(r"(.?[<>^])?([-+ 0]\d*,?|\d*,)")
+"""What only numbers take, such as `{:,}` and `{:05}`, though no letter says so."""
 _COMBINATIONS_MAX = 200
 _TYPE_NAMES = {Kind.TEXT: "VARCHAR", Kind.BOOLEAN: "BOOLEAN", Kind.LIST: "JSON", Kind.OBJECT: "JSON"}
 
@@ -56,7 +58,8 @@ def _hour_of(call: Call) -> Value | None:
 
     def hour_of(instant: str) -> str:
         is_later = f"(epoch_us(zb__hour) > epoch_us({instant}))::integer"
-        return f"list_transform([date_trunc('hour', {instant})], lambda zb__hour: make_timestamptz(epoch_us(zb__hour) - {is_later} * 3600000000))[1]"
+        hour = f"make_timestamptz(epoch_us(zb__hour) - {is_later} * 3600000000)"
+        return f"list_transform([date_trunc('hour', {instant})], lambda zb__hour: {hour})[1]"
 
     return Value(let(f"({time.sql})", hour_of), time.type)
 
@@ -76,8 +79,9 @@ def _picking(call: Call) -> Value | str | None:
         return _extreme(call)
     if name in ("list_value", "list_pack"):
         return call.render(*(one.sql for one in comparisons.merged([one.storable for one in args])))
-    if name in ("struct_pack", "row"):
-        return call.render(*(one.storable.sql for one in args))
+    if name in ("struct_pack", "row"):  # as text or JSON, a struct would spell a double 4.0
+        is_spelt = [name != "row" and one.is_open and one.type == "DOUBLE" for one in args]
+        return call.render(*((one.sent if its else one.storable).sql for one, its in zip(args, is_spelt, strict=True)))
     return None
 
 
@@ -98,19 +102,36 @@ def _extreme(call: Call) -> Value | str:
 
 
 def _of_texts(call: Call) -> str | None:
-    name, (first, *others) = call.name, call.args
+    name, first = call.name, call.args[0]
     if name in _JOINS_TEXTS:
         if any(one.is_list for one in call.args):
             return call.render(*(one.sql for one in comparisons.merged(call.args)))
         return call.render(*(one.spelt for one in call.args))
     if name in ("printf", "format") and first.constant is not None:
-        fields = (_PRINTF_FIELD if name == "printf" else _FORMAT_FIELD).findall(first.constant.replace("%%", ""))
-        return call.render(first.sql, *map(_formatted, others, [*fields, *[""] * len(others)]))
+        return _format(call, first.constant)
     if name == "typeof" and first.is_sent:
         cases = " ".join(f"when {kind:d} then '{text}'" for kind, text in _TYPE_NAMES.items())
         number = f"when {Kind.NUMBER:d} then if(({first.parts.whole}) is null, 'DOUBLE', 'BIGINT')"
         return f"case {first.parts.k} {number} {cases} end"
     return None
+
+
+def _format(call: Call, pattern: str) -> str:
+    others = call.args[1:]
+    fields = (_PRINTF_FIELD if call.name == "printf" else _FORMAT_FIELD).findall(pattern.replace("%%", ""))
+    fields = [*fields, *[""] * len(others)]
+
+    def with_numbers_as(letter: str) -> str:
+        letters = (letter if _NUMBER_FORMAT.fullmatch(one) else one[-1:] for one in fields)
+        return call.render(call.args[0].sql, *map(_formatted, others, letters))
+
+    numbers = [
+        one for one, field in zip(others, fields, strict=False) if _NUMBER_FORMAT.fullmatch(field) and one.is_open
+    ]
+    if not numbers:
+        return with_numbers_as("")
+    are_whole = " and ".join(f"({one.parts.whole}) is not null" for one in numbers)
+    return f"case when {are_whole} then {with_numbers_as('d')} else {with_numbers_as('g')} end"
 
 
 def _formatted(value: Value, letter: str) -> str:
@@ -125,14 +146,18 @@ def _formatted(value: Value, letter: str) -> str:
 
 def _integer(value: Value, sql_type: str) -> str:
     number = value.number().sql
-    return f"try_cast({number if value.is_native_number else f'coalesce({value.parts.whole}, try_cast({number} as hugeint))'} as {sql_type})"
+    if not value.is_native_number:
+        number = f"coalesce({value.parts.whole}, try_cast({number} as hugeint))"
+    return f"try_cast({number} as {sql_type})"
 
 
 def _of_json(call: Call) -> Value | str | None:
     name, first = call.name, call.args[0]
     if _MAKES_JSON.fullmatch(name):
         keys = range(0, len(call.args), 2) if name.endswith("object") else ()
-        needs = [one.is_sent or SENT in one.type or one.kinds == CONTAINERS for one in call.args]
+        needs = [
+            SENT in one.type or one.kinds == CONTAINERS or (one.is_open and one.type == "DOUBLE") for one in call.args
+        ]
         operands = [
             one.text if number in keys else casts.as_json(one) if is_needed else one.sql
             for number, (one, is_needed) in enumerate(zip(call.args, needs, strict=True))
@@ -140,7 +165,7 @@ def _of_json(call: Call) -> Value | str | None:
         return call.render(*operands)
     if not _READS_JSON.fullmatch(name) or name == "json_valid":
         return None
-    json = first.sql
+    json = first.parts.inside if first.kinds == CONTAINERS else first.sql
     if first.is_open and first.kinds != CONTAINERS:
         json = f"coalesce({first.parts.inside}, {first.parts.json})"
     found = Value(call.render(json, *(one.spelt for one in call.args[1:])), call.type_of, is_from_field=True)
@@ -172,7 +197,7 @@ def _by_signature(call: Call) -> str | None:
         return None
     accepted: dict[tuple[str, ...], tuple[tuple[str, str], ...]] = {}
     for choice in itertools.islice(itertools.product(*map(_forms, call.args)), _COMBINATIONS_MAX):
-        kinds = tuple(kind for (kind, _), one in zip(choice, call.args, strict=True) if one.is_sent)
+        kinds = tuple(kind for (kind, _), one in zip(choice, call.args, strict=True) if SENT in one.type)
         if kinds not in accepted and call.type_of(call.render(*(sql for _, sql in choice))) != UNKNOWN_TYPE:
             accepted[kinds] = choice
     if len(accepted) == 1:
@@ -183,7 +208,8 @@ def _by_signature(call: Call) -> str | None:
         return call.render(*(sql for _, sql in choice))
     if has_sent:
         raise NeedsCast(
-            f"{call.name} needs to know the field's type; cast the field, as in x::double, x::varchar or x::timestamptz"
+            f"{call.name} needs to know the field's type; cast the field, as in x::double, x::bigint, x::varchar or "
+            "x::timestamptz"
         )
     return None  # DuckDB explains it
 

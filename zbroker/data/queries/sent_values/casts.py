@@ -44,12 +44,13 @@ def converted(value: Value, target: str, word: str) -> str:
 
 
 def number_cast(value: Value, target: str, word: str) -> str:
-    """Returns a cast to a number. Unlike a calculation, it also takes "007", "1e3" and booleans."""
+    """Returns a cast to a number. Unlike a calculation, it also takes "007", "1e3", "0x1F" and booleans."""
 
     def of_text(text: str) -> str:
         is_number = f"isfinite(try_cast({text} as double))"
         truth = f"when {text} = 'true' then 1 when {text} = 'false' then 0"
-        return f"case when {is_number} then {word}({text} as {target}) {truth} end::{target}"
+        other = f"try_cast(try_cast({text} as ubigint) as {target})"
+        return f"case when {is_number} then {word}({text} as {target}) {truth} else {other} end::{target}"
 
     if not value.is_sent:
         return let(value.sql, of_text)

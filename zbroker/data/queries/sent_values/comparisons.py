@@ -33,10 +33,8 @@ def is_zoned_time(text: object) -> bool:
 
 def compare(a: Value, operator: str, b: Value) -> str:
     """Returns a comparison."""
-    if a.row and len(a.row) == len(b.row) and operator in ("=", "<>") and any(one.is_open for one in a.row + b.row):
-        tests = [compare(x, "=", y) for x, y in zip(a.row, b.row, strict=True)]
-        if tests != [f"({x.sql} = {y.sql})" for x, y in zip(a.row, b.row, strict=True)]:
-            return f"(({' and '.join(tests)}) {operator} true)"
+    if a.row and len(a.row) == len(b.row) and (test := _of_rows(list(zip(a.row, b.row, strict=True)), operator)):
+        return test
     if _follows_rule(a, b):
         if operator in BY_SIZE:
             return _by_size(a, operator, b)
@@ -45,6 +43,19 @@ def compare(a: Value, operator: str, b: Value) -> str:
             return f"(({is_equal}) {operator} true)"
     x, y = comparable(a, operator, b)
     return f"({x} {operator} {y})"
+
+
+def _of_rows(pairs: Sequence[tuple[Value, Value]], operator: str) -> str | None:
+    """Returns a comparison of two rows, member by member; None if DuckDB's own comparison is right."""
+    if all(compare(x, "=", y) == f"({x.sql} = {y.sql})" and not x.needs_rank for x, y in pairs):
+        return None
+    if operator not in BY_SIZE:
+        equal = "is not distinct from" if "distinct" in operator else "="
+        return f"(({' and '.join(compare(x, equal, y) for x, y in pairs)}) {operator} true)"
+    test = compare(pairs[-1][0], operator, pairs[-1][1])
+    for x, y in reversed(pairs[:-1]):
+        test = f"({compare(x, operator[0], y)} or {compare(x, '=', y)} and {test})"
+    return test
 
 
 def comparable(a: Value, operator: str, b: Value) -> tuple[str, str]:

@@ -119,7 +119,7 @@ class FromClause:
 
     def _function(self, node: Node) -> tuple[str, list[Column]]:
         function, name = node["function"], function_of(node["function"])
-        suffix = " with ordinality" * (node["with_ordinality"] == "WITH_ORDINALITY")
+        suffix = " with ordinality" if node["with_ordinality"] == "WITH_ORDINALITY" else ""
         if name not in ("unnest", *_TAKE_NUMBERS, *_TAKE_JSON):
             sql = self._syntax.text(function) + suffix
             return sql, self._columns_of(sql)
@@ -170,7 +170,10 @@ class FromClause:
             rights = []
             del scope.tables[tables:]
         scope.columns[start:] = [*lefts, *rights]
-        joined = node | {"using_columns": [], "condition": self._syntax.node(" and ".join(tests)) if tests else None}
+        joined: Node = node | {
+            "using_columns": [],
+            "condition": self._syntax.node(" and ".join(tests)) if tests else None,
+        }
         if node["ref_type"] == "NATURAL":
             joined["ref_type"] = "REGULAR"
             if not shared:

@@ -6,7 +6,7 @@ import re
 
 from zbroker.data.queries.sent_values import parts
 from zbroker.data.queries.sent_values.parts import PART_TYPES, SENT, Parts, let, when
-from zbroker.data.queries.sent_values.values import Origin, Takes, Value, of_parts
+from zbroker.data.queries.sent_values.values import CONTAINERS, Origin, Takes, Value, of_parts
 from zbroker.data.queries.statement import literal
 
 _NEVER_ESCAPED = re.compile(r"[A-Za-z0-9_ -]+")
@@ -54,6 +54,15 @@ def item_json(json: str, position: int) -> str:
 def items_json(json: str) -> str:
     """Returns a list with the JSON of each item; null for anything but a list."""
     return let(json, lambda j: when(f"ascii({j}) = 91", f"try(json_extract({j}, '$[*]'))::varchar[]"))
+
+
+def stored_container(column: Value) -> Value:
+    """Returns a column of objects and lists, spelt without the sender's spaces, as those among other values are."""
+    assert column.add_column is not None
+    spelt = column.add_column(f"coalesce(try(json({column.sql}))::varchar, {column.sql})", "VARCHAR")
+    stored = parts.of_container(column.sql)
+    found = parts.of_container(spelt)._replace(k=stored.k, present=stored.present, inside=stored.inside)
+    return column.but(sql=spelt, known_kinds=CONTAINERS, known_parts=found)
 
 
 def member(value: Value, name: str) -> Value:

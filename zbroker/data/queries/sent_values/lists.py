@@ -13,7 +13,8 @@ _LIST_FUNCTION = re.compile(r"(?:list|array)_(\w+)|(unnest|generate_subscripts|a
 _OF_NUMBERS = re.compile(r"avg|median|mad|product|sem|skewness|kurtosis\w*|stddev\w*|var_\w+")
 _KEEP_ITEMS = frozenset(("filter", "reverse", "slice", "pop_back", "pop_front", "select", "where", "resize"))
 _PICK_AN_ITEM = frozenset(("unnest", "first", "last", "extract", "element", "any_value", "mode"))
-_IGNORE_ITEMS = frozenset(("length", "count", "transform", "apply", "reduce", "generate_subscripts", "zip"))
+_IGNORE_ITEMS = frozenset(("length", "count", "transform", "apply", "reduce", "generate_subscripts"))
+_OPERATORS = {"@>": "list_has_all", "<@": "list_has_all", "&&": "list_has_any"}
 _EACH = "zb__each"
 
 
@@ -22,10 +23,16 @@ def rewritten(call: Call) -> Value | str | None:
     first = call.args[0]
     if call.name in ("len", "length") and first.is_open and Kind.LIST in first.kinds:
         count = let(first.parts.inside, lambda json: f"try(json_array_length({json}))::bigint")
-        return f"case {first.parts.k} when {Kind.LIST:d} then {count} when {Kind.OBJECT:d} then null else length({first.text}) end"
+        containers = f"when {Kind.LIST:d} then {count} when {Kind.OBJECT:d} then null"
+        return f"case {first.parts.k} {containers} else length({first.text}) end"
+    if call.name in ("len", "length") and first.is_list:
+        return call.render(*call.operands)
     if call.name == "contains" and len(call.args) == 2:
         return _contains(first, call.args[1])
-    found = _LIST_FUNCTION.fullmatch(call.name)
+    if call.name == "flatten" and first.is_list and first.item(_EACH).is_sent:
+        inner = inside.items(first.item(_EACH))
+        return inner.elsewhere(call.render(_each(first, inner.sql)))
+    found = _LIST_FUNCTION.fullmatch(_OPERATORS.get(call.name, call.name))
     if found is None or found[1] == "value":
         return None
     operation = found[1] or found[2]
@@ -53,10 +60,20 @@ def _of_items(call: Call, operation: str, items: Value) -> Value | str | None:
         if operation.startswith("has") and SENT in several[0].type:
             return call.render(*(_each(one, one.item(_EACH).key) for one in several))
         return call.render(*(one.sql for one in several))
-    if not item.is_sent:
+    if operation == "zip":
+        return call.render(*(inside.items(one).sql for one in call.args))
+    if SENT not in item.type:
         return item.elsewhere(call.with_first(items.sql)) if operation == "unnest" and item.kinds else None
     if operation == "unnest" and others:
-        raise NeedsCast("a field's items have no fixed members; write `unnest(items) as item`, and then `item.*`")
+        raise NeedsCast("these items have no fixed members; write `unnest(items) as item`, and then `item.name`")
+    if operation in _PICK_AN_ITEM:
+        return item.elsewhere(call.with_first(items.sql))
+    if operation in _KEEP_ITEMS or operation == "distinct":
+        return item.in_list(call.with_first(items.sql))
+    if operation in _IGNORE_ITEMS:
+        return call.with_first(items.sql)
+    if not item.is_sent:
+        return call.with_first(items.sql)
     if operation in ("aggregate", "aggr") and others and others[0].constant is not None:
         return _aggregated(call, others[0].constant.lower(), items)
     if operation in ("min", "max", "sum") or _OF_NUMBERS.fullmatch(operation):
@@ -69,12 +86,6 @@ def _of_items(call: Call, operation: str, items: Value) -> Value | str | None:
         return call.with_first(_each(items, item.text))
     if operation == "unique":
         return call.render(_each(items, item.key))
-    if operation in _PICK_AN_ITEM:
-        return item.elsewhere(call.with_first(items.sql))
-    if operation in _KEEP_ITEMS or operation == "distinct":
-        return item.in_list(call.with_first(items.sql))
-    if operation in _IGNORE_ITEMS:
-        return call.with_first(items.sql)
     raise NeedsCast(f"{call.name} needs a list of one type; cast the field, as in tags::varchar[] or values::double[]")
 
 

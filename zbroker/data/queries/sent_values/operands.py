@@ -2,33 +2,18 @@
 
 from __future__ import annotations
 
-import json
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 
-from zbroker.data.queries.expressions import arguments_of, function_of
-from zbroker.data.queries.sent_values import calls, casts, comparisons, inside, parts
-from zbroker.data.queries.sent_values.aggregates import AGGREGATES
-from zbroker.data.queries.sent_values.call import Call
+from zbroker.data.queries.expressions import function_of
+from zbroker.data.queries.sent_values import casts, comparisons, inside, parts
+from zbroker.data.queries.sent_values.call_site import CallSite
 from zbroker.data.queries.sent_values.parts import Kind
 from zbroker.data.queries.sent_values.scopes import Rewriting, Scope, Unsupported
-from zbroker.data.queries.sent_values.syntax import column, known, operand, own_nodes, without_locations
-from zbroker.data.queries.sent_values.values import NULL_TYPE, TEXTS, UNKNOWN_TYPE, NeedsCast, Value, of_parts
+from zbroker.data.queries.sent_values.syntax import known, operand, shape_of
+from zbroker.data.queries.sent_values.values import NULL_TYPE, TEXTS, UNKNOWN_TYPE, Value, of_parts
 from zbroker.data.queries.statement import Node, identifier
-
-_SCHEMAS = ("main", "pg_catalog", "system")
-_QUANTILES = ("quantile_cont", "quantile_disc")
-
-
-def shape_of(node: Node) -> str:
-    """Returns a text that is equal for two expressions that are written alike."""
-    return json.dumps(without_locations(node | {"alias": ""}), default=lambda value: value.sql)
-
-
-def is_aggregate(node: Node) -> bool:
-    """Returns whether a node calls an aggregate, and not as a window function."""
-    return node.get("class") == "FUNCTION" and function_of(node) in AGGREGATES
 
 
 class Operands:
@@ -51,7 +36,7 @@ class Operands:
     def condition(self, node: Node) -> str:
         """Returns an expression as a condition."""
         value = self.value(node)
-        return self._noting(value.truth, value.sql)
+        return self._rewriting.noting(value.truth, value.sql)
 
     def orders(self, order: Node, value: Value) -> list[tuple[Node, str]]:
         """Returns the entries of `order by` that sort a value, each with its expression."""
@@ -61,12 +46,8 @@ class Operands:
         nulls = [(order | {"type": "DESCENDING"}, f"({value.present} is null)")] * ("FIRST" in order["null_order"])
         return [*nulls, *((order | {"null_order": "NULLS LAST"}, key) for key in value.sort_keys)]
 
-    def _noting(self, sql: str, plain: str) -> str:
-        """Returns rewritten SQL, and notes whether that differs from what the user has written."""
-        self._rewriting.is_changed |= sql != plain
-        return sql
-
-    def _within(self, **changes: object) -> Operands:
+    def within(self, **changes: object) -> Operands:
+        """Returns the same place with other attributes of its scope."""
         return Operands(self._rewriting, replace(self._scope, **changes))  # type: ignore[arg-type]
 
     def _rewritten(self, node: Node) -> Value:
@@ -77,7 +58,7 @@ class Operands:
             case "COLUMN_REF":
                 return self._named(node["column_names"])
             case "POSITIONAL_REFERENCE" if node["index"] <= len(self._scope.columns):
-                return self._scope.columns[node["index"] - 1].value
+                return self._scope.columns[int(node["index"]) - 1].value
             case "CONSTANT":
                 return self._constant(node)
             case "PARAMETER":
@@ -95,7 +76,7 @@ class Operands:
             case "FUNCTION" | "WINDOW":
                 return self._call(node)
             case "LAMBDA" if node["syntax_type"] == "SINGLE_ARROW":
-                return self._call(self._call_of("json_extract", [node["lhs"], node["expr"]]))
+                return self._call(self._syntax.call_of("json_extract", [node["lhs"], node["expr"]]))
             case "COMPARISON" | "BETWEEN" | "CONJUNCTION":
                 return Value(f"({self._test(node)})", "BOOLEAN")
             case "OPERATOR":
@@ -108,7 +89,7 @@ class Operands:
             if found := self._found_in(scope, names):
                 value, rest = found
                 for name in rest:
-                    value = self._step(value, casts.text_literal(name))
+                    value = self.step(value, casts.text_literal(name))
                     value = scope.groups.by_sql.get(value.sql, value) if scope.groups else value
                 return value
             scope = scope.outer
@@ -137,13 +118,8 @@ class Operands:
             return grouped or columns[0].value, rest
         if len(names) == 1 and (tables := scope.tables_named(names)):
             members = [known(one.value, one.name) for one in tables[0].columns]
-            return Operands(self._rewriting, scope)._call(self._call_of("struct_pack", members)), []
+            return Operands(self._rewriting, scope)._call(self._syntax.call_of("struct_pack", members)), []
         return None
-
-    def _call_of(self, name: str, arguments: Sequence[Node]) -> Node:
-        [call] = self._syntax.parse(f"select {name}()")["select_list"]
-        node: Node = call | {"arguments": [{"name": one["alias"], "expression": one} for one in arguments]}
-        return node
 
     def _constant(self, node: Node) -> Value:
         kind, text = node["literal"]["kind"], node["literal"].get("text", "")
@@ -183,7 +159,7 @@ class Operands:
             is_bare = re.match(rb"float\b", self._rewriting.sql.encode()[written["query_location"] :], re.IGNORECASE)
             target = "DOUBLE" if is_bare else target
         result = casts.cast(value, target, word)
-        self._noting(result.sql, plain)
+        self._rewriting.noting(result.sql, plain)
         return result
 
     def _case(self, node: Node) -> Value:
@@ -202,7 +178,7 @@ class Operands:
         return values
 
     def _compared(self, a: Value, operator: str, b: Value) -> str:
-        return self._noting(comparisons.compare(a, operator, b), f"({a.sql} {operator} {b.sql})")
+        return self._rewriting.noting(comparisons.compare(a, operator, b), f"({a.sql} {operator} {b.sql})")
 
     def _test(self, node: Node) -> str:
         if node["class"] == "CONJUNCTION":
@@ -231,9 +207,9 @@ class Operands:
             case "COMPARE_IN" | "COMPARE_NOT_IN" as name:
                 return Value(f"({'not ' * ('NOT' in name)}({self._is_in(*map(self.value, children))}))", "BOOLEAN")
             case "STRUCT_EXTRACT" | "ARRAY_EXTRACT":
-                return self._step(*map(self.value, children))
+                return self.step(*map(self.value, children))
             case "ARRAY_CONSTRUCTOR":
-                return self._call(self._call_of("list_value", children))
+                return self._call(self._syntax.call_of("list_value", children))
             case "ARRAY_SLICE":
                 return self._slice(node)
             case "OPERATOR_TRY":
@@ -251,13 +227,13 @@ class Operands:
             return f"{value.sql} in ({', '.join(one.sql for one in others)})"
         return " or ".join(tests)
 
-    def _step(self, value: Value, step: Value) -> Value:
+    def step(self, value: Value, step: Value) -> Value:
         """Returns `value[step]`, which a dot also is."""
         if value.is_null:
             return value
         is_name = step.kinds == TEXTS or step.is_sent
         if not value.is_open or (value.type == "VARCHAR" and value.origin is None and not is_name):
-            sql = f"({value.sql})[{step.number().sql if step.is_sent and value.is_list else step.spelt}]"
+            sql = f"({value.sql})[{self._rewriting.noting(_key_in(value, step), step.sql)}]"
             return (
                 value.item(sql)
                 if value.is_list
@@ -284,7 +260,7 @@ class Operands:
         limits[1] = limits[1] or ("-" if len(limits) > 2 else "")
         brackets = f"[{':'.join(limits)}]"
         if not value.is_open or Kind.LIST not in value.kinds:
-            sql = f"({self._noting(value.text, value.sql)}){brackets}"
+            sql = f"({self._rewriting.noting(value.text, value.sql)}){brackets}"
             return (
                 value.elsewhere(sql)
                 if value.is_list
@@ -293,7 +269,8 @@ class Operands:
         self._rewriting.is_changed = True
         items = f"to_json(({inside.items_json(value.parts.inside)}){brackets}::json[])::varchar"
         text = items if len(limits) > 2 else f"to_json({value.text}{brackets})::varchar"
-        found = f"case when ({value.parts.k}) = {Kind.LIST:d} then {items} when ({value.parts.k}) < {Kind.LIST:d} then {text} end"
+        kind = f"({value.parts.k})"
+        found = f"case when {kind} = {Kind.LIST:d} then {items} when {kind} < {Kind.LIST:d} then {text} end"
         return of_parts(parts.parts_of(found, parts.of_json))
 
     def _subquery(self, node: Node) -> Value:
@@ -314,135 +291,14 @@ class Operands:
         rows = f"select {right} from ({query.sql}) as zb__found({', '.join(one.sql for one in found)})"
         return Value(f"({self._syntax.standing_for(f'({left}) {operator} any ({rows})', 'BOOLEAN')})", "BOOLEAN")
 
-    def _call(self, written: Node) -> Value:
-        node = self._without_receiver(written)
-        name = function_of(node)
-        place = self._within(groups=None) if is_aggregate(node) and self._scope.groups else self
-        args = place._arguments(node)
-        if name in ("struct_extract", "array_extract") and len(args) == 2 and args[0].is_open:
-            return self._step(*args)
-        clauses: list[str] = []
-        node = place._with_clauses(node, clauses)
-
-        def render(*operands: str, name: str = "", only: str = "") -> str:
-            return self._rendered(node, clauses, operands, name, only)
-
-        call = Call(name, args, render, self._syntax.type_of, node["distinct"])
-        plain = render(*call.operands)
-        try:
-            found = calls.rewritten(call) or plain
-        except NeedsCast as error:
-            raise NeedsCast(f"{error}\nin {self._user_text(written)}") from None
-        value = found if isinstance(found, Value) else Value(found, self._syntax.type_of)
-        self._noting(value.sql, plain)
-        self._rewriting.calls.append((written, value.sql))
-        if not isinstance(found, Value):
-            value = value.but(
-                is_from_field=any(one.is_from_field for one in args),
-                is_exact=any(one.is_exact for one in args),
-                is_padded=any(one.is_padded for one in args),
-                row=tuple(args) if name == "row" else (),
-            )
-        return value.but(sql=f"({value.sql})")
-
-    def _user_text(self, node: Node) -> str:
-        has_known = any(one.get("class") == "KNOWN" for one in own_nodes(node))
-        return f"{function_of(node)}(…)" if has_known else self._syntax.text(node)
-
-    def _without_receiver(self, node: Node) -> Node:
-        """Returns `upper(name)` for `name.upper()`."""
-        *receiver, name = node["qualified_name"]["path"] or [""]
-        if not receiver or receiver[0].lower() in _SCHEMAS:
-            return node
-        arguments = [{"name": "", "expression": column(*receiver)}, *node["arguments"]]
-        return node | {"schema": "", "catalog": "", "qualified_name": {"path": [name]}, "arguments": arguments}
-
-    def _arguments(self, node: Node) -> list[Value]:
-        args: list[Value] = []
-        for one in arguments_of(node):
-            if one["class"] == "LAMBDA" and one["syntax_type"] != "SINGLE_ARROW" and args:
-                self._rewriting.is_changed |= args[0].is_open
-                args[0] = inside.items(args[0])
-                args.append(self._lambda(one, function_of(node), args[0]))
-            else:
-                args.append(self.value(one))
-        return args
-
-    def _lambda(self, node: Node, function: str, items: Value) -> Value:
-        names = [one["column_names"][0] for one in own_nodes(node["lhs"]) if one.get("column_names")]
-        item, place = items.item(""), Value("", "BIGINT")
-        kinds = [item, item, place] if "reduce" in function else [item, place]
-        variables = {
-            name.casefold(): kind.elsewhere(self._syntax.token(kind.type, name))
-            for name, kind in zip(names, kinds, strict=False)
-        }
-        body = self._within(variables={**self._scope.variables, **variables}).value(node["expr"])
-        sql = (
-            body.truth
-            if "filter" in function
-            else body.sent.sql
-            if item.is_sent and "reduce" in function
-            else body.storable.sql
-        )
-        self._noting(sql, body.sql)
-        return Value(
-            f"lambda {', '.join(one.sql for one in variables.values())}: {sql}",
-            "LAMBDA",
-            is_from_field=body.is_from_field,
-        )
-
-    def _with_clauses(self, node: Node, clauses: list[str]) -> Node:
-        """Returns a call with operands for the expressions of its filter, its orders and its window."""
-
-        def placed(sql: str) -> Node:
-            clauses.append(sql)
-            return operand(len(clauses) - 1)
-
-        def sorting(orders: Sequence[Node], *, takes_numbers: bool = False) -> Iterator[Node]:
-            for order in orders:
-                value = self.value(order["expression"])
-                if takes_numbers and value.is_open:
-                    self._noting(value.number().sql, value.sql)
-                    value = value.number()
-                elif function_of(node) == "mode" and not node["arguments"]:
-                    value = Value(self._noting(value.spelt if value.is_sent else value.sql, value.sql), "VARCHAR")
-                yield from (entry | {"expression": placed(sql)} for entry, sql in self.orders(order, value))
-
-        node = dict(node)
-        for name in ("filter", "filter_expr"):
-            if node.get(name):
-                node[name] = placed(self.condition(node[name]))
-        if node["class"] == "FUNCTION":
-            orders = sorting(node["order_bys"]["orders"], takes_numbers=function_of(node) in _QUANTILES)
-            return node | {"order_bys": node["order_bys"] | {"orders": list(orders)}}
-        for name in ("start_expr", "end_expr"):
-            if node.get(name):
-                node[name] = placed(self.value(node[name]).number().sql)
-        has_range = any(re.fullmatch("EXPR_.*_RANGE", node[name]) for name in ("start", "end"))
-        keys = map(self.value, node["partitions"])
-        return node | {
-            "partitions": [placed(one.key if one.is_sent else one.sql) for one in keys],
-            "orders": list(sorting(node["orders"], takes_numbers=has_range)),
-            "arg_orders": list(sorting(node["arg_orders"])),
-        }
-
-    def _rendered(self, node: Node, clauses: Sequence[str], operands: Sequence[str], name: str, only: str) -> str:
-        texts = [*clauses, *(one if one.startswith("lambda ") or _is_closed(one) else f"({one})" for one in operands)]
-        arguments = [
-            {"name": one["name"], "expression": operand(len(clauses) + number) | {"alias": one["expression"]["alias"]}}
-            for number, one in enumerate(node["arguments"][: len(operands)])
-        ]
-        node = node | {"arguments": arguments}
-        if name:
-            node |= {"function_name": name, "qualified_name": {"path": [name]}}
-        if only:
-            key = "filter" if node["class"] == "FUNCTION" else "filter_expr"
-            own = f" and {self._syntax.filled(node[key], texts)}" if node[key] else ""
-            node[key] = operand(len(texts))
-            texts.append(f"({only}){own}")
-        text = self._syntax.filled(node, texts)
-        return text[1:-1] if node.get("is_operator") and text[0] == "(" and len(operands) == 2 else text
+    def _call(self, node: Node) -> Value:
+        return CallSite(self._rewriting, self._scope, self).value(node)
 
 
-def _is_closed(sql: str) -> bool:
-    return sql.isidentifier() or re.fullmatch(r"'(?:[^']|'')*'", sql) is not None
+def _key_in(container: Value, step: Value) -> str:
+    """Returns a step as the type that one of DuckDB's lists or maps takes."""
+    if container.type.startswith("MAP(VARCHAR") and (container.is_from_field or step.is_open):
+        return step.sql if step.type == "VARCHAR" else step.parts.text  # a histogram of sent values has text keys
+    if step.is_open and step.type != "BIGINT" and container.is_list:
+        return f"try_cast({step.number().sql} as bigint)"
+    return step.number().sql if container.type.startswith("MAP") else step.spelt

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import re
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
@@ -11,7 +12,8 @@ import duckdb
 
 from zbroker.data.queries.expressions import arguments_of, function_of
 from zbroker.data.queries.sent_values import casts
-from zbroker.data.queries.sent_values.operands import Operands, is_aggregate
+from zbroker.data.queries.sent_values.call_site import is_aggregate
+from zbroker.data.queries.sent_values.operands import Operands
 from zbroker.data.queries.sent_values.scopes import Query, Rewriting, Scope, Unsupported
 from zbroker.data.queries.sent_values.stars import Stars
 from zbroker.data.queries.sent_values.syntax import column, known, own_nodes, position, replaced
@@ -93,6 +95,11 @@ class _Pivot:
                 if aggregate["alias"] or len(aggregates) > 1:
                     parts.append(aggregate["alias"] or self._syntax.text(aggregate))
                 shown.append(self._cell(aggregate, results, test) | {"alias": "_".join(parts)})
+        seen: Counter[str] = Counter()
+        for one in shown:
+            name = one["alias"].casefold()
+            one["alias"] += f"_{seen[name]}" if seen[name] else ""
+            seen[name] += 1
         return self._grouped(shown, len(groups), cells)
 
     def _cell(self, aggregate: Node, results: dict[int, Node], test: Node) -> Node:
@@ -124,12 +131,9 @@ class _Pivot:
 
     def _entry(self, entry: Node) -> _Entry:
         written = entry["star_expr"]
-        if written is None:
-            raise Unsupported("these values of a PIVOT")
-        values = arguments_of(written) if function_of(written) == "row" else [written]
-        values = [
-            known(casts.text_literal(one["column_names"][-1])) if "column_names" in one else one for one in values
-        ]
+        values = [known(casts.text_literal(name)) for name in _bare_names(entry)]
+        if written is not None:
+            values = arguments_of(written) if function_of(written) == "row" else [written]
         operands = Operands(self._rewriting, Scope())
         texts = ", ".join(f"({operands.value(one).sql})::varchar" for one in values)
         [names] = self._rewriting.syntax.connection.execute(self._syntax.expanded(f"select {texts}")).fetchall()
@@ -190,7 +194,12 @@ class _Pivot:
 
 
 def _is_open(pivot: Node) -> bool:
-    return ALL_VALUES in _names_in(pivot["entries"])
+    return any(ALL_VALUES in _bare_names(entry) for entry in pivot["entries"])
+
+
+def _bare_names(entry: Node) -> list[str]:
+    """Returns the values of an entry such as `in (north)`, which has no quotes."""
+    return [one["value"] for one in entry["values"]]
 
 
 def _names_in(tree: object) -> Iterator[str]:

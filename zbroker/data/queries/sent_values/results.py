@@ -73,7 +73,7 @@ def _numbered(result: duckdb.DuckDBPyRelation) -> duckdb.DuckDBPyRelation:
 def with_column_types(
     connection: duckdb.DuckDBPyConnection, result: duckdb.DuckDBPyRelation, table: str, typing: Typing
 ) -> duckdb.DuckDBPyRelation:
-    """Returns a result in which each column has one type. If its values have to decide, they go to a temporary table."""
+    """Returns a result in which each column has one type. If values decide that, they go to a temporary table."""
     if not typing.padded and not any(SENT in str(kind) for kind in result.types):
         return result
     columns = ", ".join(f"null::{kind} as c{number}" for number, kind in enumerate(result.types))

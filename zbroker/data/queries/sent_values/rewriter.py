@@ -126,8 +126,8 @@ class Rewriter:
             raise duckdb.BinderException(
                 "Binder Error: Set operations can only apply to expressions with the same number of result columns"
             )
-        names: dict[object, str] = {}
-        cells: list[dict[object, Value]] = []
+        names: dict[str | int, str] = {}
+        cells: list[dict[str | int, Value]] = []
         for branch in branches:
             cells.append({})
             for number, one in enumerate(branch.columns):
@@ -147,10 +147,8 @@ class Rewriter:
             for own, value in zip(items, values, strict=True):
                 is_cast = value.type != shared.type and shared.type != "?" and shared.is_from_field
                 own.append(f"{value.sql}{f'::{shared.type}' * is_cast} as {identifier(name)}")
+        heads = [", ".join(one.sql for one in found.values()) for found in cells]
         return [
-            Query(
-                f"select {', '.join(own)} from ({branch.sql}) as zb__rows({', '.join(one.sql for one in found.values())})",
-                columns,
-            )
-            for own, branch, found in zip(items, branches, cells, strict=True)
+            Query(f"select {', '.join(own)} from ({branch.sql}) as zb__rows({head})", columns)
+            for own, branch, head in zip(items, branches, heads, strict=True)
         ]

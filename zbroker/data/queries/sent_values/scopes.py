@@ -46,6 +46,7 @@ class Table:
         self.path = tuple(path)
         self._syntax = syntax
         self._sql = sql
+        syntax.used.update(tokens_in(sql))  # a lateral table names the columns of those before it
         self._names = [syntax.token(one.value.type, one.name) for one in columns]
         self._added: dict[str, str] = {}
         self.columns = [
@@ -117,6 +118,11 @@ class Rewriting:
     is_changed: bool = False
     unknown_names: list[str] = field(default_factory=list)
     calls: list[tuple[Node, str]] = field(default_factory=list)
+
+    def noting(self, sql: str, plain: str) -> str:
+        """Returns rewritten SQL, and notes whether that differs from what the user has written."""
+        self.is_changed |= sql != plain
+        return sql
 
     def miss(self, name: str) -> None:
         """Notes that a name means no column."""

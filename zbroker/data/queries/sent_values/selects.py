@@ -6,12 +6,13 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from zbroker.data.queries.sent_values import parts
+from zbroker.data.queries.sent_values.call_site import is_aggregate
 from zbroker.data.queries.sent_values.from_clauses import FromClause, of_query
-from zbroker.data.queries.sent_values.operands import Operands, is_aggregate, shape_of
+from zbroker.data.queries.sent_values.operands import Operands
 from zbroker.data.queries.sent_values.parts import when
 from zbroker.data.queries.sent_values.scopes import Column, Groups, Query, Rewriting, Scope
 from zbroker.data.queries.sent_values.stars import Stars
-from zbroker.data.queries.sent_values.syntax import own_nodes, position
+from zbroker.data.queries.sent_values.syntax import own_nodes, position, shape_of
 from zbroker.data.queries.sent_values.values import Value, of_parts
 from zbroker.data.queries.statement import Node, identifier
 
@@ -42,7 +43,7 @@ class Select:
 
     def query(self) -> Query:
         """Returns the query, rewritten."""
-        node = self._node | {"cte_map": {"map": []}}
+        node: Node = self._node | {"cte_map": {"map": []}}
         if node["where_clause"]:
             conditions = map(
                 Operands(self._rewriting, self._scope).condition, self._stars.expanded(node["where_clause"])
@@ -67,10 +68,9 @@ class Select:
 
     def _name(self, item: Node, scope: Scope) -> str:
         if item["class"] == "POSITIONAL_REFERENCE" and item["index"] <= len(scope.columns):
-            return scope.columns[item["index"] - 1].name
+            return scope.columns[int(item["index"]) - 1].name
         if item["class"] != "COLUMN_REF":
-            has_known = any(one.get("class") == "KNOWN" for one in own_nodes(item))
-            return item.get("function_name", "value") if has_known else self._syntax.text(item)
+            return self._syntax.text(item)
         columns, rest = scope.find(item["column_names"])
         return columns[0].name if columns and not rest else str(item["column_names"][-1])
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from zbroker.data.queries.expressions import arguments_of
+from zbroker.data.queries.expressions import arguments_of, function_of
 from zbroker.data.queries.sent_values import inside
 from zbroker.data.queries.sent_values.scopes import Column, Rewriting, Scope, Unsupported
 from zbroker.data.queries.sent_values.syntax import column, known, own_nodes, replaced
@@ -30,7 +30,7 @@ class Stars:
         item = self._unpacked(item)
         star = next((one for one in own_nodes(item) if one.get("class") == "STAR"), None)
         if star is None:
-            yield item
+            yield from self._unnested_members(item) or [item]
         elif star is item or star["columns"]:
             for name, found in self._columns(star, item["alias"]):
                 each = replaced(item, lambda node, found=found: found if node.get("class") == "STAR" else None)  # type: ignore[misc]
@@ -39,6 +39,14 @@ class Stars:
             yield from (found | {"alias": name} for name, found in self._picked(item, star))
         else:
             raise Unsupported("this use of *")
+
+    def _unnested_members(self, item: Node) -> list[Node]:
+        """Returns `unnest(items, recursive := true)` as a column for each member of a field's items."""
+        if function_of(item) != "unnest" or len(item["arguments"]) < 2:
+            return []
+        each = self._value_of(item | {"arguments": item["arguments"][:1]})
+        names = self._rewriting.topics.members(each.origin) if each.is_sent and each.origin else []
+        return [known(inside.member(each, name), name) for name in names]
 
     def _unpacked(self, tree: Any) -> Any:
         """Returns an expression with each `*columns(…)` as several operands."""
@@ -94,7 +102,7 @@ class Stars:
             name = one.name.casefold()
             if not any(other.casefold() == name and self._is_in(one, table) for other, table in excluded):
                 self._rewriting.is_changed |= one.is_renamed
-                found.append((names.get(name, one.name), replacements.get(name) or known(one.value)))
+                found.append((names.get(name, one.name), replacements.get(name) or known(one.value, name=one.name)))
         return found
 
     def _is_in(self, one: Column, table: str) -> bool:

@@ -49,6 +49,12 @@ class Syntax:
         node: Node = json.loads(tree)["statements"][0]["node"]
         return node
 
+    def call_of(self, name: str, arguments: Sequence[Node]) -> Node:
+        """Returns the node for a call."""
+        [call] = self.parse(f"select {name}()")["select_list"]
+        node: Node = call | {"arguments": [{"name": one["alias"], "expression": one} for one in arguments]}
+        return node
+
     def query_text(self, node: Node) -> str:
         """Returns a query's SQL."""
         tree = json.dumps({"error": False, "statements": [{"node": without_locations(node), "named_param_map": []}]})
@@ -57,7 +63,9 @@ class Syntax:
 
     def text(self, node: Node) -> str:
         """Returns an expression's SQL, which is also the name that DuckDB gives its column."""
-        return self.query_text(self.parse("select 1") | {"select_list": [node | {"alias": ""}]}).removeprefix("SELECT ")
+        written = replaced(node, lambda one: column(one["name"]) if one.get("class") == "KNOWN" else None)
+        query = self.parse("select 1") | {"select_list": [written | {"alias": ""}]}
+        return self.query_text(query).removeprefix("SELECT ")
 
     def filled(self, node: Node, operands: Sequence[str]) -> str:
         """Returns the SQL of an expression whose operands are `operand(0)` and so on."""
@@ -158,9 +166,9 @@ def position(number: int) -> Node:
     return {"class": "CONSTANT", "type": "VALUE_CONSTANT", "alias": "", "literal": literal}
 
 
-def known(value: Value, alias: str = "") -> Node:
-    """Returns a node for an expression that is already rewritten."""
-    return {"class": "KNOWN", "type": "KNOWN", "alias": alias, "value": value}
+def known(value: Value, alias: str = "", *, name: str = "value") -> Node:
+    """Returns a node for an expression that is already rewritten. `name` stands for it in a column's name."""
+    return {"class": "KNOWN", "type": "KNOWN", "alias": alias, "value": value, "name": name}
 
 
 def without_locations(tree: Any) -> Any:
@@ -168,6 +176,11 @@ def without_locations(tree: Any) -> Any:
     if isinstance(tree, dict):
         return {key: without_locations(one) for key, one in tree.items() if key not in _LOCATIONS}
     return list(map(without_locations, tree)) if isinstance(tree, list) else tree
+
+
+def shape_of(node: Node) -> str:
+    """Returns a text that is equal for two expressions that are written alike."""
+    return json.dumps(without_locations(node | {"alias": ""}), default=lambda value: value.sql)
 
 
 def own_nodes(tree: Any) -> Iterator[Node]:

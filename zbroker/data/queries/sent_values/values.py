@@ -238,7 +238,8 @@ class Value:
         """Returns a struct whose greatest or least has in `v` the value that the rule picks."""
         number, long, _ = self.sort_keys
         is_first = f"{number} is {'not null' if is_max else 'null'}"
-        return f"({when(f'{self.present} is not null', f'struct_pack(f := {is_first}, n := {number}, l := {long}, v := {self.sql})')})"
+        struct = f"struct_pack(f := {is_first}, n := {number}, l := {long}, v := {self.sql})"
+        return f"({when(f'{self.present} is not null', struct)})"
 
     def number(self) -> Value:
         """Returns what a calculation takes, as one of DuckDB's numbers."""

@@ -1,0 +1,201 @@
+"""Walks one call: its arguments, its lambdas, its filter, its orders and its window."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Sequence
+from typing import Protocol
+
+from zbroker.data.queries.expressions import arguments_of, function_of
+from zbroker.data.queries.sent_values import calls, casts, inside
+from zbroker.data.queries.sent_values.aggregates import AGGREGATES, JOINS_TEXTS, LISTS
+from zbroker.data.queries.sent_values.call import Call
+from zbroker.data.queries.sent_values.parts import SENT
+from zbroker.data.queries.sent_values.scopes import Rewriting, Scope
+from zbroker.data.queries.sent_values.syntax import column, known, operand, own_nodes, shape_of
+from zbroker.data.queries.sent_values.values import NeedsCast, Value
+from zbroker.data.queries.statement import Node
+
+_SCHEMAS = ("main", "pg_catalog", "system")
+_QUANTILES = ("quantile_cont", "quantile_disc")
+
+
+class Place(Protocol):
+    """What a call needs of the `operands.Operands` around it."""
+
+    def value(self, node: Node) -> Value: ...
+
+    def condition(self, node: Node) -> str: ...
+
+    def orders(self, order: Node, value: Value) -> list[tuple[Node, str]]: ...
+
+    def step(self, value: Value, step: Value) -> Value: ...
+
+    def within(self, **changes: object) -> Place: ...
+
+
+def is_aggregate(node: Node) -> bool:
+    """Returns whether a node calls an aggregate, and not as a window function."""
+    return node.get("class") == "FUNCTION" and function_of(node) in AGGREGATES
+
+
+class CallSite:
+    """The calls in one place of a query."""
+
+    def __init__(self, rewriting: Rewriting, scope: Scope, place: Place) -> None:
+        self._rewriting = rewriting
+        self._scope = scope
+        self._place = place
+        self._syntax = rewriting.syntax
+
+    def value(self, written: Node) -> Value:
+        """Returns a call, rewritten."""
+        node = self._without_receiver(written)
+        name = function_of(node)
+        is_grouped = is_aggregate(node) and self._scope.groups
+        site = CallSite(self._rewriting, self._scope, self._place.within(groups=None)) if is_grouped else self
+        args = site._arguments(node)
+        is_step = name in ("struct_extract", "array_extract") and len(args) == 2
+        if is_step and (args[0].is_open or SENT in args[0].type):
+            return self._place.step(*args)
+        if node["distinct"] and node["class"] == "FUNCTION" and (listed := self._sorted_later(node, args)):
+            return listed
+        clauses: list[str] = []
+        node = site._with_clauses(node, clauses)
+
+        def render(*operands: str, name: str = "", only: str = "") -> str:
+            return self._rendered(node, clauses, operands, name, only)
+
+        call = Call(name, args, render, self._syntax.type_of, node["distinct"])
+        plain = render(*call.operands)
+        try:
+            found = calls.rewritten(call) or plain
+        except NeedsCast as error:
+            raise NeedsCast(f"{error}\nin {self._syntax.text(written)}") from None
+        value = found if isinstance(found, Value) else Value(found, self._syntax.type_of)
+        self._rewriting.noting(value.sql, plain)
+        self._rewriting.calls.append((written, value.sql))
+        if not isinstance(found, Value):
+            value = value.but(
+                is_from_field=any(one.is_from_field for one in args),
+                is_exact=any(one.is_exact for one in args),
+                is_padded=any(one.is_padded for one in args),
+                row=tuple(args) if name == "row" else (),
+            )
+        return value.but(sql=f"({value.sql})")
+
+    def _sorted_later(self, node: Node, args: Sequence[Value]) -> Value | None:
+        """Returns `list(distinct x order by x)` or such a `string_agg`, where DuckDB refuses any key but `x` itself."""
+        orders, joins = node["order_bys"]["orders"], function_of(node) in JOINS_TEXTS
+        if not orders or not (joins or function_of(node) in LISTS):
+            return None
+        if shape_of(orders[0]["expression"]) != shape_of(arguments_of(node)[0]):
+            return None
+        if not (args[0].needs_rank or (joins and args[0].spelt != args[0].sql)):
+            return None
+        self._rewriting.is_changed = True
+        listed = self._syntax.call_of("list", [known(args[0].sent)]) | {"distinct": True, "filter": node["filter"]}
+        words = (
+            "desc" if orders[0]["type"] == "DESCENDING" else "asc",
+            "nulls first" if "FIRST" in orders[0]["null_order"] else "nulls last",
+        )
+        listed = self._syntax.call_of("list_sort", [listed, *(known(casts.text_literal(word)) for word in words)])
+        name = known(casts.text_literal("string_agg"))
+        return self.value(
+            self._syntax.call_of("list_aggregate", [listed, name, *map(known, args[1:])]) if joins else listed
+        )
+
+    def _without_receiver(self, node: Node) -> Node:
+        """Returns `upper(name)` for `name.upper()`."""
+        *receiver, name = node["qualified_name"]["path"] or [""]
+        if not receiver or receiver[0].lower() in _SCHEMAS:
+            return node
+        arguments = [{"name": "", "expression": column(*receiver)}, *node["arguments"]]
+        return node | {"schema": "", "catalog": "", "qualified_name": {"path": [name]}, "arguments": arguments}
+
+    def _arguments(self, node: Node) -> list[Value]:
+        args: list[Value] = []
+        for one in arguments_of(node):
+            if one["class"] == "LAMBDA" and one["syntax_type"] != "SINGLE_ARROW" and args:
+                self._rewriting.is_changed |= args[0].is_open
+                args[0] = inside.items(args[0])
+                args.append(self._lambda(one, function_of(node), args[0]))
+            else:
+                args.append(self._place.value(one))
+        return args
+
+    def _lambda(self, node: Node, function: str, items: Value) -> Value:
+        names = [one["column_names"][0] for one in own_nodes(node["lhs"]) if one.get("column_names")]
+        item, place = items.item(""), Value("", "BIGINT")
+        kinds = [item, item, place] if "reduce" in function else [item, place]
+        variables = {
+            name.casefold(): kind.elsewhere(self._syntax.token(kind.type, name))
+            for name, kind in zip(names, kinds, strict=False)
+        }
+        body = self._place.within(variables={**self._scope.variables, **variables}).value(node["expr"])
+        kept = body.sent if item.is_sent and "reduce" in function else body.storable
+        sql = body.truth if "filter" in function else kept.sql
+        self._rewriting.noting(sql, body.sql)
+        return Value(
+            f"lambda {', '.join(one.sql for one in variables.values())}: {sql}",
+            "LAMBDA",
+            is_from_field=body.is_from_field,
+        )
+
+    def _with_clauses(self, node: Node, clauses: list[str]) -> Node:
+        """Returns a call with operands for the expressions of its filter, its orders and its window."""
+
+        def placed(sql: str) -> Node:
+            clauses.append(sql)
+            return operand(len(clauses) - 1)
+
+        def sorting(orders: Sequence[Node], *, takes_numbers: bool = False) -> Iterator[Node]:
+            for order in orders:
+                value = self._place.value(order["expression"])
+                if takes_numbers and value.is_open:
+                    self._rewriting.noting(value.number().sql, value.sql)
+                    value = value.number()
+                elif function_of(node) == "mode" and not node["arguments"]:
+                    value = Value(
+                        self._rewriting.noting(value.spelt if value.is_sent else value.sql, value.sql), "VARCHAR"
+                    )
+                yield from (entry | {"expression": placed(sql)} for entry, sql in self._place.orders(order, value))
+
+        node = dict(node)
+        for name in ("filter", "filter_expr"):
+            if node.get(name):
+                node[name] = placed(self._place.condition(node[name]))
+        if node["class"] == "FUNCTION":
+            orders = sorting(node["order_bys"]["orders"], takes_numbers=function_of(node) in _QUANTILES)
+            return node | {"order_bys": node["order_bys"] | {"orders": list(orders)}}
+        for name in ("start_expr", "end_expr"):
+            if node.get(name):
+                node[name] = placed(self._place.value(node[name]).number().sql)
+        has_range = any(re.fullmatch("EXPR_.*_RANGE", node[name]) for name in ("start", "end"))
+        keys = map(self._place.value, node["partitions"])
+        return node | {
+            "partitions": [placed(one.key if one.is_sent else one.sql) for one in keys],
+            "orders": list(sorting(node["orders"], takes_numbers=has_range)),
+            "arg_orders": list(sorting(node["arg_orders"])),
+        }
+
+    def _rendered(self, node: Node, clauses: Sequence[str], operands: Sequence[str], name: str, only: str) -> str:
+        texts = [*clauses, *(one if one.startswith("lambda ") or _is_closed(one) else f"({one})" for one in operands)]
+        arguments = [
+            {"name": one["name"], "expression": operand(len(clauses) + number) | {"alias": one["expression"]["alias"]}}
+            for number, one in enumerate(node["arguments"][: len(operands)])
+        ]
+        node = node | {"arguments": arguments}
+        if name:
+            node |= {"function_name": name, "qualified_name": {"path": [name]}}
+        if only:
+            key = "filter" if node["class"] == "FUNCTION" else "filter_expr"
+            own = f" and {self._syntax.filled(node[key], texts)}" if node[key] else ""
+            node[key] = operand(len(texts))
+            texts.append(f"({only}){own}")
+        text = self._syntax.filled(node, texts)
+        return text[1:-1] if node.get("is_operator") and text[0] == "(" and len(operands) == 2 else text
+
+
+def _is_closed(sql: str) -> bool:
+    return sql.isidentifier() or re.fullmatch(r"'(?:[^']|'')*'", sql) is not None
