@@ -145,10 +145,10 @@ def test_a_partition_without_a_file_lacks_what_it_lost_since_the_archive_began(i
 
 
 def test_a_reversed_period_and_misfits_in_unnamed_columns_are_noted(archive, topic):
-    archive.send({"n": 1}, {"n": 2}, {"n": "3"})
+    archive.send({"n": 1}, {"n": 2}, {"n": "n/a"})
     assert "ends before it begins" in basis(archive, archive="", start=day(1), until=day(0)).notes[0]
     for sql in ("select sum(#5) from T", "select sum(e) from T r(a, b, c, d, e)"):
-        assert "in place of 1 value" in basis(archive, sql, archive="").notes[0]
+        assert "leaves out 1 value" in basis(archive, sql, archive="").notes[0]
 
 
 def test_a_wrong_clock_does_not_keep_the_old_value_of_a_moved_key(archive, name, admin):
@@ -214,9 +214,9 @@ def test_a_schema_keeps_queries_for_the_stored_types_working(archive, topic, adm
     archive.catch_up()
     fields = {"n": {"type": "string"}, "code": {"type": "integer"}}
     admin.set_schema(topic, {"type": "object", "properties": fields}, mode="warn")
-    assert archive.query("select n, code from T order by _offset") == [("1", "007"), ("2", None), ("a", None)]
-    assert archive.query("select sum(n) from T") == [(3,)]
-    assert "in place of 1 value" in basis(archive).notes[1]
+    assert archive.query("select n, code from T order by _offset") == [("1", 7), ("2", None), ("a", None)]
+    assert archive.query("select sum(n), max(len(code)) from T") == [(3, 1)]
+    assert "leaves out 1 value" in basis(archive, "select sum(n) from T").notes[-1]
 
 
 def test_an_older_malformed_batch_is_no_gap(archive, topic, servers):

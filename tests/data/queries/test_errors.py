@@ -51,17 +51,8 @@ def test_with_a_schema_decimals_from_files_and_from_programs_are_summed_together
 @pytest.mark.parametrize(
     ("sql", "wrong", "advice"),
     [
-        ("select sum(v), sum({}) from hours", "takings", "try_cast(takings as double)"),
-        ("select sum({}) over () from hours h", "h.takings", "try_cast(h.takings as double)"),
-        ("select {} * 2 * v from hours", "mixed", "try_cast(mixed as double)"),
-        ("from hours where note = 'a' and {} > 2", "takings", "try_cast(takings as double)"),
-        ("with x as (from hours) select avg({}) from x", "takings", "try_cast(takings as double)"),
         ("select date_trunc('day', {})::varchar from hours", "time", "_timestamp"),
         ("select strftime({}, '%Y') from hours", "day", "_timestamp"),
-        ("select v from hours where {} between now() and now()", "time", '"time"::timestamptz'),
-        ("select avg({}) from hours", "(ENERGY ->> 'Power')", "ENERGY.Power"),
-        ("select avg({}) from hours h", "((h.ENERGY -> 'Phase 1') ->> 'Volt')", 'h.ENERGY."Phase 1".Volt'),
-        ("select avg({}) from hours h", "h.ENERGY.Total", "try_cast(h.ENERGY.Total as double)"),
         ("select v, 1-2 from {} where v-1 > 0", "rooms-daily", '"rooms-daily"'),
         ("select count(*) from hours join {} using (v)", "rooms-daily", '"rooms-daily"'),
     ],
@@ -75,12 +66,24 @@ def test_following_the_last_line_of_an_error_works(sql, wrong, advice, ask):
     ask(sql.format(advice))
 
 
-@pytest.mark.parametrize("sql", ["select max({0}) - min({0})", "select {0} - lag({0}) over (order by v)"])
-def test_a_cast_is_advised_inside_a_function_that_picks_a_value(sql, ask):
-    with pytest.raises(InvalidRequest) as error:
-        ask(f"{sql.format('takings')} from hours")
-    hints = [line for line in str(error.value).splitlines() if "write " in line]
-    assert hints == ["takings is text; write try_cast(takings as double) for its numbers"]
+@pytest.mark.parametrize(
+    ("sql", "expected"),
+    [
+        ("select sum(v), sum(takings) from hours", [(3, 2.675)]),
+        ("select distinct sum(h.takings) over () from hours h", [(2.675,)]),
+        ("select mixed * 2 * v from hours order by v", [(2,), (None,)]),
+        ("select v from hours where takings > 2", [(1,)]),
+        ("with x as (from hours) select avg(takings) from x", [(1.3375,)]),
+        ("select v from hours where time between timestamp '2026-03-01 10:30' and timestamp '2027-01-01'", [(2,)]),
+        ("select avg(ENERGY ->> 'Power'), avg(h.ENERGY.Total) from hours h", [(40, 1.5)]),
+        ("select avg((h.ENERGY -> 'Phase 1') ->> 'Volt') from hours h", [(230,)]),
+        ("select max(takings) - min(takings) from hours", [(2.425,)]),
+        ("select takings - lag(takings) over (order by v) from hours order by v", [(None,), (-2.425,)]),
+        ("select lower(v) from hours order by v", [("1",), ("2",)]),
+    ],
+)
+def test_numbers_and_times_in_quotes_need_no_cast(sql, expected, ask):
+    assert ask(sql) == expected
 
 
 def test_decimals_are_summed_exactly(ask):
@@ -88,14 +91,14 @@ def test_decimals_are_summed_exactly(ask):
 
 
 def test_an_error_without_a_hint_still_names_its_place(ask):
-    with pytest.raises(InvalidRequest, match=r"(?s)lower\(DOUBLE\).*\nin lower\(v\)$"):
-        ask("select lower(note), lower(v) from hours")
+    with pytest.raises(InvalidRequest, match=r"(?s)lower\(TIMESTAMP WITH TIME ZONE\).*\nin lower\(_timestamp\)$"):
+        ask("select lower(note), lower(_timestamp) from hours")
     with pytest.raises(InvalidRequest, match=r"\nLINE 1: select 1-2 form hours x\n +\^+$"):
         ask("select 1-2 form hours x")
 
 
 @pytest.mark.parametrize(
-    "sql", ["select note::int from hours", "select\t'\x1b[2J' 1 2", "select sum(v > 1, 2) from hours"]
+    "sql", ["select note::date from hours", "select\t'\x1b[2J' 1 2", "select sum(v > 1, 2) from hours"]
 )
 def test_the_command_prints_lines_but_no_control_codes(sql, ask, servers, capsys):
     with pytest.raises(SystemExit) as end:

@@ -1,4 +1,4 @@
-"""Whole numbers, unsigned numbers and times in queries, and the queries that rely on the plain types."""
+"""Whole numbers, unsigned numbers and times in queries."""
 
 from __future__ import annotations
 
@@ -18,8 +18,7 @@ from zbroker.data.archive.columns import Layout, convert
 from zbroker.data.archive.folders import TopicArchive, create_archive, open_store
 from zbroker.data.queries.catalog import Catalog
 from zbroker.data.queries.column_types.binding import Binder
-from zbroker.data.queries.column_types.exact_types import SAMPLE_ROWS
-from zbroker.data.queries.column_types.topic_fields import Input
+from zbroker.data.queries.column_types.topic_fields import SAMPLE_ROWS, Input
 from zbroker.data.queries.expressions import Expressions
 from zbroker.data.queries.statement import syntax_nodes
 from zbroker.data.queries.topic_table import TopicTable
@@ -52,11 +51,17 @@ def connection():
         yield connection
 
 
-def ask(connection, sql, parameters=None, rows=ROWS):
-    """Returns a query's rows as text, which tells 3 from 3.0, and its notes."""
+def bound(connection, sql, parameters=None, rows=ROWS):
+    """Returns a query's result and its notes."""
     inputs = {"t": Input(TopicTable(Layout("t").extended(STORED), declared=DECLARED), rows, ALWAYS)}
     binder = Binder(Catalog(connection), Expressions(connection, parameters), {("t",): "t"}, inputs)
-    return repr(binder.bind(sql, syntax_nodes(connection, sql), parameters).fetchall()), binder.notes
+    return binder.bind(sql, syntax_nodes(connection, sql), parameters), binder.notes
+
+
+def ask(connection, sql, parameters=None, rows=ROWS):
+    """Returns a query's rows as text, which tells 3 from 3.0, and its notes."""
+    result, notes = bound(connection, sql, parameters, rows)
+    return repr(result.fetchall()), notes
 
 
 @pytest.mark.parametrize(
@@ -65,14 +70,14 @@ def ask(connection, sql, parameters=None, rows=ROWS):
         ("select n, c from t", [(3, 1.0), (-7, 2.5)]),
         ("select c from t where n = 3", [(1.0,)]),
         ("select sum(n), max(n) - min(n), avg(n), list(n) from t", [(-4, 10, -2.0, [3, -7])]),
-        ("select n, n / 2, ms * 0 from t where n > 2.5", [(3, 1.5, 0.0)]),
+        ("select n, n / 2, ms * 0 from t where n > 2.5", [(3, 1.5, 0)]),
         ("select coalesce(n - lag(n) over (order by n), 0) from t", [(0,), (10,)]),
         ("select 'zone ' || n, n::text as id from t limit 1", [("zone 3", "3")]),
         ("with a as (select n as m from t) from a where m in (select max(n) from t)", [(3,)]),
         ("select n, name from t join (values (3, 'x')) z(id, name) on n = id", [(3, "x")]),
         ("select max(n) from t union all select count(*) from t", [(3,), (2,)]),
-        ("select year(epoch_ms(ms)), n // 2 from t limit 1", [(2026, 1.5)]),
-        ("select year(epoch_ms(n * 1000)), n & 1, left(seen, 4) from t limit 1", [(1970, 1, "2026")]),
+        ("select year(epoch_ms(ms)), n // 2 from t limit 1", [(2026, 1)]),
+        ("select year(epoch_ms(n * 1000)), n & 1, left(seen::varchar, 4) from t limit 1", [(1970, 1, "2026")]),
         ("select eui, typeof(u), _misfits from t order by eui", [(1, "UBIGINT", None), (LARGEST, "UBIGINT", None)]),
         ("select 0 - eui from t", [(-1,), (-LARGEST,)]),
         (f"select printf('%x', eui) from t where eui = {LARGEST}", [("f" * 16,)]),
@@ -90,8 +95,6 @@ def test_a_query_gets_the_exact_types(sql, expected, connection):
     "sql",
     [
         "select ms, ms * ms from t",
-        "select n, n // 2, floor(n // 2) from t",
-        "select n, n % 0 from t",
         "select n + 0.5 from t",
         "select n + x from t, (select 0.5 as x)",
         "select n + x from t, (values (0.5)) v(x)",
@@ -100,55 +103,72 @@ def test_a_query_gets_the_exact_types(sql, expected, connection):
         "select lag(n, 1, c + 0.25) over (order by n) from t",
         "select n, count(*) over (order by n range 9.6 preceding) from t",
         "select n from t where n = '2.5'",
-        "select n from t where n = s",
-        "select n from t where n::text = s",
         "select n from t join (select '2.5' as n) using (n)",
         "select n from t natural join (select '2.5' as n)",
-        "select n::text as x from t where x = '3.0'",
-        "select n, printf('%.1f', n), hash(ms), ms from t",
-        "select m // 2 from (select max(k) as m from (select n + 1 as k from t where n < 0) union select 7) order by 1",
-        "select m // 2 from (select 1 as m union all select n from t)",
-        "select (select max(n) from t) // 2",
-        'select "max(n)" // 2 from (select max(n) from t)',
-        "select m // 2 from (select n from t) a(m)",
-        "with a(m) as (select n from t) select m // 2 from a",
-        "select m // 2 from (select * rename (n as m) from t)",
-        "select c // 2 from (select * replace (n as c) from t)",
-        "select n, #1 // 2 from t",
-        "select n, columns('^n$') // 2 from t",
-        "select a['n'] // 2 from (select n from t) a",
-        "select n, [x // 2 for x in [n]] from t",
+        "select n, printf('%.1f', n) from t",
         "select n from t union all select 0.5",
-        "with recursive r as (select max(n) as x from t union all select x + x from r where x < 1e20) from r",
-        "pivot (select n, c from t) on c in (1) using max(n // 2)",
         "select u - 9, -u, epoch_ms(u) from t",
         "select lag(u, 1, -1) over (order by u) from t",
-        "select substr(seen, 1, 10), seen like '%Z', seen[1:4] from t",
-        "select seen || '', concat(seen), seen::text from t",
-        "select seen::date, seen::timestamp from t",
-        "select coalesce(max(seen), 'never') from t",
-        "select count(*) from t where seen >= '2026-03'",
-        "select count(*) from t where seen >= '2026-03-03'",
-        "select count(*) from t where seen >= '2026-03-03T00:00:00'",
-        "select count(*) from t where seen = date '2026-03-02'",
-        "select count(*) from t where seen != '' and seen != s",
     ],
 )
-def test_a_query_that_relies_on_the_plain_types_keeps_its_answer(sql, connection):
+def test_whole_numbers_give_the_answers_of_their_stored_types(sql, connection):
     connection.execute(f"create or replace view t as {ROWS}")
-    expected = repr(connection.execute(sql).fetchall())
-    rows, notes = ask(connection, sql)
-    assert rows == expected
-    assert notes or "seen" not in sql
+    expected = connection.execute(sql).fetchall()
+    rows = bound(connection, sql)[0].fetchall()
+    assert [[float(cell) if isinstance(cell, int) else cell for cell in row] for row in rows] == [
+        list(row) for row in expected
+    ]
 
 
-def test_the_advised_cast_makes_a_time_without_a_note(connection):
-    assert ask(connection, "select count(*) from t where seen::timestamptz >= '2026-03-03'") == ("[(2,)]", [])
+@pytest.mark.parametrize(
+    ("sql", "expected"),
+    [
+        ("select n // 2, n % (n - n) from t", [(1, None), (-3, None)]),
+        ("select m // 2 from (select max(n + 1) as m from t where n < 0 union select 7) order by 1", [(-3,), (3,)]),
+        ("select m // 2 from (select 1 as m union all select n from t)", [(0,), (1,), (-3,)]),
+        ("select (select max(n) from t) // 2", [(1,)]),
+        ('select "max(n)" // 2 from (select max(n) from t)', [(1,)]),
+        ("select m // 2 from (select n from t) a(m)", [(1,), (-3,)]),
+        ("with a(m) as (select n from t) select m // 2 from a", [(1,), (-3,)]),
+        ("select m // 2 from (select * rename (n as m) from t)", [(1,), (-3,)]),
+        ("select c // 2 from (select * replace (n as c) from t)", [(1,), (-3,)]),
+        ("select #1 // 2, columns('^n$') // 2 from t", [(1, 1), (-3, -3)]),
+        ("select a['n'] // 2 from (select n from t) a", [(1,), (-3,)]),
+        ("select [x // 2 for x in [n]] from t", [([1],), ([-3],)]),
+        ("pivot (select n, c from t) on c in (1) using max(n // 2)", [(1,)]),
+        ("select n::text as x from t where x = '3'", [("3",)]),
+        ("select n from t where n = s::double", [(-7,)]),
+    ],
+)
+def test_a_whole_number_stays_whole_by_any_name(sql, expected, connection):
+    assert ask(connection, sql) == (repr(expected), [])
+
+
+@pytest.mark.parametrize(
+    ("sql", "expected"),
+    [
+        ("select seen::text from t", [("2026-03-03 00:30:00.5+01",), ("2026-03-03 00:30:00+01",)]),
+        ("select distinct seen::date::text from t", [("2026-03-03",)]),
+        ("select count(*) from t where seen >= '2026-03-03'", [(2,)]),
+        ("select count(*) from t where seen >= '2026-03-03T00:00:00'", [(2,)]),
+        ("select count(*) from t where seen::timestamptz >= '2026-03-03'", [(2,)]),
+    ],
+)
+def test_a_declared_time_is_a_time_in_the_querys_zone(sql, expected, connection):
+    assert ask(connection, sql) == (repr(expected), [])
+
+
+@pytest.mark.parametrize(
+    "sql", ["select substr(seen, 1, 10) from t", "from t where seen >= '2026-03'", "from t where seen != ''"]
+)
+def test_a_declared_time_is_no_text(sql, connection):
+    with pytest.raises((duckdb.Error, InvalidRequest), match=r"(?i)timestamp"):
+        ask(connection, sql)
 
 
 def test_parameters_count_as_constants(connection):
     assert ask(connection, "select n from t where n > ?", [2.6])[0] == "[(3,)]"
-    assert ask(connection, "select n from t where n > ?", ["2.6"])[0] == "[(3.0,)]"
+    assert ask(connection, "select n from t where n > ?", ["2.6"])[0] == "[(3,)]"
     assert ask(connection, "select n + ? from t limit 1", [0.5])[0] == "[(3.5,)]"
     assert ask(connection, "select n from t where seen > ?", [datetime(2026, 3, 2, 23, 30, tzinfo=UTC)])[0] == "[(3,)]"
 
@@ -166,8 +186,7 @@ def test_a_fraction_counts_in_the_archive_and_in_the_log(archive, topic, admin):
     admin.set_schema(topic, {"properties": {"d": {"type": "number"}}})
     archive.send({"a": 2, "b": 2.5, "c": 2.0, "d": 2})
     assert repr(archive.query("select a, b, c, d from T order by c")) == "[(0.5, 1.0, 1, 1.0), (2.0, 2.5, 2, 2.0)]"
-    with pytest.raises(InvalidRequest, match="epoch_ms"):
-        archive.query("select epoch_ms(a) from T")
+    assert archive.query("select epoch_ms(epoch_ms(a)) from T where c = 2") == [(2,)]
     archive.catch_up()
     assert {str(pq.read_schema(path).field("c").type) for path in data_files(archive.folder)} == {"double"}
 
@@ -213,11 +232,8 @@ def test_protobuf_has_the_same_types_wherever_it_is_stored(place, archive, topic
     assert column("1 - eui from T order by eui") == [1 - eui for eui in ids]
     assert column("max(seen) from T") == [datetime(1970, 1, 1, 0, 1, 0, 999_999, UTC)]
     assert column("count(_misfits) from T") == [0]
+    assert column("epoch_us(seen) from T order by eui") == [-62135596800 * 10**6, 60_000_000, 60_500_000, 60_999_999]
     assert caplog.text == ""
-    last = "00.999999Z" if place == "new archive" else "00.999999999Z"
-    texts = ["0001-01-01T00:00:00Z", *(f"1970-01-01T00:01:{end}" for end in ("00Z", "00.500Z", last))]
-    assert column("trim(seen) from T order by eui") == texts
-    assert "is text in UTC" in caplog.text
 
 
 def test_ids_of_64_bits_need_no_schema(archive, topic):
@@ -225,7 +241,7 @@ def test_ids_of_64_bits_need_no_schema(archive, topic):
     archive.send(*({"id": one} for one in ids))
     archive.catch_up()
     archive.send({"id": 2**64}, {"id": 10})
-    assert archive.query("select list(id order by _offset), count(_misfits) from T") == [([*ids, None, 10], 1)]
+    assert archive.query("select list(id order by _offset) from T") == [([*ids, 2**64, 10],)]
     assert archive.query("select count(*) from T where id like '922%'") == [(1,)]
 
 

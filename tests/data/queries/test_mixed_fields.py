@@ -150,8 +150,8 @@ def test_booleans_are_summed_only_without_numbers(ask):
     assert ask("select sum(V) from t", [True, True, False, "n/a"])[0] == [(2,)]
 
 
-def test_booleans_stay_booleans_beside_ones_and_zeros(ask):
-    assert ask("select count(*) from t where V", [True, True, True, 0, 1])[0] == [(3,)]
+def test_a_condition_takes_booleans_and_ones_and_zeros(ask):
+    assert ask("select count(*) from t where V", [True, True, True, False, 0, 1])[0] == [(4,)]
 
 
 @pytest.mark.parametrize(

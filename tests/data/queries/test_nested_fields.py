@@ -149,4 +149,4 @@ def test_a_whole_number_times_a_decimal_is_exact(topics):
         "select sum(qty * euros) from (select qty, price::decimal(18, 2) as euros from t)",
     ):
         assert (ask(sql), ask.notes) == ([(Decimal("1799.10"),)], "")
-    assert ask("select max(kilos * price::decimal(18, 2)) from t") == [(9.995,)]
+    assert ask("select max(kilos * price::decimal(18, 2)) from t") == [(Decimal("9.995"),)]

@@ -45,7 +45,7 @@ def test_files_and_log_are_one_table(archive, topic, admin, caplog):
     assert archive.query("select count(*), max(late) from T") == [(7, "yes")]
     assert caplog.text == ""
     assert archive.query("select sum(a.n) from T a join T b using (_offset) where a.n > ?", [1]) == [(14,)]
-    assert "the column 'n'" in caplog.text
+    assert "leaves out 1 value of the field 'n'" in caplog.text
     assert archive.query("select count(*) from T", archive="") == [(4,)]
     assert archive.query("pivot (select late from T where n = 5) on late") == [(1,)]
 
@@ -197,8 +197,8 @@ def test_the_formats_of_the_command(archive, topic, command, tmp_path):
     assert command("select i from range(5000) t(i) order by i desc", "--csv")[1].split()[1:] == [
         str(number) for number in reversed(range(5000))
     ]
-    status, _, said = command(f"select s::int from {topic}")
-    assert (status, "Could not convert string '=1+1'" in said) == (1, True)
+    status, _, said = command(f"select s::date from {topic}")
+    assert (status, '"=1+1"' in said) == (1, True)
     assert command(sql, "--time-zone", "Mars")[0] == command(sql, "--from", "17")[0] == 2
 
 

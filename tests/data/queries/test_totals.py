@@ -118,11 +118,11 @@ def test_fields_may_have_the_names_in_generated_sql(cleanup, value, admin, archi
     send(update("a", 0, **fields), version("a", 2, **fields), version("b", "misfit", **fields))
     send(update("c", 3, headers=[("zmq.frame", "part")], **fields), update("d", 0) | {"value": "4"})
     caplog.clear()
-    sql = "select _key, max(coalesce(n, _number)), max(_frames) from T group by _key order by _key"
+    sql = "select _key, max(coalesce(n::double, _number)), max(_frames) from T group by _key order by _key"
     rows = [("a", 2, None), ("b", None, None), ("c", 3, [b"part"]), ("d", 4, None), ("deleted", 1, None)]
     assert archive.query(sql, until="2026-03-04T00:00Z") == rows
     assert "1 record of a deleted topic" in caplog.text
-    assert "in place of 1 value of another type" in caplog.text
+    assert "leaves out 1 value of the field 'n'" in caplog.text
     [row] = archive.query(f"select {', '.join(fields)} from T where _key = 'a'")
     assert len(set(row)) == 1
     assert row[0]

@@ -3,41 +3,56 @@
 from __future__ import annotations
 
 import json
+from decimal import Decimal
 
 import duckdb
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from zbroker import InvalidRequest
 from zbroker.cli import terminal
 from zbroker.cli.query_results import query_output
+from zbroker.client.periods import ALWAYS
 from zbroker.data.archive.columns import Layout
 from zbroker.data.queries.catalog import Catalog
+from zbroker.data.queries.column_types.binding import Binder
+from zbroker.data.queries.column_types.topic_fields import Input
 from zbroker.data.queries.expressions import Expressions
 from zbroker.data.queries.scope import Scope
 from zbroker.data.queries.statement import syntax_nodes
+from zbroker.data.queries.topic_table import TopicTable
 from zbroker.formats.record_table import text_of
 from zbroker.formats.values import escaped_text, repaired_json
 
 PLAIN = {"_value": "text"}
 
 
-def notes_of(catalog, connection, sql, *topics):
-    nodes = syntax_nodes(connection, sql)
-    scopes = {topic: Scope(nodes, topic, Expressions(connection), is_fetched_now=True) for topic in topics}
-    return list(catalog.notes(sql, None, scopes))
+def bound(connection, sql, **sources):
+    """Returns the rows and notes of a query. Each source is a topic's path, rows, stored types and declared types."""
+    inputs = {
+        topic: Input(TopicTable(Layout(topic).extended(types), declared=declared), rows, ALWAYS)
+        for topic, (_, rows, types, declared) in sources.items()
+    }
+    catalog, expressions, nodes = Catalog(connection), Expressions(connection), syntax_nodes(connection, sql)
+    binder = Binder(catalog, expressions, {path: topic for topic, (path, *_) in sources.items()}, inputs)
+    binder.bind(sql, nodes, None)
+    scopes = {topic: Scope(nodes, topic, expressions, is_fetched_now=True) for topic in sources}
+    notes = [*catalog.notes(sql, None, scopes), *binder.notes_on_other_values(scopes)]
+    return binder.typed_result().to_arrow_table().to_pylist(), notes
+
+
+def rows_of(values, types):
+    """Returns the query for some stored rows. Each of the values ends with `_misfits`."""
+    own = "'1' as _key, to_timestamp(0) as _timestamp, 0 as _partition, 0 as _offset"
+    columns = ", ".join([*types, "_misfits"])
+    return f"select * replace (_misfits::varchar as _misfits), {own} from (values {values}) v({columns})"
 
 
 @pytest.fixture(scope="module")
 def ask():
     def ask(sql, values, types, declared=None, path=("t",)):
-        """Returns the rows and notes of a query. Each of the values ends with `_misfits`."""
-        catalog = Catalog(connection)
-        own = "'1' as _key, to_timestamp(0) as _timestamp"
-        rows = f"select * replace (_misfits::varchar as _misfits), {own} from (values {values})"
-        catalog.add(path, f"{rows} v({', '.join(types)}, _misfits)", Layout("t").extended(types), declared or {})
-        return catalog.bind(sql, None).to_arrow_table().to_pylist(), " ".join(notes_of(catalog, connection, sql, "t"))
+        rows, notes = bound(connection, sql, t=(path, rows_of(values, types), types, declared or {}))
+        return rows, " ".join(notes)
 
     with duckdb.connect() as connection:
         connection.execute("set TimeZone = 'Europe/London'")
@@ -54,26 +69,41 @@ def test_plain_numbers_have_a_column_only_in_a_query_that_needs_it(ask):
     assert "_number" not in ask("from t", values, PLAIN)[0][0]
     assert len(ask("select 1 as _number from t where _number = 1", values, PLAIN)[0]) == 3
     assert ask("select _number from t", "('1', 'a', null)", PLAIN | {"_number": "text"})[0] == [{"_number": "a"}]
-    with pytest.raises(InvalidRequest, match="_number has"):
-        ask("select avg(_value) from t", values, PLAIN)
+    assert ask("select avg(_value) as mean from t", "('9.5', null), ('100.5', null)", PLAIN) == ([{"mean": 55}], "")
+
+
+NUMBERS = """('9.5', 61::double, '{"c": 20, "unit": "C"}', null), ('100', 90, '{"c": 100, "unit": "C"}', null)"""
+NUMBERS_TYPES = PLAIN | {"n": "double", "oven": "json"}
 
 
 @pytest.mark.parametrize(
     ("sql", "expected"),
     [
-        ("select max(_value) as _value from t", "write _number"),
-        ("select arg_max(n, r._value) from t r", "write _number"),
-        ("select _value from t order by 1", "write _number"),
-        ("from t where _value > '50'", "write _number"),
-        ("select rank() over (order by _value) from t", "write _number"),
-        ("with a as (select _value as v from t) select median(v) from a", "write _number"),
-        ("summarize select * from t", "write _number"),
-        ("select _value from t union select '1' order by 1", "write _number"),
-        ("summarize t", "write _number"),
-        ("select min(oven->>'c') from t", "write oven.c instead"),
-        ("select sum(n) // 60 from t", "not rounded"),
-        ("select sum(n * _value::decimal(18, 2)) from t", "n is a double here"),
-        ("select _value::numeric(9, 2) as price, n * n * price from t", "(n * n) is a double here"),
+        ("select max(_value) as x from t", "100"),
+        ("select arg_max(n, r._value) as x from t r", 90),
+        ("select _value as x from t order by 1", "9.5"),
+        ("select n as x from t where _value > '50'", 90),
+        ("select rank() over (order by _value) as x from t order by n", 1),
+        ("with a as (select _value as v from t) select median(v) as x from a", 54.75),
+        ("select max as x from (summarize select * from t) where column_name = '_value'", "100"),
+        ("select max as x from (summarize t) where column_name = '_value'", "100"),
+        ("select _value as x from t union select '20' order by 1", "9.5"),
+        ("select max(columns('_value')) as x from t", "100"),
+        ("select min(oven->>'c') as x from t", "20"),
+        ("select max(n) // 40 as x from t", 2),
+        ("select sum(n * _value::decimal(18, 2)) as x from t", Decimal("9579.50")),
+        ("select _value::numeric(9, 2) as price, n * n * price as x from t", Decimal("35349.50")),
+        ("select 'oven-' || n as x from t where n::text = '61'", "oven-61"),
+    ],
+)
+def test_numbers_are_neither_compared_as_text_nor_turned_into_doubles(sql, expected, ask):
+    rows, notes = ask(sql, NUMBERS, NUMBERS_TYPES)
+    assert (rows[0]["x"], type(rows[0]["x"]), notes) == (expected, type(expected), "")
+
+
+@pytest.mark.parametrize(
+    ("sql", "expected"),
+    [
         ("select n::bigint * _value::decimal(18, 2), n * 0.5, (n + 0.5) * _value::decimal(18, 2) from t", ""),
         ("select time_bucket(interval 1 day, _timestamp) from t", "UTC"),
         ("select time_bucket('6 hours', _timestamp) from t", "UTC"),
@@ -83,8 +113,7 @@ def test_plain_numbers_have_a_column_only_in_a_query_that_needs_it(ask):
     ],
 )
 def test_only_pitfalls_get_a_note(sql, expected, ask):
-    values = """('9.5', 1::double, '{"c": 2, "unit": "C"}', null)"""
-    _, notes = ask(sql, values, PLAIN | {"n": "double", "oven": "json"})
+    _, notes = ask(sql, NUMBERS, NUMBERS_TYPES)
     assert expected in notes
     assert bool(notes) == bool(expected)
 
@@ -161,13 +190,12 @@ def test_nan_and_rounded_integers_get_a_note(ask):
     assert "NaN" not in ask("from t where isfinite(_number)", values, PLAIN)[1]
 
 
-@pytest.mark.parametrize(("selected", "count"), [("max(x.n)", 0), ("max(b.n)", 1), ("x.n // b.m", 1)])
+@pytest.mark.parametrize(("selected", "count"), [("sum(x.n)", 0), ("sum(b.n)", 1), ("x.n + b.n", 1)])
 def test_notes_tell_the_topics_of_a_join_apart(selected, count):
+    numbers = ("a",), rows_of("(1::double, null)", ["n"]), {"n": "double"}, {}
+    texts = ("b",), rows_of("('n/a', null)", ["n"]), {"n": "text"}, {}
     with duckdb.connect() as connection:
-        catalog = Catalog(connection)
-        catalog.add(("a",), "select 1::double as n", Layout("a").extended({"n": "double"}), {})
-        catalog.add(("b",), "select '9' as n, 2 as m", Layout("b").extended({"n": "text"}), {})
-        assert len(notes_of(catalog, connection, f"select {selected} from a x, b", "a", "b")) == count
+        assert len(bound(connection, f"select {selected} from a x, b", a=numbers, b=texts)[1]) == count
 
 
 @pytest.mark.parametrize(
@@ -183,14 +211,12 @@ def test_notes_tell_the_topics_of_a_join_apart(selected, count):
         ("select c > 100, isfinite(c) as ok from t where ok", ""),
         ("select max(x) from (select c as x from t) where isfinite(x)", ""),
         ("select max(columns('^c$')) from t", "NaN in 1"),
-        ("select max(columns('_value')) from t", "write _number"),
         ("select max(columns('id')) from t", ""),
         ("select time_bucket('8 hours', _timestamp, interval 6 hour) from t", "UTC"),
         ("select time_bucket('8 hours', _timestamp, 'Europe/London') from t", ""),
         ("from t where seen between '2026-03-03 08:00' and '2026-03-03 12:00'", "seen::timestamptz"),
         ("from t where seen::timestamptz < '2026-03-03 12:00' or seen < '2026-03-03T12' or seen > '2026-03-03'", ""),
-        ("from t where _key = id::text", "printf('%.16g', id)"),
-        ("from t where _key = 'oven-' || id", "printf('%.16g', id)"),
+        ("from t where _key = id::text or _key = 'oven-' || id", ""),
         ("select id::text from t where _key = id::bigint::text", ""),
         ("select avg(_number) from t", "in place of 1 object"),
         ("select avg(coalesce(_number, id)) from t", ""),

@@ -185,10 +185,11 @@ def test_columns_that_the_period_lacks_come_from_the_other_records(topics, monke
     assert isinstance(answer, str) == ("typo" in sql)
 
 
-def test_a_period_of_stray_values_keeps_the_columns_type(topics):
+def test_a_period_of_stray_values_is_read_alone(topics):
     topics.create()
     topics.send([(0, {"n": 1.5}), (1, {"n": 2}), (2, {"n": 2}), (5, {"n": "n/a"}), (5, {"n": "n/a"}), (5, {"n": 4.5})])
-    assert (topics.rows(f"select n from T where {hours(4, 6)}"), topics.read) == ([(4.5,), (None,), (None,)], 3)
+    rows = topics.rows(f"select n, n * 2 from T where {hours(4, 6)}")
+    assert (rows, topics.read) == ([("4.5", 9), ("n/a", None), ("n/a", None)], 3)
 
 
 def test_only_the_periods_numbers_decide_whether_they_are_whole(topics):
