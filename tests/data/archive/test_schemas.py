@@ -75,4 +75,4 @@ def test_a_corrected_column_reports_the_values_that_no_longer_fit(archive, topic
     archive.catch_up("--no-raw")
     admin.set_schema(topic, {"properties": {"mm": {"type": "number"}}}, mode="warn")
     assert archive.query("select sum(mm) from T") == [(1.5,)]
-    assert "has the type double, and is null in place of 1 value" in caplog.text
+    assert f"leaves out 1 value of the field 'mm' of {topic}: the schema gives it the type double" in caplog.text

@@ -76,7 +76,8 @@ def test_a_changed_bit_fails_the_queries_that_need_it(is_sealed, archive, topic,
         pq.write_table(pq.read_table(path), path, write_page_checksum=True)
     assert archive.query("select sum(n) from T") == [(999_000,)]
     change_a_bit(path, "n")
-    with pytest.raises(duckdb.Error, match=f"{path.name} is damaged"):
+    # The search for fractions may read the block before the result is fetched.
+    with pytest.raises((ArchiveError, duckdb.Error), match=f"{path.name} is damaged"):
         archive.query("select sum(n) from T")
     with pytest.raises(SystemExit, match="1"):
         cli.main(["query", f'select sum(n) from "{topic}"', "--archive", str(archive.root), "--servers", servers])

@@ -179,7 +179,7 @@ def test_follow_sees_nested_and_mixed_fields(site, start):
     _, said = start("query", sql, "--follow", "--json")
     wait_until(lambda: '{"id":17,"top":9}' in said())
     site.send({"id": 17, "air": {"c": 100.5}}, {"id": "A-17", "air": {"c": "n/a"}})
-    wait_until(lambda: '{"id":17,"top":100.5}\n{"id":"A-17","top":null}' in said())
+    wait_until(lambda: '{"id":17,"top":100.5}\n{"id":"A-17","top":"n/a"}' in said())
 
 
 def test_follow_prints_each_new_result_into_a_pipe(site, start):

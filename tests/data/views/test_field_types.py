@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 from support.views import TODAY
 
-from zbroker import InvalidRequest
 from zbroker.data.views import live_query
 from zbroker.data.views.other_values import SHOWN_MS
 from zbroker.formats.times import now_ms
@@ -67,16 +66,13 @@ def test_a_second_view_reads_what_the_first_wrote(site):
     assert site.rows() == [{"id": "A-17", "n": 5}, {"id": 17, "n": 2}]
 
 
-def test_nested_numbers_that_are_compared_as_text_refuse_a_new_view_and_warn_of_a_running_one(site):
-    sql = "select max(air->>'c') as top from T"
+def test_numbers_behind_an_arrow_are_compared_as_numbers(site):
     site.send(*both_depths("high"))
-    running = site.start(sql)
-    running.settle()
+    running = site.start("select max(air->>'c') as top from T")
+    reach(site, running, [{"top": "high"}])
     site.send(*both_depths(9, 100))
-    trouble = running.trouble(site.v)
-    assert (trouble.is_warning, trouble.cause.endswith("write air.c instead")) == (True, True)
-    with pytest.raises(InvalidRequest, match=r"write air\.c instead"):
-        site.refresh(sql.replace("top", "highest"))
+    reach(site, running, [{"top": "100"}])
+    assert running.worker.troubles == {}
 
 
 @pytest.mark.parametrize("path", ["c", "air.c"])
@@ -107,7 +103,7 @@ def test_a_topic_that_has_long_been_mixed_raises_no_alarm(site):
     site.send({"state": 24}, key="thermometer")
     reach(site, running, [{"mean": 22}])
     assert running.worker.troubles == {}
-    assert "in place of 1 value" in running.said
+    assert "leaves out 1 value" in running.said
 
 
 def test_a_view_with_an_archive_groups_by_the_archives_misfits(site, archive):
