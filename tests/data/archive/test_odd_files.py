@@ -44,8 +44,10 @@ def test_a_column_keeps_its_type_in_a_copy_with_an_older_own_folder(archive, top
 
     archive.send({"late": 5, "later": True})
     archive.catch_up()
-    rows = archive.query("select late, later, _misfits from T where _offset > 0 order by _offset")
-    assert rows == [("on", None, None), (None, True, '{"late":5}')]
+    sql = "select late, later{} from {} where _offset > 0 order by _offset"
+    assert archive.query(sql.format("", "T")) == [("on", None), ("5", True)]
+    stored = sql.format(", _misfits", f"read_parquet('{archive.folder}/*.parquet', union_by_name = true)")
+    assert duckdb.execute(stored).fetchall() == [("on", None, None), (None, True, '{"late":5}')]
 
 
 def test_a_query_needs_no_columns_file_and_ignores_other_files(archive, topic):

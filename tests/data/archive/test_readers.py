@@ -1,4 +1,4 @@
-"""Other programs read a topic's folder as it is, and agree with `zbroker query`."""
+"""Other programs read a topic's folder as it is. Its columns and `_misfits` have each value that `zbroker query` shows."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ COLUMNS = ["_offset", "_key", "celsius", "Big", "big_2", "late", "serial", "_mis
 
 @pytest.fixture
 def expected(archive, topic):
-    """Fills three files with fields that appear late and change type. Returns the rows that a query finds."""
+    """Fills three files with fields that appear late and change type. Returns the stored rows."""
     files = [
         [{"celsius": 10, "Big": 1}, {"celsius": 11}],
         [{"celsius": 10.5, "big": "x"}, {"celsius": "n/a", "late": True}],
@@ -20,10 +20,22 @@ def expected(archive, topic):
     for values in files:
         archive.send(*values, keys=[b"oven", None], headers=[("site", b"hall")])
         archive.catch_up()
-    rows = archive.query(f"select {', '.join(COLUMNS)} from T order by _offset")
-    assert [row[2] for row in rows] == [10, 11, 10.5, None, 9, None]
-    assert rows[4][5:] == (None, 2**60 + 1, '{"late":3}')
-    return rows
+    assert archive.query("select celsius, big, late, serial from T order by _offset") == [
+        ("10", "1", None, None),
+        ("11", None, None, None),
+        ("10.5", "x", None, None),
+        ("n/a", None, "true", None),
+        ("9", None, "3", 2**60 + 1),
+        (None, "[1]", None, None),
+    ]
+    return [
+        (0, "oven", 10, 1, None, None, None, None),
+        (1, None, 11, None, None, None, None, None),
+        (2, "oven", 10.5, None, "x", None, None, None),
+        (3, None, None, None, None, True, None, '{"celsius":"n/a"}'),
+        (4, "oven", 9, None, None, None, 2**60 + 1, '{"late":3}'),
+        (5, None, None, None, None, None, None, '{"Big":[1]}'),
+    ]
 
 
 def test_duckdb(archive, expected):

@@ -74,7 +74,7 @@ def check_query(archive, records, path, chance, folder):
     archive.catch_up(*chance.choice([(), ("--no-raw",)]))
     if records[border:]:
         archive.send(*records[border:])
-    assert archive.query(f"select sum({path}), max({path}) from T") == [calculated(records)]
+    assert archive.query(f"select sum({path}), max({path} + 0) from T") == [calculated(records)]
     assert sorted(n for (n,) in archive.query(f"select count(*) from T group by {path}")) == group_sizes(records)
     sql = chance.choice(TIDY_QUERIES)
     assert archive.query(sql.format("T")) == by_read_json(sql, records, folder)
@@ -84,7 +84,7 @@ def check_view(site, records, path, chance):
     """Sends the records in a few steps and into two days, so that the types change under the running view."""
     records.insert(0, records.pop(next(at for at, one in enumerate(records) if type(one["v"]) in (int, float))))
     calculates = chance.random() < 0.5
-    shown = f"sum({path}) as total, max({path}) as top" if calculates else f"{path} as x, count(*) as n"
+    shown = f"sum({path}) as total, max({path} + 0) as top" if calculates else f"{path} as x, count(*) as n"
     sql = f"select _timestamp::date as day, {shown} from T group by all"
     days = defaultdict(list)
 

@@ -108,7 +108,8 @@ def mark(binary):
 @each_type
 @each_format
 def test_a_result_has_its_type_and_its_values(db, kind, binary):
-    cells = [f"({constant})::{kind.in_duckdb}" for constant in [*VALUES[kind], "null"]]
+    written = {pg_types.FLOAT4: "real", pg_types.NUMERIC: "numeric(18, 3)"}.get(kind, kind.in_duckdb)
+    cells = [f"({constant})::{written}" for constant in [*VALUES[kind], "null"]]
     cursor = db.execute(f"select {', '.join(cells)}", binary=binary)
     assert {column.type_code for column in cursor.description} == {kind.oid}
     assert comparable(cursor.fetchone()) == comparable([*VALUES[kind].values(), None])

@@ -217,8 +217,6 @@ TIME = "timestamptz '2026-03-02 23:20Z'"
     [
         ("3 / 2", [1], [1.5], "3 // 2"),
         (f"{SECOND_100}::int / 60 * 60", [60], [100], f"floor({SECOND_100} / 60) * 60"),
-        ("1.23456::numeric", [Decimal("1.23456")], [Decimal("1.235")], "1.23456::numeric(18, 6)"),
-        ("16777217::float", [16777217], [16777216], "16777217::float8"),
         ("1.5::float8 / 0", "error", [math.inf], None),
         (NULL_AND_1, [None, 1], [1, None], f"{NULL_AND_1} nulls first"),
         (f"to_char({TIME}, 'YYYY-MM-DD')", ["2026-03-02"], "error", f"strftime({TIME}, '%Y-%m-%d')"),
@@ -242,3 +240,8 @@ def test_the_idioms_differ_as_the_guide_says(db, postgres, idiom, in_postgresql,
     assert (answer(postgres, idiom), answer(db, idiom)) == (in_postgresql, at_the_port)
     if instead:
         assert answer(db, instead) == in_postgresql
+
+
+def test_bare_casts_keep_their_digits_as_in_postgresql(db, postgres):
+    for idiom, expected in {"1.23456::numeric": Decimal("1.23456"), "16777217::float": 16777217}.items():
+        assert answer(db, idiom) == answer(postgres, idiom) == [expected]
