@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 from data.archive.conftest import admin, archive, name, run, servers, shared_node  # noqa: F401
+from support.state_folder import StateFolder
 from support.views import Site
 
 from zbroker.data.views import feeds, progress, schedule, view, worker
@@ -13,6 +14,12 @@ from zbroker.data.views import feeds, progress, schedule, view, worker
 def state_folder(tmp_path, monkeypatch):
     monkeypatch.setenv("ZBROKER_STATE_DIR", str(tmp_path / "state"))
     return tmp_path / "state"
+
+
+@pytest.fixture
+def state(state_folder, monkeypatch):
+    """The state folder, with files of three records."""
+    return StateFolder(state_folder, monkeypatch)
 
 
 @pytest.fixture

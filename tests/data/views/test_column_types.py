@@ -13,7 +13,7 @@ from support.patience import PATIENCE
 from support.views import TODAY
 
 import zbroker
-from zbroker.data.views import result
+from zbroker.data.views import basis, result
 from zbroker.formats.view_types import DIGITS_HEADER, TYPES_HEADER
 from zbroker.shared.topics import DAY
 
@@ -47,6 +47,7 @@ def send_days(site, days):
 def without_headers(patch):
     """Has views write their rows as version 0.25.1 does."""
     patch.setattr(result, "encode_types", lambda _columns: b"")
+    patch.setattr(basis, "__version__", "0.25.1")
 
 
 def test_a_query_of_a_view_equals_its_subquery(site):

@@ -304,5 +304,5 @@ def test_a_cache_removes_the_folders_of_killed_processes_only(state_folder):
     for name in ("lock", "cache.db"):
         (left / name).touch()
     with contextlib.closing(Cache(None)) as first, contextlib.closing(Cache(None)) as second:
-        assert set(state_folder.iterdir()) == {first.folder, second.folder}
-    assert not list(state_folder.iterdir())
+        assert set(state_folder.glob("view-*")) == {first.folder, second.folder}
+    assert not list(state_folder.glob("view-*"))

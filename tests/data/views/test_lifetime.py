@@ -21,7 +21,7 @@ from support.views import Running, Site, rows_of
 
 from zbroker import Admin, InvalidRequest, Producer
 from zbroker.client.admin.operations import ask
-from zbroker.data.views import cache, feed, feeds, progress, schedule, view
+from zbroker.data.views import cache, feed, feeds, filed_copy, progress, schedule, view
 from zbroker.data.views.definition import newest_note
 from zbroker.data.views.worker import Settings
 from zbroker.protocol import messages
@@ -185,23 +185,23 @@ def test_a_request_that_waits_for_its_whole_timeout_is_no_hang(site, timeout, li
     assert watchdog.is_stuck
 
 
-def test_a_first_copy_may_outlast_the_limit(site, monkeypatch):
+def test_a_first_copy_may_outlast_the_limit(site, state, monkeypatch):
     """Each piece of the copy takes a second of the watchdog's time, and all of them are read in one turn."""
     monkeypatch.setattr(feed, "SLICE_S", PATIENCE)
     for _ in range(8):
-        site.send({"text": os.urandom(300_000).hex()})
-    monkeypatch.setattr(feed, "FETCH_BYTES", 1)
+        site.send({"n": 1})
+    state.set_records(1)
     running = site.start(COUNT)
     monkeypatch.setattr(running.worker.watchdog, "limit_s", 2)
     stuck = []
-    copy_piece = feed.Feed._copy_piece
+    copy_piece = filed_copy.FiledCopy.convert
 
     def copy_slowly(*arguments):
         running.worker.watchdog.on_second()
         stuck.append(running.worker.watchdog.is_stuck)
         copy_piece(*arguments)
 
-    monkeypatch.setattr(feed.Feed, "_copy_piece", copy_slowly)
+    monkeypatch.setattr(filed_copy.FiledCopy, "convert", copy_slowly)
     running.worker.step()
     assert (len(stuck) > 2, any(stuck), site.rows()) == (True, False, [{"n": 9}])
 

@@ -9,7 +9,7 @@ from support.views import TODAY, Site
 
 from zbroker import Admin, InvalidRequest
 from zbroker.data.archive import log_reader
-from zbroker.data.views import archived, calendar, watchdog
+from zbroker.data.views import calendar, watchdog
 from zbroker.errors import TransactionAborted
 from zbroker.testing.nodes import PORTS_A_NODE, free_ports, running_node, wait_for
 
@@ -31,31 +31,25 @@ def on_progress(monkeypatch):
     return functions
 
 
-@pytest.mark.parametrize("work", ["archive", "fetch ahead", "write", "take-over"])
-def test_each_piece_of_long_work_is_a_sign_of_life(site, archive, on_progress, monkeypatch, work):
+@pytest.mark.parametrize("work", ["conversion", "write", "take-over"])
+def test_each_piece_of_long_work_is_a_sign_of_life(site, state, on_progress, monkeypatch, work):
+    state.set_records(1 if work == "conversion" else 0)
     site.create()
     site.send(*({"n": n} for n in range(RECORDS)))
-    sql = f"select _timestamp::date as day, {'n' if work in ('write', 'take-over') else 'sum(n)'} from T group by all"
-    options = {"each": "day"}
-    if work == "archive":
-        archive.catch_up()
-        options["archive"] = str(archive.root)
-    if work != "write":
-        site.refresh(sql, **options)
-    pieces = log_reader.LogReader.pieces
-    if work in ("fetch ahead", "take-over"):
-        is_cut = {site.t: work == "fetch ahead", site.v: work == "take-over"}
+    sql = f"select _timestamp::date as day, {'sum(n)' if work == 'conversion' else 'n'} from T group by all"
+    if work == "take-over":
+        site.refresh(sql, each="day")
+        pieces = log_reader.LogReader.pieces
 
         def single_records(self, *limits):
             for piece in pieces(self, *limits):
-                yield from ([record] for record in piece) if is_cut[self._topic.name] else [piece]
+                yield from ([record] for record in piece) if self._topic.name == site.v else [piece]
 
         monkeypatch.setattr(log_reader.LogReader, "pieces", single_records)
-    monkeypatch.setattr("zbroker.data.views.feed.SLICE_S", -1 if work == "fetch ahead" else PATIENCE)
-    monkeypatch.setattr(archived, "ROWS_AT_ONCE", 1)
+    monkeypatch.setattr("zbroker.data.views.feed.SLICE_S", PATIENCE)
     signs = []
     on_progress.append(lambda: signs.append(None))
-    site.start(sql, **options).worker.step()
+    site.start(sql, each="day").worker.step()
     assert len(signs) > RECORDS
 
 

@@ -279,7 +279,8 @@ def test_each_run_sees_all_of_a_whole_list(site):
 
 def test_a_bad_record_affects_only_its_own_period_or_row(site):
     site.create()
-    sql = """select (_timestamp + to_days(shift::int))::date as day, sum(code::int) as n from T group by all"""
+    sql = """select (_timestamp + to_days(shift::int))::date as day,
+        sum(if(code = 'x', error('a bad code'), code::int)) as n from T group by all"""
     site.send({"code": "1", "shift": 0}, at=TODAY - DAY)
     running = site.start(sql, each="day")
     running.settle()
@@ -346,9 +347,14 @@ def test_a_whole_list_is_never_seen_in_part_although_another_view_splits_it(site
     running.settle()
     running = site.start_all(views)
     send_days(site, 0, n=10)
-    copy_slice = feed.Feed._copy_slice
+    fill = feed.Feed.fill
+
+    def fill_only_the_present(self, reader):
+        if self.topic.name != site.t or reader.need.urgent:
+            fill(self, reader)
+
     with monkeypatch.context() as patch:
-        patch.setattr(feed.Feed, "_copy_slice", lambda self, copy: self.topic.name != site.t and copy_slice(self, copy))
+        patch.setattr(feed.Feed, "fill", fill_only_the_present)
         running.until(lambda: 11 in [row["n"] for row in site.rows(f"{site.v}2")])
     running.settle()
     assert [record.value["n"] for record in site.records()] == [2, 12]

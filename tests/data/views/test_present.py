@@ -46,7 +46,8 @@ def test_the_present_period_keeps_its_deleted_records_until_a_minute_after_its_e
     site.send({"n": 16}, at=NOON)
     assert running.trouble(site.v).cause.startswith("ignored 1 late record")
     assert totals(site) == [15]
-    assert running.worker._feeds._feeds[site.t, ""].copy.count_values("n") == 3
+    kept = running.worker._feeds._feeds[site.t, ""].copy.rows(with_deleted=True)
+    assert len(running.worker._cache.connection.sql(kept)) == 3
 
 
 @pytest.mark.parametrize(("corrected_at", "total"), [(NOON, 3), (MIDNIGHT + HOUR, 1)])

@@ -1,12 +1,14 @@
 """The input changes at random, and the views' topics equal plain DuckDB over all that was sent.
 
 The devices' clock passes both changes of summer time. The test decides by itself which periods are final.
+The state folder has files of a few records, which are deleted and damaged at random.
 """
 
 from __future__ import annotations
 
 import random
 from datetime import UTC, datetime
+from functools import partial
 from zoneinfo import ZoneInfo
 
 import pytest
@@ -94,8 +96,9 @@ class History:
         live_counted, live_kept: how many records of the present day the worker has seen, and the topic still has.
     """
 
-    def __init__(self, seed, sent, worker):
+    def __init__(self, seed, sent, worker, state):
         self.dice = random.Random(seed)
+        self.harm = partial(state.harm, random.Random(seed), links=True)
         self.sent = sent
         self.worker = worker
         self.clock = 0
@@ -127,6 +130,7 @@ class History:
                 self.worker.views[view] = VIEWS[view] if is_edited else {**VIEWS[view], "sql": EDITS[view]}
             self.start_worker()
         self.send_readings(change)
+        self.harm()
         self.change_halls()
         if event == "kill":
             # The kill comes while the worker writes the views, one after the other.
@@ -136,6 +140,7 @@ class History:
             self.send_odd_records()
             self.start_worker()
         self.send_odd_records()
+        self.harm()
         self.check()
         self._ends.append({topic: self.sent.admin.offsets(topic) for topic in ("readings", "journal")})
         self._turn += 1
@@ -235,14 +240,15 @@ def keys_of(servers, view):
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_views_equal_duckdb_over_what_was_sent(seed, tmp_path):
+def test_views_equal_duckdb_over_what_was_sent(seed, tmp_path, state):
+    state.set_records(8 + seed)
     with running_node(tmp_path / "node", topics={"fsync": "never"}) as node, Sent(node.servers) as sent:
         sent.create("readings", 3, retention="30d")
         sent.create("journal", 2, retention="forever")
         sent.create("halls", 2, cleanup="compact")
         sent.create("live", 1)
         with ViewProcess(tmp_path, node.servers, VIEWS | PRESENT_VIEWS) as worker:
-            history = History(seed, sent, worker)
+            history = History(seed, sent, worker, state)
             history.pass_change_of_clocks(SPRING)
             history.pass_change_of_clocks(AUTUMN)
             assert history.final_rows

@@ -142,10 +142,10 @@ def test_one_odd_first_value_does_not_fix_a_fields_type(site):
     running.settle()
     site.send({"n": 9}, {"n": 10})
     assert_follows(site, running, sql)
-    assert site.rows() == [{"values": 2, "top": 10}]
+    assert site.rows() == [{"values": 3, "top": 10}]
     site.send({"n": "n/a"})
     running.settle()
-    assert running.said.count("is null in place of") == 1
+    assert running.said.count("the query leaves out") == 1
     assert running.said.count("are left out of the field 'n'") == 1
 
 
@@ -210,7 +210,7 @@ def test_rows_stay_if_a_new_retention_deletes_records_before_the_worker_has_seen
     assert site.rows() == [{"k": "a", "n": 2}]
 
 
-def test_from_limits_logs_but_not_tables_and_the_copy_is_trimmed(site, monkeypatch):
+def test_from_limits_logs_but_not_tables(site, monkeypatch):
     monkeypatch.setattr(feeds, "CHECKPOINT_S", 0)
     site.create()
     site.create("U", cleanup="compact")
@@ -224,7 +224,6 @@ def test_from_limits_logs_but_not_tables_and_the_copy_is_trimmed(site, monkeypat
     site.send({"n": 4}, at=START)
     running.settle()
     assert site.rows() == [{"name": "Anna", "n": 2}]
-    assert running.worker._feeds._feeds[site.t, ""].copy.count_values("n") == 1
 
 
 def test_an_outage_is_logged_once_and_only_if_it_lasts(site, monkeypatch):
@@ -352,20 +351,20 @@ def test_a_view_that_fails_keeps_its_rows_stops_no_other_and_recovers(site):
     views = {
         doubled: site.definition("select 2 * sum(n) as n from V"),
         site.v: site.definition(COUNTS),
-        sums: site.definition("select sum(code::int) as total from T"),
+        sums: site.definition("select sum(if(code = 'x', error('a bad code'), code::int)) as total from T"),
         "typo": site.definition("selec 1"),
     }
     running = site.start_all(views)
     running.until(lambda: running.said.count("up to date") == 3)
     assert len(running.worker._feeds._feeds) == 2  # T has one copy
     site.send({"code": "x"}, key="b")
-    assert "Could not convert string 'x'" in running.trouble(sums).cause
+    assert "a bad code" in running.trouble(sums).cause
     running.until(lambda: site.rows(doubled) == [{"n": 4}])
     assert (site.rows(sums), site.admin.describe_group(sums).lag) == ([{"total": 1}], 1)
     site.send({"code": "2"}, key="b")
     running.until(lambda: running.worker.troubles.keys() == {"typo"})
     assert (site.rows(sums), site.admin.describe_group(sums).lag) == ([{"total": 3}], 0)
-    assert (running.said.count("Could not convert"), running.said.count("up to date again")) == (1, 1)
+    assert (running.said.count("a bad code"), running.said.count("up to date again")) == (1, 1)
 
 
 def test_an_edit_replaces_rows_and_offsets_and_the_stored_definition(site):

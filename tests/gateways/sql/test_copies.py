@@ -2,16 +2,21 @@
 
 import contextlib
 import json
+import re
 import threading
 
 import pytest
 from support.patience import PATIENCE
+from support.state_folder import StateFolder
 
 from zbroker.client.admin.batch_client import StreamsClient
-from zbroker.data.views import feed, topic_copy
+from zbroker.data.columns import folder
+from zbroker.data.columns.pieces import PieceMaker
+from zbroker.data.queries import few_rows
+from zbroker.data.views import feed, filed_copy
 from zbroker.data.views.cache import Cache
 from zbroker.formats.times import now_ms
-from zbroker.gateways.sql.database import copies, job
+from zbroker.gateways.sql.database import copies, job, topic_query
 from zbroker.gateways.sql.database.job import Job
 from zbroker.gateways.sql.database.topic_query import TopicQuery
 from zbroker.gateways.sql.sql_error import SqlError
@@ -33,9 +38,10 @@ class Database:
         topics = {topic.name: topic for topic in self.client.metadata().topics}
         query = TopicQuery(connection, sql.replace("TOPIC", f'"{self.name}"'), topics, lacks_values=False)
         work = Job()
+        query.look_at_few(self.client, self.copies, work)
         while True:
             query.prepare(self.copies, work)
-            with query.bound(self.copies, work) as result:
+            with query.bound(self.copies, work, None) as result:
                 if result is not None:
                     yield result
                     return
@@ -52,15 +58,21 @@ class Database:
 
 
 @pytest.fixture
-def database(servers, admin, producer, request, tmp_path, monkeypatch):
+def state(tmp_path, monkeypatch):
+    return StateFolder(tmp_path, monkeypatch, records=1)
+
+
+@pytest.fixture
+def database(servers, admin, producer, request, state, monkeypatch):
     """It has a topic with one record for each of the last 100 hours. Only the oldest has the field `old`."""
-    monkeypatch.setenv("ZBROKER_STATE_DIR", str(tmp_path))
-    name = admin.create_topic(request.node.name[:60], retention="forever").name
+    name = admin.create_topic(re.sub(r"\W", "_", request.node.name[-60:]), retention="forever").name
     for hours in reversed(range(100)):
         value = {"n": hours} | ({"old": 1} if hours == 99 else {})
         producer.send(name, json.dumps(value), timestamp=now_ms() - hours * HOUR - HOUR // 2)
-    producer.flush()
-    monkeypatch.setattr(feed, "learn_newest_fields", lambda *_: None)  # it would see all of so small a topic
+        if hours % 2 == 0:  # a batch is converted as a whole
+            producer.flush()
+    for module in (feed, filed_copy):
+        monkeypatch.setattr(module, "SAMPLE_RECORDS", 1)  # the sample would have all of so small a topic
     with StreamsClient(servers, PATIENCE) as client, contextlib.closing(Cache(None)) as cache:
         found = Database(client, cache, name)
         yield found
@@ -70,15 +82,15 @@ def database(servers, admin, producer, request, tmp_path, monkeypatch):
 
 @pytest.fixture
 def copied(monkeypatch):
-    """The offsets of all records that are added to a copy."""
+    """The offsets of all records that are converted."""
     offsets = []
-    add = topic_copy.TopicCopy.add
+    pieces = PieceMaker.pieces
 
-    def noting(self, records, generation):
+    def noting(maker, records, first):
         offsets.extend(record.offset for record in records)
-        add(self, records, generation)
+        return pieces(maker, records, first)
 
-    monkeypatch.setattr(topic_copy.TopicCopy, "add", noting)
+    monkeypatch.setattr(PieceMaker, "pieces", noting)
     return offsets
 
 
@@ -103,19 +115,20 @@ def test_a_column_that_the_period_lacks_is_not_taken_for_an_alias(database):
     assert database.ask("select n, 0 as old from TOPIC where _timestamp > now() - interval 1 hour and old = 0") == []
 
 
-def test_a_query_that_waits_too_long_is_told_how_far_the_copy_is_and_the_copy_goes_on(database, monkeypatch):
+def test_a_query_that_waits_too_long_is_told_how_far_the_copy_is_and_the_copy_goes_on(copied, database, monkeypatch):
     assert database.count(25) == 25
     may_go_on = threading.Event()
-    extend = feed.Feed._extend
-    monkeypatch.setattr(feed.Feed, "_extend", lambda *arguments: may_go_on.wait(0.01) and extend(*arguments))
+    convert = filed_copy.FiledCopy.convert
+    monkeypatch.setattr(feed, "SLICE_S", 0)
+    monkeypatch.setattr(filed_copy.FiledCopy, "convert", lambda *given: may_go_on.wait(0.01) and convert(*given))
     with monkeypatch.context() as patch:
         patch.setattr(copies, "WAIT_MAX_S", 0)
         refusal(database.count, 200)
         database.in_keeper()
-        assert "0 % of 100 records are read, and the copy goes on" in refusal(database.count, 200)
+        assert "25 % of 100 records are read, and the copy goes on" in refusal(database.count, 200)
     assert database.count(10) == 10
     may_go_on.set()
-    wait_for(lambda: database.copies._copies[database.name].progress == (100, 100), PATIENCE)
+    wait_for(lambda: len(copied) == 100, PATIENCE)
 
 
 def refusal(ask, argument):
@@ -124,17 +137,49 @@ def refusal(ask, argument):
     return str(refused.value)
 
 
-def test_too_long_a_period_is_refused_and_not_copied(database, monkeypatch, copied):
-    assert database.count(5) == 5
-    monkeypatch.setattr(copies, "RECORDS_MAX", 50)
-    with monkeypatch.context() as patch:
-        patch.setattr(feed.Feed, "_extend", lambda *_: None)  # a slice is too short for so many records
-        assert "needs 100 records" in refusal(database.count, 200)
-    assert database.count(20) == 20
-    assert len(copied) == 20
+def test_a_period_for_which_the_disk_has_no_room_is_refused(database, state, monkeypatch):
+    monkeypatch.setattr(folder, "lacking_bytes", lambda _folder: 1)
+    monkeypatch.setattr(folder, "MEMORY_BYTES_MAX", 50_000)
+    assert "less than a tenth of the disk is free" in refusal(database.count, 200)
+    assert database.count(2) == 2
+    assert state.files() == state.links() == []
 
 
-def test_a_copy_shrinks_to_what_is_still_asked_for_and_is_then_freed(database):
+@pytest.mark.parametrize(
+    ("sql", "expected"),
+    [
+        ("select n from TOPIC limit 3", [99, 98, 97]),
+        ("select n, * from TOPIC limit 2 offset 1", [98, 97]),
+        ("select n, * from TOPIC order by _timestamp desc limit 3", [0, 1, 2]),
+        ("select n from TOPIC order by _timestamp limit 3", [99, 98, 97]),
+        ("select n from TOPIC order by _offset desc limit 3", [0, 1, 2]),
+        ("select n, * from TOPIC where _timestamp > now() - interval 2 hour", [1, 0]),
+    ],
+    ids=["first", "skipping", "newest", "oldest", "last", "period"],
+)
+def test_a_look_at_a_few_rows_converts_only_a_few(database, copied, monkeypatch, sql, expected):
+    monkeypatch.setattr(few_rows, "FEW_RECORDS", 6)
+    monkeypatch.setattr(topic_query, "_OFFSET_STEP", 2)
+    assert [row[0] for row in database.ask(sql)] == expected
+    assert len(copied) <= 8
+
+
+def test_a_look_goes_on_until_it_has_its_rows_and_its_columns(database, monkeypatch):
+    monkeypatch.setattr(few_rows, "FEW_RECORDS", 2)
+    assert database.ask("select n from TOPIC where n % 20 = 0 order by _timestamp desc limit 2") == [(0,), (20,)]
+    assert database.ask("select old from TOPIC order by _timestamp desc limit 1") == [(None,)]
+    assert database.ask("select n from TOPIC where n < 1 limit 2") == [(0,)]
+
+
+def test_a_warm_panel_converts_and_samples_nothing(database, copied, monkeypatch):
+    sql = "select n from TOPIC where _timestamp > now() - interval 5 hour order by _timestamp limit 10"
+    rows = database.ask(sql)
+    copied.clear()
+    monkeypatch.setattr(topic_query, "find_windows", pytest.fail)
+    assert (database.ask(sql), copied) == (rows, [])
+
+
+def test_a_copy_shrinks_to_what_is_still_asked_for_and_is_then_freed(database, state):
     def rows_in_cache():
         return database.cache.connection.execute(f"select count(*) from ({copy.feed.copy.rows()})").fetchall()[0][0]
 
@@ -144,9 +189,9 @@ def test_a_copy_shrinks_to_what_is_still_asked_for_and_is_then_freed(database):
     database.in_keeper(lambda: copy.asked.update({min(copy.asked): -copies.UNUSED_MAX_S}))
     assert database.count(5) == 5
     database.in_keeper(database.copies._feeds.tidy_soon)
-    assert database.in_keeper(rows_in_cache) == 5
+    assert 5 <= database.in_keeper(rows_in_cache) < 50  # it frees whole files
     database.in_keeper(copy.asked.clear)
-    assert database.in_keeper(lambda: database.cache.connection.execute("from duckdb_tables()").fetchall()) == []
+    wait_for(lambda: not state.links(), PATIENCE)
 
 
 def test_a_fraction_that_arrives_during_a_query_is_not_rounded(database, producer):
@@ -170,13 +215,8 @@ def test_a_write_has_more_memory_than_the_queries_and_gives_it_back(database, mo
             return connection.execute("select parse_formatted_bytes(?)", [text]).fetchall()[0][0]
 
     during = []
-    add = topic_copy.TopicCopy.add
-
-    def noting(self, records, generation):
-        during.append(limit())
-        add(self, records, generation)
-
-    monkeypatch.setattr(topic_copy.TopicCopy, "add", noting)
+    pieces = PieceMaker.pieces
+    monkeypatch.setattr(PieceMaker, "pieces", lambda *given: during.append(limit()) or pieces(*given))
     before = limit()
     assert database.count(1) == 1
     assert min(during) > before

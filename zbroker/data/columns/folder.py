@@ -139,7 +139,11 @@ class ColumnFolder:
 
     def has_room(self, path: Path) -> bool:
         """Returns whether a private file leaves a node the last tenth of its disk."""
-        return lacking_bytes(path.parent) <= 0 or not self._is_beside_node()
+        return lacking_bytes(path.parent) <= 0 or not self.is_beside_node()
+
+    def is_beside_node(self) -> bool:
+        """Returns whether a node may run on this machine."""
+        return self._hosts is None or any(map(_is_own_address, self._hosts))
 
     def share(self, path: Path, shelf: Path, name: FileName) -> tuple[Path, Path | None]:
         """Offers a private file to others if possible. Returns the reader's path to the file, and the shared path."""
@@ -220,9 +224,6 @@ class ColumnFolder:
         if unseen.name != LOCK:
             unseen.rename(own / LOCK)
         return own
-
-    def _is_beside_node(self) -> bool:
-        return self._hosts is None or any(map(_is_own_address, self._hosts))
 
 
 def _is_own_address(host: str) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import itertools
+import math
 import os
 import re
 import shutil
@@ -23,9 +24,10 @@ from zbroker.data.queries.session import explaining_errors, prepare_connection
 from zbroker.data.queries.sql_errors import first_line
 from zbroker.data.queries.statement import literal
 from zbroker.errors import InvalidRequest
+from zbroker.shared.column_files import lacking_bytes
 
 MEMORY_BYTES = 192 << 20
-SPILL_MAX = "2GiB"
+SPILL_BYTES = 2 << 30
 RUN_MAX_S = 60.0
 CHECKPOINT_BYTES = 16 << 20
 """So much new data is collected in memory, because a checkpoint writes each table's last rows again."""
@@ -101,7 +103,7 @@ class Cache:
                 "enable_external_file_cache": False,
                 "memory_limit": f"{self.memory}B",
                 "temp_directory": str(self.folder / "spilled"),
-                "max_temp_directory_size": SPILL_MAX,
+                "max_temp_directory_size": f"{SPILL_BYTES}B",
                 "threads": 1,  # the calling thread does all the work, so its CPU time sets the pace
             }
         )
@@ -160,14 +162,30 @@ class Cache:
         return frozenset(names)
 
     def checkpoint(self) -> None:
-        """Frees the room of deleted rows, and moves new rows from memory to the file once there are many."""
+        """Frees the room of deleted rows, and moves new rows from memory to the file once there are many.
+
+        They stay in memory while the disk has no room for them.
+        """
         self._rewrite_sparse_tables()
         size = self._size()
-        if size >= self._size_after_checkpoint + CHECKPOINT_BYTES:
+        room = self.limit_spilling()
+        if size >= self._size_after_checkpoint + CHECKPOINT_BYTES and size - self._file_size() <= room:
             self.connection.execute('checkpoint "zbroker cache"')
             self._size_after_checkpoint = self._size()
         else:
             self._size_after_checkpoint = min(self._size_after_checkpoint, size)
+
+    def limit_spilling(self) -> float:
+        """Keeps DuckDB's temporary files out of the last tenth of a node's disk. Returns the bytes that are left."""
+        room = math.inf
+        with contextlib.suppress(OSError):  # somebody has emptied the folder
+            left = max(0, -lacking_bytes(self.folder))
+            if left < SPILL_BYTES + self.memory and self.columns.is_beside_node():
+                room = left
+        [(spilled,)] = self.connection.execute("select coalesce(sum(size), 0) from duckdb_temporary_files()").fetchall()
+        with contextlib.suppress(duckdb.OutOfMemoryException):  # a query has just spilled more
+            self.connection.execute(f"set max_temp_directory_size = '{int(min(SPILL_BYTES, spilled + room))}B'")
+        return room
 
     def failure(self, error: duckdb.Error) -> CacheFailed:
         """Returns what an error in the database's upkeep means. Call it before `close`."""

@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
+from typing import NamedTuple
 
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.log_ends import list_ends
@@ -23,7 +24,7 @@ from zbroker.data.views.cache import Cache
 from zbroker.data.views.filed_copy import FiledCopy
 from zbroker.data.views.keyed_copy import KeyedCopy
 from zbroker.data.views.listing import Listing
-from zbroker.data.views.readers import NEVER, Need, Reader, spanning
+from zbroker.data.views.readers import NEVER, Need, Reader, Stretch, spanning
 from zbroker.data.views.topic_copy import CopyIsWrong, Origin, TopicCopy
 from zbroker.errors import Diverged, NotReady, OffsetOutOfRange, TopicChanged, ZBrokerError
 from zbroker.formats.times import now_ms
@@ -56,8 +57,12 @@ class _Partition:
         return max([self.log_start, *(offset for known, offset in self.firsts.items() if known <= since)])
 
 
-_Goal = tuple[Period, Callable[[int], int]]
-"""The timestamps that are copied, and by partition from which offset on."""
+class _Goal(NamedTuple):
+    """The records that are copied: those of a period, by partition from an offset on, and perhaps only some of them."""
+
+    period: Period
+    first: Callable[[int], int]
+    only: dict[int, range] | None = None
 
 
 class Feed:
@@ -89,7 +94,7 @@ class Feed:
         self._partitions: dict[int, _Partition] = {}
         self._copied = Need()
         """What the copy was made or extended for."""
-        self._covered: dict[Period, bool] = {}
+        self._covered: dict[object, bool] = {}
         """The answers of `covers` since the last change."""
         self._listing: Listing | None = None
         self._is_listing_old = False
@@ -138,28 +143,29 @@ class Feed:
         """Whether any query lacks records."""
         return any(self.complete_for(reader) != ALWAYS for reader in self._readers)
 
-    def covers(self, period: Period) -> bool:
-        """Returns whether the copy has every record of a period that existed at the last `read`."""
+    def covers(self, period: Period, offsets: tuple[Stretch, ...] | None = None) -> bool:
+        """Returns whether the copy has every record of a period, among some offsets, as of the last `read`."""
         if not self.is_read:
             return False
-        if period not in self._covered:
-            self._covered[period] = not any(map(self._lacks, (self._fresh_goal(), self._goal(period))))
-        return self._covered[period]
+        if (period, offsets) not in self._covered:
+            goals = (self._fresh_goal(), self._goal(period, offsets))
+            self._covered[period, offsets] = not any(map(self._lacks, goals))
+        return self._covered[period, offsets]
 
     def complete_for(self, reader: Reader) -> Period:
         """Returns `ALWAYS` if the copy has all that a reader needs, or else its urgent period, or else `NEVER`."""
         need = reader.need
         if self.is_due:
             return NEVER
-        if self.covers(need.period) and not any(map(self._lacks, self._late_goals(reader))):
+        if self.covers(need.period, need.offsets) and not any(map(self._lacks, self._late_goals(reader))):
             return ALWAYS
         return need.urgent if need.urgent and self.covers(need.urgent & need.period) else NEVER
 
-    def progress(self, period: Period) -> tuple[int, int]:
-        """Returns how many of a period's offsets are copied, and of how many."""
+    def progress(self, need: Need) -> tuple[int, int]:
+        """Returns how many of a need's offsets are copied, and of how many."""
         if self.copy is None:
             return 0, 0
-        goal = self._goal(period)
+        goal = self._goal(need.period, need.offsets)
         total = sum(len(self._offsets(goal, number)) for number in self._partitions)
         missing = sum(self._missing(goal, number) for number in self._partitions)
         return max(0, total - missing), max(total, missing)
@@ -259,7 +265,7 @@ class Feed:
 
     def _settle(self) -> None:
         assert self.copy is not None
-        news = self.copy.settle(lambda: not self._lacks((ALWAYS, self._log_start)))
+        news = self.copy.settle(lambda: not self._lacks(_Goal(ALWAYS, self._log_start)))
         self._covered.clear()
         for reader in self._readers:
             for added in news.added:
@@ -386,35 +392,39 @@ class Feed:
         return self._partitions[number].log_start
 
     def _fresh_goal(self) -> _Goal:
-        return ALWAYS, lambda number: self._partitions[number].fresh
+        return _Goal(ALWAYS, lambda number: self._partitions[number].fresh)
 
-    def _goal(self, period: Period) -> _Goal:
-        wanted = ALWAYS if self._needs_all_times else period
-        return wanted, lambda number: self._partitions[number].first(wanted.since)
+    def _goal(self, period: Period, offsets: tuple[Stretch, ...] | None) -> _Goal:
+        if self._needs_all_times:
+            return _Goal(ALWAYS, self._log_start)
+        only = None if offsets is None else dict(offsets)
+        return _Goal(period, lambda number: self._partitions[number].first(period.since), only)
 
     def _late_goals(self, reader: Reader) -> list[_Goal]:
         """Returns what a reader that keeps a period needs beside its records: it counts the older ones as late."""
         need = reader.need
         if need.kept is None or need.since == EARLIEST:
             return []
-        return [(ALWAYS, lambda number: reader.reached.get(number, self._partitions[number].first(need.since)))]
+        return [_Goal(ALWAYS, lambda number: reader.reached.get(number, self._partitions[number].first(need.since)))]
 
     def _offsets(self, goal: _Goal, number: int) -> range:
         assert self.copy is not None
-        return range(max(goal[1](number), self._log_start(number)), self.copy.ends[number])
+        only = range(LATEST) if goal.only is None else goal.only.get(number, range(0))
+        first = max(goal.first(number), self._log_start(number), only.start)
+        return range(first, min(self.copy.ends[number], only.stop))
 
     def _missing(self, goal: _Goal, number: int) -> int:
         assert self.copy is not None
-        return self.copy.missing(number, self._offsets(goal, number), goal[0])
+        return self.copy.missing(number, self._offsets(goal, number), goal.period)
 
     def _lacks(self, goal: _Goal) -> bool:
         return any(self._missing(goal, number) for number in self._partitions)
 
     def _reach_period(self, period: Period, reader: Reader, deadline: float) -> bool:
-        goal = self._goal(period)
+        goal = self._goal(period, reader.need.offsets)
         for number, partition in self._partitions.items():
             if self._missing(goal, number):
-                self._find_first(partition, number, goal[0].since)
+                self._find_first(partition, number, goal.period.since)
         return self._reach(goal, reader, deadline)
 
     def _reach(self, goal: _Goal, reader: Reader, deadline: float) -> bool:
@@ -435,7 +445,7 @@ class Feed:
                     if has_begun and time.monotonic() > deadline:
                         continue
                     self._next_partition = number + 1
-                self.copy.convert(number, self._offsets(goal, number), goal[0], deadline)
+                self.copy.convert(number, self._offsets(goal, number), goal.period, deadline)
                 has_begun = True
                 reader.on_progress()
             waiting = list(lacking)

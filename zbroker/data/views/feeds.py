@@ -107,6 +107,7 @@ class Feeds:
         if not self._is_cleaned:  # no earlier, since it would wait for a cluster that is away
             self._is_cleaned = True
             self.cache.columns.clean(self.client)
+            self.cache.limit_spilling()
         if feed.is_read:
             self._watch(feed)
 

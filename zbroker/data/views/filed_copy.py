@@ -142,6 +142,7 @@ class FiledCopy(TopicCopy):
             self._hidden.forget(before)
 
     def drop(self) -> None:
+        self.forget(LATEST)  # the files must not wait for the garbage collector
         self._reads = {}
         self._deleted = {}
         if self._hidden is not None:
@@ -221,7 +222,7 @@ class FiledCopy(TopicCopy):
             table.cuts, table.period = cuts, period
             add_stored_fields(table)
         table.cuts, table.period = [], ALWAYS
-        table.correct_types(lambda column, _is_changed: column.name in table.misfits)
+        table.add_columns(table.declared)
         table.null_fields |= former.null_fields
         table.has_rows |= former.has_rows or table.layout.has_rows
         table.has_removable_rows |= former.has_removable_rows

@@ -82,6 +82,8 @@ class LiveQuery:
         self._limited: Collection[str] = ()
         self._shown: dict[str, str] = {}
         """By topic, the query that its view has at present."""
+        self._searched: dict[str, dict[int, int]] = {}
+        """By topic and partition, the offset up to which the records were searched for the named fields."""
         self._shape: object = None
         self._depends_on_values = False
         self._is_new = True
@@ -207,7 +209,8 @@ class LiveQuery:
         """
         copies = {name: feed.copy for name, (feed, _) in self.inputs.items() if feed.copy is not None}
         shape = ([copy.shape for copy in copies.values()], sorted(limited))
-        if self._result is None or shape != self._shape or afresh or self._depends_on_values:
+        is_outdated = shape != self._shape or afresh or self._depends_on_values
+        if self._result is None or is_outdated or self._lacks_named_field(copies, period):
             self._result = None
             self._limited = list(limited)
             try:
@@ -219,6 +222,7 @@ class LiveQuery:
                     raise InputIsEmpty(f"waiting for the first records of {', '.join(empty)}") from error
                 raise
             self._shape = shape
+        self._searched = {name: dict(copy.ends) for name, copy in copies.items()} if self.complete() == ALWAYS else {}
         self.limit(period)
         for name in limited:
             self._note_far_ahead(name, copies[name], period.until)
@@ -263,6 +267,17 @@ class LiveQuery:
                     self._note(note)
         self._check_files(copies)
         return result
+
+    def _lacks_named_field(self, copies: dict[str, TopicCopy], period: Period) -> bool:
+        """Returns whether a named field has arrived after other fields had taken all columns."""
+        for name, copy in copies.items():
+            if copy.table.has_more_fields:
+                searched = self._searched.get(name, {})
+                offsets = {number: range(searched.get(number, 0), end) for number, end in copy.ends.items()}
+                with explaining_errors():
+                    if self._rows[name].lacks_named_field(self._choice(name, period, offsets)):
+                        return True
+        return False
 
     def _check_files(self, copies: dict[str, TopicCopy]) -> None:
         """Raises `ColumnsDamaged` if a file has failed, which the binder may have taken for a mistake in the SQL."""

@@ -17,9 +17,11 @@ from zbroker.data.views.live_query import LiveQuery, visible_at
 from zbroker.data.views.progress import Offsets, offsets_of
 from zbroker.data.views.readers import NEVER, Stretch, hulls
 from zbroker.data.views.schedule import CLOCK_S, Schedule, widened
-from zbroker.data.views.topic_copy import ARCHIVED_OFFSET, Span
+from zbroker.data.views.topic_copy import ARCHIVED_OFFSET, TIME_MAX, Span
 from zbroker.formats.times import now_ms
 
+CHECKED_PERIODS = 3
+"""So many periods are compared with the plain query."""
 SEARCHED_OFFSETS = 1 << 20
 """The timestamps of so many offsets are looked up at a time."""
 
@@ -89,9 +91,9 @@ class Periods:
             return self.schedule.open_from()
         return max(self.visible.since, self._restored_floor, *(feed.floor for feed in self._query.feeds))
 
-    def latest(self, count: int) -> list[Period]:
+    def latest(self) -> list[Period]:
         """Returns `Schedule.latest` for the present time."""
-        return self.schedule.latest(count, now_ms())
+        return self.schedule.latest(CHECKED_PERIODS, now_ms())
 
     def ready(self, complete: Period) -> list[Period]:
         """Returns `Schedule.ready` for the present time."""
@@ -134,7 +136,7 @@ class Periods:
         self._searched_ahead = NEVER
 
     def resume(self, offsets: Offsets, row_times: Collection[int]) -> None:
-        """Takes all periods as computed but those of the records from some offsets on, of some rows, and of today."""
+        """Takes all periods as computed but those of the records from some offsets on, of some rows, and the last."""
         schedule = self.schedule
         self._unsearched = []
         for feed in self.split_feeds:
@@ -143,6 +145,7 @@ class Periods:
                 self._unsearched.append((feed, place[2], range(offsets[place], end)))
             # These periods also change without a new record: by a deletion, and as `visible` moves on.
             self._touch(feed.copy.spans(Period(self.present.since)))
+        self._touch_latest()
         for row_time in row_times:
             schedule.touch_row(row_time)
         schedule.needs_all = False
@@ -228,6 +231,23 @@ class Periods:
         for oldest, newest in sorted(spans, reverse=True):
             self.schedule.touch(oldest, newest)
         return any(oldest < open_from for oldest, _ in spans)
+
+    def _touch_latest(self) -> None:
+        """Makes the last periods with records due, since the check of periods needs to know them."""
+        assert self.calendar is not None
+        copies = [feed.copy for feed in self.split_feeds if feed.copy]
+        until = min(self.present.until, max(copy.newest for copy in copies) + 1)
+        length = self.present.until - self.present.since
+        found: set[Period] = set()
+        while until > max(self.schedule.floor, -TIME_MAX):
+            spans = [span for copy in copies for span in copy.spans(Period(until - length, until))]
+            for oldest, newest in sorted(spans, reverse=True):
+                found.add(self.calendar.period_at(oldest))
+                self.schedule.touch(oldest, newest)
+                if len(found) == CHECKED_PERIODS:
+                    return
+            until -= length
+            length *= 4
 
     def _touch_lacking(self) -> None:
         """Makes the present period due if the copies lack its deleted records, since it may have no other record."""

@@ -24,6 +24,7 @@ class Need(NamedTuple):
         urgent: the timestamps that should not wait for the others.
         raw: whether it may use the records' exact bytes.
         kept: the timestamps whose records it goes on seeing after the topic has deleted them.
+        offsets: if it needs only these, one stretch for each partition.
     """
 
     since: int = EARLIEST
@@ -31,6 +32,7 @@ class Need(NamedTuple):
     raw: bool = False
     kept: Period | None = None
     until: int = LATEST
+    offsets: tuple[Stretch, ...] | None = None
 
     @property
     def period(self) -> Period:

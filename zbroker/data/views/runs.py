@@ -30,6 +30,8 @@ class Runs:
         self._definition = definition
         self._periods = periods
         self._bound: tuple[duckdb.DuckDBPyRelation, Rows] | None = None
+        self._columns: list[str] | None = None
+        """Those of the bound result. An earlier result cannot tell, since DuckDB would bind it to the new columns."""
 
     def bind(self) -> Rows:
         """Returns the SQL's rows, with the copies' present columns. Raises what `LiveQuery.bind` does."""
@@ -37,8 +39,9 @@ class Runs:
         with limiting_time(self._query.connection):
             bound = self._query.bind(periods.limited, periods.visible)
             if self._bound is None or self._bound[0] is not bound:
-                if self._bound is not None and self._bound[0].columns != bound.columns:
+                if self._columns not in (None, bound.columns):
                     periods.schedule.touch_all()  # as after a new field with `select *`
+                self._columns = bound.columns
                 self._bound = (bound, result.rows_of(bound, self._definition, self._grouped_columns(bound)))
         return self._bound[1]
 

@@ -19,7 +19,6 @@ from zbroker.data.views.schedule import widened
 from zbroker.errors import InvalidRequest
 from zbroker.formats.times import now_ms
 
-PERIODS = 3
 RECHECK_S = 60.0
 """How often a view whose periods differ from the plain query is checked again."""
 TOLERANCE = 1e-9
@@ -75,7 +74,7 @@ class SplitCheck:
         self._checked_in = calendar.period_at(now_ms())
 
     def _compare(self, rows: Rows, *, is_proven: bool) -> str | None:
-        periods = self._periods.latest(PERIODS)
+        periods = self._periods.latest()
         if len(periods) > 1:
             return find_difference(self._query, rows, periods, self._margin)
         if is_proven or (select := self._query.outermost_node()) is None:

@@ -18,6 +18,7 @@ from zbroker.client.periods import ALWAYS, EARLIEST, LATEST, Period
 from zbroker.data.archive.columns import Layout, declared_types
 from zbroker.data.archive.coverage import Gap
 from zbroker.data.archive.gaps import describe_gaps
+from zbroker.data.archive.traits import Trait, united
 from zbroker.data.columns.union import Offsets
 from zbroker.data.queries import parts_column
 from zbroker.data.queries.left_out import LeftOut, sum_up
@@ -36,7 +37,7 @@ Span = tuple[int, int]
 
 ARCHIVED_OFFSET = -1
 """Where offsets are selected, this one stands for all records of an archive's earlier generations."""
-_TIME_MAX = 10**15
+TIME_MAX = 10**15
 """In ms. No record's timestamp is as far from 1970."""
 _NUMBERS = itertools.count()
 
@@ -238,7 +239,18 @@ class QueryRows:
         self.table = table = copy_of(source.table)
         self._source = source
         self._sql = sql
-        add_named_fields(connection, table, lambda: source.select(table, whole), names_in(nodes))
+        self._connection = connection
+        self._names = names_in(nodes)
+        self._add_named_fields(table, whole)
+        # The copy knows the traits only of its own columns.
+        added = [column.field for column in table.layout.columns[len(source.table.layout.columns) :]]
+        table.traits = united(table.traits or {}, dict.fromkeys(added, Trait.MISFITS | Trait.FRACTIONS | Trait.DIGITS))
+
+    def lacks_named_field(self, choice: Choice) -> bool:
+        """Returns whether some records bring a named field for which neither the copy nor `table` has a column."""
+        table = copy_of(self.table)
+        self._add_named_fields(table, choice)
+        return table.layout != self.table.layout
 
     def select(self, choice: Choice) -> str:
         """Returns the query for some rows."""
@@ -248,6 +260,9 @@ class QueryRows:
         if table.part_bytes is not None or parts_column.is_named(self._sql, table.layout):
             return parts_column.with_parts(rows, table.layout)
         return rows
+
+    def _add_named_fields(self, table: TopicTable, choice: Choice) -> None:
+        add_named_fields(self._connection, table, lambda: self._source.select(table, choice), self._names)
 
 
 def copy_of(table: TopicTable) -> TopicTable:
@@ -259,11 +274,9 @@ def copy_of(table: TopicTable) -> TopicTable:
 
 def in_period(period: Period) -> str:
     """Returns the condition that a record is of a period."""
-    since, until = (time_literal(max(-_TIME_MAX, min(time, _TIME_MAX))) for time in (period.since, period.until))
-    limits = [f"_timestamp >= {since}"] * (period.since > EARLIEST) + [f"_timestamp < {until}"] * (
-        period.until < LATEST
-    )
-    return " and ".join(limits) or "true"
+    since, until = (time_literal(max(-TIME_MAX, min(time, TIME_MAX))) for time in (period.since, period.until))
+    limits = {f"_timestamp >= {since}": period.since > EARLIEST, f"_timestamp < {until}": period.until < LATEST}
+    return " and ".join(limit for limit, is_set in limits.items() if is_set) or "true"
 
 
 def at_offsets(offsets: Offsets, generations: Mapping[int, int]) -> str:

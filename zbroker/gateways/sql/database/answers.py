@@ -133,6 +133,7 @@ class Answers:
                 lacks_values = question.action == "describe" and bool(question.parameter_oids)
                 query = TopicQuery(connection, sql, topics, lacks_values=lacks_values)
                 self._check_rights(query)
+                query.look_at_few(self._client, self._copies, job)
                 while True:
                     query.prepare(self._copies, job)
                     with job.holding(self._turns), query.bound(self._copies, job, question.described) as bound:

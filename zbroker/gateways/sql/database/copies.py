@@ -74,7 +74,7 @@ class Copy:
 
     def has(self, need: Need) -> bool:
         """Returns whether the copy has all that a query needs, as of the last read."""
-        return self._raw >= need.raw and not self.feed.is_due and self.feed.covers(need.period)
+        return self._raw >= need.raw and not self.feed.is_due and self.feed.covers(need.period, need.offsets)
 
     def read(self, need: Need) -> None:
         """Looks at the log's ends, and copies the records of one need for a short while."""
@@ -91,7 +91,7 @@ class Copy:
         if self.has(need):
             self.progress.pop(need, None)
         else:
-            self.progress[need] = self.feed.progress(need.period)
+            self.progress[need] = self.feed.progress(need)
 
     def follow_needs(self) -> None:
         """Tells the feed how far back the queries have asked."""
@@ -133,6 +133,19 @@ class Copies:
     def forget(self, name: str) -> None:
         """Frees a topic's copy soon."""
         self._keeper.submit(partial(self._drop, name))
+
+    def is_warm(self, wish: Wish, job: Job) -> bool:
+        """Returns whether a copy had all that a query needs when it was last read."""
+
+        def has() -> bool:
+            topic, need = wish
+            feed = self.feed_of(topic)
+            return feed is not None and feed.covers(_rounded(need).period)
+
+        answer = self._keeper.submit(has)
+        while not wait([answer], POLL_S).done:
+            job.check()
+        return answer.result()
 
     def may_mend(self, error: Exception, failures: int) -> bool:
         """Returns whether a query that has failed some times before is worth another run, since a file has failed."""

@@ -5,13 +5,15 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
+from typing import NamedTuple
 
 import duckdb
 
 from zbroker.client.admin.batch_client import BatchClient
+from zbroker.client.admin.log_ends import list_ends
 from zbroker.client.admin.partition_history import run_operation
 from zbroker.client.expiry import find_expiry_note
-from zbroker.client.periods import ALWAYS, Period
+from zbroker.client.periods import ALWAYS, LATEST, Period
 from zbroker.data.archive.columns import RAW_COLUMNS
 from zbroker.data.columns.parts import ColumnsDamaged
 from zbroker.data.queries import record_notes
@@ -21,6 +23,7 @@ from zbroker.data.queries.column_types.members import UnknownMember
 from zbroker.data.queries.column_types.pitfalls import WrongPeriod
 from zbroker.data.queries.column_types.topic_fields import Fractions, Input
 from zbroker.data.queries.expressions import Expressions
+from zbroker.data.queries.few_rows import Window, find_look, find_windows
 from zbroker.data.queries.joins import join_notes, names_of_others
 from zbroker.data.queries.names import check_case, explaining_columns, topic_at
 from zbroker.data.queries.needed_columns import needs_other_records
@@ -35,9 +38,9 @@ from zbroker.data.queries.statement import (
     uses_positions,
     without_columns_of,
 )
-from zbroker.data.views.readers import Need
+from zbroker.data.views.readers import Need, Stretch
 from zbroker.data.views.topic_copy import Choice, QueryRows
-from zbroker.errors import InvalidRequest, UnknownTopic
+from zbroker.errors import InvalidRequest, UnknownTopic, ZBrokerError
 from zbroker.formats.times import now_ms
 from zbroker.gateways.sql.database import guard
 from zbroker.gateways.sql.database.copies import Copies, Copy
@@ -47,11 +50,22 @@ from zbroker.gateways.sql.pg_types import BY_OID, Column
 from zbroker.gateways.sql.sql_error import SqlError, State
 from zbroker.protocol.messages import Topic
 
+_OFFSET_STEP = 100
+"""A first offset is rounded down to this, so that a dashboard's refreshes ask for the same."""
+
 
 def topic_of(path: TablePath, topics: list[str]) -> str | None:
     """Returns the topic that a table's name means, with or without the schema `public`."""
     is_in_public = len(path) == 2 and path[0].lower() == "public"
     return topic_at(path, topics) or (topic_at(path[1:], topics) if is_in_public else None)
+
+
+class _Few(NamedTuple):
+    """Some records, which answer a query if they give so many rows."""
+
+    period: Period
+    offsets: tuple[Stretch, ...] | None
+    rows: int
 
 
 class TopicQuery:
@@ -97,6 +111,22 @@ class TopicQuery:
         self._may_have_expired: list[Topic] = []
         self._mistake = ""
         """Why the query could not be bound with the columns of its periods."""
+        self._few: _Few | None = None
+        self._more: Iterator[_Few] = iter(())
+
+    def look_at_few(self, client: BatchClient, copies: Copies, job: Job) -> None:
+        """Has a query such as `limit 5` try a few records first, unless the copy has all of its records anyway."""
+        if len(self.topics) != 1 or self._lacks_values:
+            return
+        [(topic, need)] = self._wishes()
+        if needs_other_records(self._nodes, topic.name) or not any("limit_type" in node for node in self._nodes):
+            return
+        if not copies.is_warm((topic, need), job) and (
+            look := find_look(self._connection, self._nodes, self._expressions, is_fetched_now=True)
+        ):
+            windows = find_windows(client, topic, look)
+            self._more = (_Few(one.period, _offsets_in(one, client, topic), look.rows) for one in windows)
+            self._few = next(self._more, None)
 
     def prepare(self, copies: Copies, job: Job) -> None:
         """Waits until the copies have the query's records. Raises `SqlError` if that takes too long."""
@@ -121,7 +151,11 @@ class TopicQuery:
         with copies.snapshot(self._connection, self._wishes(), self._bind, job) as binder:
             wanted = [BY_OID[column.oid].in_duckdb.upper() for column in described or ()]
             rows_max = 0 if self._lacks_values else ROWS_MAX + 1
-            yield binder and binder.typed_result(drops_no_readings=True, rows_max=rows_max, wanted=wanted)
+            result = binder and binder.typed_result(drops_no_readings=True, rows_max=rows_max, wanted=wanted)
+            if result is not None and self._few is not None and len(result) < self._few.rows:
+                self._few = next(self._more, None)
+                result = None
+            yield result
 
     def view_names(self) -> list[str]:
         """Returns the names of the bound query's tables in SQL."""
@@ -138,30 +172,47 @@ class TopicQuery:
     def _period_of(self, name: str) -> Period:
         if needs_other_records(self._nodes, name):
             return ALWAYS
-        return Period(now_ms()) if self._lacks_values else self._scopes[name].find_log_period()
+        if self._lacks_values:  # the client remembers the columns, whichever period it asks for later
+            return ALWAYS if any(node.get("class") == "STAR" for node in self._nodes) else Period(now_ms())
+        return self._scopes[name].find_log_period()
+
+    def _choice(self, name: str) -> Choice:
+        if (few := self._few) is None:
+            return Choice(self._periods[name])
+        return Choice(self._periods[name] & few.period, None if few.offsets is None else dict(few.offsets))
 
     def _wishes(self) -> list[tuple[Topic, Need]]:
-        needs = {name: Need(one.since, raw=self._is_raw, until=one.until) for name, one in self._periods.items()}
-        return [(topic, needs[name]) for name, topic in self.topics.items()]
+        offsets = None if self._few is None else self._few.offsets
+        periods = [(topic, self._choice(name).period) for name, topic in self.topics.items()]
+        return [(topic, Need(one.since, raw=self._is_raw, until=one.until, offsets=offsets)) for topic, one in periods]
 
     def _bind(self, copies: Mapping[str, Copy]) -> Binder | None:
         """Binds the query; returns None if it needs the columns of records outside the periods. Runs in the keeper."""
         try:
-            return self._bind_copies(copies)
+            return self._bind_copies(copies) if self._few is None else self._bind_few(copies)
         finally:
             # The binder may have taken a file's failure for a mistake in the SQL.
             if any(copy.feed.copy and copy.feed.copy.is_damaged for copy in copies.values()):
                 raise ColumnsDamaged
 
+    def _bind_few(self, copies: Mapping[str, Copy]) -> Binder | None:
+        found = self._rows_in(copies)
+        [(name, rows)] = found.items()
+        # Offsets leave out an archive's earlier generations, and the later records that replace a row.
+        is_exact = self._choice(name).offsets is None or not (rows.table.has_rows or copies[name].feed.archive)
+        with contextlib.suppress(InvalidRequest):  # reading all records reports any error that is real
+            if is_exact and not needs_other_records(self._nodes, name, {name: rows.table}):
+                binder = self._bind_types(found)
+                self._add_notes(binder, copies, found)
+                return binder
+        self._few = None
+        return None
+
     def _bind_copies(self, copies: Mapping[str, Copy]) -> Binder | None:
-        found = {
-            name: QueryRows(copy.feed.copy, self._connection, self._sql, self._nodes, Choice(self._periods[name]))
-            for name, copy in copies.items()
-            if copy.feed.copy is not None
-        }
+        found = self._rows_in(copies)
         limited = [name for name, period in self._periods.items() if period != ALWAYS]
         try:
-            binder, _ = self._bind_types(found)
+            binder = self._bind_types(found)
         except InvalidRequest as error:
             if not (limited and (may_lack_column(error) or isinstance(error, UnknownMember))):
                 raise
@@ -174,28 +225,39 @@ class TopicQuery:
             self._periods |= dict.fromkeys(lacking, ALWAYS)
             return None
         if not self._lacks_values:
-            self.notes = list(dict.fromkeys(self._find_notes(binder, copies, found)))
-            for note in self.notes:
-                if isinstance(note, WrongPeriod):  # Grafana shows no notices
-                    raise InvalidRequest(note)
-            self._may_have_expired = [
-                self.topics[name]
-                for name, copy in copies.items()
-                if not copy.feed.archive and self._scopes[name].period.since < copy.feed.floor
-            ]
+            self._add_notes(binder, copies, found)
         return binder
 
-    def _bind_types(self, copies: Mapping[str, QueryRows]) -> tuple[Binder, duckdb.DuckDBPyRelation]:
+    def _rows_in(self, copies: Mapping[str, Copy]) -> dict[str, QueryRows]:
+        return {
+            name: QueryRows(copy.feed.copy, self._connection, self._sql, self._nodes, self._choice(name))
+            for name, copy in copies.items()
+            if copy.feed.copy is not None
+        }
+
+    def _add_notes(self, binder: Binder, copies: Mapping[str, Copy], found: Mapping[str, QueryRows]) -> None:
+        self.notes = list(dict.fromkeys(self._find_notes(binder, copies, found)))
+        for note in self.notes:
+            if isinstance(note, WrongPeriod):  # Grafana shows no notices
+                raise InvalidRequest(note)
+        self._may_have_expired = [
+            self.topics[name]
+            for name, copy in copies.items()
+            if not copy.feed.archive and self._scopes[name].period.since < copy.feed.floor
+        ]
+
+    def _bind_types(self, copies: Mapping[str, QueryRows]) -> Binder:
         """Binds the query. Without values, a number that is whole so far is a double."""
         inputs = {
-            name: Input(copy.table, copy.select(Choice(self._periods[name])), self._periods[name])
+            name: Input(copy.table, copy.select(self._choice(name)), self._choice(name).period)
             for name, copy in copies.items()
         }
         fractions: Fractions = "expected" if self._lacks_values else "found"
         binder = Binder(self._catalog, self._expressions, self._paths, inputs, fractions=fractions)
         tables = {name: one.table for name, one in inputs.items()}
         with explaining_columns(tables, self._catalog, self._nodes, self._expressions):
-            return binder, binder.bind(self._sql, self._nodes, None)
+            binder.bind(self._sql, self._nodes, None)
+        return binder
 
     def _find_notes(self, binder: Binder, copies: Mapping[str, Copy], found: Mapping[str, QueryRows]) -> Iterator[str]:
         connection = self._connection
@@ -216,3 +278,17 @@ class TopicQuery:
                 yield from record_notes.about_window_ends(connection, view)
             yield from record_notes.about_unreadable(connection, view.layout, rows, sql, self._nodes)
         yield from binder.notes_on_other_values(self._scopes)
+
+
+def _offsets_in(window: Window, client: BatchClient, topic: Topic) -> tuple[Stretch, ...] | None:
+    """Returns a window's offsets; None if only its period limits them."""
+    if window.offsets_max is None:
+        first = window.first_offset // _OFFSET_STEP * _OFFSET_STEP
+        return tuple((one.partition, range(first, LATEST)) for one in topic.partitions) if first else None
+    found: list[Stretch] = []
+    for (_, number), ends in sorted(list_ends(client, [topic]).items()):
+        if isinstance(ends, ZBrokerError):
+            raise ends
+        room = window.offsets_max - sum(len(offsets) for _, offsets in found)
+        found.append((number, range(ends.log_start_offset, ends.high_watermark)[:room]))
+    return tuple(found)

@@ -13,10 +13,10 @@ from support.rows import START, replacing, send_result
 
 from zbroker.client.admin.batch_client import BatchClient, StreamsClient
 from zbroker.client.periods import ALWAYS, EARLIEST, Period
-from zbroker.data.views import archived, backfill, feed, feeds
+from zbroker.data.columns.pieces import PieceMaker
+from zbroker.data.views import feed, feeds, filed_copy
 from zbroker.data.views.cache import Cache
-from zbroker.data.views.feed import Need
-from zbroker.data.views.topic_copy import TopicCopy
+from zbroker.data.views.readers import NEVER, Need
 from zbroker.errors import ZBrokerError
 from zbroker.testing.nodes import ClusterProcesses, wait_for
 
@@ -28,7 +28,7 @@ def at(hour):
 
 
 class Copy:
-    """One topic's feed, and the number `n` of each row that was added to its copy."""
+    """One topic's feed, and the number `n` of each record that was converted for its copy."""
 
     def __init__(self, stack, servers, name, archive):
         self.servers = servers
@@ -44,12 +44,20 @@ class Copy:
     def read(self):
         self.feeds.expect_news(self.name)
         self.feeds.read(self.feed)
+        self.feeds.fill(self.feed, self.reader)
+
+    @property
+    def complete(self):
+        return self.feed.complete_for(self.reader)
+
+    def covers(self, hour):
+        return self.feed.covers(Period(at(hour)))
 
     def ask(self, hour, **need):
         self.reader.need = Need(EARLIEST if hour is None else at(hour), **need)
 
     def finish(self):
-        wait_for(lambda: self.read() or self.feed.complete == ALWAYS, PATIENCE, "the copy")
+        wait_for(lambda: self.read() or self.complete == ALWAYS, PATIENCE, "the copy")
 
     def reach(self, hour, **need):
         self.ask(hour, **need)
@@ -61,25 +69,24 @@ class Copy:
 
 
 @pytest.fixture
-def open_copy(servers, name, monkeypatch):
-    """Opens a copy whose every read adds one small piece of the older records."""
-    monkeypatch.setattr(backfill, "FETCH_BYTES", 1)
-    monkeypatch.setattr(archived, "ROWS_AT_ONCE", 1)
-    extend = feed.Feed._extend
-    monkeypatch.setattr(feed.Feed, "_extend", lambda self, older, need, _deadline: extend(self, older, need, 0))
-    monkeypatch.setattr(feed, "SLICE_S", PATIENCE)
+def open_copy(servers, name, state, monkeypatch):
+    """Opens a copy whose every read adds a file of one record for each period, and which samples no newest record."""
+    state.set_records(1)
+    for module in (feed, filed_copy):
+        monkeypatch.setattr(module, "SAMPLE_RECORDS", 0)
+    monkeypatch.setattr(feed, "SLICE_S", -1)
     monkeypatch.setattr(feeds.Feeds, "_watch", lambda *_: None)
-    add_table = TopicCopy.add_table
+    pieces = PieceMaker.pieces
     with contextlib.ExitStack() as stack:
 
         def open_copy(archive="", servers=servers):
             copy = Copy(stack, servers, name, str(archive))
 
-            def count(self, part):
-                copy.added += part["n"].to_pylist()
-                add_table(self, part)
+            def count(maker, records, first):
+                copy.added += [json.loads(record.value)["n"] for record in records]
+                return pieces(maker, records, first)
 
-            monkeypatch.setattr(TopicCopy, "add_table", count)
+            monkeypatch.setattr(PieceMaker, "pieces", count)
             return copy
 
         yield open_copy
@@ -96,7 +103,7 @@ def send(site):
     return send
 
 
-@pytest.mark.parametrize("kept", [None, Period(at(20))], ids=["backwards", "in order"])
+@pytest.mark.parametrize("kept", [None, Period(at(20))], ids=["plain", "keeping"])
 def test_zooming_out_copies_no_record_twice(site, send, open_copy, kept):
     site.create(partitions=2, retention="forever")
     send(1, 3, 5, 7, 0.5, 9, partition=0)
@@ -106,51 +113,71 @@ def test_zooming_out_copies_no_record_twice(site, send, open_copy, kept):
     send(2.5, 10, partition=1)
     copy.reach(4, kept=kept)
     assert copy.numbers(4) == [4, 4.5, 5, 6, 7, 8, 9, 10]
-    assert (copy.feed.covers(at(4)), copy.feed.covers(at(3))) == (True, False)
+    assert (copy.covers(4), copy.covers(2)) == (True, False)
     copy.reach(None, kept=kept)
     assert copy.numbers() == sorted(copy.added) == [0.5, 1, 2, 2.5, 3, 4, 4.5, 5, 6, 7, 8, 9, 10]
     assert copy.feed.starts == copy.feed.missing_ends == {0: 0, 1: 0}
 
 
-@pytest.mark.parametrize("is_archived", [False, True])
-def test_a_later_period_has_the_newest_records_while_an_earlier_one_is_copied(
-    site, send, archive, open_copy, is_archived
-):
+def test_a_later_period_has_the_newest_records_while_an_earlier_one_is_copied(site, send, open_copy):
     site.create(retention="forever")
     send(*range(10))
-    if is_archived:
-        archive.catch_up()
-        site.admin.delete_records(site.t, 0, 7)
-    copy = open_copy(archive.root if is_archived else "")
+    copy = open_copy()
     copy.reach(8)
     copy.reader.is_reset = False
-    copy.ask(2)
+    copy.ask(0)
     missing = []
     for hour in range(10, 13):
         send(hour)
         copy.read()
         assert copy.numbers(8) == list(range(8, hour + 1))
-        assert (copy.feed.covers(at(8)), copy.feed.covers(at(2)), copy.feed.complete) == (True, False, feed.NEVER)
-        copied, total = copy.feed.progress()
-        assert total == hour - 1
+        assert (copy.covers(8), copy.covers(0), copy.complete) == (True, False, NEVER)
+        copied, total = copy.feed.progress(copy.reader.need)
+        assert total == hour + 1
         missing.append(total - copied)
     assert missing[0] > missing[1] > missing[2] > 0
     copy.finish()
-    assert copy.numbers() == sorted(copy.added) == list(range(2, 13))
-    assert (copy.feed.progress(), copy.reader.is_reset) == ((11, 11), False)
+    assert copy.numbers() == sorted(copy.added) == list(range(13))
+    assert (copy.feed.progress(copy.reader.need), copy.reader.is_reset) == ((13, 13), False)
 
 
-def test_the_shortest_period_of_several_readers_comes_first(site, send, open_copy):
+def test_an_archives_files_are_read_where_they_are(site, send, archive, open_copy):
+    site.create(retention="forever")
+    send(*range(8))
+    archive.catch_up()
+    send(8, 9)
+    site.admin.delete_records(site.t, 0, 7)
+    copy = open_copy(archive.root)
+    copy.reach(8)
+    copy.reach(2)
+    assert (copy.numbers(2), sorted(copy.added)) == (list(range(2, 10)), [8, 9])
+
+
+def test_a_reader_does_not_wait_for_anothers_longer_period(site, send, open_copy):
     site.create(retention="forever")
     send(*range(10))
     copy = open_copy()
     copy.ask(1)
     copy.read()
-    copy.feed.add_reader().need = Need(at(9))
-    copy.read()
-    assert (copy.feed.covers(at(9)), copy.added) == (True, [1, 9])
+    recent = copy.feed.add_reader()
+    recent.need = Need(at(9))
+    copy.feeds.fill(copy.feed, recent)
+    assert (copy.feed.complete_for(recent), copy.added) == (ALWAYS, [1, 9])
     copy.finish()
     assert sorted(copy.added) == list(range(1, 10))
+
+
+@pytest.mark.parametrize("few_offsets", [0, feed.FEW_OFFSETS], ids=["backlogs", "news"])
+def test_every_partition_is_read_although_the_first_always_has_news(site, send, open_copy, monkeypatch, few_offsets):
+    monkeypatch.setattr(feed, "FEW_OFFSETS", few_offsets)
+    site.create(partitions=4, retention="forever")
+    for number in range(4):
+        send(number, partition=number)
+    copy = open_copy()
+    for _ in range(4):
+        send(9, partition=0)
+        copy.read()
+    assert set(copy.added) >= {0, 1, 2, 3}
 
 
 def test_an_earlier_need_makes_a_feed_due(site, send, open_copy, monkeypatch):
@@ -161,11 +188,13 @@ def test_an_earlier_need_makes_a_feed_due(site, send, open_copy, monkeypatch):
     copy.reach(2)
     copy.ask(1)
     copy.feeds.read(copy.feed)
+    copy.feeds.fill(copy.feed, copy.reader)
     assert copy.added == [2, 1]
 
 
 @pytest.mark.parametrize("wrong_hour", [-1000, 1000])
-def test_a_long_history_and_a_wrong_clock_cost_nothing(site, servers, send, open_copy, monkeypatch, wrong_hour):
+def test_a_long_history_and_a_wrong_clock_cost_nothing(site, servers, send, open_copy, state, monkeypatch, wrong_hour):
+    state.set_records(0)
     site.create(retention="forever")
     send(wrong_hour)
     for hour in range(11):
@@ -183,8 +212,9 @@ def test_a_long_history_and_a_wrong_clock_cost_nothing(site, servers, send, open
     monkeypatch.setattr(BatchClient, "read", count)
     copy = open_copy()
     copy.reach(10)
-    assert sorted(copy.added) == [10] * 2000 + [1000] * 2 * (wrong_hour > 0)
-    assert sum(fetched) < 3 * 2000  # the leader passes over whole parts of its log
+    assert copy.numbers(10) == [10] * 2000 + [1000] * 2 * (wrong_hour > 0)
+    assert len(copy.added) < 5 * 2000  # the period's surroundings
+    assert sum(fetched) < 8 * 2000  # the leader passes over whole parts of its log
 
 
 def test_retention_during_the_extension_takes_only_the_deleted_records(site, send, open_copy):
@@ -230,21 +260,17 @@ def test_a_period_with_removable_rows_is_covered_only_with_all_records(site, ser
     send_result(servers, site.t, 0, {"n": 3}, headers=replacing(5))
     copy = open_copy()
     copy.ask(5)
-    wait_for(lambda: copy.read() or copy.feed.covers(at(5)), PATIENCE, "the copy")
+    wait_for(lambda: copy.read() or copy.covers(5), PATIENCE, "the copy")
     assert (copy.numbers(5), sorted(copy.added)) == ([2], [1, 2, 3])
 
 
-def test_an_archives_other_type_for_a_column_begins_the_copy_again(site, send, archive, open_copy):
+def test_an_archive_and_the_log_may_have_other_types_for_a_field(site, archive):
     site.create(retention="forever")
-    send(0)
+    site.send({"state": "on"}, {"state": "on"}, at=at(1))
     archive.catch_up()
-    site.send({"n": 1, "state": "on"}, {"n": 1, "state": "on"}, at=at(1))
-    archive.send({"n": 2, "state": 1}, timestamps=[at(2)])
-    copy = open_copy(archive.root)
-    copy.reach(2)
-    copy.reach(0)
-    sql = f"select state from ({copy.feed.copy.rows()}) order by n"
-    assert copy.cache.connection.execute(sql).fetchall() == [(None,), ("on",), ("on",), (None,)]
+    site.send({"state": 1}, at=at(2))
+    site.refresh("select _offset, state from T", archive=str(archive.root))
+    assert [row["state"] for row in site.rows()] == ["on", "on", 1]
 
 
 @pytest.mark.parametrize("is_archived", [False, True])
@@ -268,7 +294,7 @@ def test_what_is_covered_equals_what_was_sent(site, send, archive, open_copy, se
     for _ in range(25):
         chance.choice([send_one, copy.feed.trim, lambda: copy.ask(chance.randrange(len(sent)))])()
         copy.read()
-        covered = next((hour for hour in range(len(sent)) if copy.feed.covers(at(hour))), None)
+        covered = next((hour for hour in range(len(sent)) if copy.covers(hour)), None)
         if covered is not None:
             assert copy.numbers(covered) == sorted(hour for hour in sent if hour >= covered)
     copy.reach(0)
@@ -289,7 +315,7 @@ def test_an_extension_goes_on_after_a_fail_over(tmp_path, name, open_copy):
         def is_complete():
             with contextlib.suppress(ZBrokerError):
                 copy.read()
-            return copy.feed.complete == ALWAYS
+            return copy.complete == ALWAYS
 
         wait_for(is_complete, PATIENCE, "the copy")
         assert copy.numbers() == sorted(copy.added) == list(range(6))
