@@ -162,6 +162,7 @@ def check_csv(data):
 
 def check_query(topic, **source):
     def ask(sql):
+        sql = sql.replace("order by code", "order by code::varchar")  # without a schema, "007" sorts as a number
         rows = zbroker.query(sql, time_zone="UTC", **source).to_arrow_reader().read_all().to_pylist()
         return [tuple(row.values()) for row in rows]
 

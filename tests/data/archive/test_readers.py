@@ -1,4 +1,4 @@
-"""Other programs read a topic's folder as it is. Its columns and `_misfits` have each value that `zbroker query` shows."""
+"""Other programs read a topic's folder as it is. Its columns and `_misfits` have each value that a query shows."""
 
 from __future__ import annotations
 

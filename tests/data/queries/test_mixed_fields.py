@@ -10,7 +10,6 @@ import pyarrow as pa
 import pytest
 from data.queries.sent_json import Topics
 
-
 IDS = [1001, 1001.0, "1001", 1002, "A-17", 9, "007", None]
 
 

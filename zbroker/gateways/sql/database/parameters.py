@@ -58,10 +58,10 @@ def with_nulls(sql: str, oids: Sequence[int]) -> str:
     def null(index: int, *, is_list: bool) -> str:
         oid = oids[index]
         if oid in _ELEMENTS:
-            return f"null::{_ELEMENTS[oid].in_duckdb}[]"
+            return f"null::{_cast_name(_ELEMENTS[oid])}[]"
         if oid in _UNKNOWN or oid not in _TYPES:
             return "[]" if is_list else "null"
-        return f"null::{_TYPES[oid].in_duckdb}"
+        return f"null::{_cast_name(_TYPES[oid])}"
 
     return _replaced(sql, len(oids), null)
 
@@ -138,7 +138,7 @@ def _constant(oid: int, parameter: Parameter, *, is_list: bool) -> str:
     if oid in _ELEMENTS or (is_list and _TYPES.get(oid) == pg_types.TEXT):
         kind = _ELEMENTS.get(oid, pg_types.TEXT)
         if value is None:
-            return f"null::{kind.in_duckdb}[]"
+            return f"null::{_cast_name(kind)}[]"
         is_binary &= oid in _ELEMENTS
         elements = _binary_elements(value) if is_binary else _text_elements(decode_text(value))
         return f"[{', '.join(_scalar(kind, element, is_binary=is_binary) for element in elements)}]"
@@ -149,15 +149,20 @@ def _constant(oid: int, parameter: Parameter, *, is_list: bool) -> str:
     return _scalar(_TYPES.get(oid, pg_types.TEXT), value, is_binary=is_binary)
 
 
+def _cast_name(kind: PgType) -> str:
+    """Returns a type's name in a cast. A bare `::float` or `::decimal` would give a double, to keep all digits."""
+    return {pg_types.FLOAT4: "REAL", pg_types.NUMERIC: "DECIMAL(18, 3)"}.get(kind, kind.in_duckdb)
+
+
 def _scalar(kind: PgType, value: bytes | None, *, is_binary: bool) -> str:
     """Returns a constant. Text gets no cast, so that DuckDB converts it as it converts text in quotes."""
-    cast = "" if kind == pg_types.TEXT else f"::{kind.in_duckdb}"
+    cast = "" if kind == pg_types.TEXT else f"::{_cast_name(kind)}"
     if value is None:
         return f"null{cast}"
     text = _as_text(kind, value) if is_binary else decode_text(value)
     if "\0" in text:
         raise ValueError("it has a zero byte")
-    if kind == pg_types.NUMERIC:  # a cast to DECIMAL would round to three decimals
+    if kind == pg_types.NUMERIC:  # the cast would round to three decimals
         return f"({Decimal(text):f})" if _DECIMAL.fullmatch(text) else f"{literal(text)}::DOUBLE"
     if kind == pg_types.BYTEA:
         data = bytes.fromhex(text[2:]) if text.startswith("\\x") else value
