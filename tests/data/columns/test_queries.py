@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import random
@@ -9,15 +10,20 @@ import shutil
 import stat
 from datetime import UTC, datetime
 
+import duckdb
 import pytest
 from data.queries.payloads import fleet
+from support.archives import change_a_bit, data_files
 from support.bridges import fill, stored
 from support.patience import PATIENCE
 from support.sites import running_site, without_clock
 
 import zbroker
 from zbroker import Producer
+from zbroker.client.admin.batch_client import BatchClient
+from zbroker.data.archive.store import ArchiveError
 from zbroker.data.queries import few_rows, topic_table
+from zbroker.data.queries.session import QuerySession
 from zbroker.errors import Forbidden, UnknownTopic
 from zbroker.shared.security.keys import cluster_key
 from zbroker.testing.nodes import running_node, wait_for
@@ -78,7 +84,8 @@ def test_no_answer_depends_on_the_files(seed, state, servers, admin, name, tmp_p
         caplog.clear()
         try:
             result = ask(servers, sql, **options)
-            return result.columns, result.types, result.fetchall(), caplog.messages
+            columns = zip(result.columns, result.types, *result.fetchall(), strict=True)
+            return [*columns, *caplog.messages]
         except zbroker.errors.InvalidRequest as error:
             return str(error)
 
@@ -212,13 +219,42 @@ def test_a_query_needs_no_state_folder(state, servers, topic):
     assert numbers(servers, topic) == list(range(6))
 
 
-def test_a_field_is_found_after_other_fields_have_taken_all_columns(state, archive, topic):
-    state.set_records(500)
-    archive.send(*({f"2026-03-03T{n}": n} for n in range(1100)))
-    archive.catch_up()
-    archive.send({"celsius": 20}, {"celsius": 21.5}, {"celsius": 23})
-    archive.catch_up()
-    archive.send({"Celsius": 0, "late": True})
-    for options in ({}, {"archive": ""}, {"archive": ""}):
-        assert archive.query("select max(celsius), count(late) from T", **options) == [(23, 1)]
-        assert archive.query('select sum("2026-03-03T1099") from T', **options) == [(1099,)]
+def test_misfits_have_only_what_no_column_shows(state, servers, admin, topic):
+    admin.set_schema(topic, {"type": "object", "properties": {"n": {"type": "integer"}}}, mode="warn")
+    fill(servers, topic, [b'{"a": 1, "n": 1}', b'{"a": 2}', b'{"a": "off", "n": "n/a"}'])
+    assert ask(servers, f"select a, _misfits from {topic} offset 2").fetchall() == [("off", '{"n":"n/a"}')]
+
+
+def test_equal_objects_are_one_group_whichever_type_their_files_have(state, servers, topic):
+    fill(servers, topic, [b'{"a": %s}' % a for a in (*[b'{"b": 1}'] * 4, b"1", b"2", b'{"b": 1}', b"3", b"4")])
+    assert ask(servers, f"select count(*) from {topic} group by a order by 1 desc limit 1").fetchall() == [(5,)]
+
+
+def test_a_first_conversion_reports_its_progress(state, servers, topic):
+    record(servers, topic, 0, 9)
+    steps = []
+    session = QuerySession(
+        None,
+        topic_table.Selection(),
+        time_zone="UTC",
+        memory=None,
+        note=print,
+        on_progress=lambda *at: steps.append(at),
+    )
+    with contextlib.closing(session), BatchClient(servers, PATIENCE) as client:
+        session.run(client, f"select sum(n) from {topic}")
+    assert steps == [(f"reading {topic}", done, 9) for done in (3, 6, 9)]
+
+
+def test_an_archives_files_are_left_alone_and_their_damage_fails_the_query(state, archive, topic):
+    for first in range(0, 4, 2):
+        archive.record(first, first + 2)
+        archive.catch_up()
+    archive.record(4, 64)
+    change_a_bit(data_files(archive.folder)[0], "n")
+    before = {path: path.read_bytes() for path in archive.root.rglob("*") if path.is_file()}
+    for _ in range(2):
+        with pytest.raises((ArchiveError, duckdb.Error), match="restore or remove it"):
+            archive.numbers()
+    assert {path: path.read_bytes() for path in archive.root.rglob("*") if path.is_file()} == before
+    assert state.offsets()[0] == (4, 52), "the log's files were merged meanwhile"

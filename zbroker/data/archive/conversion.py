@@ -41,7 +41,6 @@ from zbroker.shared.schemas.foreign_values import ForeignFormat, format_of
 CELLS_MAX = 500_000
 """The most cells of a table, so that memory does not grow with the number of columns."""
 SAMPLE_RECORDS = 1000
-FEW_COLUMNS = 64
 NO_COLUMN = ""
 """The name under which the misfits of fields without a column are counted."""
 
@@ -72,7 +71,7 @@ class Converter:
         declared: the types that the topic's schema gives to fields.
         raw: whether tables get the records' exact bytes.
         schema: the topic's schema, which says how values are encoded.
-        skips_rare: whether fields that only one record has stay without columns, once there are many fields.
+        rare_max: above so many columns, a field gets none while only one record of a call has it.
 
     Attributes:
         misfits: by column, how many values did not fit.
@@ -93,7 +92,7 @@ class Converter:
         *,
         raw: bool,
         schema: TopicSchema | None = None,
-        skips_rare: bool = False,
+        rare_max: int | None = None,
     ) -> None:
         self.layout = layout
         self.misfits: Counter[str] = Counter()
@@ -109,7 +108,7 @@ class Converter:
         self._add_columns = add_columns
         self._declared = declared
         self._raw = raw
-        self._skips_rare = skips_rare
+        self._rare_max = rare_max
         self._protobuf = schema if is_protobuf(schema) else None
         self._schema = None if self._protobuf else schema
         """What still applies to the values that `_decode` passes on."""
@@ -189,7 +188,7 @@ class Converter:
                 if field not in known:
                     samples[field].append(raw)
         chosen = list(samples)
-        if self._skips_rare and len(known) + len(chosen) > FEW_COLUMNS and (known or len(slow) > 1):
+        if self._rare_max is not None and len(known) + len(chosen) > self._rare_max and (known or len(slow) > 1):
             chosen = [field for field in chosen if len(samples[field]) > 1 or field in self._declared]
         if len(known) + len(chosen) > COLUMNS_MAX:  # names that are really data, such as times, are the rarest
             chosen.sort(key=lambda field: (field not in self._declared, -len(samples[field])))

@@ -29,6 +29,8 @@ from zbroker.protocol.messages import TopicSchema
 
 LARGE_BYTES = 16 << 10
 """Above this size, a record is large."""
+FEW_COLUMNS = 64
+"""Beyond these, only a field that recurs is worth a column in a part."""
 OWN_TYPES = {
     name: one
     for name, one in (FIRST_COLUMNS | LAST_COLUMNS | RAW_COLUMNS | {ARRIVAL: FIRST_COLUMNS["_timestamp"]}).items()
@@ -74,7 +76,7 @@ class PieceMaker:
     def _begin(self, columns: tuple[Column, ...]) -> None:
         self._layout = Layout("", columns=columns, arrival=_ARRIVAL)
         self._converter = Converter(
-            self._layout, self._add_columns, self._declared, raw=True, schema=self._schema, skips_rare=True
+            self._layout, self._add_columns, self._declared, raw=True, schema=self._schema, rare_max=FEW_COLUMNS
         )
 
     def _add_columns(self, types: Mapping[str, ColumnType]) -> Layout:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import difflib
+import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 import duckdb
@@ -10,7 +12,7 @@ import duckdb
 from zbroker.data.queries import pasted
 from zbroker.data.queries.catalog import Catalog
 from zbroker.data.queries.expressions import Expressions
-from zbroker.data.queries.sql_errors import TypeMismatch, first_line, message_of, quoting_hints
+from zbroker.data.queries.sql_errors import TypeMismatch, first_line, may_lack_column, message_of, quoting_hints
 from zbroker.data.queries.statement import Node, TablePath, table_paths
 from zbroker.data.queries.topic_table import TopicTable
 from zbroker.errors import InvalidRequest, UnknownTopic
@@ -18,6 +20,12 @@ from zbroker.shared.schemas.foreign_values import ADVICE
 from zbroker.shared.topics import closest_names
 
 NAMES_SHOWN = 50
+
+_SOUGHT = re.compile(r'(?:[Cc]olumn|column named|Referenced table) "(.+?)"')
+
+
+class UnknownField(InvalidRequest):
+    """A query names a column that none of the records has."""
 
 
 def check_syntax(connection: duckdb.DuckDBPyConnection, sql: str) -> None:
@@ -63,7 +71,7 @@ def explaining_columns(
     try:
         yield
     except duckdb.BinderException as error:
-        if "column" not in first_line(error).lower():
+        if not may_lack_column(error):
             mismatch = TypeMismatch(error, expressions, catalog.view_names(), nodes)
             raise InvalidRequest(mismatch.message()) from None
         columns = [
@@ -71,7 +79,13 @@ def explaining_columns(
             + (f"; {ADVICE[table.foreign_format]}" if table.foreign_format else "")
             for topic, table in tables.items()
         ]
-        raise InvalidRequest(first_line(error).rstrip("!.") + "".join(columns)) from None
+        message = first_line(error).rstrip("!.") + "".join(columns)
+        spellings = {name.casefold(): name for table in tables.values() for name in table.layout.star_names()}
+        sought = _SOUGHT.search(first_line(error))
+        if sought is None or sought[1].casefold() in spellings:
+            raise InvalidRequest(message) from None
+        similar = difflib.get_close_matches(sought[1].casefold(), spellings, 1)
+        raise UnknownField(message + "".join(f"; did you mean {spellings[name]}?" for name in similar)) from None
 
 
 def listed(names: list[str]) -> str:

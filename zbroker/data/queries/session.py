@@ -8,9 +8,10 @@ import shutil
 import tempfile
 import weakref
 from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 import duckdb
 
@@ -31,7 +32,14 @@ from zbroker.data.queries.expressions import CLOCK_NAMES, Expressions
 from zbroker.data.queries.few_rows import Look, Window, find_look, find_windows
 from zbroker.data.queries.joins import join_notes, names_of_others
 from zbroker.data.queries.left_out import AHEAD_MAX_MS, describe_far_ahead
-from zbroker.data.queries.names import check_syntax, explaining_columns, explaining_topics, listed, topics_by_path
+from zbroker.data.queries.names import (
+    UnknownField,
+    check_syntax,
+    explaining_columns,
+    explaining_topics,
+    listed,
+    topics_by_path,
+)
 from zbroker.data.queries.needed_columns import needs_other_records
 from zbroker.data.queries.pasted import without_semicolon
 from zbroker.data.queries.replaced_rows import newest_files_have
@@ -46,7 +54,7 @@ from zbroker.data.queries.statement import (
     uses_positions,
     without_columns_of,
 )
-from zbroker.data.queries.stored_fields import add_named_fields, names_in
+from zbroker.data.queries.stored_fields import add_named_fields, choose_fields_for_star, names_in
 from zbroker.data.queries.topic_table import (
     OnProgress,
     Selection,
@@ -75,8 +83,13 @@ LARGE_PART_BYTES = 16 << 10
 SHOW_TABLES = re.compile(r"\s*show\s+(all\s+)?tables\s*;?\s*", re.IGNORECASE)
 _ARCHIVE_ERROR = re.compile(r"\bArchiveError: (.*?; (?:restore or remove it|run the query again))", re.DOTALL)
 """DuckDB passes on only the text of an error in `CheckedFiles`."""
+_ALL_RECORDS = Selection(all_versions=True)
 
 _Bound = tuple[Binder, duckdb.DuckDBPyRelation]
+
+
+class _Bind(Protocol):
+    def __call__(self, *, to_all_records: bool = False) -> _Bound: ...
 
 
 class QuerySession:
@@ -190,7 +203,7 @@ class QuerySession:
         self._remove_folder()
 
     def _load_and_bind(
-        self, client: BatchClient, loaders: Mapping[str, TableLoader], look: Look | None, bind: Callable[[], _Bound]
+        self, client: BatchClient, loaders: Mapping[str, TableLoader], look: Look | None, bind: _Bind
     ) -> _Bound:
         """Reads only the periods that `where` sets, unless the query turns out to need other records' columns."""
         periods = {
@@ -212,12 +225,25 @@ class QuerySession:
             lacking = list(filter(self._lacks_columns, limited))
             if not lacking:
                 try:
-                    return bind()
-                except InvalidRequest:  # other records may have the field inside an object, or another kind of value
-                    if not limited:
+                    binder, result = bind()
+                    if not binder.lacks_members:
+                        return binder, result
+                except InvalidRequest as error:  # other records may have the field, or another kind of value
+                    if not limited and not (isinstance(error, UnknownField) and self._selection.period != ALWAYS):
                         raise
+                if not limited:
+                    return self._bind_with_all_names(client, loaders, bind)
             for topic in lacking or limited:
                 loaders[topic].limit(ALWAYS)
+
+    def _bind_with_all_names(self, client: BatchClient, loaders: Mapping[str, TableLoader], bind: _Bind) -> _Bound:
+        """Makes a name null if only the period lacks it, and raises an error if no record of any time has it."""
+        if self._selection.period != ALWAYS:
+            for loader in loaders.values():
+                loader.read_all()
+            self._load(client, loaders, _ALL_RECORDS)
+        bind(to_all_records=True)
+        return bind()
 
     def _bind_few(
         self,
@@ -226,7 +252,7 @@ class QuerySession:
         loader: TableLoader,
         period: Period,
         look: Look,
-        bind: Callable[[], _Bound],
+        bind: _Bind,
     ) -> _Bound | None:
         """Returns the result from a few records, if these give all of its rows."""
         found = loader.prepare()
@@ -239,19 +265,21 @@ class QuerySession:
             if not self._lacks_columns(topic):
                 binder, result = bind()
                 with explaining_errors():
-                    if len(result) == look.rows:
+                    if not binder.lacks_members and len(result) == look.rows:
                         return binder, result
         return None
 
-    def _load(self, client: BatchClient, loaders: Mapping[str, TableLoader]) -> None:
+    def _load(
+        self, client: BatchClient, loaders: Mapping[str, TableLoader], selection: Selection | None = None
+    ) -> None:
         self._tables = dict(zip(loaders, load_tables(client, list(loaders.values())), strict=True))
         self._parts[:] = [part for table in self._tables.values() for part in table.parts]
-        self._add_named_fields()
-
-    def _add_named_fields(self) -> None:
+        selection = selection or self._selection
         for topic, table in self._tables.items():
             files = self._files_of(topic)
-            rows = partial(select_stored, self.connection, self._checked_files, table, files, self._selection, ALWAYS)
+            rows = partial(select_stored, self.connection, self._checked_files, table, files, selection, ALWAYS)
+            if any(node.get("class") == "STAR" for node in self._nodes):
+                choose_fields_for_star(self.connection, table, rows, files and files.newest_layout())
             add_named_fields(self.connection, table, rows, names_in(self._nodes))
 
     def _lacks_columns(self, topic: str) -> bool:
@@ -266,10 +294,19 @@ class QuerySession:
         paths: Mapping[TablePath, str | None],
         topics: list[str],
         expressions: Expressions,
+        *,
+        to_all_records: bool = False,
     ) -> _Bound:
+        """Binds the query to its records, or to all that were loaded. Only then is an unknown member an error."""
         tables = self._tables
-        inputs = {name: Input(table, self._select(name, sql), self._period_of(name)) for name, table in tables.items()}
-        binder = Binder(self._catalog, expressions, {path: topic for path, topic in paths.items() if topic}, inputs)
+        inputs = {
+            name: self._input(replace(table, is_newest_only=False), sql, _ALL_RECORDS, ALWAYS)
+            if to_all_records
+            else self._input(table, sql, self._selection, self._period_of(name))
+            for name, table in tables.items()
+        }
+        known = {path: topic for path, topic in paths.items() if topic}
+        binder = Binder(self._catalog, expressions, known, inputs, allows_unknown_members=not to_all_records)
         unknown = [path for path, topic in paths.items() if topic is None]
         with explaining_topics(unknown, topics), explaining_columns(tables, self._catalog, self._nodes, expressions):
             return binder, binder.bind(sql, self._nodes, parameters)
@@ -304,23 +341,25 @@ class QuerySession:
         period = ALWAYS if columns & CLOCK_NAMES else self._scopes[topic].file_period  # a field may hide the clock
         return period & self._window.period
 
-    def _select(self, topic: str, sql: str) -> str:
+    def _input(self, table: TopicTable, sql: str, selection: Selection, period: Period) -> Input:
+        return Input(table, self._select(table, sql, selection, period), period)
+
+    def _select(self, table: TopicTable, sql: str, selection: Selection, period: Period) -> str:
         """Returns the query for a topic's rows. They have `_frames` if records have further parts, or it is named."""
-        period = self._period_of(topic)
+        topic = table.layout.topic
         files = self._files_of(topic)
-        table = self._tables[topic]
-        rows = select_records(self.connection, self._checked_files, table, files, self._selection, period)
+        rows = select_records(self.connection, self._checked_files, table, files, selection, period)
         rows = of_period(rows, self._window.period)
         if self._window.first_offset:
             rows = f"select * from ({rows}) where _offset >= {self._window.first_offset}"
-        if self._selection.is_recent and self._selection.until is None:
+        if selection.is_recent and selection.until is None:
             rows = self._without_far_ahead(topic, rows)
         rows = with_arrival_if_named(rows, table.layout, sql)
         if not (may_use(sql, parts_column.column_name(table.layout)) or uses_positions(self._nodes)):
             return rows  # which spares a look into each file
         sizes = [table.part_bytes]
         if files is not None:
-            sizes.append(parts_column.archived_part_bytes(files, needed_files(table, files, self._selection, period)))
+            sizes.append(parts_column.archived_part_bytes(files, needed_files(table, files, selection, period)))
         found = [size for size in sizes if size is not None]
         self.part_bytes = max([self.part_bytes, *found])
         if self.part_bytes > LARGE_PART_BYTES:

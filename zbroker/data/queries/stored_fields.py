@@ -8,11 +8,12 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 
 import duckdb
+import msgspec
 import pyarrow as pa
 import pyarrow.compute as pc
 
 from zbroker.client.periods import ALWAYS, Period
-from zbroker.data.archive.columns import COLUMNS_MAX, ColumnType
+from zbroker.data.archive.columns import COLUMNS_MAX, ColumnType, Layout
 from zbroker.data.archive.conversion import NO_COLUMN
 from zbroker.data.archive.folders import TopicFiles
 from zbroker.data.archive.store import ArchiveError
@@ -24,6 +25,9 @@ from zbroker.data.columns.union import Cut, Offsets, cuts_of
 from zbroker.data.queries.statement import Node
 from zbroker.data.queries.table_contents import TopicTable
 from zbroker.formats.message_parts import further_parts
+
+KEY_COLUMNS = 20
+"""Among too many fields, `*` shows so many of each key even if they do not recur."""
 
 _TRAIT_OF_TYPE = {"double": Trait.FRACTIONS, "unsigned": Trait.FRACTIONS, "text": Trait.DIGITS}
 
@@ -104,8 +108,43 @@ def add_named_fields(
         return
     keys = f"select unnest(try(json_keys(_misfits))) as key from ({rows()}) where _misfits is not null"
     found = f"select distinct key from ({keys}) where lower(key) in (select lower(unnest(?::varchar[]))) order by key"
+    _include(table, [field for (field,) in connection.execute(found, [sorted(names)]).fetchall()])
+
+
+def choose_fields_for_star(
+    connection: duckdb.DuckDBPyConnection, table: TopicTable, rows: Callable[[], str], archived: Layout | None
+) -> None:
+    """Gives the columns to each key's most frequent fields, if there are too many fields for all to have one.
+
+    Names that are really data, such as times, seldom recur, and only those of the same key come after them.
+
+    Args:
+        rows: returns the query for the table's rows, with its present layout.
+        archived: the archive's columns, which stay.
+    """
+    before = table.layout
+    if len(before.columns) < COLUMNS_MAX or not table.has_more_fields:
+        return
+    kept = {*table.declared, *(one.field for one in archived.columns)} if archived else set(table.declared)
+    table.layout = msgspec.structs.replace(before, columns=tuple(one for one in before.columns if one.field in kept))
+    sql = f"""
+        with found as (
+            select _key, unnest(try(json_keys(_misfits))) as field from ({rows()}) where _misfits is not null
+        ), ranked as (
+            select field, count(*) as n, row_number() over (partition by _key order by count(*) desc, field) as place
+            from found where field not in (select unnest(?::varchar[])) group by _key, field
+        )
+        select field from ranked where place <= {KEY_COLUMNS} or n > 1
+        group by field order by min(place), field limit {COLUMNS_MAX}
+    """
+    chosen = [field for (field,) in connection.execute(sql, [sorted(kept)]).fetchall()]
+    shown = {*kept, *chosen}
+    table.layout = msgspec.structs.replace(before, columns=tuple(one for one in before.columns if one.field in shown))
+    _include(table, chosen)
+
+
+def _include(table: TopicTable, fields: Sequence[str]) -> None:
     types = _types_in(table)
-    fields = [field for (field,) in connection.execute(found, [sorted(names)]).fetchall()]
     table.layout = table.layout.including({field: types.get(field, "text") for field in fields})
     _add_traits(table)
 

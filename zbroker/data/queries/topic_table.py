@@ -147,6 +147,11 @@ class TableLoader:
         since = period.since if period.since > 0 else self._selection.since
         self._read_selection = Selection(since, None if period.until == LATEST else period.until)
 
+    def read_all(self) -> None:
+        """Has the log read for all times, also outside the selection."""
+        self.window = Window()
+        self._read_selection = Selection()
+
     def prepare(self) -> messages.Topic | None:
         """Lists the files. Returns the topic, if the cluster answers for it."""
         self._topic = None

@@ -20,7 +20,7 @@ from zbroker.client.lineage import Lineage
 from zbroker.client.positions import Position
 from zbroker.client.records import PartitionDescription, TopicPartition
 from zbroker.data.archive import files
-from zbroker.data.archive.columns import RAW_COLUMNS, Layout, declared_types
+from zbroker.data.archive.columns import COLUMNS_MAX, RAW_COLUMNS, Layout, declared_types
 from zbroker.data.archive.continuation import (
     ArchiveEnd,
     Continuation,
@@ -315,7 +315,10 @@ class PartitionArchiver:
         layout = self._archive.add_columns({}, raw=raw)
         schema = planned.history.topic.schema
         add_columns = partial(self._archive.add_columns, arrival=True)
-        converter = Converter(layout, add_columns, declared_types(schema), raw=raw, schema=schema)
+        # A column lasts for good, so names that are really data, such as times, must leave half of them to others.
+        converter = Converter(
+            layout, add_columns, declared_types(schema), raw=raw, schema=schema, rare_max=COLUMNS_MAX // 2
+        )
         first_record = None
         newest = 0
         count = 0

@@ -39,6 +39,9 @@ from zbroker.data.queries.statement import (
 from zbroker.errors import InvalidRequest
 from zbroker.shared.schemas.fields import schema_fields
 
+SAMPLES_MAX = 20
+"""Only so many of a result's empty columns get their type from other records, since each takes a query."""
+
 
 class Binder:
     """Binds one query.
@@ -54,6 +57,7 @@ class Binder:
         notes: what the user has to know about the fields.
         other_values: the values that the query may leave out.
         unknown_members: a sentence about each member that no record has.
+        lacks_members: whether no record has some member, also because none has the field that should contain it.
         depends_on_values: whether further records may change the result's columns, even if they are like the others.
     """
 
@@ -72,6 +76,7 @@ class Binder:
         self.notes: list[str] = []
         self.other_values: list[other_values.OtherValues] = []
         self.unknown_members: list[str] = []
+        self.lacks_members = False
         self.depends_on_values = False
         self._catalog = catalog
         self._connection = catalog.connection
@@ -106,7 +111,9 @@ class Binder:
                 raise (error if has_empty and not may_lack_column(second) else second) from None
         for topic, fields in self._fields.items():
             declared = schema_fields(self._inputs[topic].table.schema)
-            self.unknown_members += members.find_unknown(self._connection, fields, declared)
+            missing = list(members.find_missing(self._connection, fields, declared))
+            self.lacks_members |= bool(missing)
+            self.unknown_members += filter(None, missing)
             if any(node.get("show_type") == "DESCRIBE" for node in nodes):
                 self.notes += members.describe_paths(self._connection, fields)
             else:
@@ -128,9 +135,11 @@ class Binder:
         padded = [number for number, one in enumerate(self._query.columns) if one.value.is_padded]
         padded = [number for number in padded if _places(str(self._result.types[number])) >= FACTOR_PLACES]
 
+        samples = itertools.count()
+
         def usual_type(number: int) -> str:
             origin = self._query.columns[number].value.origin
-            if origin is None:
+            if origin is None or next(samples) >= SAMPLES_MAX:
                 return "DOUBLE"
             values = self._fields[origin.topic].select(origin, lambda value: value.sent.sql, of_any_period=True)
             sample = f"select v from ({values}) where v is not null limit {SAMPLE_ROWS}"

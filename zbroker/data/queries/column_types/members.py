@@ -32,10 +32,12 @@ def names_of(connection: duckdb.DuckDBPyConnection, fields: TopicFields, origin:
     return [name for (name,) in connection.execute(sql).fetchall()]
 
 
-def find_unknown(
+def find_missing(
     connection: duckdb.DuckDBPyConnection, fields: TopicFields, declared: Collection[str]
-) -> Iterator[str]:
+) -> Iterator[str | None]:
     """Yields a sentence about each member that the query names, and that neither the records nor the schema have.
+
+    It yields None instead if the records also lack what should contain the member.
 
     Args:
         declared: the schema's fields, with dots between the names.
@@ -55,9 +57,13 @@ def find_unknown(
         if ".".join(names).casefold() in in_schema:
             continue
         found = fields.select(parent, partial(member_of, name), of_any_period=True)
-        if not exists(found) and exists(fields.select(parent, lambda value: value.present, of_any_period=True)):
+        if exists(found):
+            continue
+        if exists(fields.select(parent, lambda value: value.present, of_any_period=True)):
             advice = _advice(name, parent, names_of(connection, fields, parent))
             yield f"no record of {fields.topic} has {origin.label}; {advice}"
+        else:
+            yield None
 
 
 def _advice(name: str, parent: Origin, names: list[str]) -> str:

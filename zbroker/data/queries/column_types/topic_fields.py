@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import Literal, NamedTuple
 
 import duckdb
+import msgspec
 
 from zbroker.client.periods import Period
 from zbroker.data.archive import columns as stored
@@ -17,7 +18,7 @@ from zbroker.data.queries.sent_values import inside, parts
 from zbroker.data.queries.sent_values.scopes import Column, Table, named
 from zbroker.data.queries.sent_values.syntax import Syntax
 from zbroker.data.queries.sent_values.values import Origin, Value, of_parts
-from zbroker.data.queries.statement import identifier
+from zbroker.data.queries.statement import identifier, literal
 from zbroker.data.queries.table_contents import TopicTable
 from zbroker.data.queries.views import of_period
 from zbroker.formats.record_table import EXACT_IN_FLOAT
@@ -110,6 +111,8 @@ class TopicFields:
                 value = value.but(is_exact=value.is_decimal, is_padded=value.type.startswith("DECIMAL(38,"))
             shown = self._names.get(name, name)
             table.columns[number] = Column(shown, value, shown != name)
+            if name == "_misfits" and (rest := self._not_shown(value.sql)):
+                table.columns[number] = Column(name, value.but(sql=table.add_column(rest, "VARCHAR")), is_renamed=True)
         return table
 
     def select(self, origin: Origin, pick: Callable[[Value], str], *, of_any_period: bool = False) -> str:
@@ -149,6 +152,20 @@ class TopicFields:
         entry = value.add_column(parts.when(f"{own} is null and {misfits.sql} is not null", entry), "VARCHAR")
         either = parts.first_of(own, value.parts, parts.of_json(entry))
         return of_parts(inside.in_columns(value, either), origin=value.origin).but(add_column=value.add_column)
+
+    def _not_shown(self, misfits: str) -> str | None:
+        """Returns an expression for the misfits that no column shows; None if there are no misfits.
+
+        Where else a value is stored, and in which order, depends on other records and on the files that exist.
+        """
+        traits = self._table.traits
+        fields = [one.field for one in self._columns.values()]
+        fields = [one for one in fields if traits is None or Trait.MISFITS in traits.get(one, NO_TRAITS)]
+        if not (fields or self._table.has_more_fields):
+            return None
+        patch = msgspec.json.encode({field: None for field in fields if field not in self.declared}).decode()
+        rest = f"try(json_normalize(json_merge_patch({misfits}, {literal(patch)})))::varchar"
+        return parts.when(f"{misfits} is not null", f"nullif(coalesce({rest}, {misfits}), '{{}}')")
 
     def _check_traits(self, fractions: Fractions) -> None:
         """Takes back the traits that the period's rows do not have, as far as these are worth a look."""

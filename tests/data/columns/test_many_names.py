@@ -1,0 +1,49 @@
+"""A logger that uses times as names takes no other device's columns."""
+
+from __future__ import annotations
+
+import pyarrow.parquet as pq
+import pytest
+from data.columns.test_queries import ask
+from support.archives import data_files
+
+from zbroker.data.bridge.parquet import partition
+
+LOGGED = [{f"2026-03-03T{100 * n + step}": step for step in range(100)} for n in range(11)]
+
+
+@pytest.fixture(autouse=True)
+def _files(state):
+    state.set_records(12)
+
+
+def send(archive, key, *values):
+    archive.send(*values, keys=[key] * len(values))
+
+
+def test_a_star_shows_the_fields_of_each_key(archive, servers, topic):
+    send(archive, b"logger", *LOGGED)
+    send(archive, b"oven", {"celsius": 20})
+    result = ask(servers, f"select * from {topic} where _key = 'oven'")
+    assert dict(zip(result.columns, *result.fetchall(), strict=True))["celsius"] == 20
+
+
+def test_an_archive_keeps_columns_for_other_devices(archive, topic):
+    send(archive, b"logger", *LOGGED)
+    archive.catch_up()
+    send(archive, b"oven", {"celsius": 20}, {"celsius": 21})
+    archive.catch_up()
+    assert pq.read_table(data_files(archive.folder)[-1])["celsius"].to_pylist() == [20, 21]
+
+
+def test_a_field_is_found_in_an_archive_whose_columns_are_all_taken(archive, topic, monkeypatch):
+    monkeypatch.setattr(partition, "COLUMNS_MAX", 10**6)  # as up to 0.25, where any name got a column
+    send(archive, b"logger", *LOGGED)
+    archive.catch_up()
+    send(archive, b"oven", {"celsius": 20}, {"celsius": 21.5}, {"celsius": 23})
+    archive.catch_up()
+    assert "celsius" not in pq.read_schema(data_files(archive.folder)[-1]).names
+    send(archive, b"oven", {"Celsius": 0, "late": True})
+    for options in ({}, {"archive": ""}):
+        sql = 'select max(celsius), count(celsius), count(late), sum("2026-03-03T1099") from T'
+        assert archive.query(sql, **options) == [(23, 4, 1, 99)]
