@@ -69,7 +69,7 @@ class Topics:
         if self._has_traits:
             with_misfits = [column.field for column in table.layout.columns if column.name in converter.misfits]
             table.traits = united(*(traits_of(part, table.layout, with_misfits) for part in parts))
-        table.misfits, table.null_fields = converter.misfits, converter.null_fields
+        table.null_fields = converter.null_fields
         rows = pa.concat_tables([table.layout.schema(raw=False).empty_table(), *parts], promote_options="default")
         self._connection.register(f"rows of {name}", rows.drop_columns(LIVE_ARRIVAL))
         return Input(table, f'from "rows of {name}"', ALWAYS)

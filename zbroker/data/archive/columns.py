@@ -24,9 +24,6 @@ from zbroker.shared.schemas.fields import protobuf_types
 
 ColumnType = Literal["double", "integer", "boolean", "text", "json", "unsigned", "time"]
 
-PLAIN_TYPES: dict[ColumnType, ColumnType] = {"unsigned": "integer", "time": "text"}
-"""The types that versions up to 0.15 lack, each with the type that such a Protobuf field got instead."""
-
 COLUMNS_MAX = 1000
 """The most fields that get columns. Further fields are data rather than names, and are kept as misfits."""
 NAME_MAX = 200
@@ -142,7 +139,7 @@ class Layout(msgspec.Struct, frozen=True):
     @property
     def format(self) -> int:
         """The archive's format that a reader has to know for these columns."""
-        return 2 if any(column.type in PLAIN_TYPES for column in self.columns) else 1
+        return 2 if any(column.type in ("unsigned", "time") for column in self.columns) else 1
 
     def star_names(self) -> list[str]:
         """Returns the columns of a query's `select *`."""

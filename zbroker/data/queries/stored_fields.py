@@ -156,15 +156,12 @@ def _types_in(table: TopicTable) -> dict[str, ColumnType]:
 
 
 def _add_traits(table: TopicTable) -> None:
-    columns = table.layout.columns
-    types = {column.field: column.type for column in columns}
+    types = {column.field: column.type for column in table.layout.columns}
     summaries = [part.summary for part in table.parts]
     moved = {one.field for one in count_values(summaries) if types.get(one.field, one.type) != one.type}
     if table.archived_fields is not None:
         moved |= types.keys() - table.archived_fields
-    found = united(table.traits or {}, traits_of_all(summaries, set(types)), dict.fromkeys(moved, Trait.MISFITS))
-    table.traits = found
-    table.misfits.update({one.name: 1 for one in columns if Trait.MISFITS in found.get(one.field, Trait(0))})
+    table.traits = united(table.traits or {}, traits_of_all(summaries, set(types)), dict.fromkeys(moved, Trait.MISFITS))
 
 
 def _is_whole(cut: Cut, period: Period) -> bool:

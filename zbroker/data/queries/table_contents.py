@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from zbroker.client.periods import ALWAYS, Period
-from zbroker.data.archive.columns import Column, ColumnType, Layout
+from zbroker.data.archive.columns import ColumnType, Layout
 from zbroker.data.archive.coverage import Gap
 from zbroker.data.archive.files import DataFile
 from zbroker.data.archive.traits import Traits
 from zbroker.data.columns.parts import Part
 from zbroker.data.columns.pieces import types_for_queries
 from zbroker.data.columns.union import Cut
-from zbroker.data.queries.column_types.corrections import corrected_layout
 from zbroker.data.queries.outdated_files import OutdatedFiles
 from zbroker.protocol import messages
 from zbroker.shared.schemas.foreign_values import ForeignFormat
@@ -54,7 +52,6 @@ class TopicTable:
         cuts: the records from the log. Only those of `period` belong to the table.
         has_more_fields: whether fields may have no column, because there are too many.
         archived_fields: those that have a column in the archive, if other fields lie in its `_misfits`.
-        misfits: by column, those in the parts.
         traits: those of all records that a query can see. Without them, a query looks through the records itself.
         sql_types: by field, the type that a view has given its column. Such a column is no sent value.
         part_bytes: the largest size of a record's further parts in the parts. None without such parts.
@@ -66,8 +63,6 @@ class TopicTable:
         null_fields: the fields that were null in those values, and so may have no column.
         unfilled: the columns that have values only in records which the query does not see.
         declared: the types in the topic's present schema.
-        retyped: those of the declared types that differ from their columns' types.
-        corrections: the type to which each declared field with misfits is converted.
         notes: what the user has to know about missing records, apart from the gaps.
         gaps: those of the queried period.
         lost: for a query of newest values, the archived records that the topic has lost, as partition, generation
@@ -88,7 +83,6 @@ class TopicTable:
     schema: messages.TopicSchema | None = None
     has_more_fields: bool = False
     archived_fields: set[str] | None = None
-    misfits: Counter[str] = field(default_factory=Counter)
     traits: Traits | None = None
     sql_types: dict[str, str] = field(default_factory=dict)
     part_bytes: int | None = None
@@ -100,8 +94,6 @@ class TopicTable:
     null_fields: set[str] = field(default_factory=set)
     unfilled: set[str] = field(default_factory=set)
     declared: dict[str, ColumnType] = field(default_factory=dict)
-    retyped: dict[str, ColumnType] = field(default_factory=dict)
-    corrections: dict[str, ColumnType] = field(default_factory=dict)
     notes: list[str] = field(default_factory=list)
     gaps: list[Gap] = field(default_factory=list)
     lost: list[tuple[int, int, int]] = field(default_factory=list)
@@ -120,18 +112,3 @@ class TopicTable:
         """Gives new fields their columns, and returns the layout."""
         self.layout = self.layout.extended(types_for_queries(types))
         return self.layout
-
-    def correct_types(self, has_misfits: Callable[[Column, bool], bool]) -> None:
-        """Fills `retyped` and `corrections`.
-
-        Args:
-            has_misfits: gets a column with its corrected type, and whether that type differs from the stored type.
-        """
-        self.add_columns(self.declared)  # so that a field without values is no error
-        # A column into which all values fit gives right answers, and programs rely on its type.
-        for column in corrected_layout(self.layout, self.declared).columns:
-            is_changed = column not in self.layout.columns
-            if is_changed:
-                self.retyped[column.field] = column.type
-            if has_misfits(column, is_changed) and column.field in self.declared:
-                self.corrections[column.field] = column.type

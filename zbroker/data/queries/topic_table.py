@@ -236,7 +236,6 @@ class TableLoader:
             for done, file in enumerate(stored):
                 self._on_progress(f"verifying {self._name}", done, len(stored))
                 self._archive.verify(file.name)
-        self._convert_archived_misfits(table)
         if self._archive is not None and table.layout.has_rows and not table.is_table:
             table.is_table = newest_files_have(self._archive, table.archived, TABLE_HEADER)
         table.has_removable_rows = self._sees_removable_rows(table)
@@ -382,11 +381,6 @@ class TableLoader:
             table.is_table |= learner.is_table
         if self.is_limited:
             table.unfilled = {column.name for column in table.layout.columns if column.field not in filled}
-        table.correct_types(
-            lambda column, is_changed: (
-                column.name in table.misfits or (is_changed and self._has_archived_misfits(column.name))
-            )
-        )
 
     def _add_cuts(self, logs: list[LivePartition], table: TopicTable) -> None:
         assert self._client is not None
@@ -409,17 +403,3 @@ class TableLoader:
                 uses_raw=self._uses_raw, on_progress=report,
             )  # fmt: skip
             done += len(offsets)
-
-    def _convert_archived_misfits(self, table: TopicTable) -> None:
-        """Adds the declared columns that keep their types, and have misfits in the archive, to the corrections."""
-        if self._archive is None or not table.declared:
-            return
-        names = {name for file in table.archived if file.has_misfits for name in self._archive.footer(file).misfits}
-        for column in table.layout.columns:
-            if column.name in names and column.field in table.declared:
-                table.corrections.setdefault(column.field, column.type)
-
-    def _has_archived_misfits(self, column: str) -> bool:
-        archive = self._archive
-        files = (file for found in self._partitions.values() for file in reversed(found) if file.has_misfits)
-        return archive is not None and any(column in archive.footer(file).misfits for file in files)

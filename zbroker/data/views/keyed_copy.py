@@ -151,10 +151,9 @@ class KeyedCopy(TopicCopy):
         table.is_table |= converter.is_table
         table.foreign_format = table.foreign_format or converter.foreign_format
         table.null_fields |= converter.null_fields
-        table.misfits |= converter.misfits
         if converter.part_bytes is not None:
             table.part_bytes = max(table.part_bytes or 0, converter.part_bytes)
-        table.correct_types(lambda column, _is_changed: column.name in table.misfits)
+        table.add_columns(table.declared)  # so that a field without values is no error
         if NO_COLUMN in converter.misfits:
             table.has_more_fields = True
             table.archived_fields = table.archived_fields or {column.field for column in converter.layout.columns}
