@@ -139,12 +139,16 @@ class Binder:
 
         def usual_type(number: int) -> str:
             origin = self._query.columns[number].value.origin
-            if origin is None or next(samples) >= SAMPLES_MAX:
+            if origin is None:
                 return "DOUBLE"
+            if next(samples) >= SAMPLES_MAX:
+                return self._type_without_values(origin)
             values = self._fields[origin.topic].select(origin, lambda value: value.sent.sql, of_any_period=True)
             sample = f"select v from ({values}) where v is not null limit {SAMPLE_ROWS}"
             found = results.type_of_values(self._connection, sample, drops_no_readings=True)
-            return "DOUBLE" if found is None or (found == "BIGINT" and self._fractions == "expected") else found
+            if found is None:
+                return self._type_without_values(origin)
+            return "DOUBLE" if found == "BIGINT" and self._fractions == "expected" else found
 
         return results.with_column_types(
             self._connection,
@@ -197,6 +201,18 @@ class Binder:
         typing = results.Typing((), lambda _number: "DOUBLE", drops_no_readings=True)
         result = self._relation(self._state.syntax.expanded(sql))
         return results.with_column_types(self._connection, result, next(self._tables), typing).sql_query()
+
+    def _type_without_values(self, origin: Origin) -> str:
+        """Returns the type that an empty column would have if its field were known to be tidy."""
+        columns = () if origin.path else self.views[origin.topic].layout.columns
+        match next((one.type for one in columns if one.name == origin.name), None):
+            case "text" | "json":
+                return "VARCHAR"
+            case "boolean":
+                return "BOOLEAN"
+            case "double" | "integer" if self._fractions == "found":
+                return "BIGINT"
+        return "DOUBLE"
 
     def _add_topics(self, sql: str, nodes: Sequence[Node]) -> None:
         names_a_row = not table_names(nodes).isdisjoint(filter(None, map(column_of, nodes)))
