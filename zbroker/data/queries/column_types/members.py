@@ -59,11 +59,15 @@ def find_missing(
         found = fields.select(parent, partial(member_of, name), of_any_period=True)
         if exists(found):
             continue
-        if exists(fields.select(parent, lambda value: value.present, of_any_period=True)):
+        if exists(fields.select(parent, _unless_empty, of_any_period=True)):
             advice = _advice(name, parent, names_of(connection, fields, parent))
             yield f"no record of {fields.topic} has {origin.label}; {advice}"
         else:
             yield None
+
+
+def _unless_empty(value: Value) -> str:
+    return f"nullif(nullif({value.parts.text}, '{{}}'), '[]')"
 
 
 def _advice(name: str, parent: Origin, names: list[str]) -> str:

@@ -13,10 +13,14 @@ from zbroker.data.queries.column_types.corrections import misfit_of
 from zbroker.data.queries.column_types.topic_fields import RECORD_COLUMNS, TopicFields
 from zbroker.data.queries.scope import Scope
 from zbroker.data.queries.sent_values.casts import number_cast
+from zbroker.data.queries.sent_values.parts import Kind, when
 from zbroker.data.queries.sent_values.values import Takes, Value, time_in
+from zbroker.data.queries.statement import literal
 
 _CAUSES = {
     Takes.NUMBERS: "a calculation takes only numbers",
+    Takes.SUMMANDS: "a calculation takes only numbers",
+    Takes.TEXTS: "a number is neither less nor greater than a text",
     Takes.CAST_NUMBERS: "a cast to a number takes only numbers",
     Takes.TIMES: "a time is compared only with times in ISO 8601",
     Takes.LISTS: "only lists have items, and NAME.* gives an object's members",
@@ -57,7 +61,7 @@ def find(fields: TopicFields) -> Iterator[OtherValues]:
     for origin in (one for field in fields.origins.values() for one in field.family() if one.takes):
         uses = sorted(origin.takes, key=lambda takes: takes.value)
         # As a filter, the condition would parse the JSON again for each use of the value.
-        marked = fields.select(origin, partial(_marks, uses))
+        marked = fields.select(origin, partial(_marks, uses, sorted(origin.compared)))
         yield OtherValues(
             fields.topic,
             origin.label,
@@ -66,9 +70,11 @@ def find(fields: TopicFields) -> Iterator[OtherValues]:
         )
 
 
-def _marks(uses: list[Takes], value: Value) -> str:
+def _marks(uses: list[Takes], compared: list[str], value: Value) -> str:
     """Returns an expression that gives a row if none of a query's uses takes a value."""
     taken = " and ".join(f"({_taken(takes, value)}) is null" for takes in uses)
+    if compared:
+        taken += f" and ({value.parts.text}) not in ({', '.join(map(literal, compared))})"
     return f"unnest(case when {value.present} is not null and {taken} then [true] end)"
 
 
@@ -76,6 +82,10 @@ def _taken(takes: Takes, value: Value) -> str:
     match takes:
         case Takes.NUMBERS:
             return value.parts.n
+        case Takes.SUMMANDS:
+            return f"coalesce({value.parts.n}, {when(f'({value.parts.k}) = {Kind.BOOLEAN:d}', '1')})"
+        case Takes.TEXTS:
+            return f"nullif({value.parts.k}, {Kind.NUMBER:d})"
         case Takes.CAST_NUMBERS:
             return number_cast(value.sent, "DOUBLE", "try_cast")
         case Takes.TIMES:

@@ -7,7 +7,7 @@ import re
 from zbroker.data.queries.sent_values import arithmetic, comparisons, parts
 from zbroker.data.queries.sent_values.call import Call
 from zbroker.data.queries.sent_values.parts import SENT, Kind, when
-from zbroker.data.queries.sent_values.values import NeedsCast, Value, of_parts
+from zbroker.data.queries.sent_values.values import UNKNOWN_TYPE, NeedsCast, Takes, Value, of_parts
 
 AGGREGATES = frozenset(
     """
@@ -37,6 +37,8 @@ def rewritten(call: Call) -> Value | str | None:
     if others and name in _OF_ONE_OPERAND:
         raise NeedsCast(f"{name} takes one argument")
     if name in ("count", "approx_count_distinct", "entropy"):
+        if any(one.is_sent for one in first.row):
+            return call.render(f"row({', '.join(one.key if one.is_sent else one.sql for one in first.row)})")
         is_keyed = first.is_sent and (call.is_distinct or name != "count")
         return call.render(first.key if is_keyed else first.present)
     if name in _PICKS:
@@ -48,7 +50,11 @@ def rewritten(call: Call) -> Value | str | None:
         return _picked(call, order)
     if name in ("lag", "lead"):
         values = comparisons.merged([first, *others[1:2]])
-        sql = call.render(values[0].sql, *call.operands[1:2], *(one.sql for one in values[1:]))
+        shared = call.type_of(f"coalesce({', '.join(one.sql for one in values)})")
+        # DuckDB would round the default to the type that the field happens to have.
+        is_widened = values[0].is_open and values[0].is_native_number and shared != values[0].type
+        own = f"{values[0].sql}::{shared}" if is_widened and shared != UNKNOWN_TYPE else values[0].sql
+        sql = call.render(own, *call.operands[1:2], *(one.sql for one in values[1:]))
         return comparisons.one_of(sql, values, call.type_of)
     if name in ("min", "max"):
         return _extreme(call)
@@ -64,6 +70,9 @@ def rewritten(call: Call) -> Value | str | None:
         return call.with_first(first.number().sql if name == "histogram" and others else first.text)
     if name == "sum" and not first.is_native_number:
         return _sum(call)
+    if name in ("avg", "mean") and Kind.BOOLEAN in first.kinds:
+        number, truth = _summands(first)
+        return f"coalesce({call.render(number)}, {call.render(truth)})"
     if _OF_NUMBERS.fullmatch(name):
         return call.with_first(first.number().sql)
     return None
@@ -124,15 +133,20 @@ def _listed(call: Call, item: Value) -> Value:
     return item.in_list(parts.let(sql, without_twins) if call.is_distinct and item.is_sent else sql)
 
 
+def _summands(value: Value) -> tuple[str, str]:
+    """Returns a value as a number, and as 1 or 0 if it is a boolean."""
+    value.note(Takes.SUMMANDS)
+    return f"({value.parts.n})", f"(case {value.parts.t} when 'true' then 1 when 'false' then 0 end)"
+
+
 def _sum(call: Call) -> Value | None:
     """Returns a sum. Booleans count only in a group without numbers."""
     first = call.args[0]
     if first.type == "BOOLEAN":
         return None
-    number, whole = first.number().sql, f"({first.parts.whole})"
+    (number, truth), whole = _summands(first), f"({first.parts.whole})"
     total = call.render(whole)
     if Kind.BOOLEAN in first.kinds:
-        truth = f"case {first.parts.t} when 'true' then 1 when 'false' then 0 end"
-        total = f"coalesce({total}, {call.render(when(f'{number} is null', truth))})"
+        total = f"coalesce({total}, {call.render(truth)})"
     exact = when(f"{call.render(whole, name='count')} = {call.render(number, name='count')}", total)
     return arithmetic.exact_number(exact, f"coalesce(({exact})::double, {call.render(number)})")

@@ -13,6 +13,7 @@ from zbroker.data.queries.sent_values.values import CONTAINERS, TEXTS, UNKNOWN_T
 _JOINS_TEXTS = ("||", "concat", "concat_ws")
 _MAKES_JSON = re.compile(r"(row_|array_)?to_json|json_(object|array|quote|group_array|group_object)")
 _READS_JSON = re.compile(r"->>?|(from_)?json\w*")
+_OF_CONTAINERS = ("json_keys", "json_array_length")
 _GIVES_JSON_TEXT = ("->>", "json_extract_string", "json_extract_path_text")
 _KEEPS_WHOLE_NUMBERS = ("round", "floor", "ceil", "ceiling", "trunc", "round_even")
 _PRINTF_FIELD = re.compile(r"%[^a-zA-Z%]*l*([a-zA-Z])")
@@ -140,7 +141,7 @@ def _formatted(value: Value, letter: str) -> str:
     if letter.lower() in ("f", "e", "g"):
         return value.sql if value.type == "DOUBLE" else f"{value.number().sql}::double"
     if letter.lower() in ("d", "i", "x", "o", "b"):
-        return value.sql if value.type == "BIGINT" else _integer(value, "bigint")
+        return value.sql if value.type in ("BIGINT", "UBIGINT") else _integer(value, "bigint")
     return value.text if letter == "s" else value.spelt
 
 
@@ -155,9 +156,7 @@ def _of_json(call: Call) -> Value | str | None:
     name, first = call.name, call.args[0]
     if _MAKES_JSON.fullmatch(name):
         keys = range(0, len(call.args), 2) if name.endswith("object") else ()
-        needs = [
-            SENT in one.type or one.kinds == CONTAINERS or (one.is_open and one.type == "DOUBLE") for one in call.args
-        ]
+        needs = [SENT in one.type or one.kinds == CONTAINERS or one.has_field_doubles for one in call.args]
         operands = [
             one.text if number in keys else casts.as_json(one) if is_needed else one.sql
             for number, (one, is_needed) in enumerate(zip(call.args, needs, strict=True))
@@ -167,7 +166,7 @@ def _of_json(call: Call) -> Value | str | None:
         return None
     json = first.parts.inside if first.kinds == CONTAINERS else first.sql
     if first.is_open and first.kinds != CONTAINERS:
-        json = f"coalesce({first.parts.inside}, {first.parts.json})"
+        json = first.parts.inside if name in _OF_CONTAINERS else f"coalesce({first.parts.inside}, {first.parts.json})"
     found = Value(call.render(json, *(one.spelt for one in call.args[1:])), call.type_of, is_from_field=True)
     return found.but(has_digits=name in _GIVES_JSON_TEXT and found.kinds == TEXTS)
 

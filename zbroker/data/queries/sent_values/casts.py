@@ -23,7 +23,13 @@ def cast(value: Value, target: str, word: str) -> Value:
 def converted(value: Value, target: str, word: str) -> str:
     """Returns a cast's SQL. A cast to a number or a boolean takes that kind, and a cast to a time fails for others."""
     wanted = Value("", target)
+    if target == "JSON" and value.has_field_doubles:
+        return as_json(value)
+    if target == "VARCHAR" and value.is_list and value.has_field_doubles:
+        return f"list_transform({value.sql}, lambda zb__each: {value.item('zb__each').text})::varchar"
     if SENT in value.type and not value.is_sent:
+        if target == "VARCHAR":
+            return f"({each_sent(value.sql, duckdb.sqltype(value.type), lambda one, _place: one.text)})::varchar"
         if value.is_list and wanted.is_list:
             item = converted(value.item("zb__each"), target.removesuffix("[]"), word)
             return f"list_transform({value.sql}, lambda zb__each: {item})"
@@ -74,6 +80,8 @@ def with_all_digits(value: Value, word: str) -> Value:
 
 def as_json(value: Value) -> str:
     """Returns a value of any type as JSON."""
+    if value.is_list and value.has_field_doubles:
+        return f"to_json(list_transform({value.sql}, lambda zb__each: {as_json(value.item('zb__each'))}))"
     if SENT not in value.type and not value.is_open:
         return f"to_json({value.sql})"
     if value.is_open:

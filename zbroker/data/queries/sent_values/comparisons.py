@@ -5,9 +5,10 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Sequence
 
+from zbroker.data.archive.traits import DIGITS
 from zbroker.data.queries.sent_values import casts, inside
 from zbroker.data.queries.sent_values.parts import NUMBER_TEXT, SENT, Kind, when
-from zbroker.data.queries.sent_values.values import BOOLEANS, INTEGERS, NUMBERS, TEXTS, Value
+from zbroker.data.queries.sent_values.values import BOOLEANS, INTEGERS, NUMBERS, TEXTS, Takes, Value
 from zbroker.formats.record_table import EXACT_IN_FLOAT
 
 OPERATORS = {
@@ -35,10 +36,12 @@ def compare(a: Value, operator: str, b: Value) -> str:
     """Returns a comparison."""
     if a.row and len(a.row) == len(b.row) and (test := _of_rows(list(zip(a.row, b.row, strict=True)), operator)):
         return test
+    field, literal = (b, a) if a.constant is not None else (a, b)
+    if field.origin and literal.constant is not None and literal.kinds == TEXTS and operator not in BY_SIZE:
+        field.origin.compared.add(literal.constant)
     if _follows_rule(a, b):
         if operator in BY_SIZE:
             return _by_size(a, operator, b)
-        field, literal = (b, a) if a.constant is not None else (a, b)
         if literal.constant is not None and (is_equal := _equals_literal(field, literal)):
             return f"(({is_equal}) {operator} true)"
     x, y = comparable(a, operator, b)
@@ -107,8 +110,11 @@ def _by_size(a: Value, operator: str, b: Value) -> str:
     a, b = (_as_number_literal(one) if other.is_native_number else one for one, other in ((a, b), (b, a)))
     if a.is_native_number and b.is_native_number:
         return f"({a.sql} {operator} {b.sql})"
+    for field, literal in ((a, b), (b, a)):
+        if literal.kinds == TEXTS and literal.constant is not None and not re.fullmatch(DIGITS, literal.constant):
+            field.note(Takes.TEXTS)
     has_number = NUMBERS in (a.kinds, b.kinds)
-    x, y = (one.number().sql if has_number else one.sort_number for one in (a, b))
+    x, y = (_number_of(one) if has_number else one.sort_number for one in (a, b))
     test = f"{x} {operator} {y}"
     if not any(_is_short_literal(one) for one in (a, b)):
         exact = f"coalesce(({a.parts.whole}) {operator} ({b.parts.whole}), {test})"
@@ -119,6 +125,10 @@ def _by_size(a: Value, operator: str, b: Value) -> str:
         when(f"({one.parts.k}) <> {Kind.NUMBER:d}", one.parts.text) if one.is_sent else one.parts.text for one in (a, b)
     )
     return f"coalesce({test}, ({u}) {operator} ({v}))"
+
+
+def _number_of(value: Value) -> str:
+    return value.number().sql if value.is_open or value.is_native_number else value.sort_number
 
 
 def _is_short_literal(value: Value) -> bool:

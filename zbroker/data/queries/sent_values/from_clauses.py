@@ -11,7 +11,7 @@ from zbroker.data.queries.sent_values.parts import SENT
 from zbroker.data.queries.sent_values.scopes import Column, Query, Rewriting, Scope, Table, Unsupported, named
 from zbroker.data.queries.sent_values.syntax import operand
 from zbroker.data.queries.sent_values.values import Value
-from zbroker.data.queries.statement import Node, identifier
+from zbroker.data.queries.statement import Node, identifier, literal
 
 Pending = Callable[[], Node]
 """Returns the rewritten clause. It is called last, when the query has asked for all hidden columns."""
@@ -109,13 +109,18 @@ class FromClause:
         word = "describe" if node["show_type"] == "DESCRIBE" else "summarize"
         inner = node["query"]
         is_topic = [one["class"] for one in inner.get("select_list", ())] == ["STAR"] and not inner["cte_map"]["map"]
+        columns = self._columns_of(f"({word} select 1)")
         if word == "describe" and is_topic and inner["from_table"]["type"] == "BASE_TABLE":
-            sql = self._syntax.query_text(inner | {"where_clause": None, "modifiers": []})
-        else:
-            query = self._rewriting.query(inner, self._scope)
-            has_sent = any(SENT in one.value.type for one in query.columns)
-            sql = self._rewriting.topics.settled(self._scope.alone(query.sql)) if has_sent else query.sql
-        return Query(f"{word} {sql}", self._columns_of(f"({word} select 1)"))
+            return Query(
+                f"describe {self._syntax.query_text(inner | {'where_clause': None, 'modifiers': []})}", columns
+            )
+        query = self._rewriting.query(inner, self._scope)
+        has_sent = any(SENT in one.value.type for one in query.columns)
+        sql = f"{word} {self._rewriting.topics.settled(self._scope.alone(query.sql)) if has_sent else query.sql}"
+        if word == "summarize" and any(one.value.needs_rank for one in query.columns):
+            self._rewriting.is_changed = True
+            sql = f"select * replace ({_extremes('min', query)}, {_extremes('max', query)}) from ({sql})"
+        return Query(sql, columns)
 
     def _function(self, node: Node) -> tuple[str, list[Column]]:
         function, name = node["function"], function_of(node["function"])
@@ -213,3 +218,17 @@ class FromClause:
         test = comparisons.compare(a, "=", b)
         self._rewriting.is_changed |= test != f"({a.sql} = {b.sql})" or left.is_renamed or right.is_renamed
         return test
+
+
+def _extremes(function: str, query: Query) -> str:
+    """Returns the column `min` or `max` of `summarize`, which by itself would compare digits as text."""
+    names = [f"zb__cell{number}" for number in range(len(query.columns))]
+    cases = []
+    for name, one in zip(names, query.columns, strict=True):
+        if one.value.needs_rank:
+            rank = one.value.elsewhere(name).rank(is_max=function == "max")
+            text = one.value.elsewhere(f"struct_extract({function}({rank}), 'v')").text
+            cases.append(
+                f"when {literal(one.name)} then (select {text} from ({query.sql}) zb__rows({', '.join(names)}))"
+            )
+    return f"case column_name {' '.join(cases)} else {function} end as {function}"

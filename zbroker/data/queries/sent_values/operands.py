@@ -12,7 +12,7 @@ from zbroker.data.queries.sent_values.call_site import CallSite
 from zbroker.data.queries.sent_values.parts import Kind
 from zbroker.data.queries.sent_values.scopes import Rewriting, Scope, Unsupported
 from zbroker.data.queries.sent_values.syntax import known, operand, shape_of
-from zbroker.data.queries.sent_values.values import NULL_TYPE, TEXTS, UNKNOWN_TYPE, Value, of_parts
+from zbroker.data.queries.sent_values.values import NULL_TYPE, TEXTS, UNKNOWN_TYPE, Takes, Value, of_parts
 from zbroker.data.queries.statement import Node, identifier
 
 
@@ -201,6 +201,9 @@ class Operands:
                 return Value(f"({self.value(children[0]).present} is {'not ' * ('NOT' in name)}null)", "BOOLEAN")
             case "OPERATOR_COALESCE":
                 values = self._merged(children)
+                for origin in filter(None, (one.origin for one in values)):
+                    if any(one.origin in origin.steps.values() for one in values):  # as in `coalesce(v[1], v)`
+                        origin.takes.discard(Takes.LISTS)
                 return comparisons.one_of(
                     f"coalesce({', '.join(one.sql for one in values)})", values, self._syntax.type_of
                 )

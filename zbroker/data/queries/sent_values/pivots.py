@@ -80,7 +80,12 @@ class _Pivot:
         flat = [key for some in keys for key in some]
         calls = [one for one in own_nodes(aggregates) if is_aggregate(one)]
         items = [one | {"alias": f"zb__cell{number}"} for number, one in enumerate([*groups, *flat, *calls])]
-        cells = self._of_query(self._grouped(items, len(groups) + len(flat), node["source"]))
+        grouped = self._grouped(items, len(groups) + len(flat), node["source"])
+        # DuckDB's own PIVOT compares texts, and would miss the 9 in a field that also has fractions.
+        self._rewriting.is_changed |= any(
+            one.value.has_field_doubles for one in grouped.columns[len(groups) : len(groups) + len(flat)]
+        )
+        cells = self._of_query(grouped)
         names = iter(column(one["alias"]) for one in items)
         shown = [next(names) | {"alias": one["alias"] or one["column_names"][-1]} for one in groups]
         key_names = [[next(names) for _ in some] for some in keys]

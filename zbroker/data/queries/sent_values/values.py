@@ -42,7 +42,9 @@ class Takes(enum.Enum):
     """The values that an operation takes."""
 
     NUMBERS = enum.auto()
+    SUMMANDS = enum.auto()
     CAST_NUMBERS = enum.auto()
+    TEXTS = enum.auto()
     TIMES = enum.auto()
     LISTS = enum.auto()
 
@@ -53,6 +55,7 @@ class Origin:
 
     Attributes:
         name: the field's spelling in the query.
+        compared: the texts that the query compares it with, and thereby sorts out itself.
         steps: those that the query takes from here.
         spellings: the origins of all its spellings together, by the spelling that comes first.
     """
@@ -61,6 +64,7 @@ class Origin:
     name: str
     path: tuple[Step, ...] = ()
     takes: set[Takes] = field(default_factory=set)
+    compared: set[str] = field(default_factory=set)
     steps: dict[Step, Origin] = field(default_factory=dict)
     spellings: dict[str, Origin] = field(default_factory=dict)
 
@@ -163,6 +167,11 @@ class Value:
     def is_native_number(self) -> bool:
         """Whether it has one of DuckDB's numeric types."""
         return self.kinds == NUMBERS and not self.is_sent
+
+    @property
+    def has_field_doubles(self) -> bool:
+        """Whether it is a field's double, or a list of them. DuckDB would spell 4 as 4.0."""
+        return self.is_from_field and self.type in ("DOUBLE", "DOUBLE[]")
 
     @property
     def needs_rank(self) -> bool:
