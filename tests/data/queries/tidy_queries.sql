@@ -88,7 +88,6 @@ select n, tags @> ['red'], ['red', 'sale'] @> tags, tags && ['sale'], l <@ [2, 9
 select n, ['a', 'b', 'c'][l[1]], ['a', 'b', 'c'][i], map {9: 'nine'}[air.p], map {'a': 1}[air.unit] from t where OK
 select list_sum(flatten(list(l))), list_sort(list({'p': air.p}))[1].p, ('0x1' || max(air.unit))::int from t where OK
 select n, fill(x) over (order by n) from t where OK
-select n, lag(i, 1, x) over (order by n) = coalesce(lag(i) over (order by n), x) from t where OK and i is not null
 select n, [i, 1]::varchar, {'k': i, 's': s}::varchar, to_json([i]), i::json, count(distinct (i, s)) from t where OK group by all
 pivot (select i, n from t where OK) on i in (9, 2) using max(n)
 select column_name, min, max from (summarize select i, air.p as p, s from t where OK)

@@ -70,9 +70,6 @@ def rewritten(call: Call) -> Value | str | None:
         return call.with_first(first.number().sql if name == "histogram" and others else first.text)
     if name == "sum" and not first.is_native_number:
         return _sum(call)
-    if name in ("avg", "mean") and Kind.BOOLEAN in first.kinds:
-        number, truth = _summands(first)
-        return f"coalesce({call.render(number)}, {call.render(truth)})"
     if _OF_NUMBERS.fullmatch(name):
         return call.with_first(first.number().sql)
     return None
@@ -133,20 +130,16 @@ def _listed(call: Call, item: Value) -> Value:
     return item.in_list(parts.let(sql, without_twins) if call.is_distinct and item.is_sent else sql)
 
 
-def _summands(value: Value) -> tuple[str, str]:
-    """Returns a value as a number, and as 1 or 0 if it is a boolean."""
-    value.note(Takes.SUMMANDS)
-    return f"({value.parts.n})", f"(case {value.parts.t} when 'true' then 1 when 'false' then 0 end)"
-
-
 def _sum(call: Call) -> Value | None:
     """Returns a sum. Booleans count only in a group without numbers."""
     first = call.args[0]
     if first.type == "BOOLEAN":
         return None
-    (number, truth), whole = _summands(first), f"({first.parts.whole})"
+    first.note(Takes.SUMMANDS)
+    number, whole = f"({first.parts.n})", f"({first.parts.whole})"
     total = call.render(whole)
     if Kind.BOOLEAN in first.kinds:
+        truth = f"case {first.parts.t} when 'true' then 1 when 'false' then 0 end"
         total = f"coalesce({total}, {call.render(truth)})"
     exact = when(f"{call.render(whole, name='count')} = {call.render(number, name='count')}", total)
     return arithmetic.exact_number(exact, f"coalesce(({exact})::double, {call.render(number)})")
