@@ -130,9 +130,19 @@ def test_an_error_shows_only_the_users_sql(sql, archive, topic):
     with pytest.raises(InvalidRequest) as error:
         archive.query(sql, archive="")
     message = str(error.value)
-    assert not re.search(r"(?i)zb__|zn double|json_|variant|try_cast|case when|zbroker|\\x0|[\x00-\x09]", message), message
+    assert not re.search(r"(?i)zb__|zn double|json_|variant|try_cast|case when|zbroker|\\x0|[\x00-\x09]", message), (
+        message
+    )
     for quoted in re.findall(r"LINE \d+: (.*)", message):
         assert quoted.strip(". ") in sql.replace("T", f'"{topic}"')
+
+
+def test_an_error_at_the_fetch_quotes_no_rewritten_sql(archive, topic, servers):
+    archive.send({"o": {"p": 1}}, {"o": {"p": "n/a"}})
+    result = zbroker.query(f'select o.p::timestamp from "{topic}"', servers=servers)
+    with pytest.raises(duckdb.ConversionException) as error:
+        result.fetchall()
+    assert "LINE" not in str(error.value)
 
 
 @pytest.mark.parametrize("period", ["", "where _timestamp > '2026-03-01'", "where _timestamp < '2001-01-01'"])

@@ -235,7 +235,7 @@ KEYS = {
 @pytest.mark.parametrize("sql", KEYS)
 def test_the_default_key(cache, sql):
     select = syntax_tree(cache.connection, sql)["statements"][0]["node"]
-    assert grouped_columns(select, cache.connection.sql(sql).columns, cache.aggregates) == KEYS[sql]
+    assert grouped_columns(select, cache.connection.sql(sql).columns) == KEYS[sql]
 
 
 @pytest.mark.parametrize(

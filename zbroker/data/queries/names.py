@@ -11,6 +11,7 @@ import duckdb
 
 from zbroker.data.queries import pasted
 from zbroker.data.queries.catalog import Catalog
+from zbroker.data.queries.column_types.topic_fields import shown_name
 from zbroker.data.queries.expressions import Expressions
 from zbroker.data.queries.sql_errors import TypeMismatch, first_line, may_lack_column, message_of, quoting_hints
 from zbroker.data.queries.statement import Node, TablePath, table_paths
@@ -75,7 +76,7 @@ def explaining_columns(
             mismatch = TypeMismatch(error, expressions, catalog.view_names(), nodes)
             raise InvalidRequest(mismatch.message()) from None
         columns = [
-            f"; {topic} has the columns {listed(table.layout.star_names())}"
+            f"; {topic} has the columns {listed(_shown_names(table))}"
             + (f"; {ADVICE[table.foreign_format]}" if table.foreign_format else "")
             for topic, table in tables.items()
         ]
@@ -86,6 +87,11 @@ def explaining_columns(
             raise InvalidRequest(message) from None
         similar = difflib.get_close_matches(sought[1].casefold(), spellings, 1)
         raise UnknownField(message + "".join(f"; did you mean {spellings[name]}?" for name in similar)) from None
+
+
+def _shown_names(table: TopicTable) -> list[str]:
+    shown = {column.name: shown_name(column) for column in table.layout.columns}
+    return [shown.get(name, name) for name in table.layout.star_names()]
 
 
 def listed(names: list[str]) -> str:

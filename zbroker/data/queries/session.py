@@ -183,7 +183,7 @@ class QuerySession:
                 self._report(table, without_columns_of(sql, names_of_others(self._nodes, name, names)))
             for note in binder.notes_on_other_values(self._scopes):
                 self._note(note)
-            return result if keeps_variants else binder.typed_result()
+            return result if keeps_variants else binder.for_python()
 
     def find_basis(self) -> basis.Basis:
         """Returns what the answer rests on. This takes another scan of the period's timestamps."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import functools
 import itertools
 import math
 import os
@@ -149,17 +148,6 @@ class Cache:
     def new_table_name(self) -> str:
         """Returns an unused name for a table in the file."""
         return f'"zbroker cache".main.t{next(self._numbers)}'
-
-    @functools.cached_property
-    def aggregates(self) -> frozenset[str]:
-        """The names of the aggregate functions, and of the macros that call such a function."""
-        sql = "select distinct function_name, function_type, macro_definition from duckdb_functions()"
-        functions = self.connection.execute(sql).fetchall()
-        names = {name for name, kind, _ in functions if kind == "aggregate"}
-        calls = [(name, re.findall(r'(\w+)"?\(', body)) for name, kind, body in functions if kind == "macro"]
-        while found := {name for name, called in calls if name not in names and not names.isdisjoint(called)}:
-            names |= found
-        return frozenset(names)
 
     def checkpoint(self) -> None:
         """Frees the room of deleted rows, and moves new rows from memory to the file once there are many.

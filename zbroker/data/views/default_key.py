@@ -2,27 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 
 from zbroker.data.queries.expressions import CLOCK_NAMES, column_of, function_of
+from zbroker.data.queries.sent_values.aggregates import AGGREGATES
 from zbroker.data.queries.statement import Node, nodes_in
 
 _NO_MEANING = ("alias", "query_location", "query_location_length")
 
 
-def grouped_columns(select: Node, columns: Sequence[str], aggregates: Collection[str]) -> list[str]:
+def grouped_columns(select: Node, columns: Sequence[str]) -> list[str]:
     """Returns the grouped columns in the result's order; none if the query has no GROUP BY.
 
     Args:
         select: the outermost node of the query.
         columns: the names of the result's columns.
-        aggregates: the names of all aggregate functions.
     """
     items = _one_for_each_column(select.get("select_list", []), columns)
     if items is None:
         return []
     if select["aggregate_handling"] == "FORCE_AGGREGATES":
-        return _without_aggregates(items, columns, aggregates)
+        return _without_aggregates(items, columns)
     groups = select["group_expressions"]
     return [
         name
@@ -42,12 +42,12 @@ def _one_for_each_column(items: list[Node], columns: Sequence[str]) -> list[Node
     return items if len(items) == len(columns) else None
 
 
-def _without_aggregates(items: list[Node], columns: Sequence[str], aggregates: Collection[str]) -> list[str]:
+def _without_aggregates(items: list[Node], columns: Sequence[str]) -> list[str]:
     grouped = []
     computed = set(CLOCK_NAMES)  # also the aliases of aggregates, which later columns may use
     for item, name in zip(items, columns, strict=True):
         nodes = list(nodes_in(item))
-        is_aggregate = any(node.get("class") == "WINDOW" or function_of(node) in aggregates for node in _own(item))
+        is_aggregate = any(node.get("class") == "WINDOW" or function_of(node) in AGGREGATES for node in _own(item))
         if not is_aggregate and set(map(column_of, nodes)) - computed - {""}:
             grouped.append(name)
         else:

@@ -66,7 +66,7 @@ class Runs:
     def _grouped_columns(self, bound: duckdb.DuckDBPyRelation) -> list[str]:
         if self._definition.key_fields or (select := self._query.outermost_node()) is None:
             return []
-        return grouped_columns(select, distinct_names(bound.columns), self._cache.aggregates)
+        return grouped_columns(select, distinct_names(bound.columns))
 
     def _find_stray(self, rows: Rows, period: Period, seen: Period) -> None:
         if (calendar := self._periods.calendar) is None:

@@ -157,6 +157,12 @@ class Binder:
             results.Typing(padded, usual_type, drops_no_readings, rows_max, wanted),
         )
 
+    def for_python(self) -> duckdb.DuckDBPyRelation:
+        """Returns `typed_result` for a caller who fetches it, and so gets DuckDB's errors as they are."""
+        result = self.typed_result()
+        is_rewritten = self._state.is_changed and self._query.columns
+        return results.without_text(self._connection, result, next(self._tables)) if is_rewritten else result
+
     def count_left_out(self, topic: str, scope: Scope) -> Counter[str]:
         """Returns by field how many values in a scope the query leaves out."""
         found = (one for one in self.other_values if one.topic == topic)

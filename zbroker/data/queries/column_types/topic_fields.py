@@ -65,7 +65,7 @@ class TopicFields:
         self.topic = table.layout.topic
         self.declared = {field: kind for field, kind in table.declared.items() if kind != "json"}
         self._columns = {one.name: one for one in table.layout.columns if one.field not in table.sql_types}
-        self._names = {name: _shown_name(one) for name, one in self._columns.items()}
+        self._names = {name: shown_name(one) for name, one in self._columns.items()}
         used = [one for name, one in self._columns.items() if is_used(self._names[name])]
         known = dict.fromkeys((one.field for one in used), _ALL_TRAITS) if table.traits is None else table.traits
         converted = [field for field in self.declared if Trait.MISFITS in known.get(field, NO_TRAITS)]
@@ -206,7 +206,7 @@ class TopicFields:
             self.view = self.view._replace(rows=f"select * replace ({casts}) from ({self.view.rows})")
 
 
-def _shown_name(column: stored.Column) -> str:
+def shown_name(column: stored.Column) -> str:
     """Returns a field's own name, if its column has a number only because of another spelling."""
     is_numbered = re.fullmatch(rf"{re.escape(column.field)}_\d+", column.name) and not column.field.startswith("_")
     return column.field if is_numbered else column.name

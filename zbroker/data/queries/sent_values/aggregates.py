@@ -18,7 +18,7 @@ AGGREGATES = frozenset(
     mean median min min_by mode product quantile quantile_cont quantile_disc regr_avgx regr_avgy regr_count
     regr_intercept regr_r2 regr_slope regr_sxx regr_sxy regr_syy reservoir_quantile sem skewness stddev stddev_pop
     stddev_samp string_agg sum sum_no_overflow sumkahan var_pop var_samp variance variant_group_object
-    geomean geometric_mean json_group_array json_group_object json_group_structure wavg weighted_avg
+    variant_group_array geomean geometric_mean json_group_array json_group_object json_group_structure wavg weighted_avg
     """.split()  # noqa: SIM905
 )
 """DuckDB's aggregates, and the macros that call one. Asking DuckDB for them would take longer than many a query."""

@@ -24,6 +24,7 @@ OPERATORS = {
 BY_SIZE = ("<", ">", "<=", ">=")
 
 _ZONED_TIME = re.compile(r"\d{4}-\d\d-\d\d[ T]\d\d:\d\d(:\d\d(\.\d+)?)? ?(Z|[-+]\d\d(:?\d\d)?)")
+_NOT_FINITE = re.compile(r"nan|[-+]?inf(inity)?", re.IGNORECASE)
 _TRUTHS = {"true": True, "t": True, "1": True, "false": False, "f": False, "0": False}
 
 
@@ -138,6 +139,8 @@ def _is_short_literal(value: Value) -> bool:
 def _as_number_literal(value: Value) -> Value:
     if value.kinds == TEXTS and value.constant is not None and re.fullmatch(NUMBER_TEXT, value.constant):
         return Value(f"({value.constant})", "DOUBLE" if "." in value.constant else "HUGEINT", value.constant)
+    if value.kinds == TEXTS and value.constant is not None and _NOT_FINITE.fullmatch(value.constant):
+        return Value(f"({value.sql}::double)", "DOUBLE", value.constant)
     return value
 
 

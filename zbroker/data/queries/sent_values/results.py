@@ -66,6 +66,15 @@ def _converted(
     return numbered.project(", ".join(f"{cell} as {identifier(name)}" for cell, name in zip(cells, names, strict=True)))
 
 
+def without_text(
+    connection: duckdb.DuckDBPyConnection, result: duckdb.DuckDBPyRelation, view: str
+) -> duckdb.DuckDBPyRelation:
+    """Returns a result that is read through a view, so that an error at its fetch quotes no rewritten SQL."""
+    _numbered(result).create_view(view)
+    cells = (f"c{number} as {identifier(name)}" for number, name in enumerate(result.columns))
+    return connection.sql(f"select {', '.join(cells)} from {view}")
+
+
 def _numbered(result: duckdb.DuckDBPyRelation) -> duckdb.DuckDBPyRelation:
     return result.project(", ".join(f"#{number + 1} as c{number}" for number in range(len(result.columns))))
 
