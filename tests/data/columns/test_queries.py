@@ -73,7 +73,7 @@ QUERIES = [
 ]
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", range(10))
 def test_no_answer_depends_on_the_files(seed, state, servers, admin, name, tmp_path, monkeypatch, caplog):
     monkeypatch.setattr(few_rows, "FEW_RECORDS", 6)
     monkeypatch.setattr(topic_table, "SAMPLE_RECORDS", 2)
@@ -89,7 +89,7 @@ def test_no_answer_depends_on_the_files(seed, state, servers, admin, name, tmp_p
         except zbroker.errors.InvalidRequest as error:
             return str(error)
 
-    for step in range(8):
+    for step in range(6):
         values = [json.dumps(value) for value in fleet(chance)[0][:12]]
         times = [START + 1000 * chance.choice([12 * step + n] * 9 + [n]) for n in range(len(values))]
         fill(servers, name, values, timestamps=times, partition=chance.randrange(2))

@@ -113,6 +113,7 @@ def is_same_or_spelt(found, expected):
 
 
 @pytest.mark.parametrize("seed", seeds(40))
+@pytest.mark.usefixtures("harmed_files")
 def test_a_days_rows_are_the_same_however_that_day_is_read(seed, archive, topic, servers):
     chance = random.Random(seed)
     records, paths = fleet(chance)

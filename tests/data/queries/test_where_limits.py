@@ -231,6 +231,7 @@ QUERIES = [
 
 
 @pytest.mark.parametrize(("seed", "kind"), [(0, "delete"), (1, "compact"), (2, "windows")])
+@pytest.mark.usefixtures("harmed_files")
 def test_the_answers_equal_those_without_the_limit(topics, servers, seed, kind):
     chance = random.Random(seed)
     topics.create(partitions=2)
