@@ -62,13 +62,14 @@ class LiveQuery:
     Attributes:
         connection: has the query's time zone, and its names for the topics.
         inputs: by topic, once `open` has succeeded.
+        bound_sql: what DuckDB runs for the bound result; empty if it has to be bound anew for each run.
         mistake: why a new query is refused, although a running query would go on; empty if there is no such reason.
     """
 
     def __init__(self, feeds: Feeds, sql: str, time_zone: str, archive: str, note: Callable[[str], None]) -> None:
         self.connection = feeds.cache.connect()
         self.inputs: dict[str, tuple[Feed, Reader]] = {}
-        self.mistake = ""
+        self.bound_sql = self.mistake = ""
         self._other_values: list[tuple[OtherValues, Scope]] = []
         self._senders = OtherValueSenders(self.connection)
         self._feeds = feeds
@@ -257,6 +258,7 @@ class LiveQuery:
             with explaining_columns(tables, self._catalog, self.nodes, expressions):
                 result = binder.bind(self._sql, self.nodes, None)
             self._depends_on_values = binder.depends_on_values or not self.nodes  # a PIVOT's columns are data
+            self.bound_sql = "" if self._depends_on_values else binder.sql
             self.mistake = binder.unknown_members[0] if binder.unknown_members and sees_all else ""
             if has_notes:
                 scopes = {name: Scope(self.nodes, name, expressions, is_fetched_now=True) for name in copies}

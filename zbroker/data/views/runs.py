@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import duckdb
 
 from zbroker.client.periods import Period
@@ -14,6 +16,8 @@ from zbroker.data.views.live_query import LiveQuery
 from zbroker.data.views.periods import Periods
 from zbroker.data.views.result import FRESH, Rows
 from zbroker.data.views.schedule import widened
+from zbroker.data.views.summed_runs import SummedRuns
+from zbroker.formats.times import now_ms
 
 
 class Runs:
@@ -32,6 +36,7 @@ class Runs:
         self._bound: tuple[duckdb.DuckDBPyRelation, Rows] | None = None
         self._columns: list[str] | None = None
         """Those of the bound result. An earlier result cannot tell, since DuckDB would bind it to the new columns."""
+        self._summed = SummedRuns(cache, query, is_moving=definition.has_moving_start and not definition.each)
 
     def bind(self) -> Rows:
         """Returns the SQL's rows, with the copies' present columns. Raises what `LiveQuery.bind` does."""
@@ -42,7 +47,9 @@ class Runs:
                 if self._columns not in (None, bound.columns):
                     periods.schedule.touch_all()  # as after a new field with `select *`
                 self._columns = bound.columns
-                self._bound = (bound, result.rows_of(bound, self._definition, self._grouped_columns(bound)))
+                rows_of = partial(result.rows_of, definition=self._definition, grouped=self._grouped_columns(bound))
+                self._summed.begin(bound, rows_of)
+                self._bound = (bound, rows_of(bound))
         return self._bound[1]
 
     def compute(self, rows: Rows, period: Period) -> None:
@@ -51,8 +58,11 @@ class Runs:
         periods = self._periods
         seen = widened(period, self._definition.margin)
         with limiting_time(connection):
-            self._query.limit(seen & periods.visible)
-            result.store(connection, rows, FRESH)
+            if now_ms() in period:  # other periods seldom get a record
+                self._summed.store(rows, seen & periods.visible)
+            else:
+                self._query.limit(seen & periods.visible)
+                result.store(connection, rows, FRESH)
             result.check_keys(connection, rows, FRESH, period)
             self.strays.pop(period, None)
             if periods.schedule.has_records(period) and period.since < periods.visible.until:

@@ -1,0 +1,157 @@
+"""A view with subtotals equals the query, while its topic changes at random and lies in files of a few records."""
+
+from __future__ import annotations
+
+import random
+from datetime import UTC, datetime
+
+import pytest
+from support.views import TODAY
+
+from zbroker.data.columns.folder import TEST_VARIABLE
+from zbroker.data.views import periods, runs, subtotals
+from zbroker.data.views.subtotal_sql import TABLE
+from zbroker.formats.row_versions import ROW_HEADER
+from zbroker.shared.topics import DAY, HOUR
+
+PLACE = "(_timestamp, _partition, _offset)"
+BY_KEY = f"select _key, count(*) as n, sum(x) as x, avg(x) as mean, arg_max(x, {PLACE}) as last from T group by all"
+VIEWS = [
+    BY_KEY,
+    "select x, count(*) as n, max(air.c) as high, min(x) as low from T where x > 1 or x = 'n/a' group by x",
+    f"""select air.room, sum(air.c) as c, last(air.c order by {PLACE}) as last, count(air.c) as n from T
+        group by all having count(*) > 1""",
+    "select r._key, max(r.x) as high, sum(item) as items from T r, unnest(r.items) u(item) group by all",
+]
+NOON = TODAY + 12 * HOUR
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    """The time as views see it, in a list."""
+    now = [NOON]
+    for module in (periods, runs):
+        monkeypatch.setattr(module, "now_ms", lambda: now[0])
+    monkeypatch.setattr(periods, "CLOCK_S", 0)
+    return now
+
+
+def has_subtotals(running, name):
+    connection = running.worker._jobs[name].view.query.connection
+    return bool(connection.execute("from duckdb_tables() where table_name = ?", [TABLE.strip('"')]).fetchall())
+
+
+def as_texts(rows):
+    """Returns rows with texts, since a query gives each column one type. All numbers here are exact in a float."""
+    return sorted([str(value).lower().removesuffix(".0") for value in row.values()] for row in rows)
+
+
+def catch_up(site, running):
+    running.worker._feeds.expect_news(site.t)
+    running.worker.step()
+    running.settle()
+
+
+def send_some(site, chance, now, turn):
+    """Sends readings, of which many are late. Later turns bring further kinds of values."""
+    for _ in range(chance.randint(1, 9)):
+        number = chance.randrange(6)
+        kinds = [number, number + 0.25, None, str(number), "n/a", True][: turn + 1]
+        room = chance.choice(["hall", 7, "7"][: turn // 2 + 1])
+        value = {"x": chance.choice(kinds), "air": {"room": room, "c": chance.choice(kinds)}, "items": [number, 1]}
+        at = now - chance.choice([0, chance.randrange(7 * HOUR)]) if turn else now
+        site.send(value, key=chance.choice("abc"), at=at, partition=chance.randrange(2))
+
+
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 4))])
+@pytest.mark.parametrize("start", ["", "-6h"])
+def test_views_equal_the_query(site, clock, state_folder, monkeypatch, start, seed):
+    monkeypatch.setenv(TEST_VARIABLE, "3")
+    chance = random.Random(seed)
+    site.create(partitions=2, retention="forever")
+    send_some(site, chance, NOON, 0)
+    views = {f"{site.v}{number}": sql for number, sql in enumerate(VIEWS)}
+    running = site.start_all({name: site.definition(sql, start=start) for name, sql in views.items()})
+    for turn in range(1, 9):
+        catch_up(site, running)
+        since = {"start": datetime.fromtimestamp((clock[0] - 6 * HOUR) / 1000, UTC)} if start else {}
+        for name, sql in views.items():
+            assert as_texts(site.rows(name)) == as_texts(site.query(sql, **since)), (turn, sql)
+        assert [has_subtotals(running, name) for name in views] == [True, True, True, False]
+        clock[0] += chance.choice([1, 60_000, HOUR])
+        send_some(site, chance, clock[0], turn)
+        if chance.random() < 0.4:
+            for number, end in site.admin.offsets(site.t).items():
+                site.admin.delete_records(site.t, number, chance.randint(0, end // 2))
+        for file in sorted(state_folder.rglob("*.parquet")):
+            if chance.random() < 0.1:
+                file.unlink()
+
+
+def test_a_refresh_reads_only_the_new_records(site, monkeypatch):
+    site.create()
+    site.send(*[{"x": 1}] * 5)
+    running = site.start(BY_KEY)
+    running.settle()
+    query = running.worker._jobs[site.v].view.query
+    read = []
+    update = subtotals.Subtotals.update
+
+    def counting(*arguments):
+        update(*arguments)
+        read.append(len(query.connection.sql(f"from {site.t}")))
+
+    monkeypatch.setattr(subtotals.Subtotals, "update", counting)
+    site.send({"x": 2}, {"x": 4})
+    catch_up(site, running)
+    assert (read, site.rows()[0]["x"]) == ([2], 11)
+
+
+def test_the_present_period_keeps_its_subtotals_when_another_gets_a_record(site, clock):
+    sql = "select _timestamp::date as day, sum(x) as x from T group by all"
+    site.create(retention="forever")
+    site.send({"x": 1}, at=NOON)
+    running = site.start(sql, each="day")
+    for now, at in ((NOON, NOON - DAY), (NOON, NOON), (NOON + DAY, NOON + DAY), (NOON + DAY, NOON)):
+        clock[0] = now
+        site.send({"x": 2}, at=at)
+        catch_up(site, running)
+        assert site.rows() == site.query(sql)
+        assert has_subtotals(running, site.v)
+
+
+def test_a_replaced_row_no_longer_counts(site):
+    site.create(retention="forever")
+    running = site.start("select sum(x) as x from T")
+    for row, x, total in ((b"a", 1, 1), (b"b", 2, 3), (b"c", 4, 7), (b"a", 10, 16)):
+        site.send({"x": x}, key=row, at=NOON, headers=[(ROW_HEADER, row)])
+        catch_up(site, running)
+        assert site.rows() == [{"x": total}]
+
+
+def test_too_many_groups_are_computed_from_the_records(site, monkeypatch):
+    monkeypatch.setattr(subtotals, "SUBTOTALS_MAX", 1)
+    site.create()
+    running = site.start(BY_KEY)
+    for key in "aba":
+        site.send({"x": 1}, key=key)
+        catch_up(site, running)
+        assert site.rows() == site.query(BY_KEY)
+    assert not has_subtotals(running, site.v)
+
+
+def test_an_error_is_that_of_the_users_own_sql(site):
+    site.create()
+    site.send({"x": 1})
+    running = site.start("select sum(if(x > 1, error('too hot'), x)) as x from T")
+    running.settle()
+    site.send({"x": 2})
+    running.worker._feeds.expect_news(site.t)
+    trouble = str(running.trouble(site.v))
+    assert "too hot" in trouble
+    assert "zbroker" not in trouble
+    site.send({"x": 1})
+    site.admin.delete_records(site.t, 0, 2)
+    running.until(lambda: site.v not in running.worker.troubles)
+    assert site.rows() == [{"x": 1}]
+    assert has_subtotals(running, site.v)
