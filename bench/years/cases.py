@@ -152,7 +152,9 @@ def view_topic(site: Site, case: str) -> Iterator[Figure]:
     """Times a panel over all rows of a view, from the first connection to a new port until its answer."""
     name, at_once = ("hours", SENSORS) if case == goals.HOURLY else ("single_hours", 1)
     count = site.view_topic(name, at_once)
-    for _ in range(site.size.runs if case == goals.HOURLY else 1):
+    with site.port() as port, port.connect() as connection:  # the first conversion is no restart
+        _patiently(connection, VIEW_PANEL.format(name))
+    for _ in range(site.size.runs):
         with site.port() as port:
             began = time.monotonic()
             with port.connect() as connection:

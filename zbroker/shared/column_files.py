@@ -2,6 +2,7 @@
 
     columns/topics/<topic id>/label                    the cluster's id and the topic's name
     columns/topics/<topic id>/<recipe>/<partition>/<first>_<end>_<oldest>_<newest>_<token>.parquet
+    columns/topics/<topic id>/<recipe>/snapshot/…      the newest values of a compacted topic's only partition
     columns/readers/<token>/                           one reader's lock, links and private files
 
 Names alone decide here, so that a node can clean the folder without pyarrow. Any file may go at any time, and any step
@@ -26,6 +27,7 @@ TOPICS = "topics"
 READERS = "readers"
 LABEL = "label"
 LOCK = "lock"
+SNAPSHOT, RAW_SNAPSHOT = "snapshot", "snapshot-raw"
 UNUSED_S = 30 * 86_400
 """A recipe's files go if no reader has used them for so long."""
 RESERVED_PART = 10
@@ -38,6 +40,7 @@ _STARTING_S = 600
 """A reader takes its lock within this time."""
 _NAME = re.compile(r"(\d+)_(\d+)_(-?\d+)_(-?\d+)_([0-9a-f]+)\.parquet", re.ASCII)
 _NUMBER = re.compile(r"\d+", re.ASCII)
+_SNAPSHOTS = re.compile(f"{SNAPSHOT}|{RAW_SNAPSHOT}")
 
 
 class FileName(NamedTuple):
@@ -72,9 +75,25 @@ class TopicFolder(NamedTuple):
         return self.path.name
 
     def partitions(self) -> Iterator[tuple[int, Path]]:
-        """Yields the partitions' folders of all recipes."""
-        for recipe in _folders(self.path, TOKEN):
-            yield from ((int(folder.name), folder) for folder in _folders(recipe, _NUMBER))
+        """Yields the partitions' folders of all recipes, and those of snapshots."""
+        yield from ((int(folder.name), folder) for folder in self._shelves(_NUMBER))
+        yield from ((0, folder) for folder in self._shelves(_SNAPSHOTS))
+
+    def snapshot_end(self) -> int | None:
+        """Returns the offset at which the oldest snapshot ends; None without any."""
+        return min((name.end for folder in self._shelves(_SNAPSHOTS) for name in list_files(folder)), default=None)
+
+    def remove_unfit(self, *, compacts: bool) -> None:
+        """Removes the files that were made while the topic had another `cleanup`."""
+        for folder in self._shelves(_NUMBER if compacts else _SNAPSHOTS):
+            shutil.rmtree(folder, ignore_errors=True)
+
+    def remove_compacted(self, compacted_below: int) -> None:
+        """Removes the snapshots that may have a value which compaction has taken from the log."""
+        for folder in self._shelves(_SNAPSHOTS):
+            for name in list_files(folder):
+                if name.end < compacted_below:
+                    remove_file(folder / str(name))
 
     def remove(self) -> None:
         """Removes all files."""
@@ -86,6 +105,9 @@ class TopicFolder(NamedTuple):
             for name in list_files(folder) if number == partition else ():
                 if name.first < start:
                     remove_file(folder / str(name))
+
+    def _shelves(self, names: re.Pattern[str]) -> list[Path]:
+        return [folder for recipe in _folders(self.path, TOKEN) for folder in _folders(recipe, names)]
 
 
 def list_files(folder: Path) -> list[FileName]:

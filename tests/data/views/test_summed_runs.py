@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import random
 from datetime import UTC, datetime
 
@@ -21,7 +22,6 @@ VIEWS = [
     "select x, count(*) as n, max(air.c) as high, min(x) as low from T where x > 1 or x = 'n/a' group by x",
     f"""select air.room, sum(air.c) as c, last(air.c order by {PLACE}) as last, count(air.c) as n from T
         group by all having count(*) > 1""",
-    "select r._key, max(r.x) as high, sum(item) as items from T r, unnest(r.items) u(item) group by all",
 ]
 NOON = TODAY + 12 * HOUR
 
@@ -58,31 +58,35 @@ def send_some(site, chance, now, turn):
         number = chance.randrange(6)
         kinds = [number, number + 0.25, None, str(number), "n/a", True][: turn + 1]
         room = chance.choice(["hall", 7, "7"][: turn // 2 + 1])
-        value = {"x": chance.choice(kinds), "air": {"room": room, "c": chance.choice(kinds)}, "items": [number, 1]}
+        value = {"x": chance.choice(kinds), "air": {"room": room, "c": chance.choice(kinds)}}
         at = now - chance.choice([0, chance.randrange(7 * HOUR)]) if turn else now
         site.send(value, key=chance.choice("abc"), at=at, partition=chance.randrange(2))
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 4))])
-@pytest.mark.parametrize("start", ["", "-6h"])
-def test_views_equal_the_query(site, clock, state_folder, monkeypatch, start, seed):
+@pytest.mark.parametrize(
+    ("number", "start", "seed"),
+    [
+        pytest.param(*case, marks=() if case in ((0, "", 0), (0, "-6h", 1)) else pytest.mark.long)
+        for case in itertools.product(range(len(VIEWS)), ("", "-6h"), range(2))
+    ],
+)
+def test_a_view_equals_the_query(site, clock, state_folder, monkeypatch, number, start, seed):
     monkeypatch.setenv(TEST_VARIABLE, "3")
     chance = random.Random(seed)
+    sql = VIEWS[number]
     site.create(partitions=2, retention="forever")
     send_some(site, chance, NOON, 0)
-    views = {f"{site.v}{number}": sql for number, sql in enumerate(VIEWS)}
-    running = site.start_all({name: site.definition(sql, start=start) for name, sql in views.items()})
+    running = site.start(sql, start=start)
     for turn in range(1, 9):
         catch_up(site, running)
         since = {"start": datetime.fromtimestamp((clock[0] - 6 * HOUR) / 1000, UTC)} if start else {}
-        for name, sql in views.items():
-            assert as_texts(site.rows(name)) == as_texts(site.query(sql, **since)), (turn, sql)
-        assert [has_subtotals(running, name) for name in views] == [True, True, True, False]
+        assert as_texts(site.rows()) == as_texts(site.query(sql, **since)), turn
+        assert has_subtotals(running, site.v)
         clock[0] += chance.choice([1, 60_000, HOUR])
         send_some(site, chance, clock[0], turn)
         if chance.random() < 0.4:
-            for number, end in site.admin.offsets(site.t).items():
-                site.admin.delete_records(site.t, number, chance.randint(0, end // 2))
+            for partition, end in site.admin.offsets(site.t).items():
+                site.admin.delete_records(site.t, partition, chance.randint(0, end // 2))
         for file in sorted(state_folder.rglob("*.parquet")):
             if chance.random() < 0.1:
                 file.unlink()

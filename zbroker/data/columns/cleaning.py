@@ -23,17 +23,23 @@ def remove_deleted(root: Path) -> Operation[messages.MetadataReply]:
         topic = topics.get(folder.name)
         if topic is not None and topic.error not in (None, UnknownTopic.code):
             continue
-        if topic is None or topic.topic_id != folder.topic_id or topic.settings["cleanup"] != "delete":
+        if topic is None or topic.topic_id != folder.topic_id:
             folder.remove()
             continue
+        folder.remove_unfit(compacts=topic.settings["cleanup"] != "delete")
         numbers = {number for number, _ in folder.partitions()}
         for one in topic.partitions:
             if one.partition in numbers and one.leader in nodes:
                 message = messages.ListOffsets(topic=topic.name, topic_id=topic.topic_id, partition=one.partition)
                 asked.append((folder, one.partition, optional_request(message, nodes[one.leader])))
+                if (end := folder.snapshot_end()) is not None:
+                    fetch = messages.Fetch(topic=topic.name, topic_id=topic.topic_id, offset=end, max_bytes=1)
+                    asked.append((folder, 0, optional_request(fetch, nodes[one.leader])))
     if asked:
         outcomes = yield [request for _, _, request in asked]
         for (folder, partition, _), outcome in zip(asked, outcomes, strict=True):
             if isinstance(outcome, messages.ListOffsetsReply) and outcome.log_start_offset:
                 folder.remove_before(partition, outcome.log_start_offset)
+            elif isinstance(outcome, messages.FetchReply):
+                folder.remove_compacted(outcome.compacted_below)
     return reply

@@ -93,11 +93,16 @@ class ColumnFolder:
 
     def shelf_of(self, topic: messages.Topic, partition: int) -> Path | None:
         """Returns the folder of a partition's shared files, or None if there can be no such files."""
-        if not (self._is_trusted and topic.settings["cleanup"] == "delete" and TOKEN.fullmatch(topic.topic_id)):
+        recipe = self.recipe_of(topic)
+        return recipe / str(partition) if recipe and topic.settings["cleanup"] == "delete" else None
+
+    def recipe_of(self, topic: messages.Topic) -> Path | None:
+        """Returns the folder for all that this version makes of a topic, or None if nothing can be shared."""
+        if not (self._is_trusted and TOKEN.fullmatch(topic.topic_id)):
             return None
         # Another version may decode a value differently.
         recipe = hashlib.sha256(msgspec.msgpack.encode((__version__, topic.schema))).hexdigest()[:16]
-        return self.root / TOPICS / topic.topic_id / recipe / str(partition)
+        return self.root / TOPICS / topic.topic_id / recipe
 
     def make_shelf(self, shelf: Path, client: Admin, topic: messages.Topic) -> bool:
         """Creates a partition's folder, and returns whether that was possible."""

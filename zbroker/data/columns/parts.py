@@ -56,6 +56,8 @@ class Part:
         is_adopted: whether the file was found, and not written just now.
     """
 
+    _summary_type: type[Summary] = Summary
+
     def __init__(
         self,
         files: CheckedFiles,
@@ -172,7 +174,7 @@ class Part:
 
     def _read_summary(self) -> Summary:
         with self._open() as source:
-            return msgspec.json.decode((source.metadata.metadata or {}).get(_FOOTER_KEY, b""), type=Summary)
+            return msgspec.json.decode((source.metadata.metadata or {}).get(_FOOTER_KEY, b""), type=self._summary_type)
 
     @contextlib.contextmanager
     def _reporting(self) -> Iterator[None]:

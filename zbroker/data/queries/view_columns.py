@@ -47,6 +47,12 @@ def find_types(connection: duckdb.DuckDBPyConnection, table: TopicTable, stored:
     table.add_columns(dict.fromkeys(types, "text"))
 
 
+def sample_offsets(connection: duckdb.DuckDBPyConnection, stored: str) -> tuple[int, ...]:
+    """Returns the offsets of a few records of one partition, which tell `find_types` as much as all of them."""
+    sql = f"select max(_offset) from ({stored}) group by {_TYPES}, _tombstone"
+    return tuple(sorted(offset for (offset,) in connection.execute(sql).fetchall()))
+
+
 def with_types(rows: str, table: TopicTable) -> str:
     """Returns rows in which the fields of `table.sql_types` have those types. `rows` has the layout's columns."""
     casts = [

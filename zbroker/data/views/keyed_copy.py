@@ -1,7 +1,7 @@
 """The copy of a compacted topic: a table of the cache with each key's last record in each partition.
 
-Shared files would keep the values that the topic has replaced. A query looks for each key's newest value each time it
-runs. This copy does so when records arrive, and marks each row.
+Shared parts would keep the values that the topic has replaced. A query looks for each key's newest value each time it
+runs. This copy does so when records arrive, and marks each row. The older rows of a view's topic lie in a snapshot.
 """
 
 from __future__ import annotations
@@ -18,12 +18,14 @@ from zbroker.client.records import Record
 from zbroker.data.archive.conversion import NO_COLUMN, Converter
 from zbroker.data.archive.log_reader import FETCH_BYTES, LogReader
 from zbroker.data.archive.traits import traits_of, united
+from zbroker.data.columns.summary import Fingerprint
 from zbroker.data.columns.union import SQL_TYPES
 from zbroker.data.queries.statement import identifier
 from zbroker.data.queries.topic_table import TopicTable
 from zbroker.data.queries.view_columns import find_types
 from zbroker.data.queries.views import last_in_partitions, newest_of_each_key
 from zbroker.data.views.listing import Listing
+from zbroker.data.views.snapshot_rows import SnapshotRows
 from zbroker.data.views.topic_copy import Choice, CopyIsWrong, Origin, TopicCopy, at_offsets, in_period
 from zbroker.errors import NotReady
 from zbroker.protocol import messages
@@ -54,6 +56,11 @@ class KeyedCopy(TopicCopy):
         self._listing = listing
         self._archived = [] if listing is None else list(reversed(listing.table.archived))
         """The archive's files that are still to be copied."""
+        self._older = SnapshotRows(origin)
+        self._may_have_snapshot = listing is None and origin.topic.settings["cleanup"] == "compact"
+        if self._may_have_snapshot and table.partitions == 1 and (snapshot := self._older.take(table)):
+            self.newest = snapshot.summary.newest
+        self._last: Record | None = None
         self._converter = Converter(
             table.layout, table.add_columns, table.declared, raw=origin.raw, schema=origin.topic.schema
         )
@@ -63,12 +70,24 @@ class KeyedCopy(TopicCopy):
         self._columns: set[str] = set()
         self._reads: dict[int, list[_Read]] = {}
         self._starts: dict[int, int] = {}
-        self._has_new_rows = self._was_whole = False
+        self._has_new_rows = self._was_whole = self._older.snapshot is not None
         self._connection.execute(f"create table {self._name} ({_IS_SHOWN} boolean)")
         self._add_columns()
 
+    @property
+    def held(self) -> object:
+        return self._older.snapshot
+
+    @property
+    def is_damaged(self) -> bool:
+        return self._older.snapshot is not None and self._older.snapshot.is_damaged
+
     def follow(self, number: int, ends: messages.ListOffsetsReply) -> None:
         start = ends.log_start_offset
+        if snapshot := self._older.snapshot:
+            if number or snapshot.is_damaged or start > snapshot.summary.first:
+                raise CopyIsWrong
+            start = snapshot.summary.end
         if number not in self._reads:
             reads = self._listing.reads(number) if self._listing else [(range(start, LATEST), 1)]
             self._reads[number] = [_Read(self._open(number, one.start), one.stop, kind) for one, kind in reads]
@@ -106,6 +125,8 @@ class KeyedCopy(TopicCopy):
         self.ends[number] = max(self.ends[number], min(log.compacted_below, log.stable_end))
         for records in pieces:
             self.add(records, read.generation)
+            self._last = records[-1]
+            self._older.later += len(records)
         if log.offset >= read.stop:
             del reads[0]
 
@@ -141,6 +162,7 @@ class KeyedCopy(TopicCopy):
         """Keeps all, since a key's newest value may have any time."""
 
     def drop(self) -> None:
+        self._older.drop()
         self._connection.execute(f"drop table {self._name}")
 
     def _settle(self, is_whole: Callable[[], bool]) -> None:
@@ -161,23 +183,45 @@ class KeyedCopy(TopicCopy):
         self._was_whole = self._was_whole or is_whole()
         if self._has_new_rows:
             self._mark_newest_of_keys()
-            find_types(self._connection, table, self._records(), self.rows)
+            stored = self._select_own(table, "true")
+            if self._older.snapshot:
+                stored += f" union all {self._older.select_samples(table.layout)}"
+            find_types(self._connection, table, stored, self.rows)
             self._add_columns()
             self._has_new_rows = False
             self._news.changed.append(ALWAYS)
+            if self._may_have_snapshot and is_whole():
+                self._write_snapshot()
+
+    def _write_snapshot(self) -> None:
+        """Moves the rows into a new snapshot, if that is due."""
+        table = self.table
+        is_fit = table.is_table and table.partitions == 1 and not (table.has_more_fields or self.has_damage)
+        log = self._reads[0][-1].log
+        if is_fit and self._last and self._older.is_due(log.compacted_below):
+            offsets = range(self._starts.get(0, 0), log.offset)
+            if self._older.write(table, self._records(), offsets, Fingerprint.of(self._last)):
+                self._connection.execute(f"create or replace table {self._name} as from {self._name} limit 0")
 
     def _select(self, table: TopicTable, choice: Choice, *, all_versions: bool) -> str:
+        condition = in_period(choice.period)
+        if choice.offsets is not None:
+            generations = {number: reads[-1].generation for number, reads in self._reads.items()}
+            condition += f" and {at_offsets(choice.offsets, generations)}"
+        own = self._select_own(table, condition if all_versions else f"{condition} and {_IS_SHOWN}")
+        if self._older.snapshot is None:
+            return own
+        is_shown = "true" if all_versions else "not _tombstone"
+        return f"select * from ({self._older.select(table.layout)}) where {condition} and {is_shown} union all {own}"
+
+    def _select_own(self, table: TopicTable, condition: str) -> str:
         columns = ", ".join(
             identifier(one.name)
             if one.name in self._columns
             else f"null::{SQL_TYPES[one.type]} as {identifier(one.name)}"
             for one in table.layout.schema(raw=True)
         )
-        conditions = [in_period(choice.period), "true" if all_versions else _IS_SHOWN]
-        if choice.offsets is not None:
-            generations = {number: reads[-1].generation for number, reads in self._reads.items()}
-            conditions.append(at_offsets(choice.offsets, generations))
-        return f"select {columns} from {self._name} where {' and '.join(conditions)}"
+        return f"select {columns} from {self._name} where {condition}"
 
     def _open(self, number: int, offset: int) -> LogReader:
         origin = self._origin
@@ -204,21 +248,23 @@ class KeyedCopy(TopicCopy):
     def _mark_newest_of_keys(self) -> None:
         """Compacts the keys that have new records. A key's last record in each partition stays."""
         name = self._name
+        if not self._connection.execute(f"select 1 from {name} where {_IS_SHOWN} is null limit 1").fetchall():
+            return
         arrival = identifier(self.table.layout.arrival)
         own = f"_key, _raw_key, _timestamp, _partition, _generation, _offset, _tombstone, {arrival}"
         self._connection.execute(f"""
             create or replace temp table {_TOUCHED} as
-            from (select {own} from {name}) one
+            from (select {own} from ({self._records()})) one
             semi join (select _key from {name} where {_IS_SHOWN} is null) new on one._key is not distinct from new._key
         """)
         touched = f"from {_TOUCHED}"
         newest = newest_of_each_key(self._connection, touched, self.table)
         place = ", ".join(_PLACE)
         is_same = " and ".join(f"{name}.{column} = found.{column}" for column in _PLACE)
+        replaced = f"select {place} {touched} except select {place} from ({last_in_partitions(touched)})"
+        self._older.hide(f"select _offset from ({replaced})")
         self._connection.execute(f"""
-            delete from {name}
-            using (select {place} {touched} except select {place} from ({last_in_partitions(touched)})) found
-            where {is_same};
+            delete from {name} using ({replaced}) found where {is_same};
             update {name} set {_IS_SHOWN} = found.is_shown is not null
             from ({touched} left join (select {place}, true as is_shown from ({newest})) using ({place})) found
             where {is_same};

@@ -15,7 +15,7 @@ from functools import partial
 from pathlib import Path
 
 from zbroker.core.broker.broker import Broker
-from zbroker.protocol.messages import ListOffsets, ListOffsetsReply
+from zbroker.protocol.messages import Fetch, FetchReply, ListOffsets, ListOffsetsReply
 from zbroker.shared import column_files
 from zbroker.shared.column_files import TopicFolder
 
@@ -35,7 +35,7 @@ class ColumnCleaner:
         self._root = state_folder / column_files.FOLDER
         self._broker = broker
         self._interval_s = float(os.environ.get("_ZBROKER_COLUMNS_INTERVAL_S", INTERVAL_S))  # private, for tests
-        self._found: queue.SimpleQueue[tuple[TopicFolder, set[int]]] = queue.SimpleQueue()
+        self._found: queue.SimpleQueue[tuple[TopicFolder, set[int], int | None]] = queue.SimpleQueue()
         self._removals: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         threading.Thread(target=self._run, name="columns", daemon=True).start()
 
@@ -43,18 +43,23 @@ class ColumnCleaner:
         """Finds out what has become of a topic that has files."""
         if self._found.empty():
             return
-        folder, partitions = self._found.get()
+        folder, partitions, snapshot_end = self._found.get()
         metadata = self._broker.metadata
         if self._broker.state != "serving" or folder.cluster_id != metadata.cluster_id:
             return
         topic = metadata.topics.get(folder.topic_id)
-        if topic is None or topic.settings.compacts:
+        if topic is None:
             self._removals.put(folder.remove)
             return
+        self._removals.put(partial(folder.remove_unfit, compacts=topic.settings.compacts))
         for number, partition in enumerate(topic.partitions):
             if number in partitions and partition.leader is not None:
+                on_ends = partial(self._on_ends, folder, number)
                 request = ListOffsets(topic_id=topic.topic_id, partition=number)
-                self._broker.ask_leader(partition.leader, request, False, partial(self._on_ends, folder, number), now)
+                self._broker.ask_leader(partition.leader, request, False, on_ends, now)
+                if snapshot_end is not None:
+                    fetch = Fetch(topic_id=topic.topic_id, offset=snapshot_end, max_bytes=1)
+                    self._broker.ask_leader(partition.leader, fetch, False, on_ends, now)
 
     def close(self) -> None:
         """Ends the thread after its present step."""
@@ -63,6 +68,8 @@ class ColumnCleaner:
     def _on_ends(self, folder: TopicFolder, partition: int, answer: object, _body: object, _now: int) -> None:
         if isinstance(answer, ListOffsetsReply) and answer.log_start_offset:
             self._removals.put(partial(folder.remove_before, partition, answer.log_start_offset))
+        elif isinstance(answer, FetchReply):
+            self._removals.put(partial(folder.remove_compacted, answer.compacted_below))
 
     def _run(self) -> None:
         look_at = 0.0
@@ -72,7 +79,7 @@ class ColumnCleaner:
                 look_at = time.monotonic() + self._interval_s
                 column_files.remove_unused(self._root)
                 for folder in column_files.topic_folders(self._root):
-                    self._found.put((folder, {number for number, _ in folder.partitions()}))
+                    self._found.put((folder, {number for number, _ in folder.partitions()}, folder.snapshot_end()))
             try:
                 remove = self._removals.get(timeout=min(ROOM_INTERVAL_S, self._interval_s))
             except queue.Empty:

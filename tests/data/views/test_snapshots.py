@@ -1,0 +1,140 @@
+"""A new reader of a view's topic starts from a snapshot, which changes no answer and outlasts no compaction."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+from support.patience import PATIENCE
+from support.state_folder import StateFolder
+from support.views import Site
+
+from zbroker.data.views import keyed_copy, snapshot_rows
+from zbroker.testing.nodes import NodeProcess, wait_for
+
+SUMS = "select _key as k, sum(x)::decimal(9, 2) as x, min(_timestamp) as first from T group by all having sum(x) <> 0"
+SHOWN = "select k, x, typeof(x) as type, first, _offset as place from U"
+
+
+@pytest.fixture
+def state(state_folder, monkeypatch):
+    """A folder in which three records get a snapshot. `keyed` counts the converted records of compacted topics."""
+    found = StateFolder(state_folder, monkeypatch, 1)
+    monkeypatch.setattr(snapshot_rows, "SHORT_FILES", 3)
+    found.keyed = 0
+    add = keyed_copy.KeyedCopy.add
+
+    def counting(copy, records, generation):
+        found.keyed += len(records)
+        add(copy, records, generation)
+
+    monkeypatch.setattr(keyed_copy.KeyedCopy, "add", counting)
+    return found
+
+
+def snapshots(state):
+    return sorted(state.path.glob("columns/topics/*/*/snapshot*/*.parquet"))
+
+
+def write_sums(site, values, sql=SUMS):
+    """Adds to the sums in the view U, where a sum of 0 has no row."""
+    for key, x in values.items():
+        site.send({"x": x}, key=key)
+    running = site.start_all({site.u: site.definition(sql)}, until_end=True)
+    running.worker.run()
+    running.worker.close()
+    assert not running.worker.errors
+
+
+@pytest.fixture
+def sums(site, state):
+    site.create(retention="forever")
+    write_sums(site, {"a": 1, "b": 2, "c": 3, "d": 4})
+    site.refresh(SHOWN)
+    assert len(snapshots(state)) == 1
+
+
+def test_a_new_reader_converts_only_the_later_records(site, state, sums):
+    write_sums(site, {"a": 0.5, "b": -2})
+    state.keyed = 0
+    site.refresh(SHOWN)
+    assert state.keyed == 2
+    assert [(row["k"], row["x"], row["type"]) for row in site.rows()] == [
+        (key, x, "DECIMAL(9,2)") for key, x in (("a", 1.5), ("c", 3), ("d", 4))
+    ]
+
+
+def test_a_reader_of_exact_bytes_has_its_own_snapshot(site, state, sums):
+    sql = "select k, decode(_raw) as text from U"
+    for _ in range(2):
+        site.refresh(sql)
+        assert site.rows() == site.query(sql)
+    assert len(snapshots(state)) == 2
+
+
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 4))])
+def test_running_and_new_readers_equal_the_query(site, state, sums, seed):
+    chance = random.Random(seed)
+    running = site.start_all({f"{site.v}r": site.definition(SHOWN)})
+    totals = {"a": 1, "b": 2, "c": 3, "d": 4}
+    for turn in range(6):
+        keys = chance.sample("abcde", chance.randint(1, 4))
+        values = {key: chance.choice([1, -totals.get(key, 1)]) for key in keys} | {"always": 1}
+        totals |= {key: totals.get(key, 0) + x for key, x in values.items()}
+        write_sums(site, values, SUMS if turn < 4 else SUMS.replace("9, 2", "12, 3"))
+        for path in snapshots(state) if chance.random() < 0.4 else ():
+            path.write_bytes(chance.choice([b"", bytes(20) + path.read_bytes()[20:]]))
+        wanted = site.query(SHOWN)
+        site.refresh(SHOWN)
+        assert site.rows() == wanted
+        running.until(lambda wanted=wanted: site.rows(f"{site.v}r") == wanted)
+        assert len(snapshots(state)) <= 1
+
+
+def test_deleted_records_leave_the_snapshot(site, state, sums):
+    running = site.start(SHOWN)
+    running.settle()
+    site.admin.delete_records(site.u, 0, site.records("U")[1].offset)
+    site.query("select 1")
+    assert snapshots(state) == []
+    running.until(lambda: len(site.rows()) == 3)
+    assert site.rows() == site.query(SHOWN)
+
+
+def compact_behind_the_snapshot(site):
+    site.admin.alter_topic(site.u, min_dirty=1, segment_age="1ms")
+    first = site.records("U")[0].offset
+
+    def is_compacted():
+        write_sums(site, dict.fromkeys("abcd", 1))
+        return site.records("U")[0].offset > first + 8
+
+    wait_for(is_compacted, PATIENCE, "a compaction")
+
+
+def test_any_query_removes_a_snapshot_that_compaction_has_passed(site, state, sums):
+    site.query("select 1")
+    assert len(snapshots(state)) == 1
+    compact_behind_the_snapshot(site)
+    site.query("select 1")
+    assert snapshots(state) == []
+
+
+@pytest.mark.real_starts
+def test_a_node_removes_a_snapshot_that_compaction_has_passed(tmp_path, state, monkeypatch):
+    monkeypatch.setenv("_ZBROKER_COLUMNS_INTERVAL_S", "0.1")
+    monkeypatch.delenv("ZBROKER_STATE_DIR")
+    node = NodeProcess(tmp_path / "node").start()
+    try:
+        state.path = node.data / "app-state"
+        with Site(node.servers, node.admin, "t") as site:
+            monkeypatch.setenv("ZBROKER_STATE_DIR", str(state.path))
+            site.create(retention="forever")
+            write_sums(site, {"a": 1, "b": 2, "c": 3, "d": 4})
+            site.refresh(SHOWN)
+            assert len(snapshots(state)) == 1
+            monkeypatch.setenv("ZBROKER_STATE_DIR", str(tmp_path / "elsewhere"))
+            compact_behind_the_snapshot(site)
+            wait_for(lambda: not snapshots(state), PATIENCE, "the node to remove the snapshot")
+    finally:
+        node.close()

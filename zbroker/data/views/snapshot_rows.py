@@ -1,0 +1,128 @@
+"""The older rows of a table's copy, which lie in a snapshot. Later records hide the rows that they replace."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pyarrow as pa
+
+from zbroker.data.archive.columns import ARRIVAL, Layout
+from zbroker.data.archive.traits import Trait
+from zbroker.data.columns.pieces import OWN_TYPES
+from zbroker.data.columns.snapshots import Snapshot, Snapshots, SnapshotSummary
+from zbroker.data.columns.summary import Fingerprint, Stored
+from zbroker.data.columns.union import select_parts
+from zbroker.data.queries.statement import identifier
+from zbroker.data.queries.topic_table import TopicTable
+from zbroker.data.queries.view_columns import sample_offsets
+from zbroker.data.views.topic_copy import Origin
+
+GROUP_ROWS = 32_768
+GROWTH = 8
+"""A snapshot is written again once the later records amount to such a part of its rows, which spares the disk."""
+SHORT_FILES = 16
+"""Fewer records than those of so many small files are converted in less than half a second."""
+
+
+class SnapshotRows:
+    """The rows, of a topic with one partition.
+
+    Attributes:
+        snapshot: None while the copy has all rows in its own table.
+        later: how many records the copy has converted since a snapshot was last taken or due.
+    """
+
+    def __init__(self, origin: Origin) -> None:
+        self.snapshot: Snapshot | None = None
+        self.later = 0
+        self._end = 0
+        """The offset up to which that snapshot reaches, or would have."""
+        self._origin = origin
+        self._connection = origin.cache.connection
+        self._snapshots = Snapshots(origin.cache.columns, origin.client, origin.topic, raw=origin.raw)
+        self._hidden = origin.cache.new_table_name()
+        self._has_hidden = False
+        self._connection.execute(f"create table {self._hidden} (place bigint)")
+
+    def take(self, table: TopicTable) -> Snapshot | None:
+        """Looks for a shared snapshot, and gives an empty table its columns."""
+        self._use(self._snapshots.take())
+        if self.snapshot is not None:
+            summary = self.snapshot.summary
+            self._end = summary.end
+            table.add_columns({column.field: column.type for column, _ in summary.columns})
+            table.traits = {field: Trait(found) for field, found in summary.traits.items()}
+            table.null_fields = set(summary.null_fields)
+            table.foreign_format = summary.foreign_format
+            table.part_bytes = summary.part_bytes
+            table.has_rows = table.has_removable_rows = table.is_table = True
+        return self.snapshot
+
+    def is_due(self, compacted_below: int) -> bool:
+        """Returns whether the snapshot no longer holds for new readers, or leaves them too many records to convert."""
+        if self.snapshot is not None and compacted_below > self._end:
+            return True
+        rows = self.snapshot.summary.records if self.snapshot else 0
+        return self.later >= max(SHORT_FILES * self._origin.cache.columns.records_min, rows // GROWTH)
+
+    def select(self, layout: Layout) -> str:
+        """Returns the query for the records that are not hidden. There must be a snapshot."""
+        assert self.snapshot is not None
+        condition = f"_offset not in (from {self._hidden})" if self._has_hidden else "true"
+        return f"select * from ({select_parts([self.snapshot], layout)}) where {condition}"
+
+    def select_samples(self, layout: Layout) -> str:
+        """Returns the query for the records that stand for all in `find_types`. There must be a snapshot."""
+        assert self.snapshot is not None
+        samples = ", ".join(map(str, self.snapshot.summary.samples))
+        return f"select * from ({select_parts([self.snapshot], layout)}) where _offset in ({samples})"
+
+    def hide(self, offsets: str) -> None:
+        """Hides the rows among the offsets that a query gives."""
+        if self.snapshot is not None:
+            sql = f"insert into {self._hidden} from ({offsets}) where _offset < {self.snapshot.summary.end}"
+            self._has_hidden |= self._connection.execute(sql).fetchall() != [(0,)]
+
+    def write(self, table: TopicTable, records: str, offsets: range, last: Fingerprint) -> bool:
+        """Replaces the snapshot, and returns whether there was room for that.
+
+        Args:
+            records: the query for each key's last record among the offsets, in their order.
+        """
+        self.later, self._end = 0, offsets.stop
+        rows = f"from ({records}) where not _tombstone or _offset = {last.offset}"
+        times = "count(*), epoch_ms(min(_timestamp)), epoch_ms(max(_timestamp))"
+        [(count, oldest, newest)] = self._connection.execute(f"select {times} {rows}").fetchall()
+        columns = table.layout.columns
+        summary = SnapshotSummary(
+            first=offsets.start, end=offsets.stop, last=last, records=count, oldest=oldest, newest=newest, size=0,
+            large_size=0, samples=sample_offsets(self._connection, rows),
+            columns=tuple((Stored(column.field, column.type), count) for column in columns),
+            fields=tuple(column.field for column in columns), has_more_fields=False,
+            traits={field: int(found) for field, found in (table.traits or {}).items()},
+            null_fields=frozenset(table.null_fields), foreign_format=table.foreign_format, part_bytes=table.part_bytes,
+            has_rows=True, has_removable_rows=True, is_table=True, has_updates=table.has_updates,
+        )  # fmt: skip
+        if (snapshot := self._snapshots.write(self._groups(table.layout, rows), summary)) is None:
+            return False
+        self._use(snapshot)
+        self._connection.execute(f"delete from {self._hidden}")
+        self._has_hidden = False
+        return True
+
+    def drop(self) -> None:
+        """Frees everything."""
+        self.snapshot = None
+        self._connection.execute(f"drop table {self._hidden}")
+
+    def _use(self, snapshot: Snapshot | None) -> None:
+        self.snapshot = snapshot
+        if snapshot is not None:
+            snapshot.hold()
+
+    def _groups(self, layout: Layout, rows: str) -> Iterator[pa.Table]:
+        names = {name: name for name in OWN_TYPES} | {ARRIVAL: layout.arrival}
+        names |= {Stored(column.field, column.type).name: column.name for column in layout.columns}
+        items = ", ".join(f"{identifier(name)} as {identifier(stored)}" for stored, name in names.items())
+        for batch in self._connection.sql(f"select {items} {rows}").to_arrow_reader(GROUP_ROWS):
+            yield pa.Table.from_batches([batch])
