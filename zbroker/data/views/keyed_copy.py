@@ -51,7 +51,7 @@ class KeyedCopy(TopicCopy):
     """The table. Any record may replace a row, so it copies each partition whole and in its order."""
 
     def __init__(self, origin: Origin, listing: Listing | None) -> None:
-        super().__init__(origin, listing and listing.table)
+        super().__init__(origin, listing.table if listing else None)
         table = self.table
         self._listing = listing
         self._archived = [] if listing is None else list(reversed(listing.table.archived))
@@ -89,8 +89,8 @@ class KeyedCopy(TopicCopy):
                 raise CopyIsWrong
             start = snapshot.summary.end
         if number not in self._reads:
-            reads = self._listing.reads(number) if self._listing else [(range(start, LATEST), 1)]
-            self._reads[number] = [_Read(self._open(number, one.start), one.stop, kind) for one, kind in reads]
+            planned = self._listing.reads(number) if self._listing else [(range(start, LATEST), 1)]
+            self._reads[number] = [_Read(self._open(number, one.start), one.stop, kind) for one, kind in planned]
             self.table.partitions = max(self.table.partitions, number + 1)
         reads = self._reads[number]
         if ends.offset < reads[-1].log.offset or (self._listing and start > reads[0].log.offset):

@@ -179,7 +179,7 @@ class _Rewriter:
 
     def rewrite(self, block: str | None) -> tuple[str, str, Node]:
         """Returns `SubtotalSql.of_records` and `merged`, and the SELECT that takes this one's place."""
-        final = copy.deepcopy(self._select) | {"where_clause": None}
+        final: Node = copy.deepcopy(self._select) | {"where_clause": None}
         for item, name in zip(final["select_list"], self._columns(self._select), strict=True):
             if self._calls(item):
                 item["alias"] = name

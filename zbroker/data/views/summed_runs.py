@@ -62,7 +62,7 @@ class SummedRuns:
             bound, rows_of = self._untried
             aggregates = self._cache.aggregates
             subtotals = subtotals_for(query.connection, query.bound_sql, bound, aggregates, is_moving=self._is_moving)
-            self._summed = subtotals and (subtotals, rows_of(subtotals.result))
+            self._summed = (subtotals, rows_of(subtotals.result)) if subtotals else None
             self._untried = None
         if self._summed is None:
             return None
