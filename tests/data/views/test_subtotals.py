@@ -101,7 +101,7 @@ class Table:
         self.newest = self.read = 0
         self._limit(ALWAYS)
         bound = self.connection.sql(sql)
-        self.subtotals = subtotals_for(self.connection, sql, bound, cache.aggregates, is_moving=is_moving)
+        self.subtotals = subtotals_for(self.connection, sql, bound, is_moving=is_moving)
 
     def add(self, chance, times, partitions=1):
         rows = []

@@ -9,7 +9,7 @@ import duckdb
 from zbroker.client.periods import Period
 from zbroker.data.queries.json_rows import distinct_names
 from zbroker.data.views import result
-from zbroker.data.views.cache import Cache, limiting_time
+from zbroker.data.views.cache import limiting_time
 from zbroker.data.views.default_key import grouped_columns
 from zbroker.data.views.definition import Definition
 from zbroker.data.views.live_query import LiveQuery
@@ -27,16 +27,15 @@ class Runs:
         strays: by period, a sentence about a row that its last run has left out.
     """
 
-    def __init__(self, cache: Cache, query: LiveQuery, definition: Definition, periods: Periods) -> None:
+    def __init__(self, query: LiveQuery, definition: Definition, periods: Periods) -> None:
         self.strays: dict[Period, str] = {}
-        self._cache = cache
         self._query = query
         self._definition = definition
         self._periods = periods
         self._bound: tuple[duckdb.DuckDBPyRelation, Rows] | None = None
         self._columns: list[str] | None = None
         """Those of the bound result. An earlier result cannot tell, since DuckDB would bind it to the new columns."""
-        self._summed = SummedRuns(cache, query, is_moving=definition.has_moving_start and not definition.each)
+        self._summed = SummedRuns(query, is_moving=definition.has_moving_start and not definition.each)
 
     def bind(self) -> Rows:
         """Returns the SQL's rows, with the copies' present columns. Raises what `LiveQuery.bind` does."""

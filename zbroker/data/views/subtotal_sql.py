@@ -9,12 +9,12 @@ from __future__ import annotations
 
 import copy
 import json
-from collections.abc import Collection
 from typing import Any, NamedTuple
 
 import duckdb
 
 from zbroker.data.queries.expressions import arguments_of, function_of, may_read_clock
+from zbroker.data.queries.sent_values.aggregates import AGGREGATES
 from zbroker.data.queries.statement import Node, identifier, literal, nodes_in, syntax_tree
 
 TABLE = identifier("zbroker subtotals")
@@ -63,20 +63,17 @@ class SubtotalSql(NamedTuple):
     result: str
 
 
-def split(
-    connection: duckdb.DuckDBPyConnection, sql: str, aggregates: Collection[str], block: str | None
-) -> SubtotalSql | None:
+def split(connection: duckdb.DuckDBPyConnection, sql: str, block: str | None) -> SubtotalSql | None:
     """Returns a query in parts, or None if these might give another result. Raises DuckDB's errors.
 
     Args:
-        aggregates: the names of all aggregate functions.
         block: the expression for a record's block, with `{}` for its `_timestamp`; None for a single block.
     """
     tree = syntax_tree(connection, sql)
-    select = None if tree["error"] else _grouping_select(tree, aggregates)
+    select = None if tree["error"] else _grouping_select(tree)
     if select is None:
         return None
-    rewriter = _Rewriter(connection, select, aggregates)
+    rewriter = _Rewriter(connection, select)
     if not rewriter.is_mergeable():
         return None
     if block:
@@ -88,7 +85,7 @@ def split(
     return SubtotalSql(of_records, merged, rewriter.text(tree["statements"][0]["node"]))
 
 
-def _grouping_select(tree: Node, aggregates: Collection[str]) -> Node | None:
+def _grouping_select(tree: Node) -> Node | None:
     """Returns the innermost SELECT that aggregates, if the query reads its only table nowhere else."""
     nodes = list(nodes_in(tree))
     defined = {entry["key"].casefold() for node in nodes if "cte_map" in node for entry in node["cte_map"]["map"]}
@@ -102,7 +99,7 @@ def _grouping_select(tree: Node, aggregates: Collection[str]) -> Node | None:
         own = list(nodes_in(select | {"from_table": None}))
         if select["from_table"]["sample"] or any(node.get("class") == "SUBQUERY" for node in own):
             return None
-        if select["group_sets"] or any(_is_aggregate(node, aggregates) for node in own):
+        if select["group_sets"] or any(_is_aggregate(node) for node in own):
             return select
         if select["modifiers"] or select["aggregate_handling"] != "STANDARD_HANDLING" or select["having"]:
             return None
@@ -134,17 +131,16 @@ def _name_given(select: Node, column: str) -> str:
     return ""
 
 
-def _is_aggregate(node: Node, aggregates: Collection[str]) -> bool:
-    return node.get("class") == "FUNCTION" and function_of(node) in aggregates
+def _is_aggregate(node: Node) -> bool:
+    return node.get("class") == "FUNCTION" and function_of(node) in AGGREGATES
 
 
 class _Rewriter:
     """Rewrites the SELECT that aggregates."""
 
-    def __init__(self, connection: duckdb.DuckDBPyConnection, select: Node, aggregates: Collection[str]) -> None:
+    def __init__(self, connection: duckdb.DuckDBPyConnection, select: Node) -> None:
         self._connection = connection
         self._select = select
-        self._aggregates = aggregates
         self.table = identifier(_name_of(select["from_table"]))
 
     def text(self, select: Node) -> str:
@@ -202,7 +198,7 @@ class _Rewriter:
         return of_records, merged, final | self._from(TABLE)
 
     def _calls(self, tree: Any) -> list[Node]:
-        return [node for node in nodes_in(tree) if _is_aggregate(node, self._aggregates)]
+        return [node for node in nodes_in(tree) if _is_aggregate(node)]
 
     def _exported(self, call: Node) -> Node:
         """Returns the call that gives an aggregate's state. That of an ordered aggregate would keep all values."""

@@ -7,7 +7,7 @@ again, and split. Nothing is ever subtracted.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 
 import duckdb
 
@@ -118,20 +118,11 @@ class Subtotals:
 
 
 def subtotals_for(
-    connection: duckdb.DuckDBPyConnection,
-    sql: str,
-    result: duckdb.DuckDBPyRelation,
-    aggregates: Collection[str],
-    *,
-    is_moving: bool,
+    connection: duckdb.DuckDBPyConnection, sql: str, result: duckdb.DuckDBPyRelation, *, is_moving: bool
 ) -> Subtotals | None:
-    """Returns empty subtotals for a bound query over one table, or None if it has to read all records each time.
-
-    Args:
-        aggregates: the names of all aggregate functions.
-    """
+    """Returns empty subtotals for a bound query over one table, or None if it has to read all records each time."""
     try:
-        parts = split(connection, sql, aggregates, _BLOCK_OF if is_moving else None)
+        parts = split(connection, sql, _BLOCK_OF if is_moving else None)
         subtotals = parts and Subtotals(connection, parts, is_moving=is_moving)
     except (duckdb.ProgrammingError, duckdb.NotSupportedError):
         return None  # as for an aggregate that has no state for its type

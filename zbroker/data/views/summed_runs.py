@@ -9,7 +9,6 @@ import duckdb
 from zbroker.client.periods import Period
 from zbroker.data.columns.parts import is_damage
 from zbroker.data.views import result
-from zbroker.data.views.cache import Cache
 from zbroker.data.views.live_query import LiveQuery
 from zbroker.data.views.result import FRESH, Rows
 from zbroker.data.views.subtotals import Subtotals, TooMany, drop_subtotals, subtotals_for
@@ -24,8 +23,7 @@ class SummedRuns:
         is_moving: whether that period's start moves on from run to run.
     """
 
-    def __init__(self, cache: Cache, query: LiveQuery, *, is_moving: bool) -> None:
-        self._cache = cache
+    def __init__(self, query: LiveQuery, *, is_moving: bool) -> None:
         self._query = query
         self._is_moving = is_moving
         self._untried: tuple[Relation, Callable[[Relation], Rows]] | None = None
@@ -60,8 +58,7 @@ class SummedRuns:
             return None
         if self._untried is not None:
             bound, rows_of = self._untried
-            aggregates = self._cache.aggregates
-            subtotals = subtotals_for(query.connection, query.bound_sql, bound, aggregates, is_moving=self._is_moving)
+            subtotals = subtotals_for(query.connection, query.bound_sql, bound, is_moving=self._is_moving)
             self._summed = (subtotals, rows_of(subtotals.result)) if subtotals else None
             self._untried = None
         if self._summed is None:

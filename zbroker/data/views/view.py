@@ -65,7 +65,7 @@ class View:
         self._on_progress = on_progress
         self._was_stored = False
         self._periods = periods = Periods(query, definition)
-        self._runs = Runs(feeds.cache, query, definition, periods)
+        self._runs = Runs(query, definition, periods)
         self._check = SplitCheck(query, definition, periods)
         self._writer = Writer(
             name,
