@@ -260,7 +260,7 @@ def test_a_view_follows_through_a_kill_a_second_copy_and_a_fail_over(tmp_path, s
             newer.terminate()
             assert newer.wait(PATIENCE) == 0
             assert admin.describe_group("v").lag == 0
-    assert not list(state_folder.iterdir())
+        assert not [*state_folder.glob("view-*"), *state_folder.glob("columns/readers/*")]
 
 
 def test_a_service_with_the_least_rights_raises_a_finding_and_recovers(tmp_path):

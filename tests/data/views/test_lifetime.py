@@ -229,6 +229,7 @@ def test_the_views_go_on_when_a_full_disk_has_room_again(site, start, state_fold
     if sys.platform != "linux" or subprocess.run([*own_disk, "true"], capture_output=True).returncode:
         pytest.skip("it mounts a small file system in a namespace of its own")
     code = "from zbroker.data.views import feeds, worker\nfeeds.CHECKPOINT_S = worker.WAIT_MAX_S = 0.2"
+    code += "\nfrom zbroker.data.columns import folder\nfolder.MEMORY_BYTES_MAX = 1 << 20"
     process, said = start(site.v, code=code, before=own_disk)
     filler = Path(f"/proc/{process.pid}/root{state_folder}/filler")
     with contextlib.suppress(OSError):
@@ -236,11 +237,11 @@ def test_the_views_go_on_when_a_full_disk_has_room_again(site, start, state_fold
     count = 2 * cache.CHECKPOINT_BYTES // 3 // 1000
     site.send(*({"text": os.urandom(1000).hex()} for _ in range(count)))
     sentence = wait_until(lambda: findings(site.admin).get(site.v), "the finding")
-    assert f"cannot be written to {state_folder} (No space left on device)" in sentence
+    assert f"cannot be written to {state_folder / 'columns'} (less than a tenth" in sentence
     site.send({"n": 2})
     filler.unlink()
     wait_until(lambda: site.rows() == [{"n": count + 2}] and site.v not in findings(site.admin))
-    assert (process.poll(), said().count("No space left"), "should not happen" in said()) == (None, 1, False)
+    assert (process.poll(), said().count("less than a tenth"), "should not happen" in said()) == (None, 1, False)
 
 
 @pytest.mark.parametrize(

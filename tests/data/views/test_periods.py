@@ -315,7 +315,15 @@ def test_the_repeated_hour_in_autumn(site, hour):
 
 
 @pytest.mark.parametrize("is_restart", [True, False])
-def test_a_backlog_does_not_hold_up_the_present_period(site, monkeypatch, is_restart):
+def test_a_backlog_does_not_hold_up_the_present_period(site, state, monkeypatch, is_restart):
+    state.set_records(1)
+    for constant in ("FEW_OFFSETS", "SAMPLE_RECORDS"):  # so that a few records are a backlog
+        monkeypatch.setattr(feed, constant, 0)
+    reach = feed.Feed._reach_period
+
+    def reach_only_the_present(self, period, reader, deadline):
+        return period == reader.need.urgent and reach(self, period, reader, deadline)
+
     site.create()
     sql = "select _timestamp::date as day, count(*) as n, last(n) as newest from T group by all"
     site.send({"n": 0})
@@ -327,7 +335,7 @@ def test_a_backlog_does_not_hold_up_the_present_period(site, monkeypatch, is_res
     if is_restart:
         running = site.start(sql, each="day")
     with monkeypatch.context() as patch:
-        patch.setattr(feed, "SLICE_S", -1)  # the backlog never ends
+        patch.setattr(feed.Feed, "_reach_period", reach_only_the_present)  # the backlog never ends
         running.until(lambda: totals(site) == [4])
         site.send({"n": 77})
         running.until(lambda: totals(site) == [5])

@@ -81,6 +81,17 @@ def test_a_named_field_is_found_after_a_logger_has_taken_all_columns(site, archi
     assert site.rows() == [{"hottest": 180}]
 
 
+def test_a_star_has_the_fields_of_each_key(site):
+    site.create(retention="forever")
+    site.send(LOGGED, key="logger")
+    running = site.start("select * from T where _key = 'oven'")
+    running.settle()
+    site.send({"celsius": 180}, key="oven")
+    running.settle()
+    assert [row["celsius"] for row in site.rows()] == [180]
+    assert site.rows() == site.query("select * from T where _key = 'oven'")
+
+
 def test_a_named_field_is_found_when_its_first_value_arrives(site):
     site.create(retention="forever")
     site.send({"celsius": None}, LOGGED)

@@ -13,6 +13,7 @@ from zbroker.client.admin.batch_client import StreamsClient
 from zbroker.data.columns import folder
 from zbroker.data.columns.pieces import PieceMaker
 from zbroker.data.queries import few_rows
+from zbroker.data.queries.sent_values import syntax
 from zbroker.data.views import feed, filed_copy
 from zbroker.data.views.cache import Cache
 from zbroker.formats.times import now_ms
@@ -171,12 +172,20 @@ def test_a_look_goes_on_until_it_has_its_rows_and_its_columns(database, monkeypa
     assert database.ask("select n from TOPIC where n < 1 limit 2") == [(0,)]
 
 
-def test_a_warm_panel_converts_and_samples_nothing(database, copied, monkeypatch):
+def test_only_a_fraction_of_the_period_makes_a_column_a_double(database, producer):
+    producer.send(database.name, '{"n": 0.5}', timestamp=now_ms() - 3 * HOUR).result()
+    for hours, kind in ((5, "DOUBLE"), (2, "BIGINT"), (200, "DOUBLE")):
+        with database.bound(f"select n from TOPIC where _timestamp > now() - interval {hours} hour") as result:
+            assert result.types == [kind]
+
+
+def test_a_warm_panel_converts_nothing_and_its_rewriting_asks_duckdb_nothing(database, copied, monkeypatch):
     sql = "select n from TOPIC where _timestamp > now() - interval 5 hour order by _timestamp limit 10"
     rows = database.ask(sql)
     copied.clear()
     monkeypatch.setattr(topic_query, "find_windows", pytest.fail)
-    assert (database.ask(sql), copied) == (rows, [])
+    answers = dict(syntax._answers)
+    assert (database.ask(sql), copied, syntax._answers) == (rows, [], answers)
 
 
 def test_a_copy_shrinks_to_what_is_still_asked_for_and_is_then_freed(database, state):

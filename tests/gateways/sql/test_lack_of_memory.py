@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from unittest import mock
 
 import duckdb
@@ -9,6 +10,7 @@ import pytest
 
 from zbroker.gateways.sql.channel import Answer, Question
 from zbroker.gateways.sql.database.answers import Answers
+from zbroker.gateways.sql.database_process import Result
 
 
 def answer(*attempts):
@@ -23,7 +25,10 @@ def answer(*attempts):
             raise duckdb.OutOfMemoryException("Out of Memory Error")
         return Answer()
 
-    Answers.answer(mock.Mock(_attempt=attempt), Question("run", "select 1"), mock.Mock(), sent.append)
+    def send(rows):
+        sent[:] = [*sent, rows] if rows else []  # see `channel.Rows`
+
+    Answers.answer(mock.Mock(_attempt=attempt), Question("run", "select 1"), mock.Mock(), send)
     return sent
 
 
@@ -37,5 +42,11 @@ def test_there_is_no_third_attempt():
 
 
 def test_no_row_is_sent_twice():
-    with pytest.raises(duckdb.OutOfMemoryException):
-        answer(([b"row"], True), ([b"row"], False))
+    assert answer(([b"row"], True), ([b"row"], False)) == [b"row"]
+
+
+def test_the_server_forgets_the_rows_of_a_failed_attempt():
+    with contextlib.closing(Result()) as result:
+        for rows in (b"first attempt", b"", b"row"):
+            result.add(rows)
+        assert result.size == len(b"row")

@@ -4,8 +4,10 @@
 |---|---|
 | `definition` | a view's SQL and options, and the note that stores them in the cluster; pure |
 | `rules`, `schedule`, `default_key` | what is refused; which periods are due, and the pace; a row's key; all pure |
-| `cache`, `topic_copy` | the disposable database, and a topic's table in it |
-| `backfill`, `archived` | extend a copy backwards: from the log, and from an archive |
+| `cache`, `topic_copy` | the disposable database; what every copy of a topic offers, and how a query sees it |
+| `filed_copy`, `hidden_rows` | a copy that consists of Parquet files, and its replaced rows |
+| `keyed_copy`, `listing` | a compacted topic's copy, which is a table; an archive's files for either copy |
+| `readers` | what a query needs of a copy, and what has changed for it; pure |
 | `feed`, `feeds` | keeps one copy up to date; all copies of a process, and the wait for new records |
 | `live_query`, `calendar` | a query over the copies; its hours, days, weeks and months |
 | `periods`, `late_records` | what a view sees, and which periods are due or final; the records that it never counts |
@@ -13,6 +15,7 @@
 | `runs`, `result` | runs the SQL for a period; a run's rows with their keys |
 | `split_check`, `running_totals` | the check that periods equal the plain query; its stand-in for a single period |
 | `writer`, `output`, `progress` | who writes the view; its topic; its group's offsets and its note |
+| `basis` | what lets a restart with `--each` keep the earlier periods |
 | `final_rows` | which rows stay after a restore of the input; pure |
 | `view`, `worker`, `findings` | one view's steps; the loop over all views; what the nodes are told |
 | `pause`, `watchdog` | when a view with `--every` may refresh; whether the worker hangs; both pure |

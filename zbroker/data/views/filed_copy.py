@@ -11,6 +11,8 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 
 from zbroker.client.periods import ALWAYS, LATEST, Period
+from zbroker.data.archive.columns import Layout
+from zbroker.data.archive.traits import Trait
 from zbroker.data.columns.chains import uncovered
 from zbroker.data.columns.partition_files import PartitionFiles
 from zbroker.data.columns.parts import Part
@@ -23,6 +25,8 @@ from zbroker.data.views.hidden_rows import HiddenRows
 from zbroker.data.views.listing import Listing
 from zbroker.data.views.topic_copy import ARCHIVED_OFFSET, Choice, CopyIsWrong, Origin, TopicCopy, in_period
 from zbroker.protocol import messages
+
+_FRACTIONS = int(Trait.FRACTIONS)
 
 
 class _Read(NamedTuple):
@@ -64,6 +68,20 @@ class FiledCopy(TopicCopy):
     @property
     def is_damaged(self) -> bool:
         return any(part.is_damaged for part in self._parts()) or bool(self._listing and self._listing.is_damaged)
+
+    @property
+    def fixed_layout(self) -> Layout | None:
+        return self._listing.table.layout if self._listing else None
+
+    def fields_with_fractions(self, choice: Choice) -> set[str]:
+        found: set[str] = set()
+        for cut in self._cuts() if self._hidden is None else ():  # a fraction's row may be replaced
+            part = cut.part
+            is_within = part.summary.oldest in choice.period and part.summary.newest in choice.period
+            if is_within and self._within(cut, choice).offsets == part.offsets:
+                large = {column.field for column in part.columns if column.type == "unsigned"}  # has the trait too
+                found |= {field for field, traits in part.summary.traits.items() if traits & _FRACTIONS} - large
+        return found
 
     def follow(self, number: int, ends: messages.ListOffsetsReply) -> None:
         if ends.offset < self.ends.get(number, 0):

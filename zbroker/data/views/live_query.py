@@ -211,7 +211,7 @@ class LiveQuery:
         copies = {name: feed.copy for name, (feed, _) in self.inputs.items() if feed.copy is not None}
         shape = ([copy.shape for copy in copies.values()], sorted(limited))
         is_outdated = shape != self._shape or afresh or self._depends_on_values
-        if self._result is None or is_outdated or self._lacks_named_field(copies, period):
+        if self._result is None or is_outdated or self._may_lack_field(copies, period):
             self._result = None
             self._limited = list(limited)
             try:
@@ -270,14 +270,14 @@ class LiveQuery:
         self._check_files(copies)
         return result
 
-    def _lacks_named_field(self, copies: dict[str, TopicCopy], period: Period) -> bool:
-        """Returns whether a named field has arrived after other fields had taken all columns."""
+    def _may_lack_field(self, copies: dict[str, TopicCopy], period: Period) -> bool:
+        """Returns whether a field that the query uses may have arrived after other fields had taken all columns."""
         for name, copy in copies.items():
             if copy.table.has_more_fields:
                 searched = self._searched.get(name, {})
                 offsets = {number: range(searched.get(number, 0), end) for number, end in copy.ends.items()}
                 with explaining_errors():
-                    if self._rows[name].lacks_named_field(self._choice(name, period, offsets)):
+                    if self._rows[name].may_lack_field(self._choice(name, period, offsets)):
                         return True
         return False
 

@@ -21,10 +21,11 @@ from zbroker.data.archive.gaps import describe_gaps
 from zbroker.data.archive.traits import Trait, united
 from zbroker.data.columns.union import Offsets
 from zbroker.data.queries import parts_column
+from zbroker.data.queries.column_types.topic_fields import Input
 from zbroker.data.queries.left_out import LeftOut, sum_up
 from zbroker.data.queries.scope import Rows
 from zbroker.data.queries.statement import Node
-from zbroker.data.queries.stored_fields import add_named_fields, names_in
+from zbroker.data.queries.stored_fields import add_named_fields, choose_fields_for_star, names_in
 from zbroker.data.queries.topic_table import LIVE_ARRIVAL, TopicTable
 from zbroker.data.queries.view_columns import with_types
 from zbroker.data.queries.views import time_literal, with_arrival_if_named, with_null_keys
@@ -127,6 +128,11 @@ class TopicCopy(abc.ABC):
         return None
 
     @property
+    def fixed_layout(self) -> Layout | None:
+        """The columns whose values a query cannot get in `_misfits` instead."""
+        return self.table.layout
+
+    @property
     def is_damaged(self) -> bool:
         """Whether a file has failed since the last `follow`."""
         return False
@@ -185,6 +191,10 @@ class TopicCopy(abc.ABC):
         rows = self._select(table, choice, all_versions=False)
         return with_null_keys(rows) if table.is_table else rows
 
+    def fields_with_fractions(self, _choice: Choice, /) -> set[str]:
+        """Returns fields that are known, without a scan, to have a fraction in some rows."""
+        return set()
+
     def spans(self, period: Period = ALWAYS, offsets: Offsets | None = None) -> list[Span]:
         """Returns the times of some records, whether or not they are replaced or deleted."""
         times = f"select epoch_ms(_timestamp) as time from ({self._records(period, offsets)})"
@@ -241,13 +251,18 @@ class QueryRows:
         self._sql = sql
         self._connection = connection
         self._names = names_in(nodes)
+        self._has_star = any(node.get("class") == "STAR" for node in nodes)
+        if self._has_star:
+            choose_fields_for_star(connection, table, lambda: source.select(table, whole), source.fixed_layout)
         self._add_named_fields(table, whole)
         # The copy knows the traits only of its own columns.
-        added = [column.field for column in table.layout.columns[len(source.table.layout.columns) :]]
+        added = [column.field for column in set(table.layout.columns).difference(source.table.layout.columns)]
         table.traits = united(table.traits or {}, dict.fromkeys(added, Trait.MISFITS | Trait.FRACTIONS | Trait.DIGITS))
 
-    def lacks_named_field(self, choice: Choice) -> bool:
-        """Returns whether some records bring a named field for which neither the copy nor `table` has a column."""
+    def may_lack_field(self, choice: Choice) -> bool:
+        """Returns whether some records, with more fields than there are columns, may bring one that the query uses."""
+        if self._has_star:
+            return True
         table = copy_of(self.table)
         self._add_named_fields(table, choice)
         return table.layout != self.table.layout
@@ -260,6 +275,10 @@ class QueryRows:
         if table.part_bytes is not None or parts_column.is_named(self._sql, table.layout):
             return parts_column.with_parts(rows, table.layout)
         return rows
+
+    def as_input(self, choice: Choice) -> Input:
+        """Returns some rows for a binder."""
+        return Input(self.table, self.select(choice), choice.period, self._source.fields_with_fractions(choice))
 
     def _add_named_fields(self, table: TopicTable, choice: Choice) -> None:
         add_named_fields(self._connection, table, lambda: self._source.select(table, choice), self._names)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Literal, NamedTuple
 
 import duckdb
@@ -34,11 +34,16 @@ _ALL_TRAITS = Trait.MISFITS | Trait.FRACTIONS | Trait.DIGITS
 
 
 class Input(NamedTuple):
-    """A topic's table, the query for its stored rows, and the period outside which the user's query selects no row."""
+    """A topic's table, the query for its stored rows, and the period outside which the user's query selects no row.
+
+    Attributes:
+        with_fractions: fields that are known to have a fraction in the period's rows, which spares them a look.
+    """
 
     table: TopicTable
     rows: str
     period: Period
+    with_fractions: Collection[str] = ()
 
 
 class TopicFields:
@@ -74,7 +79,7 @@ class TopicFields:
         rows = corrections.corrected_rows(source.rows, table.layout, layout, converted)
         self.view = View(rows, layout)
         self._traits = {one.name: known.get(one.field, NO_TRAITS) for one in used}
-        self._check_traits(fractions)
+        self._check_traits(fractions, source.with_fractions)
         self._narrow()
         self.forget_uses()
 
@@ -167,7 +172,7 @@ class TopicFields:
         rest = f"try(json_normalize(json_merge_patch({misfits}, {literal(patch)})))::varchar"
         return parts.when(f"{misfits} is not null", f"nullif(coalesce({rest}, {misfits}), '{{}}')")
 
-    def _check_traits(self, fractions: Fractions) -> None:
+    def _check_traits(self, fractions: Fractions, with_fractions: Collection[str]) -> None:
         """Takes back the traits that the period's rows do not have, as far as these are worth a look."""
         tests: dict[tuple[str, Trait], str] = {}
         for old, new in zip(self._table.layout.columns, self.view.layout.columns, strict=True):
@@ -177,7 +182,8 @@ class TopicFields:
             is_converted = new.field in self.declared and (old != new or Trait.MISFITS in self._traits[new.name])
             if is_converted or fractions == "expected":
                 self._traits[new.name] |= Trait.FRACTIONS
-            if new.type == "double" and fractions == "found" and self.declared.get(new.field) != "double":
+            is_open = fractions == "found" and new.field not in with_fractions
+            if new.type == "double" and is_open and self.declared.get(new.field) != "double":
                 tests[new.name, Trait.FRACTIONS] = f"{name} <> trunc({name}) or abs({name}) > {EXACT_IN_FLOAT}"
             if self._table.traits is None and fractions == "found":
                 tests[new.name, Trait.MISFITS] = f"try({corrections.misfit_of(new)}) is not null"

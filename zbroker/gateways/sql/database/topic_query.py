@@ -21,7 +21,7 @@ from zbroker.data.queries.catalog import Catalog
 from zbroker.data.queries.column_types.binding import Binder
 from zbroker.data.queries.column_types.members import UnknownMember
 from zbroker.data.queries.column_types.pitfalls import WrongPeriod
-from zbroker.data.queries.column_types.topic_fields import Fractions, Input
+from zbroker.data.queries.column_types.topic_fields import Fractions
 from zbroker.data.queries.expressions import Expressions
 from zbroker.data.queries.few_rows import Window, find_look, find_windows
 from zbroker.data.queries.joins import join_notes, names_of_others
@@ -248,10 +248,7 @@ class TopicQuery:
 
     def _bind_types(self, copies: Mapping[str, QueryRows]) -> Binder:
         """Binds the query. Without values, a number that is whole so far is a double."""
-        inputs = {
-            name: Input(copy.table, copy.select(self._choice(name)), self._choice(name).period)
-            for name, copy in copies.items()
-        }
+        inputs = {name: rows.as_input(self._choice(name)) for name, rows in copies.items()}
         fractions: Fractions = "expected" if self._lacks_values else "found"
         binder = Binder(self._catalog, self._expressions, self._paths, inputs, fractions=fractions)
         tables = {name: one.table for name, one in inputs.items()}
