@@ -83,7 +83,7 @@ def find_later_rows(client: BatchClient, output: messages.Topic, offsets: range,
     """
     damaged: list[range] = []
     reader = LogReader(client, output, 0, offsets.start, damaged.append)
-    times = set()
+    times: set[int] = set()
     for records in reader.pieces(offsets.stop):
         if any(dict(record.headers).get(VIEW_HEADER) != layout.encode() for record in records):
             return None

@@ -41,7 +41,7 @@ class FiledCopy(TopicCopy):
     """The parts. A part may reach beyond `ends`, if another reader has made it, and counts only up to there."""
 
     def __init__(self, origin: Origin, listing: Listing | None) -> None:
-        super().__init__(origin, listing and listing.table)
+        super().__init__(origin, listing.table if listing else None)
         self._listing = listing
         self._reads: dict[int, list[_Read]] = {}
         self._deleted: dict[int, list[Cut]] = {}
@@ -232,7 +232,7 @@ class FiledCopy(TopicCopy):
         newest = [
             Cut(part, _common(one, range(self.ends[part.partition] - SAMPLE_RECORDS, LATEST))) for part, one in cuts
         ]
-        table = self._new_table(self._listing and self._listing.table)
+        table = self._new_table(self._listing.table if self._listing else None)
         for table.cuts, table.period in ((cuts, period), ([cut for cut in newest if cut.offsets], ALWAYS)):
             add_stored_fields(table)
         table.add_columns({column.field: column.type for column in former.layout.columns})

@@ -161,7 +161,7 @@ class _InBucket:
             return self._archive.damage_error(self._name, cause)
         return ArchiveError(f"{self._archive.describe(self._name)} cannot be read ({cause}); run the query again")
 
-    def check_unsealed(self) -> None:
-        if not self._is_verified:
+    def check_unsealed(self, *, reads_data: bool) -> None:
+        if reads_data and not self._is_verified:
             self._archive.verify(self._name)
             self._is_verified = True

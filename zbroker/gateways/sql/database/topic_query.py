@@ -151,7 +151,9 @@ class TopicQuery:
         with copies.snapshot(self._connection, self._wishes(), self._bind, job) as binder:
             wanted = [BY_OID[column.oid].in_duckdb.upper() for column in described or ()]
             rows_max = 0 if self._lacks_values else ROWS_MAX + 1
-            result = binder and binder.typed_result(drops_no_readings=True, rows_max=rows_max, wanted=wanted)
+            result = None
+            if binder is not None:
+                result = binder.typed_result(drops_no_readings=True, rows_max=rows_max, wanted=wanted)
             if result is not None and self._few is not None and len(result) < self._few.rows:
                 self._few = next(self._more, None)
                 result = None
