@@ -8,6 +8,9 @@ from data.columns.test_queries import ask
 from support.archives import data_files
 
 from zbroker.data.bridge.parquet import partition
+from zbroker.data.columns import pieces
+from zbroker.data.columns.summary import Stored
+from zbroker.data.queries.stored_fields import KEY_COLUMNS
 
 LOGGED = [{f"2026-03-03T{100 * n + step}": step for step in range(100)} for n in range(11)]
 
@@ -31,9 +34,10 @@ def test_a_star_shows_the_fields_of_each_key(archive, servers, topic):
 def test_an_archive_keeps_columns_for_other_devices(archive, topic):
     send(archive, b"logger", *LOGGED)
     archive.catch_up()
-    send(archive, b"oven", {"celsius": 20}, {"celsius": 21})
+    send(archive, b"oven", {"celsius": 20})
     archive.catch_up()
-    assert pq.read_table(data_files(archive.folder)[-1])["celsius"].to_pylist() == [20, 21]
+    assert pq.read_table(data_files(archive.folder)[-1])["celsius"].to_pylist() == [20]
+    assert len(archive.query("from T where _key = 'logger'")[0]) > KEY_COLUMNS
 
 
 def test_a_field_is_found_in_an_archive_whose_columns_are_all_taken(archive, topic, monkeypatch):
@@ -47,3 +51,10 @@ def test_a_field_is_found_in_an_archive_whose_columns_are_all_taken(archive, top
     for options in ({}, {"archive": ""}):
         sql = 'select max(celsius), count(celsius), count(late), sum("2026-03-03T1099") from T'
         assert archive.query(sql, **options) == [(23, 4, 1, 99)]
+
+
+def test_rare_fields_with_ordinary_names_stay_native_columns(state, archive, servers, topic, monkeypatch):
+    monkeypatch.setattr(pieces, "FEW_COLUMNS", 3)
+    send(archive, b"oven", *({f"alarm{n}": n} for n in range(12)))
+    assert ask(servers, f"select sum(alarm11) from {topic}").fetchall() == [(11,)]
+    assert Stored("alarm11", "double").name in pq.read_schema(*state.files()).names

@@ -57,6 +57,7 @@ _FAST_TYPES: dict[ColumnType, Any] = {
 _REFUSED_BY_MSGSPEC = re.compile(r'["\\\x00-\x1f]')
 _LIKE_AN_ESCAPE = r"\\x[89a-f][0-9a-f]"
 """A key with such a text has the same `_key` as a binary key."""
+_FOUR_DIGITS = re.compile(r"(\D*\d){4}")
 _NUMBER_STARTS = frozenset(bytes([first]) for first in b"-0123456789")
 
 Fields = dict[str, bytes]
@@ -71,7 +72,7 @@ class Converter:
         declared: the types that the topic's schema gives to fields.
         raw: whether tables get the records' exact bytes.
         schema: the topic's schema, which says how values are encoded.
-        rare_max: above so many columns, a field gets none while only one record of a call has it.
+        rare_max: above so many columns, a name like a time or an id gets none while only one record of a call has it.
 
     Attributes:
         misfits: by column, how many values did not fit.
@@ -188,8 +189,9 @@ class Converter:
                 if field not in known:
                     samples[field].append(raw)
         chosen = list(samples)
-        if self._rare_max is not None and len(known) + len(chosen) > self._rare_max and (known or len(slow) > 1):
-            chosen = [field for field in chosen if len(samples[field]) > 1 or field in self._declared]
+        if self._rare_max is not None and len(known) + len(chosen) > self._rare_max:
+            rare = {field for field in chosen if len(samples[field]) == 1 and _FOUR_DIGITS.match(field)}
+            chosen = [field for field in chosen if field not in rare or field in self._declared]
         if len(known) + len(chosen) > COLUMNS_MAX:  # names that are really data, such as times, are the rarest
             chosen.sort(key=lambda field: (field not in self._declared, -len(samples[field])))
             del chosen[max(0, COLUMNS_MAX - len(known)) :]
@@ -294,7 +296,7 @@ def describe_misfits(layout: Layout, name: str, count: int) -> str:
     """Returns a warning about the misfits of a column."""
     values = format_count(count, "value")
     if name == NO_COLUMN:
-        return f"{layout.topic} has more than {COLUMNS_MAX:,} fields; those without a column ({values}) are in _misfits"
+        return f"{layout.topic} has too many fields; those without a column ({values}) are in _misfits"
     column_type = next(column.type for column in layout.columns if column.name == name)
     return (
         f"the column {name!r} of {layout.topic} has the type {column_type}, and is null in place of {values} of "

@@ -30,7 +30,7 @@ from zbroker.protocol.messages import TopicSchema
 LARGE_BYTES = 16 << 10
 """Above this size, a record is large."""
 FEW_COLUMNS = 64
-"""Beyond these, only a field that recurs is worth a column in a part."""
+"""Beyond these, a name like a time is worth a column in a part only if it recurs."""
 OWN_TYPES = {
     name: one
     for name, one in (FIRST_COLUMNS | LAST_COLUMNS | RAW_COLUMNS | {ARRIVAL: FIRST_COLUMNS["_timestamp"]}).items()

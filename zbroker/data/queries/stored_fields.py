@@ -123,7 +123,7 @@ def choose_fields_for_star(
         archived: the archive's columns, which stay.
     """
     before = table.layout
-    if len(before.columns) < COLUMNS_MAX or not table.has_more_fields:
+    if not table.has_more_fields or (len(before.columns) < COLUMNS_MAX and table.archived_fields is None):
         return
     kept = {*table.declared, *(one.field for one in archived.columns)} if archived else set(table.declared)
     table.layout = msgspec.structs.replace(before, columns=tuple(one for one in before.columns if one.field in kept))
