@@ -30,6 +30,9 @@ from zbroker.data.views.topic_copy import Choice, CopyIsWrong, Origin, TopicCopy
 from zbroker.errors import NotReady
 from zbroker.protocol import messages
 
+UNMARKED_MAX = 200_000
+"""While no query can use the copy yet, so many rows are marked at a time, since each time all keys are read."""
+
 _IS_SHOWN = identifier("\x01is shown")
 """Null for a new row. No field's column has a control character in its name."""
 _NEW_ROWS = "zbroker new rows"
@@ -61,6 +64,7 @@ class KeyedCopy(TopicCopy):
         if self._may_have_snapshot and table.partitions == 1 and (snapshot := self._older.take(table)):
             self.newest = snapshot.summary.newest
         self._last: Record | None = None
+        self._unmarked = 0
         self._converter = Converter(
             table.layout, table.add_columns, table.declared, raw=origin.raw, schema=origin.topic.schema
         )
@@ -127,6 +131,7 @@ class KeyedCopy(TopicCopy):
             self.add(records, read.generation)
             self._last = records[-1]
             self._older.later += len(records)
+            self._unmarked += len(records)
         if log.offset >= read.stop:
             del reads[0]
 
@@ -180,9 +185,12 @@ class KeyedCopy(TopicCopy):
             table.has_more_fields = True
             table.archived_fields = table.archived_fields or {column.field for column in converter.layout.columns}
         self._add_columns()
-        self._was_whole = self._was_whole or is_whole()
-        if self._has_new_rows:
+        has_all = is_whole()
+        self._was_whole |= has_all
+        if self._has_new_rows and (has_all or self._unmarked >= UNMARKED_MAX):
             self._mark_newest_of_keys()
+            self._unmarked = 0
+        if self._has_new_rows and has_all:
             stored = self._select_own(table, "true")
             if self._older.snapshot:
                 stored += f" union all {self._older.select_samples(table.layout)}"
@@ -190,7 +198,7 @@ class KeyedCopy(TopicCopy):
             self._add_columns()
             self._has_new_rows = False
             self._news.changed.append(ALWAYS)
-            if self._may_have_snapshot and is_whole():
+            if self._may_have_snapshot:
                 self._write_snapshot()
 
     def _write_snapshot(self) -> None:
