@@ -7,12 +7,14 @@
 | `cache`, `topic_copy` | the disposable database; what every copy of a topic offers, and how a query sees it |
 | `filed_copy`, `hidden_rows` | a copy that consists of Parquet files, and its replaced rows |
 | `keyed_copy`, `listing` | a compacted topic's copy, which is a table; an archive's files for either copy |
+| `snapshot_rows` | the older rows in the copy of a view's topic, which lie in a shared file |
 | `readers` | what a query needs of a copy, and what has changed for it; pure |
 | `feed`, `feeds` | keeps one copy up to date; all copies of a process, and the wait for new records |
 | `live_query`, `calendar` | a query over the copies; its hours, days, weeks and months |
 | `periods`, `late_records` | what a view sees, and which periods are due or final; the records that it never counts |
 | `other_values` | the keys whose values do not fit the SQL's types |
 | `runs`, `result` | runs the SQL for a period; a run's rows with their keys |
+| `summed_runs`, `subtotals`, `subtotal_sql` | runs that read only new records; the aggregates' states; their SQL |
 | `split_check`, `running_totals` | the check that periods equal the plain query; its stand-in for a single period |
 | `writer`, `output`, `progress` | who writes the view; its topic; its group's offsets and its note |
 | `basis` | what lets a restart with `--each` keep the earlier periods |
