@@ -39,8 +39,8 @@ from zbroker.data.queries.statement import (
 from zbroker.errors import InvalidRequest
 from zbroker.shared.schemas.fields import schema_fields
 
-SAMPLES_MAX = 20
-"""Only so many of a result's empty columns get their type from other records, since each takes a query."""
+SAMPLED_COLUMNS_MAX = 2000
+"""An empty column gets its type from a query over all of its topic's columns. Such queries end at so many columns."""
 
 
 class Binder:
@@ -141,7 +141,7 @@ class Binder:
             origin = self._query.columns[number].value.origin
             if origin is None:
                 return "DOUBLE"
-            if next(samples) >= SAMPLES_MAX:
+            if next(samples) * len(self.views[origin.topic].layout.columns) >= SAMPLED_COLUMNS_MAX:
                 return self._type_without_values(origin)
             values = self._fields[origin.topic].select(origin, lambda value: value.sent.sql, of_any_period=True)
             sample = f"select v from ({values}) where v is not null limit {SAMPLE_ROWS}"
