@@ -160,7 +160,7 @@ def test_a_local_time_may_occur_twice(topics):
 @pytest.mark.parametrize(
     "sql",
     [
-        "select * exclude (_timestamp, _headers) from T where {}",
+        "select rare from (select * exclude (_timestamp, _headers) from T where {})",
         "select to_json(T)->>'rare' from T where {}",
         "select columns('^ra') from T where {}",
         "select n, #6 from T where {}",
