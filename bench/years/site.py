@@ -50,7 +50,7 @@ class Size(NamedTuple):
     calls: int
 
 
-FULL = Size(1_000_000, 10_000_000, 8760, 3, 15)
+FULL = Size(2_000_000, 10_000_000, 8760, 3, 15)
 QUICK = Size(20_000, 20_000, 24, 1, 2)
 
 

@@ -42,7 +42,6 @@ class SnapshotRows:
         self._snapshots = Snapshots(origin.cache.columns, origin.client, origin.topic, raw=origin.raw)
         self._hidden = origin.cache.new_table_name()
         self._has_hidden = False
-        self._connection.execute(f"create table {self._hidden} (place bigint)")
 
     def take(self, table: TopicTable) -> Snapshot | None:
         """Looks for a shared snapshot, and gives an empty table its columns."""
@@ -106,19 +105,19 @@ class SnapshotRows:
         if (snapshot := self._snapshots.write(self._groups(table.layout, rows), summary)) is None:
             return False
         self._use(snapshot)
-        self._connection.execute(f"delete from {self._hidden}")
-        self._has_hidden = False
         return True
 
     def drop(self) -> None:
         """Frees everything."""
         self.snapshot = None
-        self._connection.execute(f"drop table {self._hidden}")
+        self._connection.execute(f"drop table if exists {self._hidden}")
 
     def _use(self, snapshot: Snapshot | None) -> None:
         self.snapshot = snapshot
         if snapshot is not None:
             snapshot.hold()
+            self._connection.execute(f"create or replace table {self._hidden} (place bigint)")
+            self._has_hidden = False
 
     def _groups(self, layout: Layout, rows: str) -> Iterator[pa.Table]:
         names = {name: name for name in OWN_TYPES} | {ARRIVAL: layout.arrival}
