@@ -279,7 +279,7 @@ class QuerySession:
             files = self._files_of(topic)
             rows = partial(select_stored, self.connection, self._checked_files, table, files, selection, ALWAYS)
             if any(node.get("class") == "STAR" for node in self._nodes):
-                choose_fields_for_star(self.connection, table, rows, files and files.newest_layout())
+                choose_fields_for_star(self.connection, table, rows, None if files is None else files.newest_layout())
             add_named_fields(self.connection, table, rows, names_in(self._nodes))
 
     def _lacks_columns(self, topic: str) -> bool:
