@@ -14,7 +14,6 @@ from collections import Counter, defaultdict
 from datetime import date, datetime, time, timedelta
 from zoneinfo import ZoneInfo
 
-import duckdb
 import pytest
 import sqlalchemy as sa
 from docs.pages import DOCS, examples
@@ -30,7 +29,6 @@ from support.view_checks import (
     Sent,
     ViewProcess,
     computed,
-    create_table,
     difference,
     now,
 )
@@ -352,18 +350,18 @@ def test_the_hottest_reading_leaves_out_what_is_older_than_15_minutes(sent, work
 
 
 @pytest.mark.parametrize(("zone", "first"), [(ZONE, AUTUMN - 2 * HOUR), ("Asia/Kolkata", AUTUMN + HOUR // 2)])
-def test_the_table_for_excel_and_the_hourly_view_have_the_hours_of_the_local_clock(zone, first):
+def test_the_table_for_excel_and_the_hourly_view_have_the_hours_of_the_local_clock(site, zone, first):
     [sql] = [words[0] for words in commands("zbroker query", ["queries"]) if "as hour" in words[0]]
     starts = [first + hours * HOUR for hours in range(4)]
     rows = [{"_key": "oven-1", "_timestamp": at + past, "celsius": at} for at in starts for past in (0, HOUR - 1)]
-    with duckdb.connect() as database:
-        database.execute(f"set TimeZone = '{zone}'")
-        for topic in ("readings", "ovens"):
-            create_table(database, topic, rows)
-        labels = [f"{datetime.fromtimestamp(at / 1000, ZoneInfo(zone)):%Y-%m-%d %H:%M}" for at in starts]
-        assert database.sql(sql).fetchall() == [(label, at, at, at) for label, at in zip(labels, starts, strict=True)]
-        hourly = database.sql(VIEWS["hourly"]["sql"]).select("epoch_ms(hour), readings").fetchall()
-        assert sorted(hourly) == [(at, 2) for at in starts]
+    site.create(retention="forever")
+    for row in rows:
+        site.send({"celsius": row["celsius"]}, key=row["_key"], at=row["_timestamp"])
+    labels = [f"{datetime.fromtimestamp(at / 1000, ZoneInfo(zone)):%Y-%m-%d %H:%M}" for at in starts]
+    table = site.query(sql.replace("from readings", "from T"), time_zone=zone)
+    assert [tuple(row.values()) for row in table] == [(one, at, at, at) for one, at in zip(labels, starts, strict=True)]
+    hourly = f"select epoch_ms(hour) as at, readings from ({VIEWS['hourly']['sql'].replace('from ovens', 'from T')})"
+    assert site.query(hourly, time_zone=zone) == [{"at": at, "readings": 2} for at in starts]
 
 
 def daily_use(readings):

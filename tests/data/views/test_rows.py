@@ -136,13 +136,13 @@ def test_a_fraction_is_not_rounded_after_all_earlier_fractions_have_expired(site
 
 def test_one_odd_first_value_does_not_fix_a_fields_type(site):
     site.create(retention="forever")
-    sql = "select count(n) as values, max(n) as top from T"
+    sql = "select count(n) as values, max(n) as top, sum(n) as total from T"
     site.send({"n": "n/a"})
     running = site.start(sql)
     running.settle()
     site.send({"n": 9}, {"n": 10})
     assert_follows(site, running, sql)
-    assert site.rows() == [{"values": 3, "top": 10}]
+    assert site.rows() == [{"values": 3, "top": 10, "total": 19}]
     site.send({"n": "n/a"})
     running.settle()
     assert running.said.count("the query leaves out") == 1
