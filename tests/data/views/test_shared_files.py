@@ -81,6 +81,7 @@ def test_a_named_field_is_found_after_a_logger_has_taken_all_columns(site, archi
     assert site.rows() == [{"hottest": 180}]
 
 
+@pytest.mark.long
 def test_a_star_has_the_fields_of_each_key(site):
     site.create(retention="forever")
     site.send(LOGGED, key="logger")

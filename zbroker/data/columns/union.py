@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 import msgspec
 import pyarrow as pa
 
-from zbroker.data.archive.columns import ARRIVAL, ARROW_TYPES, FIRST_COLUMNS, LAST_COLUMNS, Layout
+from zbroker.data.archive.columns import ARRIVAL, ARROW_TYPES, FIRST_COLUMNS, LAST_COLUMNS, ColumnType, Layout
 from zbroker.data.columns.parts import Part
 from zbroker.data.columns.pieces import OWN_TYPES
 from zbroker.data.columns.quoting import identifier, literal
@@ -27,6 +27,9 @@ SQL_TYPES = {
     FIRST_COLUMNS["_timestamp"]: "timestamptz",
     LAST_COLUMNS["_headers"]: "struct(name varchar, value blob)[]",
 }
+
+_MOVED_SINGLY = 20
+"""More columns share one expression for each type, since DuckDB takes minutes to plan a thousand."""
 
 Offsets = Mapping[int, range]
 """By partition. A partition that is not listed has none."""
@@ -95,20 +98,31 @@ def _select_run(urls: list[str], layout: Layout, generation: int, moved: list[St
     sources = {name: column.name for name, column in stored.items()}
     sources |= {layout.arrival: ARRIVAL, "_generation": f"{generation}::integer"}
     if moved:
-        entries = ", ".join(f"{literal(_key_of(column))} || {_json_of(column)}" for column in moved)
+        entries = ", ".join(_entries_of(moved))
         sources["_misfits"] = f"'{{' || nullif(concat_ws(',', _misfits[2:-2], {entries}), '') || '}}'"
     columns = ", ".join(f"{sources.get(name, name)} as {identifier(name)}" for name in layout.schema(raw=True).names)
     return f"select {columns} from {read_files(urls, types)}"
 
 
+def _entries_of(moved: list[Stored]) -> Iterator[str]:
+    """Yields expressions for the members of a JSON object that has some columns' values."""
+    if len(moved) <= _MOVED_SINGLY:
+        yield from (f"{_key_of(column)} || {_json_of(column.name, column.type)}" for column in moved)
+        return
+    for kind in sorted({column.type for column in moved}):
+        columns = [column for column in moved if column.type == kind]
+        entry = f"[{', '.join(map(_key_of, columns))}][place] || {_json_of('moved', kind)}"
+        entries = f"list_transform([{', '.join(one.name for one in columns)}], lambda moved, place: {entry})"
+        yield f"nullif(array_to_string({entries}, ','), '')"
+
+
 def _key_of(column: Stored) -> str:
-    return f"{msgspec.json.encode(column.field).decode()}:"
+    return literal(f"{msgspec.json.encode(column.field).decode()}:")
 
 
-def _json_of(column: Stored) -> str:
+def _json_of(name: str, kind: ColumnType) -> str:
     """Returns an expression for a column's values as JSON."""
-    name = column.name
-    match column.type:
+    match kind:
         case "double":
             return f"""case
                 when isnan({name}) then 'NaN' when isinf({name}) then if({name} > 0, 'Infinity', '-Infinity')
