@@ -69,8 +69,8 @@ PRESENT_VIEWS = {
     "last_day": {"sql": BY_DAY, "from": "-1d", "time_zone": NOON_ZONE},
 }
 EDITS = {
-    "hourly": HOURLY.format("max(x) as high", "where _key <> 'd1'"),
-    "by_hall": BY_HALL.format("min(x)"),
+    "hourly": HOURLY.format("max(x::double) as high", "where _key <> 'd1'"),
+    "by_hall": BY_HALL.format("min(x::double)"),
     "shares": "select hall is null as is_lost, count(*) as n from halls group by all",
 }
 EVENTS = ["kill", "edit", "expiry"]
