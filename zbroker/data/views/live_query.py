@@ -88,6 +88,8 @@ class LiveQuery:
         self._shape: object = None
         self._depends_on_values = False
         self._is_new = True
+        self._columns: list[str] = []
+        """Those of the result, which DuckDB would bind again to tell them."""
         self._result: duckdb.DuckDBPyRelation | None = None
         with explaining_errors():
             set_named_zone(self.connection, time_zone or "local", self._note)
@@ -107,7 +109,7 @@ class LiveQuery:
     @property
     def columns(self) -> list[str]:
         """The names of the bound result's columns."""
-        return [] if self._result is None else self._result.columns
+        return [] if self._result is None else self._columns
 
     @property
     def doubt(self) -> str:
@@ -257,6 +259,7 @@ class LiveQuery:
                 self._drop_pivot_types()
             with explaining_columns(tables, self._catalog, self.nodes, expressions):
                 result = binder.bind(self._sql, self.nodes, None)
+                self._columns = result.columns
             self._depends_on_values = binder.depends_on_values or not self.nodes  # a PIVOT's columns are data
             self.bound_sql = "" if self._depends_on_values else binder.sql
             self.mistake = binder.unknown_members[0] if binder.unknown_members and sees_all else ""

@@ -38,7 +38,7 @@ class Rows(NamedTuple):
         types: the value of `TYPES_HEADER`; empty if the rows have none.
     """
 
-    relation: duckdb.DuckDBPyRelation
+    sql: str
     key_fields: list[str]
     is_numbered: bool
     times: list[str]
@@ -73,7 +73,7 @@ def rows_of(result: duckdb.DuckDBPyRelation, definition: Definition, grouped: li
     if scales:
         value += f" || {_digits({name: f'#{names.index(name) + 1}' for name in scales}, scales)}"
     relation = result.project(f"{key} as key, {time} as time, {value} as value")
-    return Rows(relation, keys, is_numbered, times, layout, list(scales), encode_types(types.items()))
+    return Rows(relation.sql_query(), keys, is_numbered, times, layout, list(scales), encode_types(types.items()))
 
 
 def _digits(columns: dict[str, str], scales: dict[str, int]) -> str:
@@ -104,9 +104,10 @@ def _time_fields(names: list[str], types: list[str], definition: Definition) -> 
 def store(connection: duckdb.DuckDBPyConnection, rows: Rows, table: str, periods: int = 1) -> None:
     """Runs the query, and replaces a temporary table with its rows."""
     limit = periods * ROWS_MAX
-    connection.execute(f"create or replace temp table {table} (key varchar, time bigint, value varchar)")
-    rows.relation.limit(limit + 1).insert_into(table)
-    if connection.execute(f"select count(*) from {table}").fetchall()[0][0] > limit:
+    [(count,)] = connection.execute(
+        f"create or replace temp table {table} as from ({rows.sql}) limit {limit + 1}"
+    ).fetchall()
+    if count > limit:
         connection.execute(f"drop table {table}")
         raise InvalidRequest(
             f"the result has more than {limit:,} rows; check the SQL's joins, or split the result with --each"

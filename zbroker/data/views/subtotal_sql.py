@@ -228,7 +228,13 @@ class _Rewriter:
             self._expression(f"first({self.table}.{identifier(name)}) as {identifier(alias)}")
             for alias, name in firsts.items()
         ]
-        items = [*select["select_list"], *states, *items, self._expression(f"{block or '0::bigint'} as {BLOCK}")]
+        # The SELECT's own aggregates only hold their places, and DuckDB would take long to plan them.
+        named = {name.casefold() for node in nodes_in(select["select_list"]) for name in node.get("column_names", ())}
+        own = [
+            self._expression("count(*)") if self._calls(item) and item["alias"].casefold() not in named else item
+            for item in select["select_list"]
+        ]
+        items = [*own, *states, *items, self._expression(f"{block or '0::bigint'} as {BLOCK}")]
         select = select | _AFTER_GROUPING | {"select_list": items}
         if block and select["aggregate_handling"] == "STANDARD_HANDLING":
             groups = [*select["group_expressions"], self._expression(block)]

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Mapping
 import duckdb
 
 from zbroker.client.periods import Period
-from zbroker.data.queries.sent_values.results import with_variants
+from zbroker.data.queries.sent_values import results
 from zbroker.data.views.subtotal_sql import BLOCK, MERGED, TABLE, SubtotalSql, split
 
 SUBTOTALS_MAX = 250_000
@@ -48,7 +48,7 @@ class Subtotals:
         self._ends: dict[int, int] = {}
         """The subtotals are of the period's records before these offsets. Without any, the table does not count."""
         self.clear()
-        self.result = with_variants(connection.sql(sql.result))
+        self.result = results.with_variants(results.bind(connection, sql.result))
 
     def clear(self) -> None:
         """Forgets all records."""

@@ -90,7 +90,12 @@ class Binder:
         self._takes_all = False
 
     def bind(self, sql: str, nodes: Sequence[Node], parameters: Any) -> duckdb.DuckDBPyRelation:
-        """Returns the query's result. A column of sent values is a VARIANT, so each value keeps its kind.
+        """Prepares a query, and returns its result. A column of sent values is a VARIANT, so each keeps its kind."""
+        self.prepare(sql, nodes, parameters)
+        return results.with_variants(self._result)
+
+    def prepare(self, sql: str, nodes: Sequence[Node], parameters: Any) -> None:
+        """Rewrites and checks a query.
 
         Only a query that fails without them gets `_number` and the columns that have no value yet. So these change
         neither `select *`, nor a query that has an alias of such a name.
@@ -120,7 +125,6 @@ class Binder:
                 self.other_values += other_values.find(fields)
         if self.unknown_members and not self._allows_unknown_members:
             raise members.UnknownMember(self.unknown_members[0])
-        return results.with_variants(self._result)
 
     def typed_result(
         self, *, drops_no_readings: bool = False, rows_max: int | None = None, wanted: Sequence[str | None] = ()
@@ -150,18 +154,15 @@ class Binder:
                 return self._type_without_values(origin)
             return "DOUBLE" if found == "BIGINT" and self._fractions == "expected" else found
 
-        return results.with_column_types(
-            self._connection,
-            self._result,
-            next(self._tables),
-            results.Typing(padded, usual_type, drops_no_readings, rows_max, wanted),
-        )
+        typing = results.Typing(padded, usual_type, drops_no_readings, rows_max, wanted)
+        return results.with_column_types(self._result, next(self._tables), typing)
 
     def for_python(self) -> duckdb.DuckDBPyRelation:
         """Returns `typed_result` for a caller who fetches it, and so gets DuckDB's errors as they are."""
         result = self.typed_result()
+        is_lazy = result is self._result.relation
         is_rewritten = self._state.is_changed and self._query.columns
-        return results.without_text(self._connection, result, next(self._tables)) if is_rewritten else result
+        return results.without_text(self._result, next(self._tables)) if is_lazy and is_rewritten else result
 
     def count_left_out(self, topic: str, scope: Scope) -> Counter[str]:
         """Returns by field how many values in a scope the query leaves out."""
@@ -199,14 +200,14 @@ class Binder:
     def fetch(self, sql: str) -> list[tuple[Any, ...]]:
         """Returns the rows of a rewritten query."""
         self.depends_on_values = True
-        return self._relation(self._state.syntax.expanded(sql)).fetchall()
+        return self._bound(self._state.syntax.expanded(sql)).relation.fetchall()
 
     def settled(self, sql: str) -> str:
         """Returns a query for the same rows without sent values."""
         self.depends_on_values = True
         typing = results.Typing((), lambda _number: "DOUBLE", drops_no_readings=True)
-        result = self._relation(self._state.syntax.expanded(sql))
-        return results.with_column_types(self._connection, result, next(self._tables), typing).sql_query()
+        result = self._bound(self._state.syntax.expanded(sql))
+        return results.with_column_types(result, next(self._tables), typing).sql_query()
 
     def _type_without_values(self, origin: Origin) -> str:
         """Returns the type that an empty column would have if its field were known to be tidy."""
@@ -242,7 +243,7 @@ class Binder:
                 self.notes.append(f"{topic} has no records yet, and is taken to have the columns {', '.join(names)}")
         return bool(found)
 
-    def _bind_with_number(self, sql: str, parameters: Any) -> duckdb.DuckDBPyRelation:
+    def _bind_with_number(self, sql: str, parameters: Any) -> results.Result:
         try:
             return self._bind(sql, parameters)
         except duckdb.BinderException as error:
@@ -251,7 +252,7 @@ class Binder:
         self._catalog.add_numbers()
         return self._bind(sql, parameters)
 
-    def _bind(self, sql: str, parameters: Any) -> duckdb.DuckDBPyRelation:
+    def _bind(self, sql: str, parameters: Any) -> results.Result:
         for fields in self._fields.values():
             fields.forget_uses()
         sql = without_semicolon(sql)
@@ -270,20 +271,16 @@ class Binder:
             self._query = query if state.is_changed else query._replace(sql=self._query.sql)
         self.sql = self._query.sql
         if not state.is_changed:
-            result = self._connection.sql(self.sql, params=parameters)
-            _ = result.columns  # has DuckDB check all names now
-            return result
+            return results.bind(self._connection, self.sql, parameters)
         try:
             if state.unknown_names:
                 raise duckdb.BinderException(state.unknown_names[0])
-            return self._relation(self.sql)
+            return self._bound(self.sql)
         except duckdb.BinderException as error:
             raise _explained(error, state) from None
 
-    def _relation(self, sql: str) -> duckdb.DuckDBPyRelation:
-        result = self._connection.sql(sql, params=self._state.syntax.parameters_in(sql, self._expressions.parameters))
-        _ = result.columns
-        return result
+    def _bound(self, sql: str) -> results.Result:
+        return results.bind(self._connection, sql, self._state.syntax.parameters_in(sql, self._expressions.parameters))
 
 
 def _places(sql_type: str) -> int:

@@ -101,7 +101,10 @@ def without_null(json: str) -> str:
 def in_columns(value: Value, found: Parts) -> Parts:
     """Returns parts of which each is a column of a value's table, so that none is computed twice."""
     assert value.add_column is not None
-    return Parts(*map(value.add_column, found, PART_TYPES))
+    columns = Parts(*map(value.add_column, found, PART_TYPES))
+    # Short SQL is planned faster, which is most of the work of a view's refresh.
+    packed = parts.pack(columns.n, columns.t, columns.k, columns.k)
+    return columns._replace(packed=value.add_column(packed, SENT))
 
 
 def _inside(value: Value) -> str:

@@ -117,7 +117,7 @@ def _number_in(text: str) -> str:
     return when(f"regexp_full_match({text}, '{NUMBER_TEXT}')", f"try_cast({text} as double)")
 
 
-def _whole_in(text: str, n: str) -> str:
+def whole_in(text: str, n: str) -> str:
     """Returns a number as a HUGEINT. Its text has the digits that the double lacks."""
     has_digits = rf"abs({n}) < {WHOLE_MAX} and regexp_full_match({text}, '-?\d+(\.0+)?')"
     return (
@@ -155,7 +155,7 @@ def of_text(name: str) -> Parts:
     """Returns the parts of a text."""
     n = _number_in(name)
     rest = f"nullif({name}, {spelling(n)})"
-    return _of_one_kind(name, Kind.TEXT, n, rest, name, let(n, lambda number: _whole_in(name, number)))
+    return _of_one_kind(name, Kind.TEXT, n, rest, name, let(n, lambda number: whole_in(name, number)))
 
 
 def of_boolean(name: str) -> Parts:
@@ -193,7 +193,7 @@ def of_json(name: str) -> Parts:
         present=when(f"{name} is not null", "0::tinyint"),
         text=either(f"if({long_digits}, {name}, {spelling(bare)})", string, name),
         json=name,
-        whole=either(let(bare, lambda number: _whole_in(name, number)), quoted.whole, "null"),
+        whole=either(let(bare, lambda number: whole_in(name, number)), quoted.whole, "null"),
         plain=when(f"{is_number} and (strlen({name}) <= 15 or contains({name}, '.'))", bare),
         inside=either("null", quoted.inside, name),
     )
@@ -210,7 +210,7 @@ def of_members(n: str, t: str, k: str, packed: str = "") -> Parts:
         present=k,
         text=text,
         json=f"if({k} = {Kind.TEXT:d}, to_json({text})::varchar, {text})",
-        whole=_whole_in(t, n),
+        whole=whole_in(t, n),
         plain=when(f"{k} = {Kind.NUMBER:d} and {t} is null", n),
         inside=f"if({k} >= {Kind.LIST:d}, {t}, {_json_in(t)})",
     )

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import NamedTuple
+from functools import partial
+from typing import Any, NamedTuple
 
 import duckdb
+from duckdb.sqltypes import DuckDBPyType
 
 from zbroker.data.queries.sent_values.arithmetic import FACTOR_PLACES
 from zbroker.data.queries.sent_values.casts import each_sent
@@ -38,11 +40,39 @@ class Typing(NamedTuple):
     wanted: Sequence[str | None] = ()
 
 
-def with_variants(result: duckdb.DuckDBPyRelation) -> duckdb.DuckDBPyRelation:
+class Result(NamedTuple):
+    """A bound query. After any write, each question to its relation would have DuckDB bind it again."""
+
+    connection: duckdb.DuckDBPyConnection
+    sql: str
+    parameters: Any
+    relation: duckdb.DuckDBPyRelation
+    columns: list[str]
+    types: list[DuckDBPyType]
+
+    @property
+    def has_sent(self) -> bool:
+        """Whether any column has sent values."""
+        return any(SENT in str(kind) for kind in self.types)
+
+    @property
+    def numbered(self) -> str:
+        """The query as a table with the columns `c0` and so on, since the user's names may repeat."""
+        return f"({self.sql}\n) as zb__rows({', '.join(f'c{number}' for number in range(len(self.columns)))})"
+
+
+def bind(connection: duckdb.DuckDBPyConnection, sql: str, parameters: Any = None) -> Result:
+    """Has DuckDB check a query's names and find its types."""
+    relation = connection.sql(sql, params=parameters)
+    return Result(connection, sql, parameters, relation, relation.columns, relation.types)
+
+
+def with_variants(result: Result) -> duckdb.DuckDBPyRelation:
     """Returns a result in which each value has its own type, for JSON and for a view's rows."""
-    if not any(SENT in str(kind) for kind in result.types):
-        return result
-    return _converted(result, result.columns, lambda _number, value, _place: _variant(value))
+    if not result.has_sent:
+        return result.relation
+    cells = _converted(result, lambda _number, value, _place: _variant(value))
+    return result.connection.sql(f"select {_named(result, cells)} from {result.numbered}", params=result.parameters)
 
 
 def _variant(value: Value) -> str:
@@ -54,40 +84,28 @@ def _variant(value: Value) -> str:
     )
 
 
-def _converted(
-    result: duckdb.DuckDBPyRelation, names: Sequence[str], convert: Callable[[int, Value, Place], str]
-) -> duckdb.DuckDBPyRelation:
-    # A lambda cannot refer to a column by its position.
-    numbered = _numbered(result)
-    cells = [
-        each_sent(f"c{number}", kind, lambda value, place, number=number: convert(number, value, place))  # type: ignore[misc]
-        for number, kind in enumerate(result.types)
-    ]
-    return numbered.project(", ".join(f"{cell} as {identifier(name)}" for cell, name in zip(cells, names, strict=True)))
+def _converted(result: Result, convert: Callable[[int, Value, Place], str]) -> list[str]:
+    return [each_sent(f"c{number}", kind, partial(convert, number)) for number, kind in enumerate(result.types)]
 
 
-def without_text(
-    connection: duckdb.DuckDBPyConnection, result: duckdb.DuckDBPyRelation, view: str
-) -> duckdb.DuckDBPyRelation:
+def _named(result: Result, cells: Sequence[str]) -> str:
+    return ", ".join(f"{cell} as {identifier(name)}" for cell, name in zip(cells, result.columns, strict=True))
+
+
+def without_text(result: Result, view: str) -> duckdb.DuckDBPyRelation:
     """Returns a result that is read through a view, so that an error at its fetch quotes no rewritten SQL."""
-    _numbered(result).create_view(view)
-    cells = (f"c{number} as {identifier(name)}" for number, name in enumerate(result.columns))
-    return connection.sql(f"select {', '.join(cells)} from {view}")
+    result.connection.sql(f"from {result.numbered}", params=result.parameters).create_view(view)
+    cells = [f"c{number}" for number in range(len(result.columns))]
+    return result.connection.sql(f"select {_named(result, cells)} from {view}")
 
 
-def _numbered(result: duckdb.DuckDBPyRelation) -> duckdb.DuckDBPyRelation:
-    return result.project(", ".join(f"#{number + 1} as c{number}" for number in range(len(result.columns))))
-
-
-def with_column_types(
-    connection: duckdb.DuckDBPyConnection, result: duckdb.DuckDBPyRelation, table: str, typing: Typing
-) -> duckdb.DuckDBPyRelation:
+def with_column_types(result: Result, table: str, typing: Typing) -> duckdb.DuckDBPyRelation:
     """Returns a result in which each column has one type. If values decide that, they go to a temporary table."""
-    if not typing.padded and not any(SENT in str(kind) for kind in result.types):
-        return result
-    columns = ", ".join(f"null::{kind} as c{number}" for number, kind in enumerate(result.types))
-    connection.execute(f"create or replace temp table {table} as select {columns} limit 0")
-    (result if typing.rows_max is None else result.limit(typing.rows_max)).insert_into(table)
+    if not typing.padded and not result.has_sent:
+        return result.relation
+    connection = result.connection
+    limit = "" if typing.rows_max is None else f"limit {typing.rows_max}"
+    connection.execute(f"create or replace temp table {table} as from {result.numbered} {limit}", result.parameters)
 
     def convert(number: int, value: Value, place: Place) -> str:
         values = f"select c{number} as v from {table}"
@@ -101,14 +119,14 @@ def with_column_types(
             found = wanted or typing.usual_type(number)
         return as_type(value, found)
 
-    cells = [f"c{number}" for number in range(len(result.columns))]
+    cells = _converted(result, convert)
     for number in typing.padded:
         places = int(str(result.types[number]).removesuffix(")").partition(",")[2])
         fewer = range(places % FACTOR_PLACES, places, FACTOR_PLACES)
         tests = ", ".join(f"bool_and(c{number} = round(c{number}, {one})) is not false" for one in fewer)
         [fits] = connection.execute(f"select {tests} from {table}").fetchall()
         cells[number] += next((f"::decimal(38, {one})" for one, is_fit in zip(fewer, fits, strict=True) if is_fit), "")
-    return _converted(connection.sql(f"select {', '.join(cells)} from {table}"), result.columns, convert)
+    return connection.sql(f"select {_named(result, cells)} from {table}")
 
 
 def type_of_values(connection: duckdb.DuckDBPyConnection, values: str, *, drops_no_readings: bool) -> str | None:

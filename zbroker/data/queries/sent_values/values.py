@@ -240,7 +240,9 @@ class Value:
     @property
     def sort_keys(self) -> list[str]:
         """The keys that sort it in both directions, if nulls come last."""
-        long = when(f"abs({self.parts.n}) >= {EXACT_IN_FLOAT}", self.parts.whole)
+        is_short = self.is_sent and self.parts.n.isidentifier() and self.parts.t.isidentifier()
+        whole = parts.whole_in(self.parts.t, self.parts.n) if is_short else self.parts.whole
+        long = when(f"abs({self.parts.n}) >= {EXACT_IN_FLOAT}", whole)
         return [self.sort_number, f"({long})", f"({self.parts.t})" if self.is_sent else self.sql]
 
     def rank(self, *, is_max: bool) -> str:

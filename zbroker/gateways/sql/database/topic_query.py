@@ -255,7 +255,7 @@ class TopicQuery:
         binder = Binder(self._catalog, self._expressions, self._paths, inputs, fractions=fractions)
         tables = {name: one.table for name, one in inputs.items()}
         with explaining_columns(tables, self._catalog, self._nodes, self._expressions):
-            binder.bind(self._sql, self._nodes, None)
+            binder.prepare(self._sql, self._nodes, None)
         return binder
 
     def _find_notes(self, binder: Binder, copies: Mapping[str, Copy], found: Mapping[str, QueryRows]) -> Iterator[str]:
