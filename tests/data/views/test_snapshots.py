@@ -131,8 +131,13 @@ def test_a_node_removes_a_snapshot_that_compaction_has_passed(tmp_path, state, m
             monkeypatch.setenv("ZBROKER_STATE_DIR", str(state.path))
             site.create(retention="forever")
             write_sums(site, {"a": 1, "b": 2, "c": 3, "d": 4})
-            site.refresh(SHOWN)
-            assert len(snapshots(state)) == 1
+
+            def has_snapshot():
+                site.refresh(SHOWN)  # so eager a cleaner may remove the topic's folder before that has its label
+                return snapshots(state)
+
+            found = wait_for(has_snapshot, PATIENCE, "a snapshot")
+            assert has_snapshot() == found
             monkeypatch.setenv("ZBROKER_STATE_DIR", str(tmp_path / "elsewhere"))
             compact_behind_the_snapshot(site)
             wait_for(lambda: not snapshots(state), PATIENCE, "the node to remove the snapshot")
