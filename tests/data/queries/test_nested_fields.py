@@ -150,3 +150,9 @@ def test_a_whole_number_times_a_decimal_is_exact(topics):
     ):
         assert (ask(sql), ask.notes) == ([(Decimal("1799.10"),)], "")
     assert ask("select max(kilos * price::decimal(18, 2)) from t") == [(Decimal("9.995"),)]
+
+
+@pytest.mark.parametrize("call", ["list_zip(tags, tags)", "list_zip([1], tags)", "format('{:.3}', air.p)"])
+def test_a_call_whose_answer_depends_on_the_type_asks_for_it(call, topics):
+    with pytest.raises(InvalidRequest, match="needs a"):
+        topics(t=[{"tags": ["red"], "air": {"p": 101.625}}])(f"select {call} from t")

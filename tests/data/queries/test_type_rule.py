@@ -142,7 +142,7 @@ def test_an_error_at_the_fetch_quotes_no_rewritten_sql(archive, topic, servers):
     result = zbroker.query(f'select o.p::timestamp from "{topic}"', servers=servers)
     with pytest.raises(duckdb.ConversionException) as error:
         result.fetchall()
-    assert "LINE" not in str(error.value)
+    assert not re.search("(?i)struct|case when|coalesce|cast\\(\\(", str(error.value))
 
 
 @pytest.mark.parametrize("period", ["", "where _timestamp > '2026-03-01'", "where _timestamp < '2001-01-01'"])

@@ -84,10 +84,13 @@ from (select s, n % 2 as odd, x from t where OK) pivot (avg(x) for s in ('a', 'b
 unpivot (select n, i, air.p as p from t where OK) on i, p into name what value v
 select n, s.upper(), i.abs(), (i + 1).abs(), "I", T."X", AIR.P from t where OK
 select n, format('{:,} {:05} {:+} {:>4}', air.p * 1000, i, l[1], s), format('{:,}', air.c) from t where OK and i > 0
-select n, tags @> ['red'], ['red', 'sale'] @> tags, tags && ['sale'], l <@ [2, 9], len(list_zip(l, tags)) from t where OK
+select n, tags @> ['red'], ['red', 'sale'] @> tags, tags && ['sale'], l <@ [2, 9], len(list_zip(l::int[], tags::text[])) from t where OK
 select n, ['a', 'b', 'c'][l[1]], ['a', 'b', 'c'][i], map {9: 'nine'}[air.p], map {'a': 1}[air.unit] from t where OK
 select list_sum(flatten(list(l))), list_sort(list({'p': air.p}))[1].p, ('0x1' || max(air.unit))::int from t where OK
 select n, fill(x) over (order by n) from t where OK
 select n, [i, 1]::varchar, {'k': i, 's': s}::varchar, to_json([i]), i::json, count(distinct (i, s)) from t where OK group by all
 pivot (select i, n from t where OK) on i in (9, 2) using max(n)
 select column_name, min, max from (summarize select i, air.p as p, s from t where OK)
+select n, list_select(l, [3, 1]), list_where(l, [true, false, true]), list_resize(l, 3), l[2:][2], list_sort(l)[3] from t where OK
+select n, fill(x) over (order by i * 100 + n) from t where OK and i is not null
+select count(distinct air), count(distinct tags), count(air), max(p), bool_or(is_null) from (select air, tags, air.p, l is null as is_null from t where OK group by air, tags, l)

@@ -39,8 +39,9 @@ def rewritten(call: Call) -> Value | str | None:
     if name in ("count", "approx_count_distinct", "entropy"):
         if any(one.is_sent for one in first.row):
             return call.render(f"row({', '.join(one.key if one.is_sent else one.sql for one in first.row)})")
-        is_keyed = first.is_sent and (call.is_distinct or name != "count")
-        return call.render(first.key if is_keyed else first.present)
+        if name == "count" and not call.is_distinct:
+            return call.render(first.present)
+        return call.render(first.key if first.is_sent else first.sql)
     if name in _PICKS:
         return _picked(call, call.operands[1:])
     if by := _PICKS_BY.fullmatch(name):

@@ -175,7 +175,7 @@ class CallSite:
         keys = map(self._place.value, node["partitions"])
         return node | {
             "partitions": [placed(one.key if one.is_sent else one.sql) for one in keys],
-            "orders": list(sorting(node["orders"], takes_numbers=has_range)),
+            "orders": list(sorting(node["orders"], takes_numbers=has_range or function_of(node) == "fill")),
             "arg_orders": list(sorting(node["arg_orders"])),
         }
 

@@ -122,6 +122,10 @@ def _format(call: Call, pattern: str) -> str:
     fields = (_PRINTF_FIELD if call.name == "printf" else _FORMAT_FIELD).findall(pattern.replace("%%", ""))
     fields = [*fields, *[""] * len(others)]
 
+    for one, field in zip(others, fields, strict=False):
+        if one.is_sent and re.search(r"\.\d+$", field):  # that cuts a text, and rounds a number
+            raise NeedsCast(f"the format {{:{field}}} needs a letter, as in {{:{field}f}} or {{:{field}s}}")
+
     def with_numbers_as(letter: str) -> str:
         letters = (letter if _NUMBER_FORMAT.fullmatch(one) else one[-1:] for one in fields)
         return call.render(call.args[0].sql, *map(_formatted, others, letters))

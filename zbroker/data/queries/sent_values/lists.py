@@ -11,7 +11,8 @@ from zbroker.data.queries.sent_values.values import TEXTS, NeedsCast, Value
 
 _LIST_FUNCTION = re.compile(r"(?:list|array)_(\w+)|(unnest|generate_subscripts|apply|filter|reduce)")
 _OF_NUMBERS = re.compile(r"avg|median|mad|product|sem|skewness|kurtosis\w*|stddev\w*|var_\w+")
-_KEEP_ITEMS = frozenset(("filter", "reverse", "slice", "pop_back", "pop_front", "select", "where", "resize"))
+_KEEP_ITEMS = frozenset(("filter", "reverse", "slice", "pop_back", "pop_front"))
+_PAD_ITEMS = frozenset(("select", "where", "resize"))
 _PICK_AN_ITEM = frozenset(("unnest", "first", "last", "extract", "element", "any_value", "mode"))
 _IGNORE_ITEMS = frozenset(("length", "count", "transform", "apply", "reduce", "generate_subscripts"))
 _OPERATORS = {"@>": "list_has_all", "<@": "list_has_all", "&&": "list_has_any"}
@@ -36,6 +37,8 @@ def rewritten(call: Call) -> Value | str | None:
     if found is None or found[1] == "value":
         return None
     operation = found[1] or found[2]
+    if operation == "zip" and any(one.is_open or SENT in one.type for one in call.args):
+        raise _needs_one_type(call)
     if operation == "prepend":
         item, items = _merged_with_items(inside.items(call.args[1]), first)
         return item.in_list(call.render(item.sql, items.sql)) if item.is_sent else None
@@ -60,8 +63,6 @@ def _of_items(call: Call, operation: str, items: Value) -> Value | str | None:
         if operation.startswith("has") and SENT in several[0].type:
             return call.render(*(_each(one, one.item(_EACH).key) for one in several))
         return call.render(*(one.sql for one in several))
-    if operation == "zip":
-        return call.render(*(inside.items(one).sql for one in call.args))
     if SENT not in item.type:
         return item.elsewhere(call.with_first(items.sql)) if operation == "unnest" and item.kinds else None
     if operation == "unnest" and others:
@@ -70,6 +71,8 @@ def _of_items(call: Call, operation: str, items: Value) -> Value | str | None:
         return item.elsewhere(call.with_first(items.sql))
     if operation in _KEEP_ITEMS or operation == "distinct":
         return item.in_list(call.with_first(items.sql))
+    if operation in _PAD_ITEMS:  # DuckDB pads with null structs that still have another item's members
+        return item.in_list(_each(item.in_list(call.with_first(items.sql)), when(f"{_EACH} is not null", _EACH)))
     if operation in _IGNORE_ITEMS:
         return call.with_first(items.sql)
     if not item.is_sent:
@@ -86,7 +89,11 @@ def _of_items(call: Call, operation: str, items: Value) -> Value | str | None:
         return call.with_first(_each(items, item.text))
     if operation == "unique":
         return call.render(_each(items, item.key))
-    raise NeedsCast(f"{call.name} needs a list of one type; cast the field, as in tags::varchar[] or values::double[]")
+    raise _needs_one_type(call)
+
+
+def _needs_one_type(call: Call) -> NeedsCast:
+    return NeedsCast(f"{call.name} needs a list of one type; cast the field, as in tags::varchar[] or values::double[]")
 
 
 def _each(items: Value, sql: str) -> str:
