@@ -8,7 +8,16 @@ from zbroker.data.queries.expressions import arguments_of, function_of
 from zbroker.data.queries.sent_values import comparisons, inside, pivots
 from zbroker.data.queries.sent_values.operands import Operands
 from zbroker.data.queries.sent_values.parts import SENT
-from zbroker.data.queries.sent_values.scopes import Column, Query, Rewriting, Scope, Table, Unsupported, named
+from zbroker.data.queries.sent_values.scopes import (
+    Column,
+    Query,
+    Rewriting,
+    Scope,
+    Table,
+    Unsupported,
+    named,
+    with_unique_names,
+)
 from zbroker.data.queries.sent_values.syntax import operand
 from zbroker.data.queries.sent_values.values import Value
 from zbroker.data.queries.statement import Node, identifier, literal
@@ -61,14 +70,17 @@ class FromClause:
             sql, columns = self._function(node)
             return Table(self._syntax, sql, qualifier or [function_of(node["function"])], columns)
         query = self._query(node)
-        return Table(self._syntax, f"({query.sql})", qualifier or ["unnamed_subquery"], query.columns)
+        columns = list(query.columns) if node["type"] == "KNOWN" else with_unique_names(query.columns)
+        return Table(self._syntax, f"({query.sql})", qualifier or ["unnamed_subquery"], columns)
 
     def _named_table(self, node: Node, qualifier: Sequence[str]) -> Table:
         path = tuple(node["qualified_name"]["path"])
         qualifier = qualifier or [name.casefold() for name in path]
         is_recurring = len(path) == 2 and path[0].lower() == "recurring"
         if (len(path) == 1 or is_recurring) and (cte := self._scope.ctes.get(path[-1].casefold())):
-            return Table(self._syntax, f"{'recurring.' * is_recurring}{cte.name}", qualifier, cte.columns)
+            return Table(
+                self._syntax, f"{'recurring.' * is_recurring}{cte.name}", qualifier, with_unique_names(cte.columns)
+            )
         if table := self._rewriting.topics.table(self._syntax, path, qualifier):
             return table
         sql = ".".join(map(identifier, path))

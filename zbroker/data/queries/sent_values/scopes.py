@@ -197,6 +197,29 @@ class Scope:
         return named(self.columns, names[0]), names[1:]
 
 
+def with_unique_names(columns: Sequence[Column]) -> list[Column]:
+    """Returns a subquery's columns with the names that DuckDB gives them, such as `n` and `n_1`.
+
+    The spellings of one field keep their names.
+    """
+    found: list[Column] = []
+    by_name: dict[str, list[Column]] = {}
+    for one in columns:
+        name, number = one.name, 0
+        if not all(_are_spellings(one, other) for other in by_name.get(name.casefold(), ())):
+            while name.casefold() in by_name:
+                number += 1
+                name = f"{one.name}_{number}"
+        found.append(one._replace(name=name))
+        by_name.setdefault(name.casefold(), []).append(found[-1])
+    return found
+
+
+def _are_spellings(a: Column, b: Column) -> bool:
+    x, y = a.value.origin, b.value.origin
+    return bool(x and y and x.topic == y.topic and x.name == a.name != b.name == y.name and not (x.path or y.path))
+
+
 def named(columns: Sequence[Column], name: str) -> list[Column]:
     """Returns the columns with a name. The spellings of one field are one column, and the name's own comes first."""
     found = [one for one in columns if one.name.casefold() == name.casefold()]
