@@ -50,7 +50,7 @@ class CallSite:
 
     def value(self, written: Node) -> Value:
         """Returns a call, rewritten."""
-        node = self._without_receiver(written)
+        node = _with_member_names(self._without_receiver(written))
         name = function_of(node)
         is_grouped = is_aggregate(node) and self._scope.groups
         site = CallSite(self._rewriting, self._scope, self._place.within(groups=None)) if is_grouped else self
@@ -195,6 +195,18 @@ class CallSite:
             texts.append(f"({only}){own}")
         text = self._syntax.filled(node, texts)
         return text[1:-1] if node.get("is_operator") and text[0] == "(" and len(operands) == 2 else text
+
+
+def _with_member_names(node: Node) -> Node:
+    """Returns `struct_pack(a := a)` for `struct_pack(a)`, since the rewritten column has another name."""
+    if function_of(node) != "struct_pack":
+        return node
+    arguments = []
+    for one in node["arguments"]:
+        given = one["expression"]
+        name = one["name"] or given["alias"] or given.get("column_names", [given.get("name", "")])[-1]
+        arguments.append({"name": name, "expression": given | {"alias": name}})
+    return node | {"arguments": arguments}
 
 
 def _is_closed(sql: str) -> bool:
