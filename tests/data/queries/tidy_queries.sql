@@ -97,3 +97,6 @@ select count(distinct air), count(distinct tags), count(air), max(p), bool_or(is
 with j as (select a.n, a.i, c.i, c.air.p, c.n as p from t a join t c on c.n = a.n + 1 where a.OK) select *, x + 1 as k from (select n, x, x from t where OK) join j using (n) where i_1 > -9
 select n, x, air.p from (select a.n, a.x, c.x, c.air from t a join t c on c.n = (a.n + 1) % 12 where a.OK)
 select n, struct_pack(t.i, s), to_json(struct_pack(n, k := air.p)), struct_pack(*columns('^[in]$')) from t where OK
+select * from (select unnest({'a': i, 'b': air.p}), n from t where OK)
+select unnest(arg_max({'i': i, 'x': x}, n)), device from t where OK group by all order by 3
+select * from (select unnest([{'a': n, 'b': 2}, {'a': 3, 'b': 4}], recursive := true), air.p from t where OK)

@@ -7,6 +7,8 @@ from typing import Any
 
 from zbroker.data.queries.expressions import arguments_of, function_of
 from zbroker.data.queries.sent_values import inside
+from zbroker.data.queries.sent_values.casts import text_literal
+from zbroker.data.queries.sent_values.parts import SENT
 from zbroker.data.queries.sent_values.scopes import Column, Rewriting, Scope, Unsupported
 from zbroker.data.queries.sent_values.syntax import column, known, own_nodes, replaced
 from zbroker.data.queries.sent_values.values import NeedsCast, Value
@@ -30,7 +32,7 @@ class Stars:
         item = self._unpacked(item)
         star = next((one for one in own_nodes(item) if one.get("class") == "STAR"), None)
         if star is None:
-            yield from self._unnested_members(item) or [item]
+            yield from self._struct_members(item) or self._unnested_members(item) or [item]
         elif star is item or star["columns"]:
             for name, found in self._columns(star, item["alias"]):
                 each = replaced(item, lambda node, found=found: found if node.get("class") == "STAR" else None)  # type: ignore[misc]
@@ -39,6 +41,30 @@ class Stars:
             yield from (found | {"alias": name} for name, found in self._picked(item, star))
         else:
             raise Unsupported("this use of *")
+
+    def _struct_members(self, item: Node) -> list[Node]:
+        """Returns the `unnest` of one of DuckDB's structs as a column for each member."""
+        if function_of(item) != "unnest" or not item["arguments"]:
+            return []
+        syntax, misses = self._rewriting.syntax, self._rewriting.unknown_names
+        whole, *options = arguments_of(item)
+        count = len(misses)
+        value = self._value_of(whole)
+        del misses[count:]  # the select list's own names are not known yet
+        if "STRUCT" not in value.type.replace(SENT, "") or (value.is_list and not options):
+            return []
+        if value.is_list:
+            whole, value = item | {"arguments": item["arguments"][:1]}, value.item("")
+        members = syntax.columns_of(f"select unnest(null::{value.type})")
+        if options:
+            is_recursive = [syntax.text(one).lower() for one in options] == ["true"]
+            is_flat = not any("STRUCT" in kind.replace(SENT, "") for _, kind in members)
+            if not (is_recursive and is_flat) or value.is_list:
+                raise Unsupported("this unnest of structs")
+        return [
+            syntax.call_of("struct_extract", [whole | {"alias": ""}, known(text_literal(name))]) | {"alias": name}
+            for name, _ in members
+        ]
 
     def _unnested_members(self, item: Node) -> list[Node]:
         """Returns `unnest(items, recursive := true)` as a column for each member of a field's items."""
