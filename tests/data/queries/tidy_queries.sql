@@ -100,3 +100,5 @@ select n, struct_pack(t.i, s), to_json(struct_pack(n, k := air.p)), struct_pack(
 select * from (select unnest({'a': i, 'b': air.p}), n from t where OK)
 select unnest(arg_max({'i': i, 'x': x}, n)), device from t where OK group by all order by 3
 select * from (select unnest([{'a': n, 'b': 2}, {'a': 3, 'b': 4}], recursive := true), air.p from t where OK)
+select n, s > any (select s from t where OK and n < 4), s >= all (select s from t where OK and s is not null), 'red' < any(tags), i > all(l) from t where OK
+select a.n, c.d from (from t where OK) a asof join (select distinct day::varchar as d from t where OK and n < 2) c on a.day >= c.d

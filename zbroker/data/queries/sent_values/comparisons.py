@@ -75,9 +75,16 @@ def comparable(a: Value, operator: str, b: Value) -> tuple[str, str]:
     return a.key, b.key
 
 
+def may_compare_texts(a: Value, b: Value) -> bool:
+    """Returns whether a comparison by size takes texts as well as numbers, so that `comparable` cannot make it."""
+    return _follows_rule(a, b) and Kind.TEXT in a.kinds & b.kinds
+
+
 def in_order(a: Value, operator: str, b: Value) -> str:
     """Returns a comparison by size that has only one inequality, as an ASOF join needs."""
-    if not (_follows_rule(a, b) and a.needs_rank and b.needs_rank):
+    if not (_follows_rule(a, b) and a.needs_rank and b.needs_rank) and (
+        _have_same_type(a, b) or not may_compare_texts(a, b)
+    ):
         x, y = (a.sql, b.sql) if _have_same_type(a, b) else comparable(a, operator, b)
         return f"({x} {operator} {y})"
     x, y = (when(f"{one.present} is not null", f"row({', '.join(one.sent.sort_keys)})") for one in (a, b))

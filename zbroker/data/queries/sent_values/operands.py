@@ -288,10 +288,16 @@ class Operands:
         child = self.value(node["child"])
         sought = child.row if len(child.row) == len(query.columns) > 1 else (child,)
         found = [one.value.elsewhere(f"zb__found{number}") for number, one in enumerate(query.columns)]
+        table = f"({query.sql}) as zb__found({', '.join(one.sql for one in found)})"
+        if operator in comparisons.BY_SIZE and comparisons.may_compare_texts(child, found[0]):
+            self._rewriting.is_changed = True
+            test = comparisons.compare(child, operator, found[0])
+            sql = f"true = any (select {test} from (select distinct * from {table}))"
+            return Value(f"({self._syntax.standing_for(sql, 'BOOLEAN')})", "BOOLEAN")
         pairs = [comparisons.comparable(a, operator, b) for a, b in zip(sought, found, strict=False)]
         left, right = (", ".join(side) for side in zip(*pairs, strict=True))
         self._rewriting.is_changed |= pairs != [(a.sql, b.sql) for a, b in zip(sought, found, strict=False)]
-        rows = f"select {right} from ({query.sql}) as zb__found({', '.join(one.sql for one in found)})"
+        rows = f"select {right} from {table}"
         return Value(f"({self._syntax.standing_for(f'({left}) {operator} any ({rows})', 'BOOLEAN')})", "BOOLEAN")
 
     def _call(self, node: Node) -> Value:
