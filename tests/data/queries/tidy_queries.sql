@@ -102,3 +102,4 @@ select unnest(arg_max({'i': i, 'x': x}, n)), device from t where OK group by all
 select * from (select unnest([{'a': n, 'b': 2}, {'a': 3, 'b': 4}], recursive := true), air.p from t where OK)
 select n, s > any (select s from t where OK and n < 4), s >= all (select s from t where OK and s is not null), 'red' < any(tags), i > all(l) from t where OK
 select a.n, c.d from (from t where OK) a asof join (select distinct day::varchar as d from t where OK and n < 2) c on a.day >= c.d
+select n, list_aggregate(tags, 'first'), list_aggregate(l, 'last'), list_aggregate(l, 'avg'), list_reduce(l, lambda a, c: a + c, 5) from t where OK

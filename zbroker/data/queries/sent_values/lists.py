@@ -73,12 +73,19 @@ def _of_items(call: Call, operation: str, items: Value) -> Value | str | None:
         return item.in_list(call.with_first(items.sql))
     if operation in _PAD_ITEMS:  # DuckDB pads with null structs that still have another item's members
         return item.in_list(_each(item.in_list(call.with_first(items.sql)), when(f"{_EACH} is not null", _EACH)))
+    if operation == "reduce" and item.is_sent and len(others) == 2:
+        return call.render(items.sql, others[0].sql, others[1].sent.sql)
     if operation in _IGNORE_ITEMS:
         return call.with_first(items.sql)
     if not item.is_sent:
         return call.with_first(items.sql)
     if operation in ("aggregate", "aggr") and others and others[0].constant is not None:
-        return _aggregated(call, others[0].constant.lower(), items)
+        function = others[0].constant.lower()
+        if function in _PICK_AN_ITEM:
+            return item.elsewhere(call.with_first(items.sql))
+        if function not in ("min", "max", "sum", "mean", "count", "string_agg") and not _OF_NUMBERS.fullmatch(function):
+            raise _needs_one_type(call)
+        return _aggregated(call, function, items)
     if operation in ("min", "max", "sum") or _OF_NUMBERS.fullmatch(operation):
         return _aggregated(call, operation, items)
     if operation in ("sort", "reverse_sort"):
