@@ -103,3 +103,5 @@ select * from (select unnest([{'a': n, 'b': 2}, {'a': 3, 'b': 4}], recursive := 
 select n, s > any (select s from t where OK and n < 4), s >= all (select s from t where OK and s is not null), 'red' < any(tags), i > all(l) from t where OK
 select a.n, c.d from (from t where OK) a asof join (select distinct day::varchar as d from t where OK and n < 2) c on a.day >= c.d
 select n, list_aggregate(tags, 'first'), list_aggregate(l, 'last'), list_aggregate(l, 'avg'), list_reduce(l, lambda a, c: a + c, 5) from t where OK
+select distinct i from t where OK order by t.i
+select distinct air.p, 1 as one from t where OK order by -air.p limit 3

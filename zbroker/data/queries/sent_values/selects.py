@@ -58,12 +58,17 @@ class Select:
         named = zip(values, self._names, strict=True)
         node["select_list"] = [self._syntax.node(f"{value.sql} as {identifier(name)}") for value, name in named]
         is_distinct = any(_is_distinct(one) for one in node["modifiers"]) and any(one.is_sent for one in values)
+        modifiers = [self._by_positions(one) for one in node["modifiers"] if is_distinct and not _is_distinct(one)]
+        if any(order["expression"]["class"] != "CONSTANT" for one in modifiers for order in one.get("orders", ())):
+            # Such an order may need the tables' columns, which a query around this one would not see.
+            keys = {"distinct_on_targets": [position(number + 1) for number in range(len(values))]}
+            node["modifiers"] = [one | keys if _is_distinct(one) else one for one in node["modifiers"]]
+            is_distinct = False
         node["modifiers"] = [] if is_distinct else [self._modifier(one, values) for one in node["modifiers"]]
         node["from_table"] = self._pending()
         query = Query(self._syntax.query_text(node), list(map(Column, self._names, values)))
         if not is_distinct:
             return query
-        modifiers = [self._by_positions(one) for one in self._node["modifiers"] if not _is_distinct(one)]
         return self._rewriting.query(select_all(self._rewriting, query, modifiers, is_distinct=True), self._scope)
 
     def _name(self, item: Node, scope: Scope) -> str:
