@@ -105,3 +105,4 @@ select a.n, c.d from (from t where OK) a asof join (select distinct day::varchar
 select n, list_aggregate(tags, 'first'), list_aggregate(l, 'last'), list_aggregate(l, 'avg'), list_reduce(l, lambda a, c: a + c, 5) from t where OK
 select distinct i from t where OK order by t.i
 select distinct air.p, 1 as one from t where OK order by -air.p limit 3
+select upper(s) as s, air.p, n from t where OK order by s collate c, n

@@ -12,7 +12,7 @@ from zbroker.data.queries.sent_values.operands import Operands
 from zbroker.data.queries.sent_values.parts import when
 from zbroker.data.queries.sent_values.scopes import Column, Groups, Query, Rewriting, Scope
 from zbroker.data.queries.sent_values.stars import Stars
-from zbroker.data.queries.sent_values.syntax import own_nodes, position, shape_of
+from zbroker.data.queries.sent_values.syntax import known, own_nodes, position, shape_of
 from zbroker.data.queries.sent_values.values import Value, of_parts
 from zbroker.data.queries.statement import Node, identifier
 
@@ -164,6 +164,8 @@ class Select:
         operands = Operands(self._rewriting, self._scope)
 
         def value_of(key: Node) -> tuple[Value, Node | None]:
+            if key["class"] == "COLLATE" and (number := self._item_number(key["child"])) is not None:
+                key = key | {"child": known(values[number])}
             number = self._item_number(key)
             return (operands.value(key), None) if number is None else (values[number], position(number + 1))
 
