@@ -96,9 +96,9 @@ select n, fill(x) over (order by i * 100 + n) from t where OK and i is not null
 select count(distinct air), count(distinct tags), count(air), max(p), bool_or(is_null) from (select air, tags, air.p, l is null as is_null from t where OK group by air, tags, l)
 with j as (select a.n, a.i, c.i, c.air.p, c.n as p from t a join t c on c.n = a.n + 1 where a.OK) select *, x + 1 as k from (select n, x, x from t where OK) join j using (n) where i_1 > -9
 select n, x, air.p from (select a.n, a.x, c.x, c.air from t a join t c on c.n = (a.n + 1) % 12 where a.OK)
-select n, struct_pack(t.i, s), to_json(struct_pack(n, k := air.p)), struct_pack(*columns('^[in]$')) from t where OK
+select n, struct_pack(t.i, s), to_json(struct_pack(n, k := air.p)), struct_pack(*columns('^[in]$')) as every from t where OK
 select * from (select unnest({'a': i, 'b': air.p}), n from t where OK)
-select unnest(arg_max({'i': i, 'x': x}, n)), device from t where OK group by all order by 3
+select unnest(arg_max({'i': i, 'x': x}, n)), device from t where OK group by device order by 3
 select * from (select unnest([{'a': n, 'b': 2}, {'a': 3, 'b': 4}], recursive := true), air.p from t where OK)
 select n, s > any (select s from t where OK and n < 4), s >= all (select s from t where OK and s is not null), 'red' < any(tags), i > all(l) from t where OK
 select a.n, c.d from (from t where OK) a asof join (select distinct day::varchar as d from t where OK and n < 2) c on a.day >= c.d
