@@ -108,3 +108,15 @@ def test_any_tidy_records_give_duckdbs_answer_beside_any_stray_values(seed, conn
         some = [dict(chance.sample(sorted(one.items()), 3)) for one in chance.sample(STRAYS, chance.randint(0, 2))]
         options = {"piece": chance.choice([1, 100]), "has_traits": chance.random() < 0.7}
         check(connections, sql, tidy_records(chance), strays(*some), **options)
+
+
+@pytest.mark.parametrize(
+    "step", ["({} * i + 2)", "(coalesce({}, 0) + air.p)", "greatest(least({}, 50), 0)", "nullif({}, 5)"]
+)
+def test_nested_calls_do_not_grow_exponentially(step, connections):
+    expression = "i"
+    for _ in range(8):
+        expression = step.format(expression)
+    sql = f"select n, {expression} as v from t where OK"
+    check(connections, sql, tidy_records(random.Random(0)), strays(*STRAYS))
+    assert len(Topics(connections[1], t=STRAYS).result(f"select {expression} from t").sql_query()) < 200_000

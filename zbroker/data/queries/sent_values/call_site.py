@@ -13,9 +13,11 @@ from zbroker.data.queries.sent_values.call import Call
 from zbroker.data.queries.sent_values.parts import SENT
 from zbroker.data.queries.sent_values.scopes import Rewriting, Scope
 from zbroker.data.queries.sent_values.syntax import column, known, operand, own_nodes, shape_of
-from zbroker.data.queries.sent_values.values import NeedsCast, Value
+from zbroker.data.queries.sent_values.values import UNKNOWN_TYPE, NeedsCast, Value
 from zbroker.data.queries.statement import Node
 
+_REPEATED_MAX = 3000
+"""Longer SQL of an operand is spelt only once, or nested calls would grow exponentially."""
 _SCHEMAS = ("main", "pg_catalog", "system")
 _QUANTILES = ("quantile_cont", "quantile_disc")
 
@@ -60,6 +62,7 @@ class CallSite:
             return self._place.step(*args)
         if node["distinct"] and node["class"] == "FUNCTION" and (listed := self._sorted_later(node, args)):
             return listed
+        args, once = self._shortened(name, args)
         clauses: list[str] = []
         node = site._with_clauses(node, clauses)
 
@@ -82,7 +85,22 @@ class CallSite:
                 is_padded=any(one.is_padded for one in args),
                 row=tuple(args) if name == "row" else (),
             )
+        if once:
+            value = value.elsewhere(self._syntax.with_operands_once(value.sql, once))
         return value.but(sql=f"({value.sql})")
+
+    def _shortened(self, name: str, args: list[Value]) -> tuple[list[Value], dict[str, str]]:
+        """Returns the operands as tokens, and each token's SQL, if the call would repeat long SQL."""
+        if name not in calls.REPEATS_OPERANDS or not any(one.is_sent and len(one.sql) > _REPEATED_MAX for one in args):
+            return args, {}
+        if any(one.type == UNKNOWN_TYPE for one in args):
+            return args, {}
+        self._rewriting.is_changed = True
+        short = [
+            one if one.constant is not None or one.is_null else one.elsewhere(self._syntax.token(one.type))
+            for one in args
+        ]
+        return short, {new.sql: old.sql for new, old in zip(short, args, strict=True) if new is not old}
 
     def _sorted_later(self, node: Node, args: Sequence[Value]) -> Value | None:
         """Returns `list(distinct x order by x)` or such a `string_agg`, where DuckDB refuses any key but `x` itself."""

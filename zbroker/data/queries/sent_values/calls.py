@@ -16,6 +16,8 @@ _READS_JSON = re.compile(r"->>?|(from_)?json\w*")
 _OF_CONTAINERS = ("json_keys", "json_array_length")
 _GIVES_JSON_TEXT = ("->>", "json_extract_string", "json_extract_path_text")
 _KEEPS_WHOLE_NUMBERS = ("round", "floor", "ceil", "ceiling", "trunc", "round_even")
+REPEATS_OPERANDS = frozenset((*arithmetic.OPERATORS, *_KEEPS_WHOLE_NUMBERS, "abs", "greatest", "least", "nullif"))
+"""The calls whose SQL has a sent operand several times, and whose result may be the next one's operand."""
 _PRINTF_FIELD = re.compile(r"%[^a-zA-Z%]*l*([a-zA-Z])")
 _FORMAT_FIELD = re.compile(r"\{:?([^{}]*)\}")
 _NUMBER_FORMAT = re.compile(r"(.?[<>^])?([-+ 0]\d*,?|\d*,)")

@@ -124,6 +124,13 @@ class Syntax:
             lambda found: self.expanded(self._texts[found[1]]) if found[1] in self._texts else found[0], sql
         )
 
+    def with_operands_once(self, sql: str, operands: Mapping[str, str]) -> str:
+        """Returns an expression in which some tokens have values, each of which is spelt and computed once."""
+        places = {name: f"struct_extract(zb__operands, 'a{number}')" for number, name in enumerate(operands)}
+        members = ", ".join(f"a{number} := {one}" for number, one in enumerate(operands.values()))
+        body = _TOKEN.sub(lambda found: places.get(found[1], found[0]), sql)
+        return f"list_transform([struct_pack({members})], lambda zb__operands: {body})[1]"
+
     def parameters_in(self, sql: str, parameters: Mapping[str, Any]) -> dict[str, Any] | None:
         """Returns the values for those placeholders that have not become constants."""
         names = set(_PLACEHOLDER.findall(sql)) if parameters else ()
