@@ -106,3 +106,5 @@ select n, list_aggregate(tags, 'first'), list_aggregate(l, 'last'), list_aggrega
 select distinct i from t where OK order by t.i
 select distinct air.p, 1 as one from t where OK order by -air.p limit 3
 select upper(s) as s, air.p, n from t where OK order by s collate c, n
+select distinct max(air.p) as p from t where OK group by s order by sum(n), 1 limit 1
+select distinct s from t where OK order by upper(s), s

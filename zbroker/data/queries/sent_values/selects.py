@@ -59,8 +59,7 @@ class Select:
         node["select_list"] = [self._syntax.node(f"{value.sql} as {identifier(name)}") for value, name in named]
         is_distinct = any(_is_distinct(one) for one in node["modifiers"]) and any(one.is_sent for one in values)
         modifiers = [self._by_positions(one) for one in node["modifiers"] if is_distinct and not _is_distinct(one)]
-        if any(order["expression"]["class"] != "CONSTANT" for one in modifiers for order in one.get("orders", ())):
-            # Such an order may need the tables' columns, which a query around this one would not see.
+        if not all(map(self._needs_only_items, own_nodes([one.get("orders") for one in modifiers]))):
             keys = {"distinct_on_targets": [position(number + 1) for number in range(len(values))]}
             node["modifiers"] = [one | keys if _is_distinct(one) else one for one in node["modifiers"]]
             is_distinct = False
@@ -70,6 +69,12 @@ class Select:
         if not is_distinct:
             return query
         return self._rewriting.query(select_all(self._rewriting, query, modifiers, is_distinct=True), self._scope)
+
+    def _needs_only_items(self, node: Node) -> bool:
+        """Returns whether a node of `order by` means the same in a query around this one."""
+        if "column_names" in node:
+            return node["column_names"][0].casefold() in map(str.casefold, self._names)
+        return not is_aggregate(node) and node.get("class") not in ("WINDOW", "SUBQUERY")
 
     def _name(self, item: Node, scope: Scope) -> str:
         if item["class"] == "POSITIONAL_REFERENCE" and item["index"] <= len(scope.columns):
