@@ -108,3 +108,4 @@ select distinct air.p, 1 as one from t where OK order by -air.p limit 3
 select upper(s) as s, air.p, n from t where OK order by s collate c, n
 select distinct max(air.p) as p from t where OK group by s order by sum(n), 1 limit 1
 select distinct s from t where OK order by upper(s), s
+select mode() within group (order by air.p), mode() within group (order by i), mode() within group (order by s) from t where OK

@@ -66,7 +66,7 @@ def rewritten(call: Call) -> Value | str | None:
     if name in JOINS_TEXTS:
         return call.with_first(first.spelt)
     if name == "mode":
-        return first.elsewhere(call.render(_canonical(first).sql))
+        return first.elsewhere(call.render(canonical(first).sql))
     if name in ("histogram", "approx_top_k") and first.is_sent:
         return call.with_first(first.number().sql if name == "histogram" and others else first.text)
     if name == "sum" and not first.is_native_number:
@@ -112,7 +112,7 @@ def _extreme(call: Call) -> Value:
     return first.elsewhere(f"struct_extract({'greatest' if is_max else 'least'}({plain}, {other}), 'v')")
 
 
-def _canonical(value: Value) -> Value:
+def canonical(value: Value) -> Value:
     """Returns 17 for "17" if both may occur, for the functions that compare values without saying so."""
     if not value.is_sent or Kind.NUMBER not in value.kinds:
         return value
@@ -124,7 +124,7 @@ def _listed(call: Call, item: Value) -> Value:
     def without_twins(found: str) -> str:
         each = Value("zb__each", SENT)
         is_quoted = f"{each.parts.k} = {Kind.TEXT:d} and {each.parts.t} is null"
-        is_twin = f"{is_quoted} and list_contains({found}, {_canonical(each).sql})"
+        is_twin = f"{is_quoted} and list_contains({found}, {canonical(each).sql})"
         return f"list_filter({found}, lambda zb__each: ({is_twin}) is not true)"
 
     sql = call.render(item.sql)

@@ -8,7 +8,7 @@ from typing import Protocol
 
 from zbroker.data.queries.expressions import arguments_of, function_of
 from zbroker.data.queries.sent_values import calls, casts, inside
-from zbroker.data.queries.sent_values.aggregates import AGGREGATES, JOINS_TEXTS, LISTS
+from zbroker.data.queries.sent_values.aggregates import AGGREGATES, JOINS_TEXTS, LISTS, canonical
 from zbroker.data.queries.sent_values.call import Call
 from zbroker.data.queries.sent_values.parts import SENT
 from zbroker.data.queries.sent_values.scopes import Rewriting, Scope
@@ -173,10 +173,9 @@ class CallSite:
                 if takes_numbers and value.is_open:
                     self._rewriting.noting(value.number().sql, value.sql)
                     value = value.number()
-                elif function_of(node) == "mode" and not node["arguments"]:
-                    value = Value(
-                        self._rewriting.noting(value.spelt if value.is_sent else value.sql, value.sql), "VARCHAR"
-                    )
+                elif function_of(node) == "mode" and not node["arguments"]:  # this key is the operand
+                    yield order | {"expression": placed(self._rewriting.noting(canonical(value).sql, value.sql))}
+                    continue
                 yield from (entry | {"expression": placed(sql)} for entry, sql in self._place.orders(order, value))
 
         node = dict(node)
