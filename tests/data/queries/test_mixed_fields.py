@@ -244,3 +244,8 @@ def test_a_variant_reaches_arrow_as_text(topics):
 def test_a_pivot_loses_no_value(topics):
     ask = topics(t=[{"id": one, "n": 1} for one in IDS])
     assert sorted(n for _, n in ask("pivot (select id, n from t) on n using count(*) group by id")) == [1] * 5 + [3]
+
+
+def test_a_distinct_list_has_each_value_once(ask):
+    sql = "select len(list_distinct(list(V))), len(list(distinct V)), count(distinct V) from t"
+    assert ask(sql, [17, "17", 17.0, "x", True, "true"])[0] == [(3, 3, 3)]

@@ -120,15 +120,21 @@ def canonical(value: Value) -> Value:
     return value.elsewhere(parts.pack(n, t, f"if(({t}) is null, {Kind.NUMBER:d}, {k})", k))
 
 
-def _listed(call: Call, item: Value) -> Value:
-    def without_twins(found: str) -> str:
-        each = Value("zb__each", SENT)
-        is_quoted = f"{each.parts.k} = {Kind.TEXT:d} and {each.parts.t} is null"
-        is_twin = f"{is_quoted} and list_contains({found}, {canonical(each).sql})"
+def without_twins(distinct: str) -> str:
+    """Returns a list of distinct sent values without "17" if it has 17, and without "true" if it has true."""
+
+    def filtered(found: str) -> str:
+        n, t, k, *_ = Value("zb__each", SENT).parts
+        unquoted = parts.pack(n, t, f"if({t} is null, {Kind.NUMBER:d}, {Kind.BOOLEAN:d})", k)
+        is_twin = f"{k} = {Kind.TEXT:d} and list_contains({found}, {unquoted})"
         return f"list_filter({found}, lambda zb__each: ({is_twin}) is not true)"
 
+    return parts.let(distinct, filtered)
+
+
+def _listed(call: Call, item: Value) -> Value:
     sql = call.render(item.sql)
-    return item.in_list(parts.let(sql, without_twins) if call.is_distinct and item.is_sent else sql)
+    return item.in_list(without_twins(sql) if call.is_distinct and item.is_sent else sql)
 
 
 def _sum(call: Call) -> Value | None:

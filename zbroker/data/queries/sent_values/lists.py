@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from zbroker.data.queries.sent_values import arithmetic, comparisons, inside
+from zbroker.data.queries.sent_values import aggregates, arithmetic, comparisons, inside
 from zbroker.data.queries.sent_values.call import Call
 from zbroker.data.queries.sent_values.parts import SENT, Kind, let, when
 from zbroker.data.queries.sent_values.values import TEXTS, NeedsCast, Value
@@ -69,6 +69,8 @@ def _of_items(call: Call, operation: str, items: Value) -> Value | str | None:
         raise NeedsCast("these items have no fixed members; write `unnest(items) as item`, and then `item.name`")
     if operation in _PICK_AN_ITEM:
         return item.elsewhere(call.with_first(items.sql))
+    if operation == "distinct" and item.is_sent:
+        return item.in_list(aggregates.without_twins(call.with_first(items.sql)))
     if operation in _KEEP_ITEMS or operation == "distinct":
         return item.in_list(call.with_first(items.sql))
     if operation in _PAD_ITEMS:  # DuckDB pads with null structs that still have another item's members
