@@ -249,3 +249,7 @@ def test_a_pivot_loses_no_value(topics):
 def test_a_distinct_list_has_each_value_once(ask):
     sql = "select len(list_distinct(list(V))), len(list(distinct V)), count(distinct V) from t"
     assert ask(sql, [17, "17", 17.0, "x", True, "true"])[0] == [(3, 3, 3)]
+
+
+def test_one_huge_number_stops_no_product(ask):
+    assert ask("select V * 10 from t order by _offset", [2, 2**63 - 1])[0] == [(20,), (10 * (2**63 - 1),)]

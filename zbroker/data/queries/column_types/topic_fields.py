@@ -90,7 +90,8 @@ class TopicFields:
 
     def forget_uses(self) -> None:
         """Makes `origins` ready for another attempt at the query."""
-        self.origins = {name: Origin(self.topic, shown) for name, shown in self._names.items()}
+        long = {name for name, one in self._columns.items() if one.type == "integer" and one.field not in self.declared}
+        self.origins = {name: Origin(self.topic, shown, is_long=name in long) for name, shown in self._names.items()}
 
     @property
     def declared_with_misfits(self) -> list[stored.Column]:

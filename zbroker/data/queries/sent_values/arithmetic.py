@@ -98,8 +98,9 @@ def _may_overflow(operator: str, a: Value, b: Value) -> bool:
     if operator == "-":
         return _is_unsigned(a) or _is_unsigned(b)
     is_small = any(
-        one.origin is not None and other.constant is not None and abs(float(other.constant)) <= _SMALL_FACTOR
+        other.constant is not None and abs(float(other.constant)) <= _SMALL_FACTOR
         for one, other in ((a, b), (b, a))
+        if one.origin is not None and not one.origin.is_long
     )
     return (a.is_from_field or b.is_from_field) and not is_small
 

@@ -55,6 +55,7 @@ class Origin:
 
     Attributes:
         name: the field's spelling in the query.
+        is_long: whether its column holds whole numbers that a double would round.
         compared: the texts that the query compares it with, and thereby sorts out itself.
         steps: those that the query takes from here.
         spellings: the origins of all its spellings together, by the spelling that comes first.
@@ -63,6 +64,7 @@ class Origin:
     topic: str
     name: str
     path: tuple[Step, ...] = ()
+    is_long: bool = False
     takes: set[Takes] = field(default_factory=set)
     compared: set[str] = field(default_factory=set)
     steps: dict[Step, Origin] = field(default_factory=dict)
