@@ -109,3 +109,6 @@ select upper(s) as s, air.p, n from t where OK order by s collate c, n
 select distinct max(air.p) as p from t where OK group by s order by sum(n), 1 limit 1
 select distinct s from t where OK order by upper(s), s
 select mode() within group (order by air.p), mode() within group (order by i), mode() within group (order by s) from t where OK
+select count(t.*) from t where OK
+select a.device, count(c.*) + 1, max(a.air.p), count(a.*) from t a left join t c on c.n = a.n + 9 where a.OK group by all having count(c.*) >= 0
+select count(a.*) over (), air.p from t a where OK

@@ -11,8 +11,8 @@ from zbroker.data.queries.sent_values import calls, casts, inside
 from zbroker.data.queries.sent_values.aggregates import AGGREGATES, JOINS_TEXTS, LISTS, canonical
 from zbroker.data.queries.sent_values.call import Call
 from zbroker.data.queries.sent_values.parts import SENT
-from zbroker.data.queries.sent_values.scopes import Rewriting, Scope
-from zbroker.data.queries.sent_values.syntax import column, known, operand, own_nodes, shape_of
+from zbroker.data.queries.sent_values.scopes import Rewriting, Scope, Unsupported
+from zbroker.data.queries.sent_values.syntax import column, counted_star, known, operand, own_nodes, shape_of
 from zbroker.data.queries.sent_values.values import UNKNOWN_TYPE, NeedsCast, Value
 from zbroker.data.queries.statement import Node
 
@@ -132,6 +132,8 @@ class CallSite:
         return node | {"schema": "", "catalog": "", "qualified_name": {"path": [name]}, "arguments": arguments}
 
     def _arguments(self, node: Node) -> list[Value]:
+        if star := counted_star(node):
+            return [self._row_marker(star["relation_name"])]
         args: list[Value] = []
         for one in arguments_of(node):
             if one["class"] == "LAMBDA" and one["syntax_type"] != "SINGLE_ARROW" and args:
@@ -141,6 +143,13 @@ class CallSite:
             else:
                 args.append(self._place.value(one))
         return args
+
+    def _row_marker(self, relation: str) -> Value:
+        """Returns something that is null only where an outer join has found no row of a table."""
+        tables = self._scope.tables_named([relation])
+        if not tables:
+            raise Unsupported(f"count({relation}.*)")
+        return Value(tables[0].add_column(f"({tables[0].columns[0].value.sql} is null)", "BOOLEAN"), "BOOLEAN")
 
     def _lambda(self, node: Node, function: str, items: Value) -> Value:
         names = [one["column_names"][0] for one in own_nodes(node["lhs"]) if one.get("column_names")]

@@ -10,7 +10,7 @@ from zbroker.data.queries.sent_values import inside
 from zbroker.data.queries.sent_values.casts import text_literal
 from zbroker.data.queries.sent_values.parts import SENT
 from zbroker.data.queries.sent_values.scopes import Column, Rewriting, Scope, Unsupported
-from zbroker.data.queries.sent_values.syntax import column, known, own_nodes, replaced
+from zbroker.data.queries.sent_values.syntax import column, counted_star, known, own_nodes, replaced
 from zbroker.data.queries.sent_values.values import NeedsCast, Value
 from zbroker.data.queries.statement import Node, identifier, literal
 
@@ -30,12 +30,13 @@ class Stars:
     def expanded(self, item: Node) -> Iterator[Node]:
         """Yields an expression once for each column of its star, with the column's name as its alias."""
         item = self._unpacked(item)
-        star = next((one for one in own_nodes(item) if one.get("class") == "STAR"), None)
+        counted = list(map(counted_star, own_nodes(item)))
+        star = next((one for one in own_nodes(item) if _is_star(one, counted)), None)
         if star is None:
             yield from self._struct_members(item) or self._unnested_members(item) or [item]
         elif star is item or star["columns"]:
             for name, found in self._columns(star, item["alias"]):
-                each = replaced(item, lambda node, found=found: found if node.get("class") == "STAR" else None)  # type: ignore[misc]
+                each = replaced(item, lambda node, found=found: found if _is_star(node, counted) else None)  # type: ignore[misc]
                 yield each | {"alias": name}
         elif arguments_of(item)[:1] == [star]:  # as in `* like 'a%'`
             yield from (found | {"alias": name} for name, found in self._picked(item, star))
@@ -160,3 +161,7 @@ class Stars:
             raise NeedsCast(f"{relation}.* finds no field's objects; name the members, as in {relation}.name")
         self._rewriting.is_changed = True
         return [Column(name, inside.member(value, name)) for name in names]
+
+
+def _is_star(node: Node, counted: list[Node | None]) -> bool:
+    return node.get("class") == "STAR" and node not in counted

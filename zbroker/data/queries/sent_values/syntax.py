@@ -199,6 +199,14 @@ def own_nodes(tree: Any) -> Iterator[Node]:
         yield from own_nodes(one)
 
 
+def counted_star(node: Node) -> Node | None:
+    """Returns the star in `count(t.*)`, which stands for a table's rows and not for its columns."""
+    if node.get("function_name", "").lower() != "count" or len(node["arguments"]) != 1:
+        return None
+    star: Node = node["arguments"][0]["expression"]
+    return star if star["class"] == "STAR" and star["relation_name"] and not star["columns"] else None
+
+
 def replaced(tree: Any, change: Callable[[Node], Node | None]) -> Any:
     """Returns an expression with other nodes wherever a function returns one. Subqueries stay."""
     if isinstance(tree, dict):
