@@ -112,3 +112,4 @@ select mode() within group (order by air.p), mode() within group (order by i), m
 select count(t.*) from t where OK
 select a.device, count(c.*) + 1, max(a.air.p), count(a.*) from t a left join t c on c.n = a.n + 9 where a.OK group by all having count(c.*) >= 0
 select count(a.*) over (), air.p from t a where OK
+select n, list_resize(l, 3, 0), list_resize(tags, 3, air.unit) from t where OK

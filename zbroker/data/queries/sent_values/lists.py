@@ -73,6 +73,8 @@ def _of_items(call: Call, operation: str, items: Value) -> Value | str | None:
         return item.in_list(aggregates.without_twins(call.with_first(items.sql)))
     if operation in _KEEP_ITEMS or operation == "distinct":
         return item.in_list(call.with_first(items.sql))
+    if operation == "resize" and item.is_sent and len(others) == 2:
+        return item.in_list(call.render(items.sql, others[0].sql, others[1].sent.sql))
     if operation in _PAD_ITEMS:  # DuckDB pads with null structs that still have another item's members
         return item.in_list(_each(item.in_list(call.with_first(items.sql)), when(f"{_EACH} is not null", _EACH)))
     if operation == "reduce" and item.is_sent and len(others) == 2:
