@@ -58,3 +58,12 @@ def test_rare_fields_with_ordinary_names_stay_native_columns(state, archive, ser
     send(archive, b"oven", *({f"alarm{n}": n} for n in range(12)))
     assert ask(servers, f"select sum(alarm11) from {topic}").fetchall() == [(11,)]
     assert Stored("alarm11", "double").name in pq.read_schema(*state.files()).names
+
+
+def test_an_archive_has_the_values_that_a_field_had_before_it_got_a_column(archive, topic, monkeypatch):
+    monkeypatch.setattr(partition, "COLUMNS_MAX", 2)
+    for values in ([{"a": 1, "b": 1}], [{"t1000": 1}], [{"t1000": 2}, {"t1000": 4}]):
+        send(archive, b"oven", *values)
+        archive.catch_up()
+    assert "t1000" in pq.read_schema(data_files(archive.folder)[-1]).names
+    assert archive.query("select sum(t1000) from T") == [(7,)]

@@ -190,7 +190,7 @@ class Converter:
                     samples[field].append(raw)
         chosen = list(samples)
         if self._rare_max is not None and len(known) + len(chosen) > self._rare_max:
-            rare = {field for field in chosen if len(samples[field]) == 1 and _FOUR_DIGITS.match(field)}
+            rare = {field for field in chosen if len(samples[field]) == 1 and may_be_data(field)}
             chosen = [field for field in chosen if field not in rare or field in self._declared]
         if len(known) + len(chosen) > COLUMNS_MAX:  # names that are really data, such as times, are the rarest
             chosen.sort(key=lambda field: (field not in self._declared, -len(samples[field])))
@@ -290,6 +290,11 @@ class Converter:
         ends = pa.array(itertools.accumulate(map(len, each), initial=0), pa.int32())
         structs = pa.StructArray.from_arrays(arrays, fields=list(kind.value_type))
         return pa.ListArray.from_arrays(ends, structs, kind, mask=pa.array([not one for one in each], pa.bool_()))
+
+
+def may_be_data(field: str) -> bool:
+    """Returns whether a name is like a time or an id. Its values may lie in `_misfits` until it gets a column."""
+    return _FOUR_DIGITS.match(field) is not None
 
 
 def describe_misfits(layout: Layout, name: str, count: int) -> str:

@@ -14,7 +14,7 @@ import pyarrow.compute as pc
 
 from zbroker.client.periods import ALWAYS, Period
 from zbroker.data.archive.columns import COLUMNS_MAX, ColumnType, Layout
-from zbroker.data.archive.conversion import NO_COLUMN
+from zbroker.data.archive.conversion import NO_COLUMN, may_be_data
 from zbroker.data.archive.folders import TopicFiles
 from zbroker.data.archive.store import ArchiveError
 from zbroker.data.archive.traits import Trait, united
@@ -86,7 +86,7 @@ def add_archived_traits(table: TopicTable, archive: TopicFiles) -> None:
         {column.field: Trait.MISFITS for column in columns if column.name in with_misfits},
     )
     if NO_COLUMN in with_misfits:
-        table.archived_fields = {column.field for column in columns}
+        table.archived_fields = {column.field for column in columns if not may_be_data(column.field)}
 
 
 def names_in(nodes: Iterable[Node]) -> set[str]:

@@ -51,7 +51,7 @@ class TopicTable:
         outdated: those of these files that were not written with the topic's present schema.
         cuts: the records from the log. Only those of `period` belong to the table.
         has_more_fields: whether fields may have no column, because there are too many.
-        archived_fields: those that have a column in the archive, if other fields lie in its `_misfits`.
+        archived_fields: those that have always had a column in the archive, if other fields lie in its `_misfits`.
         traits: those of all records that a query can see. Without them, a query looks through the records itself.
         sql_types: by field, the type that a view has given its column. Such a column is no sent value.
         part_bytes: the largest size of a record's further parts in the parts. None without such parts.
