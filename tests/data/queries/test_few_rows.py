@@ -101,3 +101,8 @@ def test_the_archives_rows_are_in_their_place(state, archive, topic):
 def test_a_later_version_replaces_one_of_the_first_rows(state, servers, topic):
     send_all(servers, topic, *(version(f"k{n}", n, hour=1) for n in range(30)), version("k0", 99, hour=1))
     assert ask(servers, f"select n from {topic} limit 1").fetchall() == [(1,)]
+
+
+def test_an_order_by_a_selected_member_sees_all_records(state, servers, topic):
+    fill(servers, topic, [json.dumps({"source": {"_offset": -n}}) for n in range(30)])
+    assert ask(servers, f"select source._offset from {topic} order by _offset desc limit 1").fetchall() == [(0,)]

@@ -135,7 +135,10 @@ def _order_of(select: Node, modifier: Node | None) -> Order | None:
     for one in select["select_list"]:
         if one["alias"].casefold() == column or one.get("replace_list") or one.get("rename_list"):
             return None  # the name may stand for something else
-    if first["expression"].get("column_names", [""])[:-1] not in ([], [_name_of(select["from_table"])]):
+    named = [first["expression"], *(one for one in select["select_list"] if column_of(one) == column)]
+    owners = [one.get("column_names", [""])[:-1] for one in named]
+    owners += [[one["relation_name"]] for one in select["select_list"] if one.get("relation_name")]
+    if any(owner not in ([], [_name_of(select["from_table"])]) for owner in owners):
         return None  # it may be a member of an object
     return _ORDERS.get((column, first["type"] == "DESCENDING"))
 
