@@ -5,14 +5,17 @@ from __future__ import annotations
 import os
 import shutil
 from types import SimpleNamespace
+from unittest import mock
 
 import psutil
 import pytest
+from data.columns.test_partition_files import Reader
 from data.columns.test_queries import ask, numbers, record
 from support.patience import PATIENCE
 from support.state_folder import StateFolder
 
-from zbroker.data.columns import folder
+from zbroker.client.admin.batch_client import BatchClient
+from zbroker.data.columns import folder, partition_files
 from zbroker.shared import column_files
 from zbroker.testing.nodes import NodeProcess, wait_for
 
@@ -85,6 +88,18 @@ def test_no_file_takes_the_last_tenth_of_a_nodes_disk(state, disk, servers, topi
         numbers(servers, topic)
     monkeypatch.setattr(folder, "_is_own_address", lambda _host: False)
     assert (numbers(servers, topic), state.files()) == (list(range(12)), []), "another machine keeps private files"
+
+
+def test_a_merge_without_room_is_not_repeated_for_each_new_file(state, disk, servers, topic, monkeypatch):
+    merge = mock.Mock(wraps=partition_files.merge_parts)
+    monkeypatch.setattr(partition_files, "merge_parts", merge)
+    disk.others = 900 - 16
+    with BatchClient(servers, timeout=PATIENCE) as client:
+        reader = Reader(client, topic)
+        for first, end in ((0, 48), (48, 51), (51, 54)):
+            record(servers, topic, first, end)
+            reader.catch_up()
+        assert (merge.call_count, len(reader.values()[0])) == (1, 54)
 
 
 def test_a_node_takes_files_from_running_readers_last(state, disk, servers, topic):

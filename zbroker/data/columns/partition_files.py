@@ -10,6 +10,7 @@ import contextlib
 import itertools
 import math
 import time
+import weakref
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
@@ -78,6 +79,7 @@ class PartitionFiles:
         """Offsets that have no record of a period."""
         self._refused: set[str] = set()
         self._waiting_since: dict[int, float] = {}
+        self._unmerged: weakref.WeakSet[Part] = weakref.WeakSet()
 
     def follow(self, start: int, end: int, leader_epoch: int = -1) -> bool:
         """Takes the log's start and its last stable offset, and drops the parts that no longer hold.
@@ -355,13 +357,18 @@ class PartitionFiles:
         return shelf if shelf is not None and self._folder.make_shelf(shelf, self._client, self._topic) else None
 
     def _merge(self, deadline: float) -> None:
-        """Merges the parts that are due. A merge that fails changes nothing."""
-        while (due := find_merge(list(map(_link_of, self.parts)), self._folder.records_min)) is not None:
-            run = self.parts[due]
+        """Merges the parts that are due. A merge that fails is not repeated, or each new record would pay for it."""
+        while True:
+            parts = [part for part in self.parts if part not in self._unmerged]
+            if (due := find_merge(list(map(_link_of, parts)), self._folder.records_min)) is None:
+                return
+            run = parts[due]
             try:
-                if not self._merge_run(run):
-                    return
+                is_merged = self._merge_run(run)
             except (ColumnsDamaged, NoRoom):
+                is_merged = False
+            if not is_merged:
+                self._unmerged.update(run)
                 return
             if time.monotonic() > deadline and not run[0].is_in_memory:
                 return
