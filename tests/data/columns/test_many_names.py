@@ -67,3 +67,9 @@ def test_an_archive_has_the_values_that_a_field_had_before_it_got_a_column(archi
         archive.catch_up()
     assert "t1000" in pq.read_schema(data_files(archive.folder)[-1]).names
     assert archive.query("select sum(t1000) from T") == [(7,)]
+
+
+def test_a_name_with_a_sharp_s_is_found_among_too_many_fields(archive, servers, topic):
+    send(archive, b"logger", *LOGGED)
+    send(archive, b"oven", {"größe": 1})
+    assert ask(servers, f"select sum(größe) from {topic}").fetchall() == [(1,)]

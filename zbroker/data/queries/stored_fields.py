@@ -90,9 +90,9 @@ def add_archived_traits(table: TopicTable, archive: TopicFiles) -> None:
 
 
 def names_in(nodes: Iterable[Node]) -> set[str]:
-    """Returns the names in a query that may be those of fields, in lower case."""
+    """Returns the names in a query that may be those of fields."""
     places = ("column_names", "using_columns", "exclude_list")
-    return {name.casefold() for node in nodes for place in places for name in node.get(place, ()) if type(name) is str}
+    return {name for node in nodes for place in places for name in node.get(place, ()) if type(name) is str}
 
 
 def add_named_fields(
