@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pyarrow.parquet as pq
 import pytest
-from data.columns.test_queries import ask
-from support.archives import data_files
+from data.columns.test_queries import START, ask, moment
+from support.archives import change_a_bit, data_files
 
 from zbroker.data.bridge.parquet import partition
 from zbroker.data.columns import pieces
@@ -73,3 +73,12 @@ def test_a_name_with_a_sharp_s_is_found_among_too_many_fields(archive, servers, 
     send(archive, b"logger", *LOGGED)
     send(archive, b"oven", {"größe": 1})
     assert ask(servers, f"select sum(größe) from {topic}").fetchall() == [(1,)]
+
+
+def test_a_period_with_known_names_needs_no_older_file(archive, topic):
+    archive.send({"celsius": 20}, *LOGGED, timestamps=[START] * 12)
+    archive.catch_up()
+    archive.send({"celsius": 21}, timestamps=[START + 10 * 86_400_000])
+    archive.catch_up()
+    change_a_bit(data_files(archive.folder)[0], "_misfits")
+    assert archive.query(f"select celsius from T where _timestamp > '{moment(9 * 86_400)}'") == [(21,)]

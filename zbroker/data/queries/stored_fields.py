@@ -106,6 +106,10 @@ def add_named_fields(
     """
     if not (table.has_more_fields and names):
         return
+    known = {name.casefold() for name in table.layout.schema(raw=True).names}
+    if not (names := [name for name in names if name.casefold() not in known]):  # which spares a scan of all history
+        _add_traits(table)
+        return
     keys = f"select unnest(try(json_keys(_misfits))) as key from ({rows()}) where _misfits is not null"
     found = f"select distinct key from ({keys}) where lower(key) in (select lower(unnest(?::varchar[]))) order by key"
     _include(table, [field for (field,) in connection.execute(found, [sorted(names)]).fetchall()])
