@@ -14,10 +14,13 @@ from data.columns.test_queries import ask, numbers, record
 from support.patience import PATIENCE
 from support.state_folder import StateFolder
 
+from zbroker import Producer
 from zbroker.client.admin.batch_client import BatchClient
+from zbroker.core.broker.requests.authorizer import Authorizer
 from zbroker.data.columns import folder, partition_files
 from zbroker.shared import column_files
-from zbroker.testing.nodes import NodeProcess, wait_for
+from zbroker.shared.security.keys import cluster_key
+from zbroker.testing.nodes import NodeProcess, running_node, wait_for
 
 
 def test_any_query_removes_the_deleted_records_of_all_topics(state, servers, admin, name):
@@ -31,6 +34,22 @@ def test_any_query_removes_the_deleted_records_of_all_topics(state, servers, adm
     ask(servers, "select 1")
     assert state.offsets() == [(6, 9)]
     assert numbers(servers, f"{name}a") == [4, 5, 6, 7, 8]
+
+
+def test_a_user_with_few_rights_cleans_without_a_refusal(state, tmp_path, monkeypatch):
+    monkeypatch.setattr(Authorizer, "on_forbidden", refusal := mock.Mock())
+    cluster_key(tmp_path / "admin.key").write()
+    with running_node(tmp_path / "node", key=tmp_path / "admin.key") as node:
+        node.admin.add_user("guest", tmp_path / "guest.key", read="other")
+        with Producer(node.servers, key=node.key) as producer:
+            for topic in ("kept", "deleted"):
+                node.admin.create_topic(topic)
+                producer.send_many(topic, [b'{"n": 1}'] * 3).result(PATIENCE)
+                numbers(node.servers, topic, key=node.key)
+        node.admin.delete_topic("deleted")
+        ask(node.servers, "select 1", key=tmp_path / "guest.key")
+        assert [one.name for one in column_files.topic_folders(state.path / "columns")] == ["kept"]
+        refusal.assert_not_called()
 
 
 def test_another_clusters_files_stay_until_they_are_long_unused(state, servers, topic, site):

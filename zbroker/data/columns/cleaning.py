@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from zbroker.client.admin.operations import Operation, metadata, optional_request
-from zbroker.errors import UnknownTopic
+from zbroker.client.admin.operations import Operation, ask, optional_request
 from zbroker.protocol import messages
 from zbroker.shared.column_files import topic_folders
 
@@ -13,7 +12,10 @@ from zbroker.shared.column_files import topic_folders
 def remove_deleted(root: Path) -> Operation[messages.MetadataReply]:
     """Removes files only on a definite answer, and does not wait for a partition that is down."""
     folders = topic_folders(root)
-    reply = yield from metadata(sorted({folder.name for folder in folders if folder.name}))
+    # A node would report a user who names another user's topic.
+    request = messages.Metadata(topics=None if folders else [], include_internal=True, include_deleted=bool(folders))
+    reply = yield from ask(request, messages.MetadataReply)
+    sees_all = reply.is_admin or not reply.user
     topics = {topic.name: topic for topic in reply.topics}
     nodes = {node.name: node for node in reply.nodes if node.alive}
     asked = []
@@ -21,7 +23,7 @@ def remove_deleted(root: Path) -> Operation[messages.MetadataReply]:
         if folder.cluster_id != reply.cluster_id:
             continue
         topic = topics.get(folder.name)
-        if topic is not None and topic.error not in (None, UnknownTopic.code):
+        if topic is None and not (sees_all or folder.topic_id in reply.deleted_ids):
             continue
         if topic is None or topic.topic_id != folder.topic_id:
             folder.remove()
