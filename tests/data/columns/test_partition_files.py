@@ -23,8 +23,8 @@ from zbroker.data.columns import partition_files
 from zbroker.data.columns.folder import ColumnFolder
 from zbroker.data.columns.partition_files import PartitionFiles
 from zbroker.data.columns.parts import is_damage
-from zbroker.data.columns.union import select_parts
-from zbroker.data.queries.stored_fields import describe
+from zbroker.data.columns.union import cuts_of, select_parts
+from zbroker.data.queries.stored_fields import add_stored_fields
 from zbroker.data.queries.table_contents import TopicTable
 
 START = 1_772_496_000_000
@@ -64,8 +64,8 @@ class Reader:
         pytest.fail("the damage is not repaired")
 
     def _values(self, period):
-        table = TopicTable(Layout("t", arrival="_arrival"))
-        describe(table, self.files.parts, period=period)
+        table = TopicTable(Layout("t", arrival="_arrival"), cuts=cuts_of(self.files.parts), period=period)
+        add_stored_fields(table)
         columns = table.layout.columns
         names = "".join(f', "{column.name}"' for column in columns)
         rows = select_parts(self.files.parts, table.layout)

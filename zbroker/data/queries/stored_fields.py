@@ -18,10 +18,9 @@ from zbroker.data.archive.conversion import NO_COLUMN, may_be_data
 from zbroker.data.archive.folders import TopicFiles
 from zbroker.data.archive.store import ArchiveError
 from zbroker.data.archive.traits import Trait, united
-from zbroker.data.columns.parts import Part
 from zbroker.data.columns.pieces import fields_in, types_for_queries
 from zbroker.data.columns.summary import count_values, traits_of_all
-from zbroker.data.columns.union import Cut, Offsets, cuts_of
+from zbroker.data.columns.union import Cut
 from zbroker.data.queries.statement import Node
 from zbroker.data.queries.table_contents import TopicTable
 from zbroker.formats.message_parts import further_parts
@@ -30,15 +29,6 @@ KEY_COLUMNS = 20
 """Among too many fields, `*` shows so many of each key even if they do not recur."""
 
 _TRAIT_OF_TYPE = {"double": Trait.FRACTIONS, "unsigned": Trait.FRACTIONS, "text": Trait.DIGITS}
-
-
-def describe(
-    table: TopicTable, parts: Sequence[Part], *, period: Period = ALWAYS, offsets: Offsets | None = None
-) -> None:
-    """Makes some records of parts a table's records from the log. The columns that the table has already stay."""
-    table.cuts = cuts_of(parts, offsets)
-    table.period = period
-    add_stored_fields(table)
 
 
 def add_stored_fields(table: TopicTable) -> set[str]:
