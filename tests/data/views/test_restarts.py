@@ -80,6 +80,15 @@ def test_a_new_column_after_a_restart_reaches_all_periods(site):
     assert site.rows() == site.query(sql)
 
 
+@pytest.mark.usefixtures("history")
+def test_a_restart_computes_all_periods_if_the_sql_reads_the_clock(site):
+    sql = "select _timestamp::date as day, epoch_ms(now()) as computed_at from T group by all"
+    site.refresh(sql, each="day")
+    restarted_at = now_ms()
+    site.refresh(sql, each="day")
+    assert [row["computed_at"] >= restarted_at for row in site.rows()] == [True] * len(DAYS)
+
+
 def test_a_list_that_has_changed_meanwhile_reaches_all_periods(site):
     sql = "select T._timestamp::date as day, sum(n * factor) as n from T join U using (_key) group by all"
     site.create(retention="forever")

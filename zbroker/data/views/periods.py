@@ -34,6 +34,7 @@ class Periods:
         limited: the inputs of which a run sees only a part.
         visible: the timestamps of those inputs that `--from` leaves, as of the last plan.
         present: see `Schedule.present`; as of the last plan.
+        follows_clock: whether rows change without a new record.
         may_resume: whether the search for the periods of all records waits for `resume`.
     """
 
@@ -45,7 +46,7 @@ class Periods:
         self._query = query
         self._definition = definition
         self.schedule = self._new_schedule()
-        self._follows_clock = may_read_clock(definition.sql) or (definition.has_moving_start and not definition.each)
+        self.follows_clock = may_read_clock(definition.sql) or (definition.has_moving_start and not definition.each)
         self._ticked_at = -math.inf
         self.present = ALWAYS
         self._urgent = NEVER
@@ -79,7 +80,7 @@ class Periods:
 
     def tick_at(self) -> float:
         """Returns when the clock makes all periods due."""
-        return self._ticked_at + CLOCK_S if self._follows_clock else math.inf
+        return self._ticked_at + CLOCK_S if self.follows_clock else math.inf
 
     def latest_refresh_at(self) -> float:
         """Returns the monotonic time by which the changes have to be taken, since a period may then become final."""

@@ -279,6 +279,8 @@ class Writer:
         return Topics(feeds, split, output.topic.topic_id, output.end_offsets, partial(self._fetch_basis, output))
 
     def _find_basis(self) -> Basis | None:
+        if self._periods.follows_clock:
+            return None
         return find_basis(self._query.feeds, self._periods.split_feeds, self._query.columns)
 
     def _fetch_basis(self, output: Output, offsets: Offsets) -> str:
