@@ -8,6 +8,7 @@ import pytest
 from support.views import TODAY
 
 from zbroker.data.views import basis, feed, filed_copy, runs, worker
+from zbroker.formats.row_versions import REPLACES_HEADER, ROW_HEADER
 from zbroker.formats.times import now_ms
 from zbroker.shared.topics import DAY
 
@@ -87,6 +88,20 @@ def test_a_restart_computes_all_periods_if_the_sql_reads_the_clock(site):
     restarted_at = now_ms()
     site.refresh(sql, each="day")
     assert [row["computed_at"] >= restarted_at for row in site.rows()] == [True] * len(DAYS)
+
+
+def test_the_first_removal_of_a_row_reaches_a_period_from_before_the_restart(site):
+    site.create(retention="forever")
+    for day in DAYS:
+        site.send({"n": 1}, at=TODAY + day * DAY, headers={ROW_HEADER: str(day)})
+    site.refresh(DAILY, each="day")
+    running = site.start(DAILY, each="day")
+    running.settle()
+    site.send({"n": 5}, at=TODAY, headers={ROW_HEADER: "today", REPLACES_HEADER: "-7"})
+    running.until(lambda: site.rows()[-1]["n"] == 5)
+    running.settle()
+    assert site.rows() == site.query(DAILY)
+    assert len(site.rows()) == len(DAYS)
 
 
 def test_a_list_that_has_changed_meanwhile_reaches_all_periods(site):

@@ -169,6 +169,8 @@ class Periods:
                 self._unsearched += [(feed, *stretch) for stretch in added[feed]]
                 for period in changed:
                     schedule.touch_known(period.since, period.until - 1)
+                if changed and schedule.is_partial and not feed.can_resume:
+                    schedule.touch_all()  # a record may have removed a row of a period from before the restart
             elif reader.has_news:
                 reader.take_news()
                 schedule.touch_all()
