@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import json
 import random
 
 import pytest
@@ -9,8 +11,16 @@ from support.patience import PATIENCE
 from support.state_folder import StateFolder
 from support.views import Site
 
+from zbroker import Producer
+from zbroker.client.admin.batch_client import StreamsClient
+from zbroker.client.periods import ALWAYS
 from zbroker.data.views import keyed_copy, snapshot_rows
-from zbroker.testing.nodes import NodeProcess, wait_for
+from zbroker.data.views.cache import Cache
+from zbroker.data.views.feeds import Feeds
+from zbroker.errors import Forbidden
+from zbroker.formats.row_versions import KEYS, REPLACES_HEADER, ROW_HEADER, TABLE_HEADER
+from zbroker.shared.security.keys import cluster_key
+from zbroker.testing.nodes import NodeProcess, running_node, wait_for
 
 SUMS = "select _key as k, sum(x)::decimal(9, 2) as x, min(_timestamp) as first from T group by all having sum(x) <> 0"
 SHOWN = "select k, x, typeof(x) as type, first, _offset as place from U"
@@ -143,3 +153,46 @@ def test_a_node_removes_a_snapshot_that_compaction_has_passed(tmp_path, state, m
             wait_for(lambda: not snapshots(state), PATIENCE, "the node to remove the snapshot")
     finally:
         node.close()
+
+
+@contextlib.contextmanager
+def reading_sums(client, topic):
+    """Yields a function that brings a copy of the view's topic up to date, as the port does, and returns its sums."""
+    with contextlib.closing(Cache(None)) as cache:
+        feeds = Feeds(cache, client, print)
+        feed, reader = feeds.open(topic, "")
+
+        def is_complete():
+            feeds.expect_news(topic.name)
+            feeds.read(feed)
+            feeds.fill(feed, reader)
+            return feed.complete_for(reader) == ALWAYS
+
+        def read():
+            wait_for(is_complete, PATIENCE, "the copy")
+            return dict(cache.connection.execute(f"select k, x from ({feed.copy.rows()})").fetchall())
+
+        yield read
+
+
+def test_a_snapshot_shows_nothing_to_a_user_who_may_not_read(state, tmp_path):
+    cluster_key(tmp_path / "admin.key").write()
+    with running_node(tmp_path / "node", key=tmp_path / "admin.key") as node:
+        node.admin.create_topic("sums", cleanup="compact")
+        node.admin.add_user("device", tmp_path / "device.key", write="sums")
+        with Producer(node.servers, key=node.key) as producer:
+            for key in "abc":
+                headers = {ROW_HEADER: key, REPLACES_HEADER: "", TABLE_HEADER: KEYS}
+                producer.send("sums", json.dumps({"k": key, "x": 1}), key, headers=headers).result(PATIENCE)
+        with StreamsClient(node.servers, PATIENCE, key=node.key) as client:
+            [topic] = [one for one in client.metadata().topics if one.name == "sums"]
+            with reading_sums(client, topic) as read:
+                assert read() == dict.fromkeys("abc", 1)
+        [snapshot] = snapshots(state)
+        with (
+            StreamsClient(node.servers, PATIENCE, key=tmp_path / "device.key") as client,
+            reading_sums(client, topic) as read,
+            pytest.raises(Forbidden),
+        ):
+            read()
+        assert snapshots(state) == [snapshot]
