@@ -8,6 +8,7 @@ import random
 
 import pytest
 from support.patience import PATIENCE
+from support.sites import running_site
 from support.state_folder import StateFolder
 from support.views import Site
 
@@ -196,3 +197,22 @@ def test_a_snapshot_shows_nothing_to_a_user_who_may_not_read(state, tmp_path):
         ):
             read()
         assert snapshots(state) == [snapshot]
+
+
+@pytest.mark.real_starts
+def test_a_reader_gives_up_its_snapshot_when_the_node_starts_from_an_old_image(state, tmp_path):
+    with running_site(tmp_path) as machine, Site(machine.servers, machine.node.admin, "t") as site:
+        site.create(retention="forever")
+        write_sums(site, {"a": 1, "b": 2, "c": 3})
+        machine.take_image()
+        write_sums(site, {"a": 10})
+        site.refresh(SHOWN)
+        with StreamsClient(site.servers, PATIENCE) as client:
+            [topic] = [one for one in client.metadata().topics if one.name == site.u]
+            with reading_sums(client, topic) as read:
+                state.keyed = 0
+                assert (read(), state.keyed) == ({"a": 11, "b": 2, "c": 3}, 0)
+                machine.boot_image()
+                with site.afresh() as booted:
+                    write_sums(booted, {"b": 20, "c": 30})
+                assert read() == {"a": 1, "b": 22, "c": 33}

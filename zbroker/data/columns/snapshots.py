@@ -69,11 +69,25 @@ class Snapshots:
                 snapshot = Snapshot(
                     self._folder.files, self._folder.pin(shared), 0, 1, shared=shared, has_raw=self._raw
                 )
-                if self._holds(snapshot.summary):
+                if self.holds(snapshot.summary):
                     self._folder.note_use(shelf)
                     return snapshot
             remove_file(shared)
         return None
+
+    def holds(self, summary: SnapshotSummary) -> bool:
+        """Returns whether the log still has a snapshot's values, and every record that replaces one."""
+        last = summary.last
+        try:
+            fetched = self._client.read(self._topic, 0, last.offset, size=1)
+            records = [one for batch in fetched.checked[:1] for one in records_of(batch, "", 0, last.offset)]
+        except ZBrokerError as error:
+            if isinstance(error, OffsetOutOfRange) or unreadable_offsets(error, last.offset) is not None:
+                return False
+            raise
+        is_whole = max(fetched.compacted_below, fetched.tombstones) <= summary.end <= fetched.high_watermark
+        is_whole &= fetched.start_offset <= summary.first
+        return is_whole and bool(records) and Fingerprint.of(records[0]) == last
 
     def write(self, tables: Iterable[pa.Table], summary: SnapshotSummary) -> Snapshot | None:
         """Shares a snapshot in the place of older ones. Returns None if there is no room for it.
@@ -112,16 +126,3 @@ class Snapshots:
         own, shared = self._folder.share(path, shelf, name)
         self._folder.note_use(shelf)
         return Snapshot(self._folder.files, own, 0, 1, summary=summary, shared=shared, has_raw=self._raw)
-
-    def _holds(self, summary: SnapshotSummary) -> bool:
-        last = summary.last
-        try:
-            fetched = self._client.read(self._topic, 0, last.offset, size=1)
-            records = [one for batch in fetched.checked[:1] for one in records_of(batch, "", 0, last.offset)]
-        except ZBrokerError as error:
-            if isinstance(error, OffsetOutOfRange) or unreadable_offsets(error, last.offset) is not None:
-                return False
-            raise
-        is_whole = max(fetched.compacted_below, fetched.tombstones) <= summary.end <= fetched.high_watermark
-        is_whole &= fetched.start_offset <= summary.first
-        return is_whole and bool(records) and Fingerprint.of(records[0]) == last

@@ -64,6 +64,7 @@ class KeyedCopy(TopicCopy):
         if self._may_have_snapshot and table.partitions == 1 and (snapshot := self._older.take(table)):
             self.newest = snapshot.summary.newest
         self._last: Record | None = None
+        self._leader_epoch: int | None = None
         self._unmarked = 0
         self._converter = Converter(
             table.layout, table.add_columns, table.declared, raw=origin.raw, schema=origin.topic.schema
@@ -91,6 +92,10 @@ class KeyedCopy(TopicCopy):
         if snapshot := self._older.snapshot:
             if number or snapshot.is_damaged or start > snapshot.summary.first:
                 raise CopyIsWrong
+            # Only after its first record does the log's reader notice a leader that has other records.
+            if self._last is None and self._leader_epoch not in (None, ends.leader_epoch) and not self._older.holds():
+                raise CopyIsWrong
+            self._leader_epoch = ends.leader_epoch
             start = snapshot.summary.end
         if number not in self._reads:
             planned = self._listing.reads(number) if self._listing else [(range(start, LATEST), 1)]

@@ -57,6 +57,11 @@ class SnapshotRows:
             table.has_rows = table.has_removable_rows = table.is_table = True
         return self.snapshot
 
+    def holds(self) -> bool:
+        """Returns whether the log still continues the snapshot. There must be one."""
+        assert self.snapshot is not None
+        return self._snapshots.holds(self.snapshot.summary)
+
     def is_due(self, compacted_below: int) -> bool:
         """Returns whether the snapshot no longer holds for new readers, or leaves them too many records to convert."""
         if self.snapshot is not None and compacted_below > self._end:
