@@ -216,3 +216,15 @@ def test_a_reader_gives_up_its_snapshot_when_the_node_starts_from_an_old_image(s
                 with site.afresh() as booted:
                     write_sums(booted, {"b": 20, "c": 30})
                 assert read() == {"a": 1, "b": 22, "c": 33}
+
+
+def test_a_column_that_no_row_has_any_more_is_not_passed_on(site, state):
+    site.create(retention="forever")
+    write_sums(site, dict.fromkeys("abcd", 1), SUMS.replace("as first", "as first, 'x' as dropped"))
+    running = site.start(SHOWN)
+    running.settle()
+    [before] = snapshots(state)
+    write_sums(site, dict.fromkeys("abcd", 1))
+    wanted = site.query(SHOWN)
+    running.until(lambda: site.rows() == wanted)
+    assert snapshots(state) == [before], "only this one goes with the column's values"

@@ -26,7 +26,7 @@ from zbroker.shared.column_files import RAW_SNAPSHOT, SNAPSHOT, FileName, list_f
 
 
 class SnapshotSummary(Summary, frozen=True, kw_only=True):
-    """Describes the newest values of some offsets. Columns and traits may also be those of replaced values.
+    """Describes the newest values of some offsets. Traits may also be those of replaced values.
 
     Attributes:
         end: the offset up to which the log was read. Only markers lie between the last record and it.
@@ -89,11 +89,12 @@ class Snapshots:
         is_whole &= fetched.start_offset <= summary.first
         return is_whole and bool(records) and Fingerprint.of(records[0]) == last
 
-    def write(self, tables: Iterable[pa.Table], summary: SnapshotSummary) -> Snapshot | None:
-        """Shares a snapshot in the place of older ones. Returns None if there is no room for it.
+    def write(self, tables: Iterable[pa.Table], summary: SnapshotSummary, *, shares: bool) -> Snapshot | None:
+        """Returns a new snapshot, or None if there is no room for it.
 
         Args:
             tables: the row groups, with the columns of a part.
+            shares: whether other readers get it in the place of older ones.
         """
         folder, shelf = self._folder, self._shelf
         if shelf is None or not folder.make_shelf(shelf, self._client, self._topic) or not (made := folder.new_file()):
@@ -116,6 +117,8 @@ class Snapshots:
             if isinstance(error, OSError):  # if the former snapshot has failed, its reader notices that by itself
                 return None
             raise
+        if not shares:
+            return Snapshot(folder.files, path, 0, 1, summary=summary, has_raw=self._raw)
         return self._share(path, shelf, summary)
 
     def _share(self, path: Path, shelf: Path, summary: SnapshotSummary) -> Snapshot:

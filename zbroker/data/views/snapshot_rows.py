@@ -95,9 +95,11 @@ class SnapshotRows:
         """
         self.later, self._end = 0, offsets.stop
         rows = f"from ({records}) where not _tombstone or _offset = {last.offset}"
-        times = "count(*), epoch_ms(min(_timestamp)), epoch_ms(max(_timestamp))"
-        [(count, oldest, newest)] = self._connection.execute(f"select {times} {rows}").fetchall()
         columns = table.layout.columns
+        items = ["count(*)", "epoch_ms(min(_timestamp))", "epoch_ms(max(_timestamp))"]
+        declared = {*table.sql_types, *table.declared}
+        items += [f"count({identifier(column.name)})" for column in columns if column.field not in declared]
+        [(count, oldest, newest, *values)] = self._connection.execute(f"select {', '.join(items)} {rows}").fetchall()
         summary = SnapshotSummary(
             first=offsets.start, end=offsets.stop, last=last, records=count, oldest=oldest, newest=newest, size=0,
             large_size=0, samples=sample_offsets(self._connection, rows),
@@ -107,7 +109,8 @@ class SnapshotRows:
             null_fields=frozenset(table.null_fields), foreign_format=table.foreign_format, part_bytes=table.part_bytes,
             has_rows=True, has_removable_rows=True, is_table=True, has_updates=table.has_updates,
         )  # fmt: skip
-        if (snapshot := self._snapshots.write(self._groups(table.layout, rows), summary)) is None:
+        # A column that only replaced values had would outlast them, from one snapshot to the next.
+        if (snapshot := self._snapshots.write(self._groups(table.layout, rows), summary, shares=all(values))) is None:
             return False
         self._use(snapshot)
         return True
