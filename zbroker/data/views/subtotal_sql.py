@@ -14,7 +14,8 @@ from typing import Any, NamedTuple
 import duckdb
 
 from zbroker.data.queries.expressions import arguments_of, function_of, may_read_clock
-from zbroker.data.queries.sent_values.aggregates import AGGREGATES
+from zbroker.data.queries.sent_values.call_site import is_aggregate
+from zbroker.data.queries.sent_values.syntax import Syntax
 from zbroker.data.queries.statement import Node, identifier, literal, nodes_in, syntax_tree
 
 TABLE = identifier("zbroker subtotals")
@@ -99,7 +100,7 @@ def _grouping_select(tree: Node) -> Node | None:
         own = list(nodes_in(select | {"from_table": None}))
         if select["from_table"]["sample"] or any(node.get("class") == "SUBQUERY" for node in own):
             return None
-        if select["group_sets"] or any(_is_aggregate(node) for node in own):
+        if select["group_sets"] or any(is_aggregate(node) for node in own):
             return select
         if select["modifiers"] or select["aggregate_handling"] != "STANDARD_HANDLING" or select["having"]:
             return None
@@ -131,22 +132,18 @@ def _name_given(select: Node, column: str) -> str:
     return ""
 
 
-def _is_aggregate(node: Node) -> bool:
-    return node.get("class") == "FUNCTION" and function_of(node) in AGGREGATES
-
-
 class _Rewriter:
     """Rewrites the SELECT that aggregates."""
 
     def __init__(self, connection: duckdb.DuckDBPyConnection, select: Node) -> None:
         self._connection = connection
+        self._syntax = Syntax(connection)
         self._select = select
         self.table = identifier(_name_of(select["from_table"]))
 
     def text(self, select: Node) -> str:
         """Returns a query as SQL."""
-        tree = json.dumps({"error": False, "statements": [{"node": select, "named_param_map": []}]})
-        return str(self._connection.execute("select json_deserialize_sql(?)", [tree]).fetchall()[0][0])
+        return self._syntax.query_text(select)
 
     def is_mergeable(self) -> bool:
         """Returns whether each record adds the same to the same group, whenever it is read and beside whichever."""
@@ -183,7 +180,7 @@ class _Rewriter:
         merges = {}
         for call in self._calls(final):
             export = self._exported(call)
-            key = self.text(self._parsed("select 1") | {"select_list": [export]})
+            key = self.text(self._syntax.parse("select 1") | {"select_list": [export]})
             name = f"zbroker state {list(exports).index(key) if key in exports else len(exports)}"
             exports[key] = export | {"alias": name}
             merges[name] = self._expression(f"combine_aggr({identifier(name)}) as {identifier(name)}")
@@ -198,7 +195,7 @@ class _Rewriter:
         return of_records, merged, final | self._from(TABLE)
 
     def _calls(self, tree: Any) -> list[Node]:
-        return [node for node in nodes_in(tree) if _is_aggregate(node)]
+        return [node for node in nodes_in(tree) if is_aggregate(node)]
 
     def _exported(self, call: Node) -> Node:
         """Returns the call that gives an aggregate's state. That of an ordered aggregate would keep all values."""
@@ -244,21 +241,17 @@ class _Rewriter:
         return f"select {', '.join([*columns, BLOCK])} from ({self.text(select)})"
 
     def _from(self, table: str) -> Node:
-        return {"from_table": self._parsed(f"from {table} as {self.table}")["from_table"]}
+        return {"from_table": self._syntax.parse(f"from {table} as {self.table}")["from_table"]}
 
     def _columns(self, select: Node) -> list[str]:
         return self._connection.sql(self.text(select)).columns
 
     def _columns_of(self, table: Node) -> list[str]:
-        return self._columns(self._parsed("select *") | {"from_table": table})
+        return self._columns(self._syntax.parse("select *") | {"from_table": table})
 
     def _expression(self, sql: str) -> Node:
-        expression: Node = self._parsed(f"select {sql}")["select_list"][0]
+        expression: Node = self._syntax.parse(f"select {sql}")["select_list"][0]
         return expression
-
-    def _parsed(self, sql: str) -> Node:
-        select: Node = syntax_tree(self._connection, sql)["statements"][0]["node"]
-        return select
 
 
 def _can_merge(call: Node) -> bool:
