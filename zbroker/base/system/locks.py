@@ -10,6 +10,7 @@ import errno
 import os
 import sys
 from pathlib import Path
+from typing import BinaryIO
 
 if sys.platform == "win32":
     import msvcrt
@@ -66,3 +67,16 @@ else:
         with contextlib.suppress(OSError):
             path.unlink()
         os.close(descriptor)
+
+
+def create_locked(path: Path) -> BinaryIO:
+    """Returns a new file that is locked from the moment that it has its name, if the file system has locks."""
+    unseen = path if sys.platform == "win32" else path.with_name(f"new {path.name}")  # Windows renames no open file
+    with contextlib.ExitStack() as stack:
+        file = stack.enter_context(open(unseen, "wb"))
+        with contextlib.suppress(OSError):
+            lock_file(file.fileno())
+        if unseen != path:
+            unseen.rename(path)
+        stack.pop_all()
+    return file

@@ -12,6 +12,18 @@ def is_root() -> bool:
     return sys.platform != "win32" and os.geteuid() == 0
 
 
+def make_private(folder: Path) -> bool:
+    """Closes a folder to other accounts. Returns False if it belongs to another account, as under sudo."""
+    if sys.platform == "win32":
+        return True
+    status = folder.stat()
+    if status.st_uid != os.geteuid():
+        return False
+    if status.st_mode & 0o077:
+        folder.chmod(0o700)
+    return True
+
+
 def home_of_owner(path: Path) -> str | None:
     """Returns the home folder of the user who owns a path; None if that is not known."""
     if sys.platform == "win32":

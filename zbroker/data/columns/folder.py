@@ -22,7 +22,8 @@ from typing import BinaryIO
 import msgspec
 
 from zbroker.base.local_state import local_state_folder
-from zbroker.base.system.locks import lock_file, remove_locked_file
+from zbroker.base.system.locks import create_locked, lock_file, remove_locked_file
+from zbroker.base.system.users import make_private
 from zbroker.client.admin.admin import Admin
 from zbroker.client.admin.operations import metadata
 from zbroker.client.admin.partition_history import run_operation
@@ -197,14 +198,9 @@ class ColumnFolder:
         try:
             with contextlib.suppress(FileExistsError):
                 self.root.mkdir(0o700, parents=True)
-            status = self.root.stat()
-            if hasattr(os, "geteuid") and status.st_uid != os.geteuid():  # as under sudo
-                return False
-            if os.name == "posix" and status.st_mode & 0o077:
-                self.root.chmod(0o700)
+            return make_private(self.root)
         except OSError:
             return False
-        return True
 
     def _new_path(self) -> Path:
         if self._own is None or not (self._own / LOCK).exists():  # somebody may have emptied the state folder
@@ -221,13 +217,7 @@ class ColumnFolder:
             column_files.remove_dead_readers(Path(tempfile.gettempdir()), _TEMPORARY)
             own = Path(tempfile.mkdtemp(prefix="zbroker-columns-"))
         self._stack.callback(shutil.rmtree, own, ignore_errors=True)
-        # Under its name, a lock is always held while its reader lives. Windows renames no open file.
-        unseen = own / (LOCK if os.name == "nt" else f"new {LOCK}")
-        lock = self._stack.enter_context(open(unseen, "wb"))  # noqa: SIM115
-        with contextlib.suppress(OSError):
-            lock_file(lock.fileno())
-        if unseen.name != LOCK:
-            unseen.rename(own / LOCK)
+        self._stack.enter_context(create_locked(own / LOCK))
         return own
 
 

@@ -14,6 +14,7 @@ import msgspec
 import pyarrow as pa
 import pyarrow.parquet as pq
 
+from zbroker.base.system.files import open_file, pread
 from zbroker.client.periods import ALWAYS, Period
 from zbroker.data.archive.checked_files import CheckedFiles, read_file
 from zbroker.data.archive.columns import ARRIVAL
@@ -134,16 +135,16 @@ class Part:
 
     def hold(self) -> None:
         """Keeps the file open, so that even the deletion of the state folder does no harm, unless many are open."""
-        if isinstance(self._content, Path) and hasattr(os, "pread") and len(_held) < _HELD_MAX and self not in _held:
+        if isinstance(self._content, Path) and len(_held) < _HELD_MAX and self not in _held:
             with contextlib.suppress(OSError):
-                self._descriptor = os.open(self._content, os.O_RDONLY)
+                self._descriptor = open_file(self._content, os.O_RDONLY)
                 weakref.finalize(self, os.close, self._descriptor)
                 _held.add(self)
 
     def read_at(self, size: int, start: int) -> bytes:
         """Returns bytes without a check."""
         if self._descriptor is not None:
-            return os.pread(self._descriptor, size, start)
+            return pread(self._descriptor, size, start)
         content = self._content
         return content[start : start + size] if isinstance(content, bytes) else read_file(content, size, start)
 
