@@ -78,7 +78,7 @@ def test_flush_marks_are_not_stored():
     assert pack_of(marked) == pack_of(readings())
 
 
-@pytest.mark.parametrize("kind", [*MALFORMED, "lz4", "large", "str", "blank", "nil", "compacted", "control"])
+@pytest.mark.parametrize("kind", [*MALFORMED, "lz4", "large", "str", "blank", "compacted", "control"])
 def test_only_plain_batches_may_be_packed(kind):
     assert not all(may_pack(batch, 0, read_header(batch)) for batch in untidy_batches(1, [kind, kind]))
 

@@ -144,7 +144,7 @@ def test_a_new_field_counts_at_any_depth_unless_it_has_its_default(monkeypatch):
 def test_a_message_that_can_hold_nothing_new_is_not_looked_into(monkeypatch):
     assert features.level_of([DRAIN]) == NEW
     monkeypatch.setattr(msgspec.structs, "astuple", None)
-    assert features.level_of(messages.ListOffsets()) == features.level_of(messages.Fetch()) == 0
+    assert features.level_of(messages.ListOffsets()) == features.level_of(messages.Produce()) == 0
 
 
 def new_cluster(nodes, *, old=(), late=()):

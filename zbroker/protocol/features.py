@@ -21,6 +21,8 @@ MIN_LEVEL = 16
 """The level of version 0.25. Peers that know less are refused, and a controller first raises a lower cluster to it."""
 KEEP_LEVEL = 17
 """From this level on, a topic's replicas may follow the cluster. Only `FinishUpgrade` raises a cluster to it."""
+ERASE_LEVEL = 18
+"""From this level on, records can be erased."""
 
 ADDED: dict[str, int] = {
     "DiskReport": KEEP_LEVEL,
@@ -31,6 +33,16 @@ ADDED: dict[str, int] = {
     "OffsetValue.first_run_time": KEEP_LEVEL,
     "GroupFloorsRequest": KEEP_LEVEL,  # not stored, so it goes to any node that knows the level
     "GroupFloorsReply": KEEP_LEVEL,
+    "EraseRecords": ERASE_LEVEL,
+    "EraseRecordsReply": ERASE_LEVEL,
+    "CompactTopic": ERASE_LEVEL,
+    "CompactTopicReply": ERASE_LEVEL,
+    "Erasure": ERASE_LEVEL,
+    "Fetch.erasure": ERASE_LEVEL,
+    "Topic.erasures": ERASE_LEVEL,
+    "Topic.erasing": ERASE_LEVEL,
+    "RecordsErased": ERASE_LEVEL,
+    "TopicState.erasures": ERASE_LEVEL,
 }
 """The level of everything that `MIN_LEVEL` lacks: of a struct by its name, and of a field as `Struct.field`."""
 

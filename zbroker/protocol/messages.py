@@ -225,6 +225,28 @@ def split_schema(schema: TopicSchema | None) -> tuple[TopicSchema | None, Protob
     return (None, schema) if isinstance(schema, ProtobufSchema) else (schema, None)
 
 
+ErasureId = Annotated[Id, Meta(description="random, and the same in each retry")]
+ErasureEnds = Annotated[
+    tuple[tuple[Uint, Epoch], ...], Meta(description="by partition: its high watermark, and its leader epoch")
+]
+
+
+class Erasure(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Which records of a topic are erased. Without keys and a period, only those that compaction removes."""
+
+    id: ErasureId
+    ends: ErasureEnds
+    keys: Annotated[tuple[bytes, ...], Meta(description="the keys' digests; none: any key in the period")] = ()
+    since: Annotated[Uint | None, Meta(description="ms since the epoch: the first timestamp that is erased")] = None
+    until: Annotated[Uint | None, Meta(description="ms since the epoch: the first timestamp that stays")] = None
+    once: Annotated[Id, Meta(description="the digest of a name; a second erasure with it changes nothing")] = ""
+
+    @property
+    def is_compaction(self) -> bool:
+        """Whether it selects no record, and only has the topic compacted up to its ends."""
+        return not self.keys and self.since is None and self.until is None
+
+
 class Topic(msgspec.Struct, omit_defaults=True, kw_only=True):
     """A topic, or the error code that says why it cannot be described."""
 
@@ -249,6 +271,10 @@ class Topic(msgspec.Struct, omit_defaults=True, kw_only=True):
     protobuf: Annotated[ProtobufSchema | None, Meta(description="in place of `schema`, if values are Protobuf")] = None
     automatic: Annotated[
         tuple[str, ...], Meta(description="those of `replicas` and `min_insync` that follow the number of nodes")
+    ] = ()
+    erasures: Annotated[tuple[Erasure, ...], Meta(description="the oldest first")] = ()
+    erasing: Annotated[
+        tuple[str, ...], Meta(description="the nodes that may still have erased records on their disks")
     ] = ()
 
     @property
@@ -491,6 +517,9 @@ class Fetch(Message, tag_field="op", tag="fetch"):
         Uint | None, Meta(description="ms since the epoch; the reply may pass over records that are not before it")
     ] = None
     packs: Annotated[bool, Meta(description="the chunk may have packs in the place of small batches")] = False
+    erasure: Annotated[
+        Id, Meta(description="the id of the last erasure that the reader knows; a leader without it is not ready")
+    ] = ""
 
 
 class FetchReply(Message, tag_field="op", tag="fetch"):
@@ -1501,6 +1530,38 @@ class DeleteRecordsReply(Message, tag_field="op", tag="delete_records"):
     log_start_offset: LogStartOffset = 0
 
 
+class EraseRecords(Message, tag_field="op", tag="erase_records"):
+    """Erases the records below some ends that have some keys, lie in a period, or both."""
+
+    name: Annotated[TopicName, Meta(description="the topic's name")] = ""
+    topic_id: TopicId = ""
+    erasure: Annotated[Erasure | None, Meta(description="which records; required")] = None
+
+
+class EraseRecordsReply(Message, tag_field="op", tag="erase_records"):
+    """The topic with the erasure. Its nodes remove the bytes later."""
+
+    topic: Annotated[Topic, Meta(description="the topic, every setting resolved")]
+    late: Annotated[
+        list[str], Meta(description="running nodes that may not know the erasure yet; repeat the request to see")
+    ] = []
+
+
+class CompactTopic(Message, tag_field="op", tag="compact_topic"):
+    """Has a compacted topic compacted up to some ends, however few of its records were replaced."""
+
+    name: Annotated[TopicName, Meta(description="the topic's name")] = ""
+    topic_id: TopicId = ""
+    erasure_id: ErasureId = ""
+    ends: ErasureEnds = ()
+
+
+class CompactTopicReply(Message, tag_field="op", tag="compact_topic"):
+    """The topic, which has the request as an erasure without keys and period."""
+
+    topic: Annotated[Topic, Meta(description="the topic, every setting resolved")]
+
+
 class PartitionStats(msgspec.Struct, omit_defaults=True, kw_only=True):
     """The log of a partition, as its leader has it."""
 
@@ -1877,7 +1938,7 @@ Request = (
     Hello | Metadata | InitProducerId | Produce | RestoreRecords | Fetch | ListOffsets
     | CreateTopic | AlterTopic | DeleteTopic | ReassignPartitions | DrainNode | ForgetNode | ChangeVoters
     | RecoverQuorum | AcceptLoss | FinishUpgrade | ValidateMoves | StartMoves | CancelMoves
-    | ValidateTopic | DeleteRecords | Stats | Status
+    | ValidateTopic | DeleteRecords | EraseRecords | CompactTopic | Stats | Status
     | FindCoordinator | GroupHeartbeat | CommitOffsets | FetchOffsets
     | DescribeGroup | ListGroups | DeleteGroup | DescribeUsers | AlterUsers
     | ProduceIf | DeclareQueue | DeleteQueue | Work | DescribeQueue | ListJobs | AlterJobs | PurgeQueue
@@ -1890,7 +1951,7 @@ Reply = (
     | CreateTopicReply | AlterTopicReply | DeleteTopicReply | ReassignPartitionsReply
     | DrainNodeReply | ForgetNodeReply | ChangeVotersReply | RecoverQuorumReply | AcceptLossReply
     | FinishUpgradeReply | ValidateMovesReply | StartMovesReply | CancelMovesReply
-    | ValidateTopicReply | DeleteRecordsReply | StatsReply | StatusReply
+    | ValidateTopicReply | DeleteRecordsReply | EraseRecordsReply | CompactTopicReply | StatsReply | StatusReply
     | FindCoordinatorReply | GroupHeartbeatReply | CommitOffsetsReply | FetchOffsetsReply
     | DescribeGroupReply | ListGroupsReply | DeleteGroupReply | DescribeUsersReply | AlterUsersReply
     | ProduceIfReply | DeclareQueueReply | DeleteQueueReply | WorkReply | DescribeQueueReply | ListJobsReply

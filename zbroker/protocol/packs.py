@@ -40,6 +40,7 @@ from zbroker.protocol.batch import (
     single_batch,
     stamp,
 )
+from zbroker.protocol.markers import is_blank
 
 PACK_BYTES_MAX = 256 << 10
 """The protocol's limit for the bytes of the batches in a pack. A node may make smaller packs."""
@@ -88,7 +89,7 @@ class _Payload(msgspec.Struct, array_like=True):
 
 _encode = msgspec.msgpack.encode
 _decode_payload = msgspec.msgpack.Decoder(_Payload).decode
-_decode_rows = msgspec.msgpack.Decoder(list[PayloadRecord]).decode
+_decode_rows = msgspec.msgpack.Decoder(list[PayloadRecord | None]).decode
 _decode_raw = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 _decode_numbers = msgspec.msgpack.Decoder(list[int]).decode
 _decode_producers = msgspec.msgpack.Decoder(list[tuple[int, int, int]]).decode
@@ -100,7 +101,7 @@ _decode_producers = msgspec.msgpack.Decoder(list[tuple[int, int, int]]).decode
 def may_pack(chunk: Buffer, at: int, header: BatchHeader) -> bool:
     """Returns whether a batch is small and plain, and decodes by itself, so that it cannot change its neighbours."""
     length = header.payload_length
-    if header.attributes or header.stamp_attributes > APPEND_TIME:
+    if header.attributes or header.stamp_attributes > APPEND_TIME or is_blank(header):
         return False
     if length > SMALL_BYTES or length != header.uncompressed_length:
         return False
@@ -247,8 +248,11 @@ def _rebuild_parts(payload: _Payload, header: BatchHeader) -> list[bytes]:
 
 def read_columns(
     chunk: Buffer, at: int, header: BatchHeader
-) -> tuple[list[int], list[PayloadRecord], list[int]] | None:
-    """Returns a pack's timestamps, records and append times without rebuilding a batch; None if it is malformed."""
+) -> tuple[list[int], list[PayloadRecord | None], list[int]] | None:
+    """Returns a pack's timestamps, records and append times without rebuilding a batch; None if it is malformed.
+
+    An erased record is None.
+    """
     try:
         payload = _read_payload(chunk, at, header)
         rows = _decode_rows(_decompress(payload.records))
@@ -262,7 +266,8 @@ def read_columns(
             return None
         if header.stamp_attributes & APPEND_TIME:
             return arrivals.copy(), rows, arrivals
-        return [base + row.timestamp_delta for base, row in zip(base_timestamps, rows, strict=True)], rows, arrivals
+        pairs = zip(base_timestamps, rows, strict=True)
+        return [base if row is None else base + row.timestamp_delta for base, row in pairs], rows, arrivals
     except _FAILURES:
         return None
 

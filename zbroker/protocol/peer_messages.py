@@ -28,11 +28,13 @@ from zbroker.protocol.messages import (
     AlterUsers,
     CancelMoves,
     ChangeVoters,
+    CompactTopic,
     CreateTopic,
     DeclareQueue,
     DeleteQueue,
     DeleteTopic,
     DrainNode,
+    EraseRecords,
     ErrorReply,
     Fetch,
     FetchReply,
@@ -638,7 +640,7 @@ ControllerRequest = (
     | AllocateProducerIds | ReadIndex | CreateInternalTopic | RaiseFeatureLevel
     | CreateTopic | AlterTopic | DeleteTopic | ReassignPartitions | DrainNode | ForgetNode | ChangeVoters | AcceptLoss
     | FinishUpgrade | StopService | StartService | ReserveProducerId | StartMoves | CancelMoves
-    | AlterUsers | DeclareQueue | DeleteQueue
+    | AlterUsers | DeclareQueue | DeleteQueue | EraseRecords | CompactTopic
 )  # fmt: skip
 """Requests that only the controller decides, from nodes and from clients."""
 

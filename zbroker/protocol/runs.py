@@ -122,10 +122,14 @@ class Pack(Run, gc=False):
         return single_batches(chunk, iter_batches(chunk))
 
     def decode(self) -> Columns | None:
-        """Returns the records; None if the pack is malformed."""
+        """Returns the records, of which erasures may have left none; None if the pack is malformed."""
         header = self.header
         columns = read_columns(self.chunk, self.positions[0], header)
-        return None if columns is None else Columns(range(header.base_offset, header.next_offset), *columns)
+        if columns is None:
+            return None
+        whole: tuple[Any, ...] = (range(header.base_offset, header.next_offset), *columns)
+        rows = columns[1]
+        return Columns(*whole) if all(rows) else Columns._make(list(compress(column, rows)) for column in whole)
 
 
 def join_runs(

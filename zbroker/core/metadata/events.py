@@ -92,6 +92,8 @@ def _describe_topic_change(state: ClusterState, record: MetadataRecord) -> tuple
     match record:
         case records.TopicDeleted():
             return "topic_deleted", topic.name, f"topic {topic.name} was deleted"
+        case records.RecordsErased() if not record.erasure.is_compaction:
+            return "topic_erased", topic.name, f"records of topic {topic.name} were erased"
         case records.TopicAltered() if record.settings != topic.settings:
             old, new = topic.settings.to_strings(), record.settings.to_strings()
             changes = ", ".join(f"{name} from {old[name]} to {new[name]}" for name in new if new[name] != old[name])

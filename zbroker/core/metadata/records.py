@@ -12,7 +12,7 @@ from typing import Literal
 import msgspec
 
 from zbroker.errors import UnsupportedVersion
-from zbroker.protocol.messages import Ancestor, ProtobufSchema, TopicSchema, User
+from zbroker.protocol.messages import Ancestor, Erasure, ProtobufSchema, TopicSchema, User
 from zbroker.shared.queue_settings import QueueSettings
 from zbroker.shared.topics import TopicSettings
 
@@ -116,6 +116,13 @@ class SchemaChanged(msgspec.Struct, tag_field="kind", tag="schema_changed", froz
     topic_id: str
     schema: TopicSchema | None
     protobuf: ProtobufSchema | None = None
+
+
+class RecordsErased(msgspec.Struct, tag_field="kind", tag="records_erased", frozen=True):
+    """Some of a topic's records are erased. Each replica removes them from its own log."""
+
+    topic_id: str
+    erasure: Erasure
 
 
 class TopicDeleted(msgspec.Struct, tag_field="kind", tag="topic_deleted", frozen=True):
@@ -373,6 +380,7 @@ MetadataRecord = (
     | TopicAltered
     | KafkaConfigsChanged
     | SchemaChanged
+    | RecordsErased
     | TopicDeleted
     | LeaderChanged
     | IsrChanged
@@ -398,7 +406,10 @@ MetadataRecord = (
     | ProducerIdReserved
 )
 
-ClientChange = TopicCreated | TopicAltered | TopicDeleted | UsersAltered | QueueDeclared | QueueDeleted | ServiceStopped
+ClientChange = (
+    TopicCreated | TopicAltered | TopicDeleted | RecordsErased | UsersAltered | QueueDeclared | QueueDeleted
+    | ServiceStopped
+)  # fmt: skip
 """The changes that clients rely on once they are acknowledged."""
 
 encode = msgspec.msgpack.Encoder().encode

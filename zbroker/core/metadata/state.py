@@ -37,6 +37,7 @@ from zbroker.core.metadata.records import (
     QueueDeclared,
     QueueDeleted,
     QueueState,
+    RecordsErased,
     ReplicasChanged,
     RunTimeAdvanced,
     SchemaChanged,
@@ -54,7 +55,7 @@ from zbroker.core.metadata.records import (
 )
 from zbroker.errors import UnsupportedVersion
 from zbroker.protocol.features import FEATURE_LEVEL
-from zbroker.protocol.messages import Ancestor, ClusterEvent, ProtobufSchema, TopicSchema, User
+from zbroker.protocol.messages import Ancestor, ClusterEvent, Erasure, ProtobufSchema, TopicSchema, User
 from zbroker.shared.placement.machines import group_by_host, share_racks
 from zbroker.shared.topics import TopicSettings, is_unused
 
@@ -141,6 +142,7 @@ class TopicState(msgspec.Struct):
         schema: the JSON Schema that its leaders check.
         protobuf: its Protobuf schema, which only clients use. A topic has at most one of the two.
         automatic: those of `replicas` and `min_insync` that nobody has set, and that follow the number of nodes.
+        erasures: the oldest first.
     """
 
     topic_id: str
@@ -156,6 +158,7 @@ class TopicState(msgspec.Struct):
     schema: TopicSchema | None = None
     protobuf: ProtobufSchema | None = None
     automatic: tuple[str, ...] = ()
+    erasures: tuple[Erasure, ...] = ()
 
 
 class ClusterState:
@@ -295,6 +298,9 @@ class ClusterState:
             case SchemaChanged():
                 self.topics[record.topic_id].schema = record.schema
                 self.topics[record.topic_id].protobuf = record.protobuf
+                self.changed_partitions.add(record.topic_id)
+            case RecordsErased():
+                self.topics[record.topic_id].erasures += (record.erasure,)
                 self.changed_partitions.add(record.topic_id)
             case TopicDeleted():
                 self._topic_deleted(record)

@@ -263,7 +263,7 @@ def run_to_kafka(run: Run, codec: int) -> bytearray | None:
     A run usually becomes one batch. But a batch of Kafka has only one append time, and a blank needs a control batch.
     """
     columns = run.decode()
-    if columns is None:
+    if columns is None or (run.header.is_pack and len(columns.rows) < run.header.span):
         return None
     oldest, newest = min(columns.timestamps), max(columns.timestamps)
     if oldest < 0 or newest > TIMESTAMP_MAX:

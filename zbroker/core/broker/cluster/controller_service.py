@@ -65,6 +65,7 @@ from zbroker.protocol.messages import (
     CreateTopic,
     DeclareQueue,
     DeleteTopic,
+    EraseRecords,
     FinishUpgrade,
     StartMoves,
 )
@@ -121,7 +122,7 @@ class ControllerService:
     Attributes:
         decisions: what makes the decision on each type of request; from the table of all requests.
         is_leaving: says whether a node is about to stop, so that it gets no leaderships back.
-        late_replicas: the answers to `AlterTopic` that wait for the topic's replicas.
+        late_replicas: the answers to `AlterTopic` and `EraseRecords` that wait for the topic's replicas.
     """
 
     def __init__(
@@ -210,7 +211,7 @@ class ControllerService:
             refusal = error
 
         def committed(error: ZBrokerError | None) -> None:
-            if isinstance(request, AlterTopic) and error is None and refusal is None:
+            if isinstance(request, AlterTopic | EraseRecords) and error is None and refusal is None:
                 self.late_replicas.when_applied(request.name, applied, self._now)
             else:
                 on_result(ControllerResult(end, result, refusal if error is None else error))

@@ -51,12 +51,17 @@ CONTROLLER_TIMEOUT_MS = 10_000
 LEADING_TIMEOUT_MS = 5_000
 """How long it then waits for the partitions led here to take records."""
 
-TopicChange = messages.CreateTopic | messages.AlterTopic | messages.ReassignPartitions | messages.AcceptLoss
+TopicChange = (
+    messages.CreateTopic | messages.AlterTopic | messages.ReassignPartitions | messages.AcceptLoss
+    | messages.EraseRecords | messages.CompactTopic
+)  # fmt: skip
 TOPIC_REPLIES: dict[type[TopicChange], Callable[..., messages.Reply]] = {
     messages.CreateTopic: messages.CreateTopicReply,
     messages.AlterTopic: messages.AlterTopicReply,
     messages.ReassignPartitions: messages.ReassignPartitionsReply,
     messages.AcceptLoss: messages.AcceptLossReply,
+    messages.EraseRecords: messages.EraseRecordsReply,
+    messages.CompactTopic: messages.CompactTopicReply,
 }
 ClusterChange = (
     messages.DeleteTopic
@@ -98,6 +103,14 @@ def _checked(result: ControllerResult, kind: type[_Result]) -> _Result:
         return msgspec.convert(result.values, kind)
     except msgspec.ValidationError as error:
         raise InternalError(f"the controller's answer makes no sense: {error}") from None
+
+
+def _late_replicas(topic: TopicState, result: ControllerResult) -> list[str]:
+    """Returns the nodes that are not known to have applied a change of their topic."""
+    try:
+        return _checked(result, _AlteredTopic).late
+    except InternalError:
+        return sorted({node for partition in topic.partitions for node in partition.replicas})
 
 
 def _warnings_of_late_replicas(topic: str, result: ControllerResult) -> list[str]:
@@ -365,6 +378,8 @@ class AdminHandler:
                 return
             state = self._quorum.cluster_state
             reply = TOPIC_REPLIES[type(request)](topic=_describe_topic(state, topic))
+            if isinstance(reply, messages.EraseRecordsReply):
+                reply.late = _late_replicas(topic, result)
             if isinstance(reply, messages.AlterTopicReply):
                 reply.warnings = _warnings_of_late_replicas(name, result)
             if isinstance(reply, messages.AlterTopicReply) and len(topic.partitions) > partitions_before:
@@ -506,5 +521,5 @@ def _describe_topic(state: ClusterState, topic: TopicState) -> messages.Topic:
         name=topic.name, topic_id=topic.topic_id, partitions=partitions, settings=topic.settings.to_strings(),
         restored_from=topic.restored_from, restoring=topic.restoring, insync_later=topic.pending_min_insync,
         kafka_configs=topic.kafka_configs, ancestors=topic.ancestors, json_schema=topic.schema, protobuf=topic.protobuf,
-        automatic=topic.automatic,
+        automatic=topic.automatic, erasures=topic.erasures,
     )  # fmt: skip

@@ -51,6 +51,7 @@ from zbroker.core.broker.requests.throttled import ThrottledFetch, add_work, add
 from zbroker.core.broker.requests.transactional_produce import describe_producers, produce_in_transaction
 from zbroker.core.broker.services.directory import ServiceDirectory
 from zbroker.core.metadata.controller import partition_leaders, unclean_recovery
+from zbroker.core.metadata.controller.erasures import compact_topic, erase_records
 from zbroker.core.metadata.controller.node_removal import forget_node
 from zbroker.core.metadata.controller.planned_moves import cancel_moves
 from zbroker.core.metadata.controller.queues import delete_queue
@@ -216,6 +217,12 @@ class RequestHandler:
             # Changes of the cluster, which the controller decides ---
             messages.CreateTopic: Api("manage", admin.change_topic, controller.create_topic),
             messages.AlterTopic: Api("manage", admin.change_topic, controller.alter_topic),
+            messages.EraseRecords: Api(
+                "manage", admin.change_topic, lambda state, _, request: erase_records(state, request)
+            ),
+            messages.CompactTopic: Api(
+                "write", admin.change_topic, lambda state, _, request: compact_topic(state, request)
+            ),
             messages.ValidateTopic: Api("manage", self._validate_topic),
             messages.DeleteTopic: Api(
                 "manage", admin.change_cluster, lambda state, _, request: delete_topic(state, request)

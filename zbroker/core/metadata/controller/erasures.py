@@ -1,0 +1,97 @@
+"""The controller's decisions on erasures. Every function is pure, as in `topic_lifecycle`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from zbroker.core.metadata.controller.topic_lifecycle import find_topic
+from zbroker.core.metadata.records import MetadataRecord, RecordsErased
+from zbroker.core.metadata.state import ClusterState, TopicState
+from zbroker.errors import InvalidRequest, InvalidTopic
+from zbroker.protocol.erasures import DIGEST_BYTES, KEYS_MAX
+from zbroker.protocol.messages import CompactTopic, EraseRecords, Erasure
+from zbroker.shared import topics
+
+TOPIC_BYTES_MAX, ALL_BYTES_MAX = 1 << 20, 8 << 20
+"""The size of one topic's erasures, and of all. They stay for good, in every snapshot and every list of topics."""
+
+
+def erase_records(state: ClusterState, request: EraseRecords) -> list[MetadataRecord]:
+    """Returns the record of an erasure, unless the topic has one with its id or its name.
+
+    A topic that is being restored takes erasures without ends. They reach no record, and only keep their names used.
+
+    Raises:
+        UnknownTopic, TopicChanged, InvalidTopic, InvalidRequest: the sentence says what to do.
+    """
+    topic, erasure = _find(state, request), request.erasure
+    if erasure is None or erasure.is_compaction:
+        raise InvalidRequest("an erasure needs keys, a period, or both")
+    if erasure.since is not None and erasure.until is not None and erasure.since >= erasure.until:
+        raise InvalidRequest("the period of an erasure must begin before it ends")
+    if len(erasure.keys) > KEYS_MAX:
+        raise InvalidRequest(f"an erasure has at most {KEYS_MAX:,} keys; erase them in several steps")
+    if any(len(digest) != DIGEST_BYTES for digest in erasure.keys):
+        raise InvalidRequest(f"an erasure names each key by a digest of {DIGEST_BYTES} bytes")
+    if topic.settings.compacts and erasure.ends and (erasure.since is not None or erasure.until is not None):
+        raise InvalidRequest(
+            f"topic {topic.name!r} is compacted, so a period cannot be erased: an older value of a key would count "
+            "again. Erase by keys alone"
+        )
+    return _add(state, topic, erasure, share=1.0)
+
+
+def compact_topic(state: ClusterState, request: CompactTopic) -> list[MetadataRecord]:
+    """Returns the record of an erasure that only has a topic compacted. Raises as `erase_records` does."""
+    topic = _find(state, request)
+    if not topic.settings.compacts:
+        raise InvalidRequest(f"topic {topic.name!r} is not compacted; its setting `cleanup` is delete")
+    # Whoever may only write must not use up the room for erasing.
+    return _add(state, topic, Erasure(request.erasure_id, request.ends), share=0.5)
+
+
+def _find(state: ClusterState, request: EraseRecords | CompactTopic) -> TopicState:
+    topics.check_not_internal(request.name)
+    if not request.topic_id:
+        raise InvalidRequest("an erasure needs the id of the topic whose ends it has")
+    topic = find_topic(state, request.name, request.topic_id)
+    app = topic.name.removeprefix(topics.APP_TOPIC_PREFIX).rpartition(".")[0]
+    if topic.name.startswith(topics.APP_TOPIC_PREFIX) and topic.name != topics.app_errors(app):
+        raise InvalidTopic(f"topic {topic.name!r} is internal to a stream app; reset or delete the app instead")
+    return topic
+
+
+def _add(state: ClusterState, topic: TopicState, erasure: Erasure, *, share: float) -> list[MetadataRecord]:
+    if not erasure.id:
+        raise InvalidRequest("an erasure needs an id")
+    for earlier in topic.erasures:
+        if earlier.id == erasure.id or (erasure.once and earlier.once == erasure.once):
+            if (set(earlier.keys), earlier.since, earlier.until) != (set(erasure.keys), erasure.since, erasure.until):
+                raise InvalidRequest(
+                    f"topic {topic.name!r} has an erasure of this name with other keys or another period, so nothing "
+                    "was erased now; choose a new name"
+                )
+            return []
+    if topic.restoring and erasure.ends:
+        raise InvalidRequest(f"topic {topic.name!r} is being restored; erase once `zbroker restore` has finished")
+    if not (topic.restoring or 0 < len(erasure.ends) <= len(topic.partitions)):
+        raise InvalidRequest(f"an erasure has one end for each of the {len(topic.partitions)} partitions")
+    if any(epoch > partition.epoch for (_, epoch), partition in zip(erasure.ends, topic.partitions, strict=False)):
+        raise InvalidRequest("an end of the erasure has a leader epoch that has not begun; ask the leaders again")
+    if _size_of([*topic.erasures, erasure]) > share * TOPIC_BYTES_MAX:
+        raise InvalidRequest(
+            f"topic {topic.name!r} has no room for more than its {len(topic.erasures):,} erasures; copy its "
+            "records into a new topic, which begins without any"
+        )
+    if _size_of([erasure]) + sum(_size_of(each.erasures) for each in state.topics.values()) > share * ALL_BYTES_MAX:
+        fullest = max(state.topics.values(), key=lambda each: _size_of(each.erasures))
+        raise InvalidRequest(
+            f"the cluster has no room for more erasures; copy the records of topic {fullest.name!r}, which has the "
+            "most, into a new topic, and delete it"
+        )
+    return [RecordsErased(topic.topic_id, erasure)]
+
+
+def _size_of(erasures: Iterable[Erasure]) -> int:
+    """Returns about how many bytes erasures take in a message."""
+    return sum(120 + (DIGEST_BYTES + 2) * len(each.keys) + 8 * len(each.ends) for each in erasures)

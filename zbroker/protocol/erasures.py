@@ -1,0 +1,193 @@
+"""Says which records an erasure removes, and removes them from batches and packs. Pure.
+
+Nodes, backups and every copy of a topic use these functions, so they agree. An erased record becomes nil, and its batch
+stays, with its offsets, stamp, producer, sequence and transaction. So no gap arises, and replication, duplicates and
+outcomes are as before. The batch is not marked `COMPACTED`: it can be packed, and no reader takes it for a replaced
+version.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable, Sequence
+from itertools import chain
+
+from zbroker.errors import InvalidRecord, UnsupportedAttribute
+from zbroker.protocol import compacted_batch
+from zbroker.protocol.batch import MAX_INT64, BatchHeader, Buffer, iter_batches, read_header, stamp
+from zbroker.protocol.markers import plain_header
+from zbroker.protocol.messages import Erasure
+from zbroker.protocol.packs import make_pack, read_columns, rebuild
+
+KEYS_MAX = 10_000
+"""The most keys of one erasure."""
+DIGEST_BYTES = 16
+_KEYS_REMEMBERED, _REMEMBERED_KEY_BYTES = 10_000, 256
+
+
+def key_digest(salt: str, key: bytes) -> bytes:
+    """Returns what an erasure stores in the place of a key, which may be somebody's name.
+
+    Args:
+        salt: the erasure's `once`, or else its id.
+    """
+    return hashlib.blake2b(salt.encode() + b"\0" + key, digest_size=DIGEST_BYTES).digest()
+
+
+def once_digest(name: str) -> str:
+    """Returns `Erasure.once` for a name that a user has chosen."""
+    return key_digest("", name.encode()).hex()
+
+
+def make_erasure(
+    erasure_id: str, ends: Iterable[tuple[int, int]], keys: Iterable[bytes] = (), since: int | None = None,
+    until: int | None = None, once: str | None = None,
+) -> Erasure:  # fmt: skip
+    """Returns the erasure of some keys, of a period, or both.
+
+    Args:
+        erasure_id: random. One that follows from `once` could stand for two erasures, if the cluster forgot the first.
+        ends: for each partition, `offset` and `leader_epoch` of its leader's answer to a plain `ListOffsets`.
+        once: a name. A topic takes only one erasure with it.
+    """
+    digest = "" if once is None else once_digest(once)
+    digests = sorted({key_digest(digest or erasure_id, key) for key in keys})
+    return Erasure(erasure_id, tuple(ends), tuple(digests), since, until, digest)
+
+
+class Rule:
+    """An erasure, for one partition.
+
+    Attributes:
+        end, epoch: it reaches the records below this offset, unless they have a later leader epoch. After an unclean
+            election, a later epoch uses offsets again.
+        since, until: the period; without a limit, beyond every timestamp.
+        is_compaction: it selects no record, and only has the partition compacted up to `end`.
+    """
+
+    def __init__(self, erasure: Erasure, partition: int) -> None:
+        self.id, self.is_compaction = erasure.id, erasure.is_compaction
+        self.since = -2 * MAX_INT64 if erasure.since is None else erasure.since
+        self.until = 2 * MAX_INT64 if erasure.until is None else erasure.until
+        # A partition that was added or restored later has no record from before the erasure.
+        self.end, self.epoch = erasure.ends[partition] if partition < len(erasure.ends) else (0, -1)
+        self._erasure = erasure
+        self._digests: frozenset[bytes] | None = None
+        self._known: dict[bytes, bool] = {}
+
+    def erases(self, offset: int, epoch: int, timestamp: int, key: bytes | None) -> bool:
+        """Returns whether a record is erased. An epoch of -1 stands for a record that is known to be older."""
+        return offset < self.end and epoch <= self.epoch and self.since <= timestamp < self.until and self.has_key(key)
+
+    def has_key(self, key: bytes | None) -> bool:
+        """Returns whether it selects records with a key, apart from their times and offsets."""
+        if not self._erasure.keys:
+            return not self.is_compaction
+        if key is None:
+            return False
+        if (found := self._known.get(key)) is None:
+            if self._digests is None:
+                self._digests = frozenset(self._erasure.keys)
+            found = key_digest(self._erasure.once or self.id, key) in self._digests
+            if len(self._known) < _KEYS_REMEMBERED and len(key) <= _REMEMBERED_KEY_BYTES:
+                self._known[key] = found
+        return found
+
+    def reaches(self, header: BatchHeader) -> bool:
+        """Returns whether a batch or a pack may have an erased record."""
+        is_before = header.base_offset < self.end and header.leader_epoch <= self.epoch
+        return is_before and not self.is_compaction and header.visible_max_timestamp >= self.since
+
+
+def rules_for(erasures: Iterable[Erasure], partition: int) -> tuple[Rule, ...]:
+    """Returns a partition's rule for each erasure."""
+    return tuple(Rule(erasure, partition) for erasure in erasures)
+
+
+def erasures_after(erasures: Sequence[Erasure], applied_id: str) -> Sequence[Erasure] | None:
+    """Returns the erasures that a copy has yet to apply; None if the topic does not have the one that it applied last.
+
+    Args:
+        applied_id: empty if the copy has applied none.
+    """
+    ids = ["", *(erasure.id for erasure in erasures)]
+    return erasures[ids.index(applied_id) :] if applied_id in ids else None
+
+
+def erase_in_batch(batch: Buffer, header: BatchHeader, rules: Sequence[Rule]) -> bytearray | None:
+    """Returns a batch without its erased records; None if it has none, or if no reader can decode it."""
+    rules = [rule for rule in rules if rule.reaches(header)]
+    if not rules or header.is_control:
+        return None
+    try:
+        plain = plain_header(header) if header.is_transactional else header
+        rows = list(chain.from_iterable(compacted_batch.iter_records(batch, plain)))
+    except (InvalidRecord, UnsupportedAttribute):
+        return None
+    base, epoch, has_changed = header.base_offset, header.leader_epoch, False
+    for rule in rules:
+        for at, row in enumerate(rows):
+            if row is not None and rule.erases(base + at, epoch, header.timestamp_of(row.timestamp_delta), row.key):
+                rows[at], has_changed = None, True
+    if not has_changed:
+        return None
+    new = compacted_batch.encode_remaining(header, rows)
+    stamp(
+        new, base_offset=base, append_time=header.append_time, run_time=header.run_time, leader_epoch=epoch,
+        stamp_attributes=header.stamp_attributes,
+    )  # fmt: skip
+    return new
+
+
+def erased_in_pack(pack: Buffer, header: BatchHeader, rules: Sequence[Rule]) -> Sequence[int]:
+    """Returns the offsets of a pack's erased records, without rebuilding a batch; all offsets if it is malformed."""
+    rules = [rule for rule in rules if rule.reaches(header)]
+    if not rules:
+        return ()
+    if (columns := read_columns(pack, 0, header)) is None:
+        return range(header.base_offset, header.next_offset)
+    epoch, records = header.leader_epoch, list(enumerate(zip(columns[0], columns[1], strict=True), header.base_offset))
+    return sorted(
+        {at for rule in rules for at, (time, row) in records if row and rule.erases(at, epoch, time, row.key)}
+    )
+
+
+def erase_in_pack(pack: Buffer, header: BatchHeader, rules: Sequence[Rule], *, packs: bool = True) -> Buffer | None:
+    """Returns a pack without its erased records, or else its batches; None if it has no such record.
+
+    Args:
+        packs: False: always the batches, which is faster.
+
+    Raises:
+        CorruptBatch: the pack is malformed.
+    """
+    erased = set(erased_in_pack(pack, header, rules))
+    if not erased:
+        return None
+    old, new = rebuild(pack, 0, header), bytearray()
+    positions, headers, at = [], [], 0
+    while at < len(old):
+        one = read_header(old, at)
+        batch: Buffer = old[at : at + one.size]
+        at += one.size
+        is_hit = not erased.isdisjoint(range(one.base_offset, one.next_offset))
+        if is_hit and (changed := erase_in_batch(batch, one, rules)):
+            batch, one = changed, read_header(changed)
+        positions.append(len(new))
+        headers.append(one)
+        new += batch
+    return (packs and make_pack(new, positions, headers)) or new
+
+
+def erase_in_chunk(chunk: Buffer, rules: Sequence[Rule], *, packs: bool = True) -> bytes:
+    """Returns the whole batches and packs of a chunk without their erased records. Raises as `iter_batches` does.
+
+    Args:
+        packs: False: a pack that changes is replaced by its batches, which is faster.
+    """
+    parts: list[Buffer] = []
+    for at, header in iter_batches(chunk):
+        part = chunk[at : at + header.size]
+        new = erase_in_pack(part, header, rules, packs=packs) if header.is_pack else erase_in_batch(part, header, rules)
+        parts.append(new or part)
+    return b"".join(parts)
