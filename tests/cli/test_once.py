@@ -48,6 +48,13 @@ def test_the_note_on_the_encoding_is_not_repeated(topic):
     assert "Windows-1252" not in topic.load(data + b"2,5\n", "--csv")
 
 
+def test_a_template_gives_new_rows_their_keys(admin):
+    topic = Topic(admin, partitions=3)
+    for text in ("n,kw\n1,5\n2,6\n", "n,kw\n1,5\n2,6\n3.0,7\n"):
+        topic.load(text, "--csv", "--key-template", "farm/{n}")
+    assert sorted(record.key for record in topic.records()) == [b"farm/1", b"farm/2", b"farm/3"]
+
+
 TABLE = 'n;note\n1,5;ö\n2,5;"two\nlines"\n3,5;€\n'
 OBJECTS = [{"n": 1.5, "note": "ö"}, {"n": 2.5, "note": "two\nlines"}, {"n": 3.5, "note": "€"}]
 LINES = "".join(json.dumps(each, ensure_ascii=False) + "\n" for each in OBJECTS)

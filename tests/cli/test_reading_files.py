@@ -263,6 +263,21 @@ TOA5 = (
 )
 
 
+@pytest.mark.parametrize(
+    ("units", "times"), [(",,kW,1", ("time",)), ("UTC,,,1", ("time",)), ("hh:mm,,kW,", ("time",)), (",,kW,1", ())]
+)
+def test_a_row_of_units_is_refused_with_the_option_that_skips_it(units, times):
+    text = f"time,device,kw,factor\n{units}\n" + "2025-06-01T12:00Z,a,25,0.9\n" * 2
+    with pytest.raises(BadInput, match=r"line 2: .* --skip-rows 1 "):
+        read(text, time_fields=times)
+    assert [row["kw"] for row in read(text, time_fields=times, skip_rows=1).values] == [25, 25]
+
+
+def test_a_first_row_of_values_gets_no_advice_on_units():
+    with pytest.raises(BadInput, match=r"line 2: .* no time zone.* or local$"):
+        read("time,kw\n2025-06-01 12:00,-1\n2025-06-01 12:01,2\n", time_fields=("time",))
+
+
 @pytest.mark.parametrize("options", [{}, {"skip_rows": 2}, {"header_line": 2, "skip_rows": 2}])
 def test_a_toa5_file_loads(options):
     sink = read(TOA5, time_fields=("TIMESTAMP",), time_zone="UTC", **options)

@@ -15,6 +15,7 @@ from zbroker.formats.csv_sample import Row, filled, is_data, is_time, is_value, 
 from zbroker.formats.rows import BadInput, ReadOptions, folded, shown
 
 _WORD = re.compile(r'"[^"]*"|[^ \n]+')
+_BEGINS_WITH_DIGIT = re.compile(r"[-+]?[0-9]")
 _DAY = re.compile(r"\d{1,4}[-/.]\d\d?[-/.]\d{1,4}")
 _TIME_OF_DAY = re.compile(r"\d\d?:\d\d[\d:.,]*( ?[AP]M)?", re.IGNORECASE)
 _TIME_NAME = re.compile("(?<![a-z])(time|date|zeit|uhrzeit|datum|hh|yy)", re.IGNORECASE)
@@ -71,6 +72,19 @@ def rows_in_doubt(header: Row, body: list[Row], options: ReadOptions) -> dict[in
         )
         return dict.fromkeys(lines, question)
     return {}
+
+
+def advice_on_units(body: list[Row], skip_rows: int) -> dict[int, str]:
+    """Returns advice for the first row's line, if a cell there lacks the digit with which the last row's cell begins.
+
+    The advice refuses nothing by itself. It only adds to the cause for which that row is refused.
+    """
+    if not body:
+        return {}
+    pairs = zip(body[0].cells, body[-1].cells, strict=False)
+    if not any(_BEGINS_WITH_DIGIT.match(below) and not _BEGINS_WITH_DIGIT.match(cell) for cell, below in pairs):
+        return {}
+    return {body[0].line: f". If this row has units, --skip-rows {skip_rows + 1} leaves it out"}
 
 
 def is_above_values(header: Row, body: list[Row]) -> bool:

@@ -11,9 +11,10 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from zbroker.base.text import quote_word
 from zbroker.formats import columns
-from zbroker.formats.cells import find_rulers
+from zbroker.formats.cells import Kind, data_kind_of, find_rulers
 from zbroker.formats.columns import Column, unprotected
 from zbroker.formats.csv_layout import INDEX, SAMPLE_LINES, Layout, find_layout, skip
+from zbroker.formats.key_templates import empty_field
 from zbroker.formats.row_keys import whole_keys
 from zbroker.formats.row_times import TimeReader
 from zbroker.formats.rows import BadInput, Note, ReadOptions, Rows, find_field, folded, shown
@@ -71,7 +72,7 @@ class CsvReader:
         self.times = TimeReader(options)
         self._layout: Layout | None = None
         self._columns: list[Column] = []
-        self._key: int | None = None
+        self._key: list[int] = []
         self._time: list[int] = []
         self._fields = schema_fields(options.schema)
         self._never_null = frozenset(name for name, field in self._fields.items() if not field.takes_null)
@@ -80,16 +81,19 @@ class CsvReader:
     def check(self, texts: Iterable[str]) -> Iterator[dict[int, str]]:
         """Learns the columns' types from the whole input, and yields the problems of rows and times."""
         rulers: dict[tuple[int, ...], int] = {}
+        nulls: dict[int, int] = {}
         for block in self._blocks(texts, is_whole=True):
             self._observe(block)
             for line, dashed in find_rulers(block.cells, block.lines):
                 if line > self._options.loaded_lines:
                     rulers.setdefault(dashed, line)
+            keys = self._keys(block) if self._options.in_order or self._options.key_template else None
+            nulls = self._first_nulls_in_keys(block) | nulls
             if self._time:
-                keys = self._keys(block) if self._options.in_order else None
                 self.times.check_all(self._time_texts(block), keys, block.lines, block.problems)
-            yield block.problems
+            yield self._with_advice(block.problems)
         self._decide()
+        yield {line: empty_field(self._columns[at].name) for at, line in nulls.items() if not self._hold_text([at])}
         yield {line: _RULER for dashed, line in rulers.items() if not self._hold_text(dashed)}
 
     def refuse_misfits(self, after_line: int) -> None:
@@ -105,7 +109,7 @@ class CsvReader:
             listed = ", ".join(f"{cause.partition('; ')[0]} (line {at})" for at, cause, _ in others)
             options = " ".join(f"--text-field {quote_word(name)}" for _, _, name in found)
             problem += f". Also, {listed}; to keep all these columns as text, add {options}"
-        raise BadInput(line, problem)
+        raise BadInput(line, self._with_advice({line: problem})[line])
 
     def column_types(self) -> str:
         """Returns a letter for each column's type so far."""
@@ -132,11 +136,23 @@ class CsvReader:
         """Returns whether these columns all hold text, in which dashes are a value like any other."""
         return all(self._columns[at].holds is str for at in places)
 
-    def _keys(self, block: Block) -> list[bytes | None] | None:
-        if self._key is None:
-            return None
-        keys = list(map(str.encode, unprotected(block.cells[self._key])))
-        return [*keys] if all(keys) else [key or None for key in keys]
+    def _with_advice(self, problems: dict[int, str]) -> dict[int, str]:
+        advice = self._layout.advice if self._layout else {}
+        return {line: problem + advice.get(line, "") for line, problem in problems.items()}
+
+    def _keys(self, block: Block) -> Sequence[bytes | None] | None:
+        """Returns the keys as the input spells them, for which the columns' types need not be known."""
+        return self._options.keys_of([_key_cells(block.cells[at]) for at in self._key], block.lines, block.problems)
+
+    def _first_nulls_in_keys(self, block: Block) -> dict[int, int]:
+        """Returns, by column of the template, the first new line with a cell that is null unless the column is text."""
+        found = {}
+        for at in self._key if self._options.key_template else ():
+            if nulls := {cell for cell in set(block.cells[at]) if cell and data_kind_of(cell) is Kind.MISSING}:
+                lines = (line for line, cell in zip(block.lines, block.cells[at], strict=True) if cell in nulls)
+                if first := next((line for line in lines if line > self._options.loaded_lines), 0):
+                    found[at] = first
+        return found
 
     def _time_texts(self, block: Block) -> list[str]:
         parts = [block.cells[at] for at in self._time]
@@ -149,20 +165,25 @@ class CsvReader:
         for line, dashed in find_rulers(block.cells, lines):
             if not self._hold_text(dashed):
                 problems.setdefault(line, _RULER)
-        keys = self._keys(block)
+        keys = self._keys(block) if self._options.in_order else None
         stamps = self.times.read_all(self._time_texts(block), keys, lines, problems) if self._time else None
         cells = [column.to_json(each, lines, problems) for column, each in zip(self._columns, block.cells, strict=True)]
         values = columns.to_objects([column.name for column in self._columns], cells)
         if self._never_null:
             values = [columns.without_nulls(value, self._never_null) for value in values]
-        return Rows(lines, values, keys and self._whole_keys(keys, cells), stamps, problems)
+        keys = self._options.keys_of([self._key_column(block, at, cells[at]) for at in self._key], lines, problems)
+        return Rows(lines, values, keys, stamps, self._with_advice(problems))
 
-    def _whole_keys(self, keys: list[bytes | None], cells: list[columns.JsonCells]) -> Sequence[bytes | None]:
-        assert self._key is not None
-        numbers = cells[self._key].cells
-        if self._columns[self._key].holds is not float or "".join(numbers).isdigit():
+    def _key_column(self, block: Block, at: int, as_json: columns.JsonCells) -> Sequence[bytes | None]:
+        """Returns what a column adds to each row's key."""
+        keys, fields = _key_cells(block.cells[at]), as_json.cells
+        if self._columns[at].holds is str or "".join(fields).isdigit():
             return keys
-        return whole_keys(keys, list(map(str.encode, numbers)), self._options.keeps_key_spelling)
+        if self._options.key_template:
+            keys = [None if field == "null" else key for key, field in zip(keys, fields, strict=True)]
+        if self._columns[at].holds is not float:
+            return keys
+        return whole_keys(keys, list(map(str.encode, fields)), self._options.keeps_spelling)
 
     # Rows -----------------------------------------------------------------------------------------
 
@@ -237,7 +258,7 @@ class CsvReader:
         if layout is None or (may_wait and layout.is_provisional):
             return
         names = [*unprotected([name for name in layout.header.cells if name])]
-        named = (*options.text_fields, *options.number_fields, *options.time_fields, *filter(None, [options.key_field]))
+        named = (*options.text_fields, *options.number_fields, *options.time_fields, *options.key_names)
         try:
             places = {name: names.index(find_field(name, names)) for name in named}
         except ValueError as problem:
@@ -254,7 +275,7 @@ class CsvReader:
         if len(options.column_types) == len(names):
             for column, code in zip(self._columns, options.column_types, strict=True):
                 column.keep_type(code)
-        self._key = places[options.key_field] if options.key_field else None
+        self._key = [places[name] for name in options.key_names]
         self._time = [places[name] for name in options.time_fields]
         if not options.loaded_lines:
             for note in layout.notes:
@@ -372,6 +393,11 @@ class CsvReader:
         if sum(len(cell.encode()) for cell in (*cells, *names)) > self._limit:
             raise ValueError(f"the row is too large: the topic takes at most {self._limit:,} bytes (max_batch)")
         return cells + [""] * (width - len(cells))
+
+
+def _key_cells(cells: list[str]) -> Sequence[bytes | None]:
+    keys = list(map(str.encode, unprotected(cells)))
+    return keys if all(keys) else [key or None for key in keys]
 
 
 def _lines_of(text: str) -> list[str]:

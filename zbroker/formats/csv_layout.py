@@ -11,7 +11,14 @@ from itertools import pairwise, takewhile
 from typing import NamedTuple
 
 from zbroker.formats.cells import NUMBERS, Kind, kind_of
-from zbroker.formats.csv_doubts import is_above_numbers, is_above_values, note_time_of_day, refuse_spaces, rows_in_doubt
+from zbroker.formats.csv_doubts import (
+    advice_on_units,
+    is_above_numbers,
+    is_above_values,
+    note_time_of_day,
+    refuse_spaces,
+    rows_in_doubt,
+)
 from zbroker.formats.csv_sample import Row, filled, is_data, is_time, is_value, read_rows, recurs
 from zbroker.formats.rows import BadInput, ReadOptions, folded, shown
 
@@ -38,6 +45,7 @@ class Layout(NamedTuple):
         notes: what the user is told about the layout.
         skip_rows: how many rows below the header are left out.
         doubts: the lines below the header that seem to be no data, each with the question to the user.
+        advice: by line, what is added to the problem of a row that may have units.
         is_provisional: whether the first row of data may be still to come.
     """
 
@@ -46,6 +54,7 @@ class Layout(NamedTuple):
     notes: list[str]
     skip_rows: int
     doubts: dict[int, str]
+    advice: dict[int, str]
     is_provisional: bool
 
 
@@ -93,7 +102,8 @@ def find_layout(lines: Sequence[str], options: ReadOptions) -> Layout | None:
     if body and not notes and not doubts:
         notes = _notes_on_guesses(header, body, options)
     notes += note_time_of_day(header, body, options)
-    return Layout(delimiter, header, notes, skip_rows, doubts, _may_precede_table(header, body, options))
+    advice = {} if doubts else advice_on_units(body, skip_rows)
+    return Layout(delimiter, header, notes, skip_rows, doubts, advice, _may_precede_table(header, body, options))
 
 
 def _for_toa5(lines: list[str], options: ReadOptions) -> ReadOptions:
@@ -235,7 +245,7 @@ def _spaced_header(header: Row, body: list[Row]) -> Row:
 
 
 def _has_named_fields(row: Row, options: ReadOptions) -> bool:
-    named = {folded(name) for name in (options.key_field, *options.time_fields) if name}
+    named = {folded(name) for name in (*options.key_names, *options.time_fields)}
     return bool(named) and named <= set(map(folded, row.cells))
 
 

@@ -8,12 +8,14 @@ from operator import attrgetter
 
 import msgspec
 
+from zbroker.formats.fields import MISSING, look_up
 from zbroker.formats.json_splitter import Pieces, Splitter
 from zbroker.formats.row_keys import whole_keys
 from zbroker.formats.row_times import TimeReader
 from zbroker.formats.rows import Note, ReadOptions, Rows, find_field, shown
 
 _fields_of = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+_decode_with_digits = msgspec.json.Decoder(float_hook=msgspec.Raw).decode
 _text_of = msgspec.json.Decoder(str).decode
 
 
@@ -34,7 +36,7 @@ class JsonLinesReader:
         self._limit = limit
         self.unfinished_line = 0
         self.times = TimeReader(options)
-        self._named = (*options.time_fields, *filter(None, [options.key_field]))
+        self._named = (*options.time_fields, *options.key_names)
         rename = {f"field{at}": name for at, name in enumerate(dict.fromkeys(self._named))}
         try:
             fields = msgspec.defstruct("Named", [(each, str | int) for each in rename], rename=rename, gc=False)
@@ -76,11 +78,13 @@ class JsonLinesReader:
             objects, values = list(map(_fields_of, rows.values)), list(rows.values)
             texts = {name: self._column(name, objects, values, rows) for name in self._named}
             rows.values = values
-        if key_field := self._options.key_field:
-            rows.keys = [text.encode() if text else None for text in texts[key_field]]
+        columns = []
+        for name in self._options.key_names:
+            column: Sequence[bytes | None] = [text.encode() if text else None for text in texts[name]]
             if objects and not only_problems:  # the usual way takes no floats
-                fields = [bytes(each.get(key_field, b"")) for each in objects]
-                rows.keys = whole_keys(rows.keys, fields, self._options.keeps_key_spelling)
+                column = whole_keys(column, [_field(each, name) for each in objects], self._options.keeps_spelling)
+            columns.append(column)
+        rows.keys = self._options.keys_of(columns, rows.lines, rows.problems)
         if self._options.time_fields:
             parts = [[(text or "").strip() for text in texts[name]] for name in self._options.time_fields]
             joined = parts[0] if len(parts) == 1 else list(map(" ".join, zip(*parts, strict=True)))
@@ -98,8 +102,9 @@ class JsonLinesReader:
         texts: list[str | None] = []
         for at, fields in enumerate(objects):
             try:
-                found = find_field(name, list(fields))
-                text = _scalar(name, bytes(fields[found]))
+                raw = _field(fields, name)
+                found = name if raw else find_field(name, list(fields))
+                text = _scalar(name, raw or bytes(fields[found]))
                 if found != name:
                     objects[at] = {name if each == found else each: raw for each, raw in fields.items()}
                     values[at] = msgspec.json.encode(objects[at])
@@ -117,6 +122,18 @@ def _by_index(pieces: Pieces) -> Rows:
         return Rows(indexes, pieces.objects)
     good = [at for at in indexes if at not in pieces.problems]
     return Rows(good, [pieces.objects[at] for at in good], problems=dict(pieces.problems))
+
+
+def _field(fields: dict[str, msgspec.Raw], name: str) -> bytes:
+    """Returns the JSON of a field, also of one such as `device.id` inside another; nothing if it is missing."""
+    if name in fields or "." not in name:
+        return bytes(fields.get(name, b""))
+    try:
+        outer = {each: _decode_with_digits(raw) for each, raw in fields.items() if name.startswith(each + ".")}
+    except (msgspec.DecodeError, RecursionError):
+        return b""
+    found = look_up(outer, name)
+    return b"" if found is MISSING else msgspec.json.encode(found)
 
 
 def _scalar(name: str, raw: bytes) -> str | None:

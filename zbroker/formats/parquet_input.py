@@ -14,6 +14,7 @@ import msgspec
 import pyarrow as pa
 
 from zbroker.formats.columns import without_nulls
+from zbroker.formats.fields import MISSING, look_up
 from zbroker.formats.message_parts import FRAME_HEADER, frames_column
 from zbroker.formats.parquet_cells import cell_text, to_objects
 from zbroker.formats.parquet_file import BadParquet, ParquetFile
@@ -63,14 +64,17 @@ class ParquetReader:
         self._exported = _own_columns(file.stored_schema)
         self._queried = query_columns(file.stored_schema)
         self._own = self._exported | self._queried
-        if "_key" in self._own:
-            options = replace(options, key_field=options.key_field or "_key")
+        if "_key" in self._own and not options.key_names:
+            options = replace(options, key_field="_key")
         if "_timestamp" in self._own:
             options = replace(options, time_fields=options.time_fields or ("_timestamp",))
         self._options = options
         self.times = times or TimeReader(options)
-        self._named = {name: self._find_flat(name) for name in (*options.time_fields, options.key_field) if name}
-        """The column that each name in the options means."""
+        names = (*options.time_fields, *options.key_names)
+        self._outer = {name: outer for name in names if (outer := self._find_outer(name))}
+        """The column around each named field that lies inside another, such as `device.id`."""
+        self._named = {name: self._find_flat(name) for name in names if name not in self._outer}
+        """The column that each other name in the options means."""
         self._spelt = {column: name for name, column in self._named.items()}
         reserved = QUERY_COLUMNS if self._queried else (*OWN_COLUMNS, VALUE) if self._exported else ()
         spelt = self._spelt | {f"value.{name}": name for name in reserved}
@@ -84,6 +88,10 @@ class ParquetReader:
             return find_field(name, list(self._columns))
         except ValueError as problem:
             raise BadParquet(str(problem)) from None
+
+    def _find_outer(self, name: str) -> str | None:
+        nested = (field.name for field in self._file.schema if pa.types.is_nested(field.type))
+        return None if name in self._columns else next((one for one in nested if name.startswith(one + ".")), None)
 
     def _find_flat(self, name: str) -> str:
         column = self._find(name)
@@ -102,10 +110,20 @@ class ParquetReader:
             rows = Rows(numbers)
             if sum(column.longest(batch[name]) for name, column in self._columns.items()) > self._limit:
                 rows, _ = self._records(numbers, batch)
-            elif self._options.time_fields:
-                names = [self._named[name] for name in self._options.time_fields]
-                self.times.check_all(self._time_texts(self._cells(batch, names)), None, numbers, rows.problems)
+            else:
+                self._check_named(batch, rows)
             yield rows
+
+    def _check_named(self, batch: Any, rows: Rows) -> None:
+        options = self._options
+        keys = options.key_names if options.key_template or self._outer else ()
+        cells = self._cells(
+            batch, [self._outer.get(name) or self._named[name] for name in (*options.time_fields, *keys)]
+        )
+        if keys:
+            self._keys(cells, rows)
+        if options.time_fields:
+            self.times.check_all(self._time_texts(cells, rows), None, rows.lines, rows.problems)
 
     def read(self) -> Iterator[tuple[Rows, bytes]]:
         """Yields the records in parts, each with its content as text, which does not depend on how it was saved."""
@@ -123,13 +141,14 @@ class ParquetReader:
             raws, misfits = (cells.get(name, [None] * len(numbers)) for name in ("_raw", "_misfits"))
             objects = list(map(restored_fields, objects, raws, misfits))
         lines = _encoder.encode_lines(objects)
-        rows = Rows(numbers, lines.split(b"\n")[:-1], self._keys(cells))
+        rows = Rows(numbers, lines.split(b"\n")[:-1])
+        rows.keys = self._keys(cells, rows)
         if self._never_null:
             rows.values = [without_nulls(value, self._never_null) for value in rows.values]
         if self._own:
             self._restore(rows, objects, cells)
         if self._options.time_fields:
-            rows.times = self.times.read_all(self._time_texts(cells), rows.keys, numbers, rows.problems)
+            rows.times = self.times.read_all(self._time_texts(cells, rows), rows.keys, numbers, rows.problems)
         rows.refuse_large("row", self._limit)
         return rows, self._content(batch, cells, lines)
 
@@ -147,18 +166,30 @@ class ParquetReader:
             return _encoder.encode_lines(zip(*compared, strict=True))
         return _encoder.encode_lines(to_objects([self._spelt.get(name, name) for name in forms], compared))
 
-    def _keys(self, cells: Cells) -> Sequence[bytes | None] | None:
-        if not self._options.key_field:
-            return None
-        name = self._named[self._options.key_field]
-        column = cells[name]
-        if name in self._own:
+    def _field(self, name: str, cells: Cells, rows: Rows) -> list[Any]:
+        """Returns a named field of each row. A row that lacks an inner field, or has more there, gets a problem."""
+        if (outer := self._outer.get(name)) is None:
+            return cells[self._named[name]]
+        found = [look_up({outer: cell}, name) for cell in cells[outer]]
+        for at, field in enumerate(found):
+            if field is MISSING or isinstance(field, dict | list):
+                problem = f"{name!r} has lists or objects, expected text, numbers or times"
+                rows.problems.setdefault(rows.lines[at], f"found no field {name!r}" if field is MISSING else problem)
+                found[at] = None
+        return found
+
+    def _keys(self, cells: Cells, rows: Rows) -> Sequence[bytes | None] | None:
+        columns = [self._key_column(name, self._field(name, cells, rows)) for name in self._options.key_names]
+        return self._options.keys_of(columns, rows.lines, rows.problems)
+
+    def _key_column(self, name: str, column: list[Any]) -> Sequence[bytes | None]:
+        if self._named.get(name) in self._own:
             return [None if cell is None else _original_bytes(cell) for cell in column]
         keys = [(cell if type(cell) is bytes else cell_text(cell).encode()) or None for cell in column]
-        return whole_keys(keys, list(map(_encoder.encode, column)), self._options.keeps_key_spelling)
+        return whole_keys(keys, list(map(_encoder.encode, column)), self._options.keeps_spelling)
 
-    def _time_texts(self, cells: Cells) -> list[str]:
-        parts = [map(str.strip, map(cell_text, cells[self._named[name]])) for name in self._options.time_fields]
+    def _time_texts(self, cells: Cells, rows: Rows) -> list[str]:
+        parts = [map(str.strip, map(cell_text, self._field(name, cells, rows))) for name in self._options.time_fields]
         return list(map(" ".join, zip(*parts, strict=True)))
 
     def _restore(self, rows: Rows, objects: list[dict[str, Any]], cells: Cells) -> None:

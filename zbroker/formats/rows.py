@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 from unicodedata import normalize
 
 from zbroker.client.records import Headers
+from zbroker.formats.key_templates import KeyTemplate
 from zbroker.protocol.messages import TopicSchema
 
 SHOWN_MAX = 40
@@ -29,6 +30,7 @@ class ReadOptions:
     """The options of `produce` that say how a file is read."""
 
     key_field: str | None = None
+    key_template: KeyTemplate | None = None
     time_fields: tuple[str, ...] = ()
     time_format: str | None = None
     time_zone: str | None = None
@@ -51,6 +53,23 @@ class ReadOptions:
     """The lines that earlier readings have loaded. Their notes on the encoding and the layout are not repeated."""
     keeps_key_spelling: Callable[[], bool] = field(default=lambda: False)
     """Returns whether a key such as `1.0` stays as the input spells it."""
+
+    @property
+    def key_names(self) -> tuple[str, ...]:
+        """The fields that make up a row's key."""
+        return self.key_template.names if self.key_template else tuple(filter(None, [self.key_field]))
+
+    def keeps_spelling(self) -> bool:
+        """Returns whether a field such as `1.0` goes into the key as the input spells it."""
+        return self.key_template is None and self.keeps_key_spelling()
+
+    def keys_of(
+        self, columns: Sequence[Sequence[bytes | None]], lines: Sequence[int], problems: dict[int, str]
+    ) -> Sequence[bytes | None] | None:
+        """Returns the rows' keys, given a column for each of `key_names`."""
+        if self.key_template:
+            return self.key_template.fill(columns, lines, problems)
+        return columns[0] if columns else None
 
 
 @dataclass

@@ -63,6 +63,18 @@ def read(file, **options):
     return rows, notes
 
 
+def test_a_template_builds_keys_from_columns_and_their_fields(topic, file):
+    devices = [{"id": 1.0}, {"id": None}, None, {"id": 2.5}]
+    pq.write_table(pa.table({"Site": ["a", "a", "b", "b"], "device": devices}), file)
+    option = "--key-template", "{site}/{device.id}"
+    assert "row 2: 'device.id' has no value" in load(topic, file, *option, status=1)
+    assert "row 1: found no field 'device.no'" in load(topic, file, "--key-template", "{device.no}", status=1)
+    assert "has lists or objects" in load(topic, file, "--key-template", "{device}", status=1)
+    assert topic.records() == []
+    load(topic, file, *option, "--on-error", "skip", status=1)
+    assert [record.key for record in topic.records()] == [b"a/1", b"b/2.5"]
+
+
 TYPES = [
     (pa.timestamp("ns", "Europe/Berlin"), NS, '"2026-04-03T10:00:00.123456789Z"'),
     (pa.timestamp("us"), -1, '"1969-12-31T23:59:59.999999"'),

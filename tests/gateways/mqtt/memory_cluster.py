@@ -37,8 +37,8 @@ class MemoryLog:
         self.producers = ProducerStates(expiry=1 << 60)
         self.fetches = []
 
-    def append(self, batch):
-        data, header = stamped(batch, self.end, 0, 0, 0, 0)
+    def append(self, batch, now=0):
+        data, header = stamped(batch, self.end, now, 0, 0, 0)
         self.batches.append(Batch(bytes(data), 0, header))
         self.producers.replay(header)
         self.end = header.next_offset
@@ -128,11 +128,13 @@ class MemoryCluster:
         self.users_version += 1
         self.version += 1
 
-    def produce(self, topic, rows, partition=0, timestamp=None):
-        """Appends a batch of another producer. A row is a key, a value and headers."""
+    def produce(self, topic, rows, partition=0, timestamp=None, ages=None, attributes=0):
+        """Appends a batch of another producer. A row is a key, a value and headers. `ages` are in ms."""
         now = WALL_START_MS + self.timeline.now // MS if timestamp is None else timestamp
-        batch = encode_batch([(0, *row) for row in rows], base_timestamp=now, max_timestamp=now)
-        return self.logs[topic][partition].append(batch)
+        ages = ages or [0] * len(rows)
+        records = [(-age, *row) for age, row in zip(ages, rows, strict=True)]
+        batch = encode_batch(records, base_timestamp=now, max_timestamp=now - min(ages), attributes=attributes)
+        return self.logs[topic][partition].append(batch, now)
 
     def records(self, topic):
         logs = enumerate(self.logs[topic])

@@ -12,6 +12,7 @@ import ssl
 import subprocess
 import sys
 import threading
+import time
 from functools import partial
 
 import paho.mqtt.client as paho
@@ -116,6 +117,27 @@ def served(tmp_path_factory):
         assert "created the topic _mqtt" in run("mqtt", "init", "--servers", node.servers)[1]
         wait_for(node.serves_mqtt, PATIENCE)
         yield node, before
+
+
+def test_only_the_old_rows_of_a_load_are_no_live_messages(served, tmp_path):
+    node = served[0]
+
+    def load(name, times, *options):
+        rows = "time,device\n" + "".join(f"{one},{name}\n" for one in times)
+        arguments = ["readings", "--csv", "--key-template", "plant/history/{device}", "--time-field", "time", *options]
+        command = [sys.executable, "-m", "zbroker", "produce", *arguments, "--servers", node.servers]
+        subprocess.run(command, input=rows.encode(), check=True, timeout=PATIENCE)
+
+    old, recent = int(time.time()) - 3700, int(time.time()) - 3000
+    with Device(node.mqtt, "history") as panel, Producer(node.servers) as producer:
+        panel.subscribe("plant/history/+")
+        load("file", [old, old])
+        load("once", [old, recent, old], "--once", "file")
+        load("outbox", [old], "--outbox", str(tmp_path / "outbox.db"))
+        producer.send("readings", b"late", b"plant/history/python", timestamp=old * 1000).result(PATIENCE)
+        panel.wait_for("plant/history/python", b"late")
+        assert [topic.rpartition("/")[2] for topic, _ in panel.messages] == ["once", "outbox", "python"]
+        assert json.loads(panel.messages[0][1])["time"] == recent
 
 
 def test_the_console_lists_the_server_under_its_own_name(served):

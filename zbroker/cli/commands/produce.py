@@ -131,6 +131,7 @@ def _read_input_name(text: str) -> str:
         "For every record": ("--record-key", "--record-header", "--partition", "--delay", "--not-before"),
         "With --csv, --jsonl or --parquet": (
             "--key-field",
+            "--key-template",
             "--time-field",
             "--time-format",
             "--time-zone",
@@ -154,6 +155,7 @@ def _read_input_name(text: str) -> str:
         r"zbroker produce sales --key-separator '\t' < sales.tsv",
         """echo '{"key": "k", "value": "v", "headers": [["a", "b"]]}' | zbroker produce sales --json""",
         "zbroker produce readings --csv --key-field sensor --time-field time < readings.csv",
+        "zbroker produce readings --csv --key-template 'farm/{device}/state' --time-field time < 2025.csv",
         "zbroker produce trips --parquet trips.parquet --key-field zone",
         "zbroker produce rooms --csv --record-key room1 --once room1.csv < room1.csv",
         "echo 21.5 | zbroker produce rooms --record-header unit=celsius --partition 0",
@@ -294,6 +296,9 @@ def produce(
     With --parquet, the columns keep their types, and times become ISO 8601 text. A file from `zbroker consume
     --parquet` gives its records their keys and times again.
 
+    A row whose own time is over an hour old is history, which the MQTT server neither publishes nor retains. This does
+    not apply with --outbox.
+
     With --once, the command can be killed or repeated, and the input can grow. New rows get the column types of the
     first load. If two commands load the same NAME into a topic, the newer command takes over.
 
@@ -312,14 +317,16 @@ def produce(
     check_exclusive(delay=delay, not_before=not_before)
     for other in ({"json": as_json}, {"text": text}, {"null": null}, {"key_separator": separator}):
         check_exclusive(csv=as_csv, jsonl=jsonl, parquet=parquet, **other)
-    check_exclusive(record_key=record_key, key_field=how["key_field"], key_separator=separator)
+    check_exclusive(
+        record_key=record_key, key_field=how["key_field"], key_template=how["key_template"], key_separator=separator
+    )
     _check_once_options(input_name, acks, finished=finished, accept_changes=accept_changes)
     check_exclusive(outbox=outbox, once=input_name)
     if outbox is not None and acks != "all":
         raise click.UsageError(f"--outbox and --acks {acks} cannot be used together")
     check_file_options(how, is_csv=as_csv, is_jsonl=jsonl, is_parquet=parquet is not None)
     check_separator(separator, null)
-    from zbroker.client.producer.producer import TrackedProducer
+    from zbroker.client.producer.producer import LoadingProducer
     from zbroker.client.worker.job import job_headers
     from zbroker.shared.schemas.encodings import has_packed_numbers
 
@@ -344,7 +351,7 @@ def produce(
     file_buffer = max(FILE_BUFFER, 2 * limit) if outbox is None else FILE_BUFFER
     buffer: dict[str, Any] = {"buffer_bytes": file_buffer} if is_file else {}
     connect = partial(
-        TrackedProducer, servers, acks=acks, compression=compression, delivery_timeout=delivery_timeout, **buffer
+        LoadingProducer, servers, acks=acks, compression=compression, delivery_timeout=delivery_timeout, **buffer
     )
     sending: dict[str, Any] = {
         "limit": limit,

@@ -9,6 +9,7 @@ import click
 
 from zbroker.cli.parsing import ParsedText, WholeNumber
 from zbroker.formats.escapes import unescape
+from zbroker.formats.key_templates import parse_key_template
 
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 
@@ -66,6 +67,12 @@ def _decimal(text: str) -> str:
 
 _OPTIONS = (
     click.option("--key-field", metavar="NAME", help="The field that is also the record's key."),
+    click.option(
+        "--key-template",
+        metavar="TEXT",
+        type=ParsedText(parse_key_template),
+        help="Build the record's key from fields, as in 'farm/{device}/state'.",
+    ),
     click.option(
         "--time-field",
         "time_fields",

@@ -49,6 +49,7 @@ from zbroker.errors import (
     ZBrokerError,
     clone_error,
 )
+from zbroker.protocol.loaded_history import attributes_of_load
 
 UNKNOWN_PARTITION = -1
 BATCH_BYTES_MIN = 4 << 10
@@ -140,6 +141,8 @@ class Accumulator:
         self.untold = UntoldFailures()
         self.keeps_unwatched = keeps_unwatched
         """Whether a batch outlasts its deadline if the program would not be told of its failure; see `expiry`."""
+        self.is_loading = False
+        """Whether the records are a file's rows, of which the old ones are history."""
         self.refused_topics: Set[str] = frozenset()
         """The topics with a partition that takes no records, while the cluster answers."""
         self._wake_refused_at = 0.0
@@ -311,6 +314,10 @@ class Accumulator:
     def _overdraft(self, topic: str) -> int:
         """Returns the bytes that a topic may use beyond the buffer."""
         return self.buffer_bytes if self.refused_topics and topic not in self.refused_topics else 0
+
+    def attributes_of(self, timestamps: Sequence[int]) -> int:
+        """Returns the attributes of a batch whose records have these timestamps."""
+        return attributes_of_load(min(timestamps), int(self._wall_clock() * 1000)) if self.is_loading else 0
 
     def contains(self, delivery: Delivery) -> bool:
         """Whether a batch that was sealed during an append has the record."""

@@ -140,6 +140,7 @@ class Producer(BaseClient):
     """
 
     _is_gapless = False
+    _is_loading = False
     _raises_untold = True
     _late_attempts: LateAttempts | None = None
     _outbox: Outbox | None = None
@@ -236,6 +237,7 @@ class Producer(BaseClient):
         self._accumulator = accumulator = self._new_accumulator(first_partition=int(random_float() * 4096))
         if not self._raises_untold:
             accumulator.untold.ignore()
+        accumulator.is_loading = self._is_loading and outbox is None
         self._topics = accumulator.unlocked_topics
         self._appenders: dict[str, Appender] = accumulator.keyless_appenders
         network = NetworkClient()
@@ -626,6 +628,12 @@ class TrackedProducer(Producer):
     """A producer whose owner accounts for each record by itself, so `flush` and `close` raise no failure. Internal."""
 
     _raises_untold = False
+
+
+class LoadingProducer(TrackedProducer):
+    """The producer of `zbroker produce`. Without an outbox, its old records are loaded history. Internal."""
+
+    _is_loading = True
 
 
 class GaplessProducer(TrackedProducer):

@@ -105,7 +105,7 @@ class Loading:
         return await fetch(self._log.requests, self._log.partitions[place].writer.place, offset, size=size)
 
     def _records(self, chunk: Chunk, first: int) -> Iterator[tuple[Record, bool]]:
-        for records, producer_id in chunk.runs(first, self._events):
+        for records, producer_id in chunk.runs(first, self._events, only_live=True):
             for record in records:
                 yield record, producer_id == self._log.claim.producer_id
 

@@ -150,7 +150,7 @@ class Follower:
         if chunk.gap is not None and chunk.gap.is_loss:
             events.log("mqtt_gap", self._place, f"{chunk.gap.describe(self._name)}, and reach no MQTT subscriber")
         if chunk.reply.next_offset > track.offset:
-            for records, producer_id in chunk.runs(track.offset, events):
+            for records, producer_id in chunk.runs(track.offset, events, only_live=True):
                 await self._apply_in_turns(records, producer_id == self._producer_id)
             if chunk.reply.next_offset >= track.offset:
                 track.offset = chunk.reply.next_offset

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import compress
 
 import msgspec
 
@@ -11,7 +12,9 @@ from zbroker.client.records import Record
 from zbroker.errors import DataDamaged, InvalidRecord, OffsetOutOfRange
 from zbroker.gateways.mqtt.events import Events
 from zbroker.gateways.mqtt.store.requests import NamedPartition, Requests
+from zbroker.protocol.batch import PayloadRecord
 from zbroker.protocol.chunks import Batch, checked_fetch, single_batches
+from zbroker.protocol.loaded_history import LOADED, is_loaded_history
 from zbroker.protocol.messages import Fetch, FetchReply, Isolation
 from zbroker.protocol.unreadable import LogGap, find_gap
 
@@ -37,19 +40,35 @@ class Chunk(msgspec.Struct):
         """Whether it ends at an open transaction."""
         return self.is_last and self.reply.replicated_end >= 0
 
-    def runs(self, first: int, events: Events) -> Iterator[tuple[list[Record], int]]:
-        """Yields the records from an offset on, a few at a time, with the id of their producer."""
+    def runs(self, first: int, events: Events, *, only_live: bool = False) -> Iterator[tuple[list[Record], int]]:
+        """Yields the records from an offset on, a few at a time, with the id of their producer.
+
+        Args:
+            only_live: whether to leave out loaded history. Most of it is not even decoded.
+        """
         for batch in self.batches:
             header = batch.header
             if header.is_control or header.next_offset <= first:
                 continue
+            if only_live and is_loaded_history(header, header.max_timestamp):
+                continue
             try:
-                for offsets, rows in batch.slices(first):
+                for offsets, rows in _live_slices(batch, first) if only_live else batch.slices(first):
                     if rows:
                         records = to_records(header, self.place.topic, self.place.partition, offsets, rows)
                         yield records, header.producer_id
             except InvalidRecord as error:
                 events.log("mqtt_gap", self.place, f"the MQTT server skips records of {self.place.name}: {error}")
+
+
+def _live_slices(batch: Batch, first: int) -> Iterator[tuple[list[int], list[PayloadRecord]]]:
+    header = batch.header
+    for offsets, rows in batch.slices(first):
+        if header.attributes & LOADED:
+            live = [not is_loaded_history(header, header.base_timestamp + row.timestamp_delta) for row in rows]
+            yield list(compress(offsets, live)), list(compress(rows, live))
+        else:
+            yield offsets, rows
 
 
 async def fetch(
