@@ -20,13 +20,15 @@ import msgspec
 
 from zbroker.client.lineage import NO_END, Lineage
 from zbroker.client.records import Record
+from zbroker.protocol.batch import BatchHeader
+from zbroker.protocol.markers import is_blank
 from zbroker.protocol.timestamps import LIKELY_SECONDS
 
 MATCHES_WITHOUT_TIME = 16
 """How many records in a row have to match if their timestamps are not known. Values such as "on" repeat."""
 
-Absence = Literal["deleted", "unreadable", "empty", "unwritten"]
-"""Why an offset has no record: it is before the log's start, damaged, inside the log, or not before its end."""
+Absence = Literal["deleted", "unreadable", "erased", "empty", "unwritten"]
+"""Why an offset has no record: it is before the log's start, damaged, erased, unused, or not before the end."""
 
 _Found = TypeVar("_Found")
 
@@ -80,7 +82,7 @@ class Verdict(enum.Enum):
 
     SAME = enum.auto()
     UNCHECKED = enum.auto()
-    """The offset exists, and the position has no fingerprint, or the record cannot be read."""
+    """The offset exists, and the position has no fingerprint, or the record is unreadable or erased."""
     DELETED = enum.auto()
     COMPACTED = enum.auto()
     NOT_RESTORED = enum.auto()
@@ -126,6 +128,17 @@ def verify(position: Position, history: History) -> Verdict:
     return judge(found, position.follows if position.digest else None, compacts=history.compacts)
 
 
+def absence_in(headers: Iterable[BatchHeader], offset: int) -> Absence:
+    """Returns why fetched batches have no record at an offset.
+
+    The batch tells an erasure, since the erasure's own ends mean nothing after a restore.
+    """
+    for header in headers:
+        if header.base_offset <= offset < header.next_offset:
+            return "empty" if header.is_control or header.is_compacted or is_blank(header) else "erased"
+    return "empty"
+
+
 def judge(found: _Found | Absence, matches: Callable[[_Found], bool] | None, *, compacts: bool) -> Verdict:
     """Returns what has become of the last record that a reader has read. All readers decide this here.
 
@@ -138,7 +151,7 @@ def judge(found: _Found | Absence, matches: Callable[[_Found], bool] | None, *, 
         return Verdict.DIFFERENT
     if found == "deleted":
         return Verdict.DELETED
-    if found == "unreadable" or matches is None:
+    if found in ("unreadable", "erased") or matches is None:
         return Verdict.UNCHECKED
     if found == "empty":  # in a topic that is not compacted, a committed record never leaves a gap
         return Verdict.COMPACTED if compacts else Verdict.DIFFERENT

@@ -12,11 +12,11 @@ from zbroker.client.admin.operations import Operation, Result
 from zbroker.client.admin.suspension import retry_if_suspended
 from zbroker.client.batch_records import records_of
 from zbroker.client.lineage import Lineage
-from zbroker.client.positions import Absence
+from zbroker.client.positions import Absence, absence_in
 from zbroker.client.records import Record, TopicPartition
 from zbroker.errors import CorruptBatch, DataDamaged, InvalidRecord, NotReady, OffsetOutOfRange
 from zbroker.protocol import messages
-from zbroker.protocol.batch import APPEND_TIME, iter_batches
+from zbroker.protocol.batch import APPEND_TIME, BatchHeader, iter_batches
 from zbroker.protocol.chunks import Batch
 from zbroker.protocol.timestamps import TIMESTAMP_MAX
 from zbroker.protocol.unreadable import find_gap, unreadable_offsets
@@ -56,6 +56,7 @@ class PartitionHistory:
         self._fetched = range(0)
         self._records: dict[int, Record] = {}
         self._stamped: set[int] = set()
+        self._headers: list[BatchHeader] = []
         self._is_readable = True
         self._step_back = 0
 
@@ -71,7 +72,7 @@ class PartitionHistory:
             return "deleted"
         if not self._is_readable:
             return "unreadable"
-        return self._records.get(offset, "empty")
+        return self._records[offset] if offset in self._records else absence_in(self._headers, offset)
 
     def first_newer(self, timestamp: int) -> int:
         """Returns the offset of the first record with a higher timestamp, or else the end."""
@@ -114,6 +115,7 @@ class PartitionHistory:
         self._fetched = range(0)
         self._records = {}
         self._stamped = set()
+        self._headers = []
         try:
             fetched = run_operation(
                 self._client, lambda: read_batches(self.topic, self.partition, first, -1, FETCH_BYTES)
@@ -142,6 +144,7 @@ class PartitionHistory:
         self._fetched = range(first, fetched.next_offset)
 
     def _decode(self, batch: Batch, first: int) -> None:
+        self._headers.append(batch.header)
         for record in records_of(batch, self.topic.name, self.partition, first):
             self._records[record.offset] = record
             if batch.header.stamp_attributes & APPEND_TIME:

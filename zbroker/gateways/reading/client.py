@@ -16,7 +16,7 @@ from zbroker.client.records import Record, TopicPartition
 from zbroker.errors import DataDamaged, InvalidRecord, OffsetOutOfRange, ZBrokerError
 from zbroker.gateways.reading.chunk import Chunk
 from zbroker.protocol import messages
-from zbroker.protocol.batch import PayloadRecord
+from zbroker.protocol.batch import BatchHeader, PayloadRecord
 from zbroker.protocol.chunks import SLICE_BYTES, Batch
 from zbroker.protocol.unreadable import find_gap
 from zbroker.shared.security.keys import KeyFile
@@ -38,6 +38,7 @@ class Fetched(NamedTuple):
         last_epoch: the leader epoch of the last offset that was fetched; -1 if it is not known.
         missing_tombstones: the offsets, from the log's start on, at which compaction may have removed tombstones.
         compacted_below: a tombstone below this offset has no earlier record of its key left.
+        first_batch: the header of the first batch, if there is one.
     """
 
     has_offsets: bool
@@ -47,6 +48,7 @@ class Fetched(NamedTuple):
     last_epoch: int = -1
     missing_tombstones: range = range(0)
     compacted_below: int = 0
+    first_batch: tuple[BatchHeader, ...] = ()
 
 
 class Fetcher(ABC):
@@ -98,6 +100,7 @@ class Fetcher(ABC):
             reply.next_offset > offset, decode, reply.leader_epoch, last_epoch=reply.last_fetched_epoch,
             missing_tombstones=range(reply.log_start_offset, reply.tombstones_removed_below),
             compacted_below=max(reply.compacted_below, reply.tombstones_removed_below),
+            first_batch=tuple(batch.header for batch in batches[:1]),
         )  # fmt: skip
 
 

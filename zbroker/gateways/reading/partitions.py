@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from zbroker.client.admin.operations import Operation, Result, ask
 from zbroker.client.admin.past_ends import past_end
 from zbroker.client.periods import ALWAYS, Period
-from zbroker.client.positions import Absence, Verdict, judge
+from zbroker.client.positions import Absence, Verdict, absence_in, judge
 from zbroker.client.records import Record, TopicPartition
 from zbroker.errors import DataDamaged, Diverged, OffsetOutOfRange
 from zbroker.formats.times import Start, now_ms
@@ -186,7 +186,9 @@ class PartitionReader:
             return Verdict.UNCHECKED
         fetched = await fetch_next(self._client, self.topic, self.partition, position.record_offset, 1)
         chunk = await self._decoded(fetched.decode)
-        found: Record | Absence = "unreadable" if chunk.problem else "empty"
+        found: Record | Absence = absence_in(fetched.first_batch, position.record_offset)
+        if chunk.problem:
+            found = "unreadable"
         if chunk.records and chunk.records[0].offset == position.record_offset:
             found = chunk.records[0]
         return judge(found, position.follows, compacts=self.compacts)
