@@ -12,11 +12,13 @@ import hashlib
 from collections.abc import Iterable, Sequence
 from itertools import chain
 
+from msgspec.structs import replace
+
 from zbroker.errors import InvalidRecord, UnsupportedAttribute
 from zbroker.protocol import compacted_batch
 from zbroker.protocol.batch import MAX_INT64, BatchHeader, Buffer, iter_batches, read_header, stamp
 from zbroker.protocol.markers import plain_header
-from zbroker.protocol.messages import Erasure
+from zbroker.protocol.messages import Ancestor, Erasure
 from zbroker.protocol.packs import make_pack, read_columns, rebuild
 
 KEYS_MAX = 10_000
@@ -102,6 +104,17 @@ class Rule:
 def rules_for(erasures: Iterable[Erasure], partition: int) -> tuple[Rule, ...]:
     """Returns a partition's rule for each erasure."""
     return tuple(Rule(erasure, partition) for erasure in erasures)
+
+
+def last_erasure_id(erasures: Sequence[Erasure]) -> str:
+    """Returns the id that a copy stores once it has applied all of a topic's erasures; empty without any."""
+    return erasures[-1].id if erasures else ""
+
+
+def carried_over(erasure: Erasure, topic_id: str) -> Erasure:
+    """Returns an erasure of a topic as a topic that is restored from it takes it: it reaches no record of the log."""
+    made_in = erasure.made_in or Ancestor(topic_id, end_offsets=tuple(end for end, _ in erasure.ends))
+    return replace(erasure, ends=(), made_in=made_in)
 
 
 def erasures_after(erasures: Sequence[Erasure], applied_id: str) -> Sequence[Erasure] | None:

@@ -240,6 +240,9 @@ class Erasure(msgspec.Struct, frozen=True, omit_defaults=True):
     since: Annotated[Uint | None, Meta(description="ms since the epoch: the first timestamp that is erased")] = None
     until: Annotated[Uint | None, Meta(description="ms since the epoch: the first timestamp that stays")] = None
     once: Annotated[Id, Meta(description="the digest of a name; a second erasure with it changes nothing")] = ""
+    made_in: Annotated[
+        Ancestor | None, Meta(description="after a restore, for archives: the topic that it was made in, with its ends")
+    ] = None
 
     @property
     def is_compaction(self) -> bool:
@@ -597,6 +600,7 @@ class ListOffsetsReply(Message, tag_field="op", tag="list_offsets"):
     log_start_offset: LogStartOffset = 0
     replicated_end: ReplicatedEnd = -1
     removed_until: RemovedUntil = None
+    erasure: Annotated[Id, Meta(description="the id of the topic's last erasure that the leader knows")] = ""
 
 
 # Groups ---

@@ -38,6 +38,7 @@ from zbroker.client.records import TopicPartition
 from zbroker.errors import Forbidden, NotReady, UnknownQueue, UnknownTopic, ZBrokerError, error_from_code
 from zbroker.protocol import messages
 from zbroker.protocol.chunks import Batch, joined
+from zbroker.protocol.erasures import last_erasure_id
 from zbroker.protocol.markers import is_blank
 from zbroker.shared.security.read_probes import read_probes, refused_topics
 from zbroker.shared.security.rights import forbidden
@@ -410,6 +411,7 @@ def read_batches(
         last_fetched_epoch=epoch,
         max_bytes=size,
         packs=packs,
+        erasure=last_erasure_id(topic.erasures),
     )
     reply, batches = yield from fetch_batches(period.narrow(message))
     records = sum(batch.header.span for batch in batches if not is_blank(batch.header))
