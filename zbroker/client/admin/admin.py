@@ -16,6 +16,7 @@ from types import TracebackType
 from typing import Any, Self, cast
 
 from zbroker.client.admin import (
+    erase_operations,
     group_operations,
     move_operations,
     operations,
@@ -513,6 +514,29 @@ class Admin(BaseAdmin):
             The partition's new log start offset.
         """
         return self._run(operations.delete_records(topic, partition, before))
+
+    def erase_records(
+        self, topic: str, *, keys: Iterable[str | bytes] | None = None, since: Any = None, until: Any = None,
+        once: str | None = None,
+    ) -> None:  # fmt: skip
+        """Erases the records that a topic has now: those of some keys, of a period, or both. This cannot be undone.
+
+            admin.erase_records("readings", keys=["inv03"], since=datetime(2026, 3, 2), until=datetime(2026, 3, 9))
+
+        Returns once no running node serves these records. The nodes remove them from their disks later. Records that
+        are written later stay, whatever their key and time. Needs the right `manage`.
+
+        Args:
+            keys: defaults to all keys. An empty list is refused.
+            since: the first time that is erased, as a `datetime` or in milliseconds since the epoch.
+            until: the first time that stays.
+            once: a name. If the topic has an erasure with this name, the call erases nothing more.
+
+        Raises:
+            InvalidRequest: neither keys nor a period are given, or `once` was used for other keys or times.
+        """
+        selection = erase_operations.parse_selection(keys, since, until, once)
+        return self._run(erase_operations.erase_records(topic, selection), timeout_each_step=True)
 
     def offsets(
         self, topic: str, at: Any = "latest", partitions: Iterable[int] | None = None,

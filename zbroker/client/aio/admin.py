@@ -56,6 +56,7 @@ class AsyncAdmin(BaseAdmin):
     change_voters = _awaited(Admin.change_voters)
     recover_quorum = _awaited(Admin.recover_quorum)
     delete_records = _awaited(Admin.delete_records)
+    erase_records = _awaited(Admin.erase_records)
     offsets = _awaited(Admin.offsets)
     groups = _awaited(Admin.groups)
     describe_group = _awaited(Admin.describe_group)
