@@ -39,6 +39,7 @@ ADDED: dict[str, int] = {
     "CompactTopicReply": ERASE_LEVEL,
     "Erasure": ERASE_LEVEL,
     "Fetch.erasure": ERASE_LEVEL,
+    "ListOffsetsReply.erasure": ERASE_LEVEL,
     "Topic.erasures": ERASE_LEVEL,
     "Topic.erasing": ERASE_LEVEL,
     "RecordsErased": ERASE_LEVEL,

@@ -87,6 +87,7 @@ from zbroker.core.log.write_requests import (
 )
 from zbroker.errors import DiskFull, StorageFailed, ZBrokerError
 from zbroker.protocol.batch import HEADER_SIZE, TRANSACTIONAL, BatchHeader, Buffer
+from zbroker.protocol.erasures import Rule
 
 Truncation = Truncate | TruncateFully | SkipDamage | SaveCleanerState | SetAside | KeepTail | ReadTails
 """The requests that run while nothing is appended, and end in `LogTruncated`."""
@@ -126,6 +127,7 @@ class Log:
         pending_bytes: bytes that are appended and not written yet.
         full: the last write failed for a full disk or another limit. The log takes nothing until a probe finds room.
         limit_error: the error for that limit, or for the one that keeps the log from being opened.
+        erasures: the partition's erasures, the oldest first.
         resend_search: looks for set-aside batches in the log; None if there are none to look for.
     """
 
@@ -133,7 +135,8 @@ class Log:
     __slots__ = (
         "__weakref__", "_close_requested", "_epochs_unsaved", "_maintenance", "_marked_flushed_offset", "_now",
         "_probed_at", "_refused_size", "_reopen_at", "_retry_at", "_storage", "_truncation", "_written_epochs",
-        "checkpointer", "cleaner", "damaged", "end_offset", "epochs", "flushed_offset", "folder", "full", "kept_tails",
+        "checkpointer", "cleaner", "damaged", "end_offset", "epochs", "erasures", "flushed_offset", "folder", "full",
+        "kept_tails",
         "last_epoch", "last_run_time", "limit_error", "lost", "packer", "pending_bytes", "producers", "read_retries",
         "reader", "removed_until", "resend_search", "retention", "segments", "settings", "size", "start_offset",
         "state", "tail", "written_offset", "written_run_time",
@@ -157,6 +160,7 @@ class Log:
         self._now: int = 0
         self.tail = LogTail()
         self.kept_tails = KeptTails()
+        self.erasures: tuple[Rule, ...] = ()
         self.resend_search: ResendSearch | None = None
         view: Log = weakref.proxy(self)  # without a reference cycle, the log of a deleted partition is freed at once
         self.checkpointer = Checkpointer(view)
@@ -701,6 +705,12 @@ class Log:
         event = self.packer.on_done(completion, self._now)
         self.proceed()
         return event
+
+    # Erasing ---
+
+    def erasures_from(self, offset: int) -> tuple[Rule, ...]:
+        """Returns the erasures whose records the segments may still have, from an offset on. Reads apply them."""
+        return tuple(rule for rule in self.erasures if offset < rule.end and not rule.is_compaction)
 
     # Truncation ---
 

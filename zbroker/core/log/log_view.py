@@ -15,6 +15,7 @@ from zbroker.core.log.segment import Segment
 from zbroker.core.log.settings import LogSettings
 from zbroker.core.log.storage import StorageRequest
 from zbroker.errors import NotReady, StorageFailed, ZBrokerError
+from zbroker.protocol.erasures import Rule
 
 LogState = Literal["closed", "opening", "open", "closing", "failed"]
 
@@ -56,6 +57,9 @@ class LogView(Protocol):
     @property
     def read_retries(self) -> ReadRetriesView:
         """What waits for the disk to read again."""
+
+    def erasures_from(self, offset: int) -> tuple[Rule, ...]:
+        """Returns the erasures whose records the segments may still have, from an offset on."""
 
     @property
     def first_offset(self) -> int:

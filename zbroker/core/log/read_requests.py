@@ -43,6 +43,7 @@ from zbroker.protocol.batch import (
     read_header,
 )
 from zbroker.protocol.compacted_batch import iter_records
+from zbroker.protocol.erasures import Rule, erase_in_batch, erase_in_chunk
 from zbroker.protocol.markers import StoredMarker, blank, plain_batch, plain_header
 from zbroker.protocol.messages import Isolation
 
@@ -99,6 +100,7 @@ class Read(StorageRequest):
     Attributes:
         passed: without a `place`, how many offsets the result covers, because they have no record of a period.
         packs: the segment is packed, and the reader takes packs.
+        erasures: the segment may still have their records, which the result lacks.
     """
 
     token: Any
@@ -114,6 +116,7 @@ class Read(StorageRequest):
     refusal: ZBrokerError | None = None
     passed: int = 0
     packs: bool = False
+    erasures: tuple[Rule, ...] = ()
 
     def run(self, files: Files) -> ReadResult:
         """The batches; raises `refusal` where the log has refused the read already."""
@@ -126,6 +129,8 @@ class Read(StorageRequest):
         span = span or self._read_batches(files, path)
         if span.has_transactions and self.isolation is not None:
             self._isolate(files, span)
+        if self.erasures:
+            span.chunk = erase_in_chunk(span.chunk, self.erasures, packs=False)
         return span
 
     def _read_blocks(self, files: Files, path: str) -> ReadResult | None:
@@ -310,6 +315,7 @@ class FindOffset(Search):
     timestamp: int
     isolation: Isolation | None
     segments: list[Segment]
+    erasures: tuple[Rule, ...] = ()
 
     def run(self, files: Files) -> tuple[int, int]:
         """(offset, timestamp), or (limit, -1)."""
@@ -351,26 +357,28 @@ class FindOffset(Search):
                     return record
         return None
 
-    def _in_batch(self, data: bytes, header: BatchHeader) -> tuple[int, int] | None:
+    def _in_batch(self, data: Buffer, header: BatchHeader) -> tuple[int, int] | None:
         if header.is_control:
             return None
         begin = max(header.base_offset, self.start)
         if not payload_intact(data, 0, header):
             self.passed.append((begin, header.next_offset))
             return None
-        stamped = bool(header.stamp_attributes & APPEND_TIME)
-        if stamped and not header.is_compacted:
-            return begin, header.append_time
+        if (erased := erase_in_batch(data, header, self.erasures)) is not None:
+            data, header = erased, read_header(erased)
+        stamped, is_whole = bool(header.stamp_attributes & APPEND_TIME), not header.is_compacted
         try:
             # In pieces: one call for a million records would keep the interpreter lock from the node's loop.
             for offset, record in enumerate(chain.from_iterable(iter_records(data, header)), header.base_offset):
-                if record is not None and offset >= begin:
+                if record is None:
+                    is_whole = False
+                elif offset >= begin:
                     timestamp = header.append_time if stamped else header.base_timestamp + record.timestamp_delta
                     if timestamp >= self.timestamp:
                         return offset, timestamp
         except (InvalidRecord, UnsupportedAttribute):
             return begin, header.visible_max_timestamp  # a read from there says what is wrong with it
-        if begin == header.base_offset and not header.is_compacted:
+        if begin == header.base_offset and is_whole:
             # The header claims a later record than there is. One such batch is decoded, and the search ends here.
             return begin, header.visible_max_timestamp
         return None

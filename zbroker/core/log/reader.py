@@ -176,6 +176,7 @@ class LogReader:
             owner=log.folder, lane="read", token=token, place=place, offset=offset, limit=limit, max_bytes=max_bytes,
             interval=log.settings.index_interval, generation=self._generation, refusal=refusal, isolation=isolation,
             segments=log.segments, markers=self._markers, passed=passed, packs=packs,
+            erasures=() if place is None else log.erasures_from(place.base_offset),
         )  # fmt: skip
         log.submit(request)
         if place is not None:
@@ -355,7 +356,8 @@ class LogReader:
         """
 
         def make_request(**common: Any) -> FindOffset:
-            return FindOffset(timestamp=timestamp, isolation=isolation, segments=self._log.segments, **common)
+            segments, erasures = self._log.segments, self._log.erasures_from(self._log.start_offset)
+            return FindOffset(timestamp=timestamp, isolation=isolation, segments=segments, erasures=erasures, **common)
 
         self._search(token, limit, make_request, timestamp)
 

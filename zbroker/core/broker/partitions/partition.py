@@ -76,8 +76,9 @@ from zbroker.errors import (
     ZBrokerError,
 )
 from zbroker.protocol.batch import APPEND_TIME, BatchHeader, Buffer, read_header, stamped
+from zbroker.protocol.erasures import rules_for
 from zbroker.protocol.frames import Frame, to_error_reply
-from zbroker.protocol.messages import TopicSchema
+from zbroker.protocol.messages import Erasure, TopicSchema
 from zbroker.protocol.peer_messages import AppendEntries, AppendEntriesReply
 from zbroker.shared.topics import SEGMENT_SIZE_MIN, TopicSettings, is_internal
 
@@ -186,6 +187,7 @@ class Partition:
         listener: state built from the records, such as a group coordinator.
         pending_reads: reads that the log has yet to answer; the partition stays open for them.
         restoring: a backup is being restored into the topic: other clients can neither read nor write it.
+        erasures: the topic's erasures, as they were last applied here.
         schema: the topic's schema.
         checker: the compiled schema; None until a batch has needed it.
         isr_unconfirmed: the metadata wait for the leader to confirm a smaller ISR, or a member that has restarted.
@@ -197,7 +199,8 @@ class Partition:
         "__weakref__", "_committed", "_linearizable_reads", "_missed_ticks", "_newest_epoch", "_node", "_on_woken",
         "_restore_replies", "_stop_deadline", "_ticked_end", "_uncommitted_bytes", "_when_caught_up",
         "allowance", "checker", "clock", "cluster_clock", "disk_share",
-        "due", "error", "fetch_purgatory", "has_refused", "ingest_meter", "is_flowing", "is_idle", "is_internal",
+        "due", "erasures", "error", "fetch_purgatory", "has_refused", "ingest_meter", "is_flowing", "is_idle",
+        "is_internal",
         "isr_unconfirmed", "leader", "listener", "log", "lost_from", "memory_quota", "name", "now", "number",
         "pending_reads", "produce_purgatory", "publisher", "recent_keys", "replica", "reporter", "restoring", "schema",
         "settings", "state", "topic", "topic_id", "transaction_purgatory", "version", "watermarks",
@@ -274,6 +277,7 @@ class Partition:
         self.restoring = False
         self._restore_replies: tuple[tuple[int, Callable[[], None]], ...] = ()
         """The replies that wait for packing, each with the time at which it is sent anyway."""
+        self.erasures: tuple[Erasure, ...] = ()
         self.schema: TopicSchema | None = None
         self.checker: Checker | None = None
         self.isr_unconfirmed = False
@@ -341,6 +345,12 @@ class Partition:
         self.restoring = restoring
         self.log.update_settings(log_settings(settings, restoring=restoring))
         self.replica.update_settings(flushed=settings.fsync == "always", min_insync=settings.min_insync)
+
+    def erase(self, erasures: tuple[Erasure, ...]) -> None:
+        """Takes the topic's erasures. From now on, no read returns their records."""
+        self.resume_ticks()
+        self.erasures = erasures
+        self.log.erasures = rules_for(erasures, self.number)
 
     def hand_over(self, nodes: Collection[str], now: int) -> None:
         """Gives the leadership to one of these nodes, if the partition can take records without this node."""
@@ -434,6 +444,11 @@ class Partition:
             raise TopicRestoring(
                 f"a backup is being restored into topic {self.topic!r}: it can be written and read once that is done"
             )
+
+    def check_knows_erasure(self, erasure_id: str) -> None:
+        """Raises `NotReady` if a reader knows an erasure that is not applied here yet."""
+        if all(erasure.id != erasure_id for erasure in reversed(self.erasures)):
+            raise NotReady(f"this node has not heard of the last erasure in {self.name}; try again in a moment")
 
     def not_leader_error(self, *, outcome_unknown: bool = False) -> ZBrokerError:
         """Why a request is refused where another node leads, or none."""

@@ -204,6 +204,8 @@ class ReplicaManager:
             partitions[number] = partition
         if (partition.settings, partition.restoring) != (topic.settings, topic.restoring):
             partition.alter(topic.settings, restoring=topic.restoring)
+        if partition.erasures != topic.erasures:
+            partition.erase(topic.erasures)
         if partition.schema != topic.schema:
             partition.schema = topic.schema
             partition.checker = None

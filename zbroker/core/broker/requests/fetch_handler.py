@@ -18,6 +18,7 @@ from zbroker.core.log.events import OffsetFound, ReadDone
 from zbroker.core.log.lost_offsets import LostOffsets
 from zbroker.errors import DataDamaged, Diverged, NotReady, OffsetOutOfRange, StaleEpoch, ZBrokerError
 from zbroker.protocol.batch import MAX_INT64, Buffer, iter_batches, read_header
+from zbroker.protocol.erasures import last_erasure_id
 from zbroker.protocol.markers import is_blank
 from zbroker.protocol.messages import Fetch, FetchReply, Isolation, ListOffsets, ListOffsetsReply, PartitionStats
 from zbroker.protocol.unreadable import VOID
@@ -49,6 +50,8 @@ class PendingFetch:
         partition, request = self._partition, self._request
         partition.check_readable()
         partition.check_not_restoring()
+        if request.erasure:
+            partition.check_knows_erasure(request.erasure)
         if not self._is_position_valid():
             return
         if request.offset < _readable_end(partition, request.isolation):
@@ -390,6 +393,7 @@ def _reply_offset(
         unchanged_for=unchanged, last_fetched_epoch=log.epoch_at(offset - 1) if offset > log.start_offset else -1,
         leader_epoch=partition.replica.epoch, high_watermark=partition.high_watermark,
         log_start_offset=log.start_offset, is_measured=is_measured, removed_until=log.removed_until,
+        erasure=last_erasure_id(partition.erasures),
     )  # fmt: skip
     _set_stable_end(partition, reply)
     respond(reply)
