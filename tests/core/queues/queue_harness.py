@@ -14,6 +14,7 @@ from zbroker.protocol.batch import encode_batch, stamp
 from zbroker.protocol.messages import (
     AlterJobs,
     DescribeQueue,
+    Erasure,
     Failure,
     FetchReply,
     JobId,
@@ -106,7 +107,7 @@ class World:
         }
         self.restoring, self.compacts, self.is_deleted, self.refusal = False, False, False, None
         self.now, self.run_time, self.wall = 1000, 1000, WALL
-        self.stored_ids = {}
+        self.stored_ids, self.erasures = {}, {}
         self.written, self.events = [], []
         self.answers, self.sent = {}, Counter()
         self.random = random.Random(0)
@@ -120,7 +121,7 @@ class World:
         topics = [
             TopicView(
                 f"id of {name}", name, len(logs) * latest, self.restoring, tuple(("n", log.epoch) for log in logs),
-                self.compacts, self.stored_ids.get(name, ""),
+                self.compacts, self.stored_ids.get(name, ""), self.erasures.get(name, ()),
             )
             for name, logs in self.logs.items()
         ]  # fmt: skip
@@ -194,6 +195,18 @@ class World:
     def new_leader(self, topic="t", partition=0):
         self.logs[topic][partition].epoch += 1
         self.update()
+
+    def erase(self, *offsets, tell=True):
+        """Erases records of `t`. Only the log says which, so the erasure's period is arbitrary."""
+        log, wanted = self.log, set(offsets)
+        log.batches = [
+            log._batch(base, epoch, time, [None if at in wanted else row for at, row in enumerate(rows, base)])
+            for base, epoch, time, rows, _ in log.batches
+        ]
+        earlier = self.erasures.get("t", ())
+        self.erasures["t"] = (*earlier, Erasure(f"erasure {len(earlier)}", ((log.end, log.epoch),), since=0))
+        if tell:
+            self.update()
 
     # Clients ---
 

@@ -26,7 +26,7 @@ class Gap(msgspec.Struct, gc=False):
 
     Attributes:
         epoch: the leader epoch just before `stop`, or -1.
-        error: why there are records that cannot be read; empty if compaction has removed them.
+        error: why there are records that cannot be read; empty if they are erased or compacted.
     """
 
     stop: int

@@ -17,13 +17,15 @@ from typing import NamedTuple
 import msgspec
 
 from zbroker.core.queues.dispatch import Demand, Dispatcher
+from zbroker.core.queues.erased import ErasedJobs, erased_below
 from zbroker.core.queues.ledger import SLICE_US, Ledger, Requester
 from zbroker.core.queues.reader import AWAIT_MS, RETRY_MS, EndCheck, Reader, Source, Topic
 from zbroker.core.queues.records import StoredQueue
 from zbroker.core.queues.workers import Worker, Workers
 from zbroker.errors import NotReady, UnknownQueue, UnknownTopic
 from zbroker.protocol.batch import EncodedRecord
-from zbroker.protocol.messages import ListOffsetsReply, QueueCursor, Work, WorkReply
+from zbroker.protocol.erasures import last_erasure_id
+from zbroker.protocol.messages import Erasure, ListOffsetsReply, QueueCursor, Work, WorkReply
 from zbroker.shared.queue_settings import QueueSettings
 
 UPKEEP_MS = 1000
@@ -49,6 +51,7 @@ class TopicView(NamedTuple):
     leaders: tuple[tuple[str | None, int], ...]
     compacts: bool = False
     stored_id: str = ""
+    erasures: tuple[Erasure, ...] = ()
 
 
 class QueueView(NamedTuple):
@@ -164,10 +167,12 @@ class QueueCoordinator:
         for stored_id in [each for each in self.topics if each not in views]:
             self._drop(self.topics.pop(stored_id))
         for stored_id, seen in views.items():
+            erasure = last_erasure_id(seen.erasures)
             for number, leader in enumerate(seen.leaders):
                 source = self._source(stored_id, number)
-                if (source.leader, source.topic.restoring) != (leader, seen.restoring):
+                if (source.leader, source.topic.restoring, source.topic.erasure) != (leader, seen.restoring, erasure):
                     source.leader = leader
+                    source.erased = ErasedJobs(erased_below(seen.erasures, number), ledger.moment.now)
                     self.reader.invalidate(source)
             topic = self.topics[stored_id] = self.topics.pop(stored_id)
             topic.topic_id = seen.topic_id
@@ -175,6 +180,7 @@ class QueueCoordinator:
             topic.latest = seen.latest
             topic.restoring = seen.restoring
             topic.compacts = seen.compacts
+            topic.erasure = erasure
         self.named = {topic.name: topic for topic in self.topics.values()}
         for demand in self._demands.values():
             demand.topics = self._topics_of(demand.request)

@@ -80,6 +80,8 @@ def describe(queue: QueueCoordinator, requester: Requester, request: DescribeQue
             # A leader that has made the cursor move, or gave it its first place, is asked again.
             if check.has_failed and not is_last and ledger.moment.now - asked_at < ANSWER_MS:
                 ask_leaders(is_last=True)
+            elif not check.has_failed and any(map(_has_unsearched_jobs, queue.sources.values())):
+                queue.held[requester] = check, on_checked
             else:
                 answer(incomplete=check.has_failed)
 
@@ -112,6 +114,11 @@ def describe(queue: QueueCoordinator, requester: Requester, request: DescribeQue
     ask_leaders(is_last=False)
 
 
+def _has_unsearched_jobs(source: Source, below: int = NEVER) -> bool:
+    """Returns whether an answer should wait for the search for erased jobs. It does not wait for a long search."""
+    return source.ledger.moment.now - source.erased.began_at < ANSWER_MS and source.next_unsearched < below
+
+
 def _in_order(queue: QueueCoordinator) -> list[Source]:
     return [topic.sources[number] for topic in queue.topics.values() for number in sorted(topic.sources)]
 
@@ -126,6 +133,8 @@ def _find(queue: QueueCoordinator, place: JobId | QueueCursor) -> Source:
 def list_jobs(queue: QueueCoordinator, request: ListJobs) -> ListJobsReply:
     """Returns a page of the jobs in a state."""
     sources = _in_order(queue)
+    if any(source.cursor and _has_unsearched_jobs(source, source.cursor.offset) for source in sources):
+        raise NotReady(f"queue {queue.ledger.name!r} is discarding erased jobs; try again in a moment")
     first = 0
     state = request.state
     if request.start is not None:
@@ -281,7 +290,12 @@ def _discard(source: Source, offset: int, check: EndCheck) -> int:
     if _is_before_cursor(source, offset):
         return _alter(source, offset, "discard")
     end, epoch = check.ends.get(source, (0, 0))
-    if source.cursor is not None and offset < end and source.discard_waiting(offset, epoch):
+    if (
+        source.cursor is not None
+        and offset < end
+        and offset not in source.erased
+        and source.discard_waiting(offset, epoch)
+    ):
         return 1
     return 0
 

@@ -88,8 +88,7 @@ def _drop_jobs(source: Source, end: ListOffsetsReply, begun: Purge) -> Iterator[
     cursor = source.cursor
     assert cursor is not None
     if cursor.offset < end.offset:
-        discarded = source.discards.count_before(end.offset) - source.discards.count_before(cursor.offset)
-        begun.count += end.offset - cursor.offset - discarded
+        begun.count += source.count_unread(end.offset)
         source.jump(cursor, end.offset, end.last_fetched_epoch)
     for offsets in source.walk(0, end.offset):
         for offset in offsets:

@@ -15,6 +15,7 @@ from typing import Literal
 import msgspec
 
 from zbroker.core.queues.chunks import Chunk, Gap, TooManyHeaders
+from zbroker.core.queues.erased import ErasedJobs
 from zbroker.core.queues.jobs import JOB_US, NEVER, PartitionJobs
 from zbroker.core.queues.ledger import Ledger
 from zbroker.core.queues.records import CursorValue
@@ -45,9 +46,10 @@ AWAIT_MS = 1000
 HELD_BACK_MS = 5000
 """How long a partition waits at an open transaction before workers are told."""
 
-Kind = Literal["begin", "ahead", "again", "peek", "confirm", "audit", "stable"]
+Kind = Literal["begin", "ahead", "again", "peek", "confirm", "audit", "erased", "stable"]
 """What a read is for: the first cursor, new records, a job that was set aside, the log's start and end, the same from a
-confirmed leader, to find the jobs whose records compaction has removed, or the last stable offset with its epoch."""
+confirmed leader, to find the jobs whose records compaction or an erasure has removed, or the last stable offset with its
+epoch."""
 
 
 class Topic:
@@ -56,6 +58,7 @@ class Topic:
     Attributes:
         topic_id: empty until the metadata have provided it.
         latest: how many of its first partitions begin at their end.
+        erasure: the id of its last erasure.
         turns: partitions that may have new records or need a read, the next one first.
         due: partitions that may have jobs ready in their pages.
     """
@@ -66,6 +69,7 @@ class Topic:
         self.latest = 0
         self.restoring = False
         self.compacts = False
+        self.erasure = ""
         self.sources: dict[int, Source] = {}
         self.turns: OrderedDict[Source, None] = OrderedDict()
         self.due: OrderedDict[Source, None] = OrderedDict()
@@ -102,6 +106,7 @@ class Source(PartitionJobs):
         self.retry_at = 0
         self.audit_from = 0
         self.audit_at = 0
+        self.erased = ErasedJobs()
         self.heard_at = -PEEK_MS
         self.heard_for = 0
         self.held_back_at = -1
@@ -116,8 +121,20 @@ class Source(PartitionJobs):
     @property
     def backlog(self) -> int:
         """The number of jobs that wait for a worker, by the last known end offset."""
-        unread = 0 if self.cursor is None else self.end - self.cursor.offset - len(self.discards.offsets)
-        return self.waiting + max(0, unread)
+        if self.cursor is None:
+            return self.waiting
+        first = self.cursor.offset
+        return self.waiting + max(0, self.end - first - len(self.discards.offsets) - self.erased.count_from(first))
+
+    @property
+    def next_unsearched(self) -> int:
+        """The offset of the first unfinished job that may be erased and was not looked at, or `NEVER`."""
+        first = self.erased.searched_to
+        if self.cursor is None or first >= self.erased.below:
+            return NEVER
+        leased = (offset for offset in self.leases if offset >= first)
+        offset = min(max(first, self.cursor.offset), self.first_aside(first), *leased)
+        return offset if offset < self.erased.below else NEVER
 
     @property
     def topic_id(self) -> str:
@@ -130,6 +147,13 @@ class Source(PartitionJobs):
         is_at_transaction = self.cursor is not None and self.cursor.offset == self.held_back_at
         return is_at_transaction and self.ledger.moment.now - self.held_back_since >= HELD_BACK_MS
 
+    def count_unread(self, end: int) -> int:
+        """Returns the number of jobs from the cursor up to an offset that are neither discarded nor erased."""
+        assert self.cursor is not None
+        first = self.cursor.offset
+        discarded = self.discards.count_before(end) - self.discards.count_before(first)
+        return end - first - discarded - (self.erased.count_from(first) - self.erased.count_from(end))
+
     def finish_without_record(self, offset: int, gap: Gap) -> None:
         """Ends a job that was set aside, and whose record turns out to be missing or unusable."""
         if isinstance(gap, TooManyHeaders):
@@ -140,7 +164,7 @@ class Source(PartitionJobs):
         if gap.error:
             self.count_lost(1, gap.error)
         else:
-            self.ledger.outcomes["compacted"] += 1
+            self.ledger.outcomes["compacted" if self.topic.compacts or offset >= self.erased.below else "erased"] += 1
 
     def count_lost(self, count: int, why: str) -> None:
         """Counts jobs that were lost together with their records."""
@@ -320,11 +344,22 @@ class Reader:
             if offset == NEVER:  # the audit starts over
                 offset = source.first_aside()
             self._send(source, "audit", offset, -1, READ_BYTES)
+        self._search_erased(source)
         if source.cursor is None:
             if "begin" not in source.reads:
                 self._send(source, "begin")
         elif now - source.heard_at >= (PEEK_AHEAD_MS if source.ahead else PEEK_MS) and "peek" not in source.reads:
             self._send(source, "peek", source.cursor.offset, source.cursor.epoch)
+
+    def _search_erased(self, source: Source) -> None:
+        """Reads the next jobs that may be erased."""
+        erased = source.erased
+        if erased.searched_to < erased.below and source.is_checked and not (erased.is_busy or "erased" in source.reads):
+            offset = source.next_unsearched
+            if offset == NEVER:
+                erased.searched_to = erased.below
+            elif offset < source.end:
+                self._send(source, "erased", offset, -1, READ_BYTES)
 
     def _send(
         self, source: Source, kind: Kind, offset: int = 0, epoch: int = -1, size: int = 0, wait: int = 0
@@ -348,6 +383,7 @@ class Reader:
                 last_fetched_epoch=epoch,
                 max_bytes=size,
                 max_wait=wait,
+                erasure=source.topic.erasure,
             )
         read = Read(source, node, kind, request, source.generation, now, now + wait + ANSWER_MS, self._ledger.requests)
         source.reads[kind] = read
@@ -426,6 +462,8 @@ class Reader:
             source.awaited.pop("ahead", None)
         if read.kind == "ahead" and now - self.asked_at < CACHE_MS:
             self.read_ahead(source, may_wait=True)
+        if read.kind != "erased":  # after an empty answer, it would ask without a pause
+            self._search_erased(source)
 
     def _follow_loss(self, read: Read, request: Fetch, error: ZBrokerError) -> bool:
         """Adjusts the jobs if the error means that the log has lost records. Returns whether it does."""
@@ -508,7 +546,7 @@ class Reader:
                 yield
             if source.cursor is not None and source.cursor.offset < start:
                 if are_lost:
-                    source.count_lost(start - source.cursor.offset - source.discards.count_before(start), why)
+                    source.count_lost(source.count_unread(start), why)
                 source.advance(source.cursor, start, -1)
 
         self._repair(source, steps())
@@ -537,6 +575,7 @@ class Reader:
         """Drops the jobs from a new cursor on (all jobs for None), and sets the cursor. Pause reads meanwhile."""
         first = 0 if cursor is None else cursor.offset
         source.end = first
+        source.erased = ErasedJobs(source.erased.below)
         self._drop_leases(source, first)
         for offsets in source.walk(first):
             for offset in offsets:
@@ -560,6 +599,29 @@ class Reader:
             self._ledger.budget -= JOB_US
             yield
 
+    def _find_erased(self, source: Source, erased: ErasedJobs, chunk: Chunk, first: int) -> Iterator[None]:
+        """Finishes a chunk's erased jobs that are set aside, and notes those that wait or are leased."""
+        stop = min(chunk.stop, erased.below)
+        for offset in range(first, stop):
+            self._ledger.budget -= 1
+            yield
+            if source.erased is not erased or source.cursor is None:
+                break
+            if offset < source.cursor.offset and offset not in source.leases and not source.entry(offset):
+                continue
+            while isinstance(found := chunk.record(offset, self._ledger), Gap) and found.stop == offset:
+                yield
+            self._ledger.budget -= JOB_US // 2
+            if source.erased is not erased or not isinstance(found, Gap) or found.error:
+                continue
+            if offset not in source.leases and source.entry(offset):
+                source.finish_without_record(offset, found)
+            elif not source.discards.has(offset, found.epoch):
+                erased.add(offset)
+        erased.searched_to = stop
+        erased.is_busy = False
+        self._search_erased(source)
+
     # Records in memory ---
 
     def _keep(self, read: Read, request: Fetch, chunk: Chunk) -> None:
@@ -568,6 +630,11 @@ class Reader:
         chunk.used_at = self._ledger.moment.now
         if read.kind == "audit":
             self._start_task(self._audit(source, chunk, read.generation))
+            return
+        if read.kind == "erased":
+            if not source.erased.is_busy and request.offset >= source.erased.searched_to:  # else it was repeated
+                source.erased.is_busy = True
+                self._start_task(self._find_erased(source, source.erased, chunk, request.offset))
             return
         if read.kind == "again":
             self._keep_passed(source, chunk)

@@ -244,6 +244,9 @@ class Workers:
     def _release(self, lease: Lease, delay: int = 0) -> None:
         self._ledger.outcomes["release"] += 1
         source = self._sources[lease.tag]
+        if lease.offset in source.erased:
+            source.finish(lease.offset)
+            return
         source.set_aside(lease.offset, lease.flags, lease.attempt - 1, self._due_after(delay), lease.key)
 
     def _fail(self, lease: Lease, outcome: str, delay: int | None, error: str, *, is_suspect: bool) -> None:
@@ -252,6 +255,9 @@ class Workers:
         settings = ledger.settings
         stamp = ledger.moment.stamp
         ledger.outcomes[outcome] += 1
+        if lease.offset in source.erased:
+            source.finish(lease.offset)
+            return
         if outcome == "reject" or lease.attempt >= settings.attempts:
             source.bury(lease.offset, lease.attempt, lease.key, error, stamp)
             return

@@ -253,8 +253,8 @@ def _view(metadata: ClusterState, queue: QueueState) -> QueueView:
     for topic_id, latest in queue.topics.items():
         topic = metadata.topics[topic_id]
         leaders = tuple((each.leader, each.epoch) for each in topic.partitions)
-        compacts = topic.settings.compacts
+        compacts, stored_id = topic.settings.compacts, queue.stored_id(topic_id)
         topics.append(
-            TopicView(topic_id, topic.name, latest, topic.restoring, leaders, compacts, queue.stored_id(topic_id))
+            TopicView(topic_id, topic.name, latest, topic.restoring, leaders, compacts, stored_id, topic.erasures)
         )
     return QueueView(queue.name, queue.settings, tuple(topics))

@@ -1,0 +1,55 @@
+"""Which jobs of one partition have lost their records to an erasure.
+
+Only the log tells that, so the reader looks at all unfinished jobs below the erasures' ends. A job that is set aside is
+finished then. Waiting and leased jobs are only noted here. Nothing of this is stored: a new coordinator looks again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from zbroker.protocol.messages import Erasure
+
+BLOCK = 4096
+"""The offsets that share a mask."""
+
+
+def erased_below(erasures: Iterable[Erasure], partition: int) -> int:
+    """Returns the offset from which no record of a partition is erased, also not before its topic was restored."""
+    ends = [0]
+    for erasure in erasures:
+        if not erasure.is_compaction:
+            ends += [end for end, _ in erasure.ends[partition : partition + 1]]
+            ends += erasure.made_in.end_offsets[partition : partition + 1] if erasure.made_in else ()
+    return max(ends)
+
+
+class ErasedJobs:
+    """The search for one partition's erased jobs, and its results.
+
+    Attributes:
+        below: where the search ends.
+        searched_to: all jobs below this offset were looked at.
+        began_at: when the search began, in monotonic ms.
+        is_busy: whether a chunk is being looked at.
+    """
+
+    def __init__(self, below: int = 0, began_at: int = 0) -> None:
+        self.below = below
+        self.searched_to = 0
+        self.began_at = began_at
+        self.is_busy = False
+        self._masks: dict[int, int] = {}
+
+    def __contains__(self, offset: int) -> bool:
+        return bool(self._masks) and bool(self._masks.get(offset // BLOCK, 0) >> offset % BLOCK & 1)
+
+    def add(self, offset: int) -> None:
+        """Notes that a waiting or leased job has no record."""
+        self._masks[offset // BLOCK] = self._masks.get(offset // BLOCK, 0) | 1 << offset % BLOCK
+
+    def count_from(self, first: int) -> int:
+        """Returns how many of the noted offsets are not below an offset."""
+        if first >= self.below:
+            return 0
+        return sum((mask >> max(0, first - number * BLOCK)).bit_count() for number, mask in self._masks.items())
