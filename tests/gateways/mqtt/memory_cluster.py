@@ -18,6 +18,7 @@ from zbroker.core.log.producer_state import ProducerStates
 from zbroker.protocol import messages
 from zbroker.protocol.batch import decode_records, encode_batch, read_header, stamped
 from zbroker.protocol.chunks import Batch
+from zbroker.protocol.erasures import carried_over, erase_in_chunk, make_erasure, rules_for
 from zbroker.shared.schemas.checker import checker_of
 from zbroker.testing.simulator.cluster import WALL_START_MS
 from zbroker.testing.simulator.timeline import MS, SECOND
@@ -113,9 +114,19 @@ class MemoryCluster:
         for name, topic in self.topics.items():
             ends = tuple(log.end for log in self.logs[name])
             topic.ancestors += (messages.Ancestor(topic.topic_id, end_offsets=ends),)
+            topic.erasures = tuple(carried_over(erasure, topic.topic_id) for erasure in topic.erasures)
             topic.topic_id = self._new_id()
             for log in self.logs[name]:
                 log.forget_producers()
+        self.version += 1
+
+    def erase(self, name, keys=(), since=None, until=None):
+        ends = [(log.end, 0) for log in self.logs[name]]
+        erasure = make_erasure(self._new_id(), ends, keys, since, until)
+        self.topics[name].erasures += (erasure,)
+        for number, log in enumerate(self.logs[name]):
+            chunks = (erase_in_chunk(batch.chunk, rules_for([erasure], number)) for batch in log.batches)
+            log.batches = [Batch(chunk, 0, read_header(chunk)) for chunk in chunks]
         self.version += 1
 
     def set_user(self, user):
@@ -178,6 +189,8 @@ class MemoryCluster:
                 case messages.CreateTopic():
                     self.create_topic(message.name, **message.settings)
                     answer(messages.CreateTopicReply(topic=self.topics[message.name]))
+                case messages.CompactTopic():
+                    answer(messages.CompactTopicReply(topic=self.topics[message.name]))
                 case messages.InitProducerId():
                     answer(messages.InitProducerIdReply(producer_id=int(self._new_id(), 16)))
                 case messages.ReserveProducerId():

@@ -42,6 +42,7 @@ module                    owns
 `sessions/twins`          two devices with one client id
 `sessions/crowding`       the limits that are nearly reached, for the node's finding
 `sessions/forgetting`     `zbroker mqtt forget`, and the sessions of removed users
+`sessions/erasing`        the copies of erased records, in memory and in the table
 `sessions/publishing`     from PUBLISH to a record, and from its commit to the acknowledgement
 `sessions/subscriptions`  SUBSCRIBE and UNSUBSCRIBE; `tree` matches them
 `sessions/delivering`     who gets a record at once, and who later

@@ -10,6 +10,7 @@ from zbroker.base.units import Address
 from zbroker.gateways.mqtt import snapshot
 from zbroker.gateways.mqtt.interfaces import Socket
 from zbroker.gateways.mqtt.sessions.connection import CHECK_S, Connection
+from zbroker.gateways.mqtt.sessions.erasing import Erasing
 from zbroker.gateways.mqtt.sessions.forgetting import Forgetting
 from zbroker.gateways.mqtt.sessions.parts import Parts
 from zbroker.gateways.mqtt.sessions.saving import encode_value, positions_of
@@ -36,10 +37,11 @@ DRAIN_S = 1.0
 class Active:
     """Runs the parts that a take-over has built."""
 
-    def __init__(self, parts: Parts, directory: Directory) -> None:
+    def __init__(self, parts: Parts, erasing: Erasing, directory: Directory) -> None:
         self.parts = parts
         self._tasks = parts.log.requests.tasks
         self._directory = directory
+        self._erasing = erasing
         self._connections: dict[Connection, None] = {}
         self._standbys: dict[Address, Standby] = {}
         self._chores: list[Task] = []
@@ -70,6 +72,7 @@ class Active:
             self._tasks.repeat(SAVE_S, self._each_second),
             self._tasks.repeat(CHECKPOINT_S, self._checkpoint_if_changed),
             self._tasks.spawn(self._forgetting.run()),
+            self._tasks.spawn(self._erasing.run(lambda: self._checkpoint(positions_of(parts)))),
         ]
 
     async def stop(self) -> None:
@@ -137,6 +140,7 @@ class Active:
         if self._directory.users != parts.accounts.users:  # any wrong password brings a refresh
             self._on_users_changed()
         self._forgetting.on_directory_changed()
+        self._erasing.on_directory_changed()
 
     def _warn_of_literal_patterns(self, before: Mapping[str, User]) -> None:
         """Logs the rights with a pattern inside a level."""

@@ -48,6 +48,7 @@ class Message(msgspec.Struct, gc=False):
         expiry: seconds from the timestamp on.
         sender: the token of the session that has published it, if the record names one.
         is_stray: it is a will that did not fit its topic's schema, and so lies among the refused messages.
+        saved_ref: stands in for `ref` in a message from the snapshot. Only erasures look at it.
     """
 
     ref: Ref
@@ -60,6 +61,12 @@ class Message(msgspec.Struct, gc=False):
     expiry: int | None = None
     sender: bytes | None = None
     is_stray: bool = False
+    saved_ref: Ref = NO_REF
+
+    @property
+    def origin(self) -> Ref:
+        """Where its record was stored. The partition is empty, and the offset negative, as far as they are unknown."""
+        return self.ref if self.ref[0] else self.saved_ref
 
     @property
     def size(self) -> int:
@@ -74,6 +81,10 @@ class Message(msgspec.Struct, gc=False):
     def has_expired(self, now: int) -> bool:
         """Returns whether it is too late to send the message. An interval of 0 leaves it the second for its commit."""
         return self.expiry is not None and now - self.timestamp >= max(self.expiry, 1) * 1000
+
+
+ERASED = Message(NO_REF, 0, b"", b"")
+"""Stands for a retained message that was erased before its delivery was acknowledged. It has no MQTT topic."""
 
 
 def record_size(key: bytes, value: bytes | None, headers: Headers) -> int:

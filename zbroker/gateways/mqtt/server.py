@@ -132,7 +132,7 @@ class Server:
         self._is_chosen = True
         self._layout = directory.layout
         take_over = TakeOver(self._requests, directory, table, self._settings, self._clock, self._limits)
-        active = Active(await take_over.run(), directory)
+        active = Active(*await take_over.run(), directory)
         await active.start(must_save=take_over.must_save)
         active.on_directory_changed()
         self._gate.active = active

@@ -63,13 +63,18 @@ class Era(msgspec.Struct, frozen=True):
 
 
 class Positions(Value, kw_only=True):
-    """Up to where the other keys are complete. A position is the offset, fingerprint and `since` of a `Position`."""
+    """Up to where the other keys are complete. A position is the offset, fingerprint and `since` of a `Position`.
+
+    Attributes:
+        erasures: by topic, the id of the last erasure whose records have left the table.
+    """
 
     positions: dict[str, tuple[Offset, int, Offset]]
     routes: tuple[Route, ...]
     eras: tuple[Era, ...] = ()
     time: float = 0.0
     topic_ids: dict[str, str] = {}
+    erasures: dict[str, str] = {}
 
 
 class SavedMessage(Value, kw_only=True):
@@ -78,6 +83,7 @@ class SavedMessage(Value, kw_only=True):
     Attributes:
         is_stray: it is a will that did not fit its topic's schema.
         holder: the user, the host and the client id of its publisher, if these are known.
+        place, offset: where its record was stored. Without them, it is older than every erasure.
     """
 
     timestamp: int
@@ -85,6 +91,8 @@ class SavedMessage(Value, kw_only=True):
     headers: Headers = ()
     is_stray: bool = False
     holder: Annotated[tuple[str, ...], msgspec.Meta(min_length=3, max_length=3)] | None = None
+    place: str = ""
+    offset: int = -1
 
 
 class Will(msgspec.Struct, frozen=True):

@@ -11,6 +11,7 @@ from zbroker.gateways.mqtt import snapshot
 from zbroker.gateways.mqtt.clock import RunClock
 from zbroker.gateways.mqtt.limits import Limits
 from zbroker.gateways.mqtt.sessions.accounts import Accounts
+from zbroker.gateways.mqtt.sessions.erasing import Erasing
 from zbroker.gateways.mqtt.sessions.parts import Parts
 from zbroker.gateways.mqtt.sessions.restoring import Restoring
 from zbroker.gateways.mqtt.snapshot import FORMAT, POSITIONS_KEY, Claim, Era, Offsets, Positions
@@ -60,8 +61,8 @@ class TakeOver:
         self._topics_by_name: dict[str, Topic] = {}
         self._has_diverged = False
 
-    async def run(self) -> Parts:
-        """Returns the memory of the former server. Nothing of it runs yet."""
+    async def run(self) -> tuple[Parts, Erasing]:
+        """Returns the memory of the former server, and what removes erased records from it. Nothing of it runs yet."""
         table = self._table
         claim = await table.take(self._settings)
         if self._directory.has_keys:
@@ -78,13 +79,16 @@ class TakeOver:
         restoring = Restoring(parts, self._valid_below, has_history=not (is_restored or self._has_diverged))
         await restoring.load(table.values)
         table.values.clear()
+        parts.erasure_ids = dict(self._saved.erasures)
+        erasing = Erasing(parts, self._directory)
+        await erasing.on_loaded()
         # In order, so that an added partition follows those from which it has taken keys.
         for partition in log.partitions.values():
             await self._replay(parts, restoring, partition)
         log.routing.forget_eras(restoring.oldest_offsets())
         restoring.finish(self._saved.time)
         self.must_save |= is_restored or self._has_diverged
-        return parts
+        return parts, erasing
 
     async def _topics(self) -> list[Topic]:
         """Returns the routed topics, those that may still have waiting messages, and those with refused messages."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 
 import msgspec
 
@@ -22,11 +23,13 @@ class Page(msgspec.Struct):
 
     Attributes:
         after: the search goes on behind this MQTT topic; None at its end.
+        version: that of the metadata when the search began.
         messages: those that were found and not sent yet, the next one last.
         replaced: by MQTT topic, the messages that newer ones have replaced since the search began.
     """
 
     after: bytes | None
+    version: int
     messages: list[Message] = []
     replaced: dict[bytes, Message] = {}
 
@@ -84,6 +87,13 @@ class Backlog:
         message = self.loaded.pop(ref)
         self.loaded_bytes -= message.size if message else 0
         return message
+
+    def unload_where(self, is_in_doubt: Callable[[Message], bool]) -> None:
+        """Forgets the content of some messages, so that it is read from the log again."""
+        for ref, message in list(self.loaded.items()):
+            if message is not None and is_in_doubt(message):
+                del self.loaded[ref]
+                self.loaded_bytes -= message.size
 
     def unload(self) -> None:
         """Forgets all content, and the overflow."""

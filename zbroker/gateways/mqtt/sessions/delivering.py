@@ -11,7 +11,7 @@ from zbroker.client.records import Record
 from zbroker.gateways.mqtt.clock import RunClock
 from zbroker.gateways.mqtt.events import shown
 from zbroker.gateways.mqtt.limits import Limits
-from zbroker.gateways.mqtt.messages import CLIENT, NO_REF, Message, Ref, message_of
+from zbroker.gateways.mqtt.messages import CLIENT, ERASED, NO_REF, Message, Ref, message_of
 from zbroker.gateways.mqtt.sessions.backlog import RETAINED_TURN
 from zbroker.gateways.mqtt.sessions.changes import Changes
 from zbroker.gateways.mqtt.sessions.history import History, sent_at
@@ -43,7 +43,7 @@ class Delivering:
         self._history = history
         self._limits = limits
         self._loading = Loading(log, tree, changes, limits, self.drain)
-        self._listing = Listing(self._host, clock, retained, self.drain)
+        self._listing = Listing(log.requests, clock, retained, self.drain)
         self._deliveries = 0
         """Of this turn of the event loop."""
 
@@ -197,7 +197,7 @@ class Delivering:
         if delivery.content is None and not self._is_loaded(session, delivery.ref):
             return False
         message = delivery.content or session.backlog.take(delivery.ref)
-        is_allowed = message is not None and self._is_allowed(session, message)
+        is_allowed = message is not None and message.topic != ERASED.topic and self._is_allowed(session, message)
         self._sending.repeat(session, packet_id, message if is_allowed else None)
         return True
 

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 
 from zbroker.gateways.mqtt.clock import TICK_S, RunClock
-from zbroker.gateways.mqtt.interfaces import Host
 from zbroker.gateways.mqtt.messages import Message
 from zbroker.gateways.mqtt.sessions.backlog import Page
 from zbroker.gateways.mqtt.sessions.retained import Retained
 from zbroker.gateways.mqtt.sessions.session import RetainedTurn, Session
 from zbroker.gateways.mqtt.sessions.tree import Targets
+from zbroker.gateways.mqtt.store.requests import Requests
 
 PAGE_TOPICS = 1000
 """One search looks at so many MQTT topics."""
@@ -24,8 +25,11 @@ MESSAGE_WORK = 5
 class Listing:
     """Hands out the retained messages of sessions, and calls `on_resumed` for a session that had to pause."""
 
-    def __init__(self, host: Host, clock: RunClock, retained: Retained, on_resumed: Callable[[Session], None]) -> None:
-        self._host = host
+    def __init__(
+        self, requests: Requests, clock: RunClock, retained: Retained, on_resumed: Callable[[Session], None]
+    ) -> None:
+        self._requests = requests
+        self._host = requests.tasks.host
         self._clock = clock
         self._retained = retained
         self._on_resumed = on_resumed
@@ -35,7 +39,11 @@ class Listing:
 
     def next_page(self, session: Session, topic_filter: bytes, turn: RetainedTurn) -> Page | None:
         """Returns the page with a subscription's next message. It is empty at the end, and None after a pause."""
-        page = turn.messages = turn.messages or Page(turn.after)
+        page = turn.messages = turn.messages or Page(turn.after, self._host.metadata_version())
+        if not self._requests.has_followed(page.version):  # it may have an erasure
+            session.backlog.is_loading = True
+            self._host.call_later(TICK_S / 4, partial(self._resume, session))
+            return None
         while not page.messages and page.after is not None and self._work < TURN_WORK:
             found, page.after, work = self._retained.find(topic_filter, page.after, PAGE_TOPICS)
             page.messages = found[::-1]
@@ -76,6 +84,8 @@ class Listing:
         for _ in range(len(self._paused)):
             if self._work >= TURN_WORK:
                 break
-            session = self._paused.popleft()
-            session.backlog.is_loading = False
-            self._on_resumed(session)
+            self._resume(self._paused.popleft())
+
+    def _resume(self, session: Session) -> None:
+        session.backlog.is_loading = False
+        self._on_resumed(session)

@@ -68,6 +68,7 @@ class Loading:
                 break
         for offset in wanted:
             backlog.keep((place, offset), None)
+        wanted = {offset for offset in wanted if chunk.absence_at(offset) != "erased"}
         if wanted and (chunk.gap is None or chunk.gap.is_loss):
             sentence = f"{session} has lost {len(wanted):,} waiting messages of {place}, {_cause(chunk)}"
             self._events.on_dropped("deleted", session.key, sentence, len(wanted))

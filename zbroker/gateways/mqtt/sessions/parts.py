@@ -25,6 +25,7 @@ class Parts:
 
     Attributes:
         time_offset: added to the run clock's time, it gives the snapshot's active time.
+        erasure_ids: by topic, the last erasure whose records have left the table.
     """
 
     def __init__(self, log: Log, saver: Saver, accounts: Accounts, clock: RunClock, limits: Limits) -> None:
@@ -36,6 +37,7 @@ class Parts:
         self.clock = clock
         self.limits = limits
         self.time_offset = 0.0
+        self.erasure_ids: dict[str, str] = {}
         self.links = Links(self.host)
         self.intake = Intake(clock, limits.arriving_bytes)
         self.history = History()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from math import inf
 
 from zbroker.client.records import Record
 from zbroker.gateways.mqtt import snapshot
@@ -106,7 +107,9 @@ class Restoring:
             topic = key.removeprefix(RETAINED_PREFIX)
             if (message := snapshot.decode(value, SavedMessage)) is None or not is_topic(topic):
                 return False
-            self._parts.retained.put(_message_of(topic, message), message.holder)
+            if self._is_lost(message):
+                self._parts.saver.lagging[key] = None
+            self._parts.retained.put(self._message_of(topic, message), message.holder)
         elif key.startswith((SESSION_PREFIX, SHARE_PREFIX)):
             saved = snapshot.decode(value, SavedSession)
             if saved is None or (saved.will is not None and not is_topic(saved.will.topic)):
@@ -161,7 +164,7 @@ class Restoring:
     def _load_delivery(self, session: Session, saved: SavedDelivery) -> None:
         ref = saved.place, saved.offset
         if saved.retained is not None:
-            content = _message_of(*saved.retained)
+            content = self._message_of(*saved.retained)
             session.in_flight[saved.packet_id] = Delivery(NO_REF, saved.qos, saved.retain, saved.identifiers, content)
             session.content_bytes += content.size
         elif saved.qos and self._exists(session, ref):
@@ -181,9 +184,13 @@ class Restoring:
     def _clipped(self, offsets: Offsets) -> Offsets:
         return {place: min(offset, self._ends[place]) for place, offset in offsets.items() if place in self._ends}
 
+    def _is_lost(self, saved: SavedMessage) -> bool:
+        """Returns whether a retained message's offset may now be that of a later record."""
+        return saved.offset >= self._ends.get(saved.place, inf)
 
-def _message_of(topic: bytes, saved: SavedMessage) -> Message:
-    message = Message(NO_REF, saved.timestamp, topic, saved.payload, saved.headers)
-    read_headers(message, is_own=False)
-    message.is_stray = saved.is_stray
-    return message
+    def _message_of(self, topic: bytes, saved: SavedMessage) -> Message:
+        message = Message(NO_REF, saved.timestamp, topic, saved.payload, saved.headers)
+        read_headers(message, is_own=False)
+        message.is_stray = saved.is_stray
+        message.saved_ref = saved.place, -1 if self._is_lost(saved) else saved.offset
+        return message

@@ -48,14 +48,16 @@ def positions_of(parts: Parts) -> Positions:
             topic_ids[writer.place.topic] = writer.place.topic_id
     time = parts.clock.now() + parts.time_offset
     return Positions(
-        format=FORMAT, positions=positions, routes=routing.routes, eras=routing.eras, time=time, topic_ids=topic_ids
-    )
+        format=FORMAT, positions=positions, routes=routing.routes, eras=routing.eras, time=time, topic_ids=topic_ids,
+        erasures=dict(parts.erasure_ids),
+    )  # fmt: skip
 
 
 def _saved_message(message: Message, holder: Holder | None = None) -> SavedMessage:
+    place, offset = message.origin
     return SavedMessage(
         format=FORMAT, timestamp=message.timestamp, payload=message.payload, headers=message.headers,
-        is_stray=message.is_stray, holder=holder,
+        is_stray=message.is_stray, holder=holder, place=place, offset=offset,
     )  # fmt: skip
 
 

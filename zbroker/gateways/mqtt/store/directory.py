@@ -12,9 +12,10 @@ from zbroker.gateways.mqtt.clock import TICK_S
 from zbroker.gateways.mqtt.limits import Limits
 from zbroker.gateways.mqtt.store.requests import RETRY_PAUSE_S, Requests
 from zbroker.gateways.mqtt.tasks import Signal
-from zbroker.protocol.messages import DescribeUsers, Metadata, MetadataReply, Topic, User
-from zbroker.shared.mqtt.routes import OWN_TOPICS, STATE_TOPIC, Route, routed_topics
-from zbroker.shared.topics import SETTINGS, TopicSettings, parse_settings
+from zbroker.protocol.erasures import last_erasure_id
+from zbroker.protocol.messages import DescribeUsers, Erasure, Metadata, MetadataReply, Topic, User
+from zbroker.shared.mqtt.routes import OWN_TOPICS, STATE_TOPIC, Route, refused_topic, routed_topics
+from zbroker.shared.topics import NAME_MAX, SETTINGS, TopicSettings, parse_settings
 
 
 class Problem(NamedTuple):
@@ -37,6 +38,7 @@ async def describe(requests: Requests, names: Iterable[str]) -> MetadataReply:
         reply: MetadataReply = await requests.ask(Metadata(topics=wanted))
         if all(topic.error in (None, UnknownTopic.code) for topic in reply.topics):
             reply.topics = [topic for topic in reply.topics if topic.error is None]
+            requests.erasure_ids |= {topic.topic_id: last_erasure_id(topic.erasures) for topic in reply.topics}
             return reply
         await requests.tasks.sleep(RETRY_PAUSE_S)
 
@@ -46,6 +48,8 @@ class Directory:
 
     Attributes:
         topics: the table and the routed topics, as far as they exist.
+        other_names: further topics whose erasures matter, such as those of former routes.
+        erasures: by topic, for the routed topics, those of their refused messages, and the others.
         hosts: by node, the host under which the other nodes know it.
         problem: None if the topics let the server run.
         on_change: called after each refresh.
@@ -53,6 +57,8 @@ class Directory:
 
     def __init__(self, requests: Requests, routes: tuple[Route, ...], limits: Limits, *, has_keys: bool) -> None:
         self.topics: dict[str, Topic] = {}
+        self.other_names: set[str] = set()
+        self.erasures: dict[str, tuple[Erasure, ...]] = {}
         self.hosts: dict[str, str] = {}
         self.users: dict[str, User] = {}
         self.users_version = 0
@@ -83,6 +89,7 @@ class Directory:
                 await self._refresh()
                 self._finished += 1
                 self.on_change()
+                self._requests.followed_version = version
                 self._refreshed.notify()
             await tasks.sleep(TICK_S)
 
@@ -96,12 +103,15 @@ class Directory:
         await self._refreshed.until(lambda: self._finished >= wanted)
 
     async def _refresh(self) -> None:
-        reply = await describe(self._requests, [STATE_TOPIC, *self._routed])
+        needed = {STATE_TOPIC, *self._routed}
+        refused = {name for name in map(refused_topic, self._routed) if len(name) <= NAME_MAX}
+        reply = await describe(self._requests, needed | refused | self.other_names)
         if self.has_keys:
             described = await self._requests.ask(DescribeUsers())
             self.users = {user.name: user for user in described.users}
             self.users_version = described.version
-        self.topics = {topic.name: topic for topic in reply.topics}
+        self.topics = {topic.name: topic for topic in reply.topics if topic.name in needed}
+        self.erasures = {topic.name: topic.erasures for topic in reply.topics if topic.name != STATE_TOPIC}
         self.hosts = {
             node.name: parse_address(node.internal_address).host if node.internal_address else node.host
             for node in reply.nodes

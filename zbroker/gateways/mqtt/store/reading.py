@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Iterator
 from itertools import compress
 
 import msgspec
+from msgspec.structs import replace
 
 from zbroker.client.batch_records import to_records
+from zbroker.client.positions import Absence, absence_in
 from zbroker.client.records import Record
 from zbroker.errors import DataDamaged, InvalidRecord, OffsetOutOfRange
 from zbroker.gateways.mqtt.events import Events
@@ -39,6 +42,11 @@ class Chunk(msgspec.Struct):
     def is_held(self) -> bool:
         """Whether it ends at an open transaction."""
         return self.is_last and self.reply.replicated_end >= 0
+
+    def absence_at(self, offset: int) -> Absence:
+        """Returns why its batches have no record at an offset."""
+        at = bisect_right(self.batches, offset, key=lambda batch: batch.header.next_offset)
+        return absence_in((batch.header for batch in self.batches[at : at + 1]), offset)
 
     def runs(self, first: int, events: Events, *, only_live: bool = False) -> Iterator[tuple[list[Record], int]]:
         """Yields the records from an offset on, a few at a time, with the id of their producer.
@@ -94,7 +102,11 @@ async def fetch(
         isolation=isolation,
     )  # fmt: skip
     try:
-        reply, batches = await checked_fetch(requests.exchange, message, single_batches)
+        while True:
+            message = replace(message, erasure=requests.erasure_ids.get(place.topic_id, ""))
+            reply, batches = await checked_fetch(requests.exchange, message, single_batches)
+            if message.erasure == requests.erasure_ids.get(place.topic_id, ""):  # else the reply may be older
+                break
     except (OffsetOutOfRange, DataDamaged, InvalidRecord) as error:
         if (gap := find_gap(error, offset)) is None:
             raise

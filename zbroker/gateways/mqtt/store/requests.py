@@ -41,12 +41,20 @@ class Requests:
 
     Attributes:
         problem: why a request is being repeated; empty after an answer.
+        followed_version: the version of the metadata that the server has acted on.
+        erasure_ids: by topic id, the last erasure that is known. No fetch returns its records.
     """
 
     def __init__(self, tasks: Tasks, events: Events) -> None:
         self.tasks = tasks
         self.events = events
         self.problem = ""
+        self.followed_version = -1
+        self.erasure_ids: dict[str, str] = {}
+
+    def has_followed(self, version: int) -> bool:
+        """Returns whether the server has acted on a version of the metadata. Old disk images bring lower versions."""
+        return self.followed_version >= min(version, self.tasks.host.metadata_version())
 
     async def exchange(self, message: messages.Request, body: Buffer | None = None) -> tuple[Any, Buffer | None]:
         """Returns a request's reply, and the frame behind it. Raises the errors that a retry cannot mend."""

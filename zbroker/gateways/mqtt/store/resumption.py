@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from zbroker.client.positions import Absence, Verdict, absence_in, judge
+from zbroker.client.positions import Absence, Verdict, judge
 from zbroker.client.records import Record
 from zbroker.gateways.mqtt.store.reading import fetch
 from zbroker.gateways.mqtt.store.requests import NamedPartition, Requests
@@ -35,4 +35,4 @@ async def _record_at(requests: Requests, place: NamedPartition, offset: int) -> 
             if records[0].offset == offset:
                 return records[0]
         if chunk.reply.next_offset > offset or chunk.is_held:
-            return absence_in((batch.header for batch in chunk.batches), offset)
+            return chunk.absence_at(offset)
