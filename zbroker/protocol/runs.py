@@ -27,7 +27,6 @@ from zbroker.protocol.batch import (
     iter_batches,
 )
 from zbroker.protocol.chunks import Batch, single_batches
-from zbroker.protocol.markers import is_blank
 from zbroker.protocol.packs import SMALL_BYTES, read_columns, rebuild
 
 RUN_BYTES = 64 << 10
@@ -71,7 +70,7 @@ class Run(msgspec.Struct, gc=False):
         return list(map(Batch, repeat(self.chunk), self.positions, self.headers))
 
     def decode(self) -> Columns | None:
-        """Returns the records; None if a batch is malformed, or lacks records and is no blank."""
+        """Returns the records, of which erasures may have left none; None if a batch is malformed."""
         headers = self.headers
         try:
             payloads = self._decode_plain() or [decode_payload_records(*batch) for batch in self.batches()]
@@ -82,8 +81,6 @@ class Run(msgspec.Struct, gc=False):
         if len(rows) > len(headers):
             headers = list(chain.from_iterable(map(repeat, headers, map(len, payloads))))
         if not all(rows):
-            if not all(row or is_blank(header) for row, header in zip(rows, headers, strict=True)):
-                return None
             offsets = list(compress(offsets, rows))
             headers = list(compress(headers, rows))
             rows = list(filter(None, rows))

@@ -761,6 +761,7 @@ def _read_to_end(
     consumer: Consumer, partitions: int, servers: str, timeout: float, unreadable: UnreadableRecords, *, waits: bool
 ) -> Iterator[Record]:
     silent, poll_timeout = 0, min(timeout, LAST_POLL_TIMEOUT_S)
+    positions: dict[TopicPartition, int] = {}
     while not consumer.ended:
         records = unreadable.poll(consumer, poll_timeout, POLL_MAX_RECORDS)
         yield from records
@@ -768,7 +769,10 @@ def _read_to_end(
         is_held_back = len(lags) == partitions and not any(lags.values())
         if is_held_back and not waits:
             return
-        silent = 0 if records else silent + 1  # not by the clock: the process may only have been stopped
+        before, positions = positions, consumer.position()  # erased records move them too
+        silent = (
+            0 if records or positions != before else silent + 1
+        )  # not by the clock: the process may only have been stopped
         if silent * poll_timeout >= 2 * timeout and not consumer.ended:
             if not is_held_back:
                 raise RequestTimedOut(f"no record came within {2 * timeout:g} s")

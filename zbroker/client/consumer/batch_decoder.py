@@ -22,6 +22,15 @@ def with_way_past(error: ZBrokerError, tp: TopicPartition) -> ZBrokerError:
 
 def decode_batch(fetch: CompletedFetch, batch: BatchSlice) -> list[Record] | None:
     """Returns the records from `batch.first_offset` to `fetch.position`; None for a run that has to be split."""
+    records = _decode_all(fetch, batch)
+    if records and fetch.erased:
+        epoch = batch.header.leader_epoch
+        for rule in fetch.erased:
+            records = [one for one in records if not rule.erases(one.offset, epoch, one.timestamp, one.key)]
+    return records
+
+
+def _decode_all(fetch: CompletedFetch, batch: BatchSlice) -> list[Record] | None:
     header = batch.header
     topic, partition = fetch.tp
     if batch.run is not None:
@@ -53,7 +62,7 @@ def decode_batch(fetch: CompletedFetch, batch: BatchSlice) -> list[Record] | Non
             Record(topic, partition, offset, stamp, row.key, row.value, row.headers, arrival)
             for offset, row in enumerate(rows, base)
         ]
-    except AttributeError:  # records that compaction removed
+    except AttributeError:  # records that were erased, or that compaction removed
         return [
             Record(
                 topic, partition, offset, start + row.timestamp_delta if stamp is None else stamp,

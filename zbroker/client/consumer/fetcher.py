@@ -41,6 +41,7 @@ from zbroker.client.records import TopicPartition
 from zbroker.client.topic_patterns import is_pattern, matches
 from zbroker.errors import UnknownPartition, ZBrokerError
 from zbroker.protocol import messages
+from zbroker.protocol.erasures import erasures_after, last_erasure_id
 from zbroker.protocol.messages import NO_TOPICS
 
 GONE_TOPICS_KEPT = 7 * 86_400.0
@@ -87,6 +88,8 @@ class Fetcher:
         self._seen_updates = -1
         self._first_partition_counts: dict[str, int] = {}
         """Partitions that each topic had at the first look: those beyond are new."""
+        self._erasure_ids: dict[str, str] = {}
+        """Each topic's last erasure at the last look."""
         self._has_metadata = False
         """Whether there has been a first look."""
         self._early_seeks: set[TopicPartition] = set()
@@ -233,6 +236,7 @@ class Fetcher:
         for topic in self._topics():
             view = self._metadata.topics.get(topic)
             if view is not None:
+                self._follow_erasures(view)
                 if not self.settings.grouped:
                     self._on_topic_found(view)
                 is_new = self._has_metadata and topic not in self._topic_names
@@ -245,6 +249,13 @@ class Fetcher:
                 self._on_topic_missing(topic, self._metadata.unknown_topics[topic])
         self._has_metadata = self._has_metadata or self._metadata.update_count > 0
         self.check_ended()
+
+    def _follow_erasures(self, view: TopicView) -> None:
+        known = self._erasure_ids.pop(view.name, "")
+        if view.erasures:
+            self._erasure_ids[view.name] = last_erasure_id(view.erasures)
+            if new := erasures_after(view.erasures, known):
+                self.buffer.on_erasures(view.name, new)
 
     def _topics(self) -> dict[str, None]:
         """The named topics, and all that match the patterns, now or at the last look."""

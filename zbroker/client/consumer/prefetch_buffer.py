@@ -6,6 +6,8 @@ The client's thread appends to the buffer, and the application's thread takes ou
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Sequence
+from functools import cache, partial
 
 import msgspec
 
@@ -14,7 +16,9 @@ from zbroker.client.consumer.subscription import FetchPosition
 from zbroker.client.periods import Period
 from zbroker.client.records import TopicPartition
 from zbroker.errors import ZBrokerError
+from zbroker.protocol.erasures import Rule, rules_for
 from zbroker.protocol.markers import is_blank
+from zbroker.protocol.messages import Erasure
 
 PARSED_HEADER_BYTES = 500
 """The memory of a batch's header as Python objects, which is more than a sensor's whole batch."""
@@ -38,6 +42,8 @@ class CompletedFetch(msgspec.Struct, gc=False):
     """The buffer's `bytes_in` when this was put in."""
     period: Period | None = None
     """Only its records of the batch are handed out."""
+    erased: tuple[Rule, ...] = ()
+    """The erasures that were made while the batch waited."""
 
 
 class PrefetchBuffer:
@@ -58,6 +64,13 @@ class PrefetchBuffer:
             headers = 1 if batch.run is None else len(batch.run.headers)
             self.bytes_in += batch.header.uncompressed_size + headers * PARSED_HEADER_BYTES
         self.ready.append(fetch)
+
+    def on_erasures(self, topic: str, erasures: Sequence[Erasure]) -> None:
+        """Has new erasures applied to a topic's waiting batches. The leaders apply them to later batches."""
+        rules = cache(partial(rules_for, erasures))
+        for fetch in self.ready.copy():
+            if fetch.batch is not None and fetch.tp.topic == topic:
+                fetch.erased += rules(fetch.tp.partition)
 
     def split_first(self) -> None:
         """Replaces the run at the front by its batches; called by the application's thread alone."""

@@ -83,6 +83,7 @@ class TopicView(msgspec.Struct, frozen=True):
     refuses_misfits: bool = False
     ancestors: tuple[messages.Ancestor, ...] = ()
     schema: messages.TopicSchema | None = None
+    erasures: tuple[messages.Erasure, ...] = ()
 
 
 class MetadataCache:
@@ -596,6 +597,7 @@ class MetadataCache:
             refuses_misfits=topic.schema is not None and topic.schema.mode == "refuse",
             ancestors=ancestors_of(topic),
             schema=topic.schema,
+            erasures=topic.erasures,
         )
 
     def describe_failures(self) -> str:

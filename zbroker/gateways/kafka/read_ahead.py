@@ -28,13 +28,14 @@ Transcode = Callable[[TailBatch], Awaitable[None]]
 
 
 class Reader(NamedTuple):
-    """Who reads which partition, and how."""
+    """Who reads which partition, and how. After a new `erasure`, no fetch finds what was read ahead before."""
 
     session_id: int
     topic: str
     topic_id: str
     partition: int
     isolation: messages.Isolation
+    erasure: str = ""
 
 
 class ReadAhead:
@@ -104,6 +105,7 @@ class ReadAhead:
             max_bytes=max_bytes,
             isolation=reader.isolation,
             packs=True,
+            erasure=reader.erasure,
         )
         return self._client.send(message, (reader.topic, reader.partition))
 

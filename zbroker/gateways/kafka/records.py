@@ -263,36 +263,41 @@ def run_to_kafka(run: Run, codec: int) -> bytearray | None:
     A run usually becomes one batch. But a batch of Kafka has only one append time, and a blank needs a control batch.
     """
     columns = run.decode()
-    if columns is None or (run.header.is_pack and len(columns.rows) < run.header.span):
+    if columns is None:
         return None
-    oldest, newest = min(columns.timestamps), max(columns.timestamps)
+    oldest, newest = min(columns.timestamps, default=0), max(columns.timestamps, default=0)
     if oldest < 0 or newest > TIMESTAMP_MAX:
         return None
-    has_blanks = len(columns.rows) < run.header.span
+    has_blanks = len(columns.rows) < run.header.span and any(map(is_blank, run.headers))
     if has_blanks or newest - oldest > JOINED_MS_MAX or any(header.stamp_attributes for header in run.headers):
         if run.header.is_pack:
-            return bytearray().join(_each_time_to_kafka(run.header, columns, codec))
-        return bytearray().join(_each_to_kafka(run.headers, columns, codec))
+            batches = list(_each_time_to_kafka(run.header, columns, codec))
+        else:
+            batches = list(_each_to_kafka(run.headers, columns, codec))
+    else:
+        batches = [_columns_to_kafka(columns, newest, 0, codec)] if columns.rows else []
+    if not batches or next_offset(batches[-1]) < run.header.next_offset:  # the last record is erased
+        batches.append(control_batch(run.header.next_offset - 1))
+    return batches[0] if len(batches) == 1 else bytearray().join(batches)
+
+
+def _columns_to_kafka(columns: Columns, max_timestamp: int, attributes: int, codec: int) -> bytearray:
+    """Returns a Kafka batch that reaches from the first of some records to the last."""
     builder = _new_builder()
-    append = builder.append
-    for index, (timestamp, row) in enumerate(zip(columns.timestamps, columns.rows, strict=True)):
-        append(index, timestamp, row.key, row.value, [*row.headers])
-    return _finish(builder, run.header.base_offset, run.header.span, newest, 0, codec)
+    append, first = builder.append, columns.offsets[0]
+    for offset, timestamp, row in zip(columns.offsets, columns.timestamps, columns.rows, strict=True):
+        append(offset - first, timestamp, row.key, row.value, [*row.headers])
+    return _finish(builder, first, columns.offsets[-1] + 1 - first, max_timestamp, attributes, codec)
 
 
 def _each_to_kafka(headers: list[BatchHeader], columns: Columns, codec: int) -> Iterator[bytearray]:
     """Yields a Kafka batch for each batch of a decoded run."""
-    records = zip(columns.timestamps, columns.rows, strict=True)
     for header in headers:
         if not header.max_timestamp and is_blank(header):
             yield control_batch(header.next_offset - 1)
-            continue
-        builder = _new_builder()
-        for index in range(header.span):
-            timestamp, row = next(records)
-            builder.append(index, timestamp, row.key, row.value, [*row.headers])
-        attributes = APPEND_TIME if header.stamp_attributes & native.APPEND_TIME else 0
-        yield _finish(builder, header.base_offset, header.span, header.visible_max_timestamp, attributes, codec)
+        elif (own := columns.between(header.base_offset, header.next_offset)).rows:
+            attributes = APPEND_TIME if header.stamp_attributes & native.APPEND_TIME else 0
+            yield _columns_to_kafka(own, header.visible_max_timestamp, attributes, codec)
 
 
 def _each_time_to_kafka(header: BatchHeader, columns: Columns, codec: int) -> Iterator[bytearray]:
@@ -300,12 +305,9 @@ def _each_time_to_kafka(header: BatchHeader, columns: Columns, codec: int) -> It
     attributes = APPEND_TIME if header.stamp_attributes & native.APPEND_TIME else 0
     first = 0
     for timestamp, series in groupby(columns.timestamps):
-        count = len(list(series))
-        builder = _new_builder()
-        for index, row in enumerate(columns.rows[first : first + count]):
-            builder.append(index, timestamp, row.key, row.value, [*row.headers])
-        yield _finish(builder, header.base_offset + first, count, timestamp, attributes, codec)
-        first += count
+        end = first + len(list(series))
+        yield _columns_to_kafka(Columns._make(column[first:end] for column in columns), timestamp, attributes, codec)
+        first = end
 
 
 def to_kafka_within(chunk: Buffer, at: int, header: BatchHeader, limit: int, *, reads_zstd: bool) -> bytearray:

@@ -16,6 +16,7 @@ from zbroker.client.network.network_client import ReplyOrError
 from zbroker.gateways.reading.partitions import ReadingClient
 from zbroker.protocol import messages
 from zbroker.protocol.chunks import Batch
+from zbroker.protocol.erasures import last_erasure_id
 from zbroker.shared.security.rights import Right
 
 TOPIC_KEPT_S = 10.0
@@ -72,7 +73,9 @@ class UserClient(ReadingClient):
 
     async def _fetch_batches(self, message: messages.Fetch) -> tuple[messages.FetchReply, list[Batch]]:
         """Ends a fetch where the leader epoch changes, because a commit needs the exact epoch of any record."""
-        reply, batches = await super()._fetch_batches(replace(message, isolation=self._isolation))
+        known = self._topics.get(message.topic or "")
+        erasure = last_erasure_id(known.topic.erasures) if known and known.topic.topic_id == message.topic_id else ""
+        reply, batches = await super()._fetch_batches(replace(message, isolation=self._isolation, erasure=erasure))
         if batches and (epoch := batches[0].header.leader_epoch) != reply.last_fetched_epoch:
             batches = [batch for batch in batches if batch.header.leader_epoch == epoch]
             reply = replace(reply, next_offset=batches[-1].header.next_offset, last_fetched_epoch=epoch)

@@ -14,6 +14,7 @@ from zbroker.gateways.plain.tokens import PositionFields
 from zbroker.gateways.reading.partitions import PartitionReader
 from zbroker.gateways.reading.positions import Position
 from zbroker.gateways.reading.spans import Span
+from zbroker.protocol.erasures import last_erasure_id
 from zbroker.protocol.messages import Topic
 
 KEPT_S = 5.0
@@ -24,7 +25,12 @@ READ_BYTES = 1000
 T = TypeVar("T")
 Place = tuple[PositionFields, int]
 """A position's first fields, and its `excused_below` if that lies ahead."""
-_Key = tuple[UserClient, str, int, Place]
+_Key = tuple[UserClient, tuple[str, str], int, Place]
+
+
+def _version_of(topic: Topic) -> tuple[str, str]:
+    """Returns a topic's part of a read's key. After an erasure, no request finds the records that were kept before."""
+    return topic.topic_id, last_erasure_id(topic.erasures)
 
 
 def place_of(position: Position) -> PositionFields:
@@ -82,12 +88,12 @@ class Reads:
 
     def finished(self, client: UserClient, topic: Topic, places: Iterable[tuple[int, Place]]) -> list[Read]:
         """Returns the reads that have a result, given each partition's place."""
-        kept = (self._kept.get((client, topic.topic_id, number, place)) for number, place in places)
+        kept = (self._kept.get((client, _version_of(topic), number, place)) for number, place in places)
         return [read for read in kept if read is not None and read.result is not None]
 
     def at(self, client: UserClient, topic: Topic, partition: int, place: Place, size: int) -> Read:
         """Returns the read at a place, and starts a fetch of about `size` bytes if that is needed."""
-        key = client, topic.topic_id, partition, place
+        key = client, _version_of(topic), partition, place
         if running := self._running.get(key):
             return running[0]
         read = self._kept.get(key) or Read(key, Reader(client, topic, partition))

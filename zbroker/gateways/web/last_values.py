@@ -45,6 +45,7 @@ class LastValues:
         self._reader = reader
         self._first = first
         self._lock = asyncio.Lock()
+        self._erasure = ""
         self._start_over()
 
     def _start_over(self) -> None:
@@ -60,6 +61,9 @@ class LastValues:
         """Returns the records as of the partition's end. Only the first call reads the whole partition."""
         async with self._lock:
             ends = await self._reader.ends()
+            if ends.erasure != self._erasure:  # a key's earlier record may now be its newest
+                self._erasure = ends.erasure
+                self._start_over()
             await self._read_until(ends.high_watermark)
             if self._has_window_below(ends.log_start_offset):  # that deleted window may hide windows that are left
                 self._start_over()

@@ -12,6 +12,7 @@ from zbroker.base.units import Address
 from zbroker.client.admin import operations
 from zbroker.client.aio.producer import AsyncProducer
 from zbroker.errors import ClientClosed, Forbidden, UnknownTopic, ZBrokerError, clone_error
+from zbroker.gateways.reading.erased import newly_erased
 from zbroker.gateways.reading.partitions import PartitionReader
 from zbroker.gateways.reading.reading import TAIL_PARTITIONS_MAX
 from zbroker.gateways.web import producer_ids
@@ -179,7 +180,11 @@ class Login:
         try:
             brief = await self.client.run(operations.metadata([]))
             if (brief.cluster_id, brief.metadata_offset) != (self.metadata.cluster_id, self.metadata.metadata_offset):
-                self.metadata = await self.client.run(operations.metadata(None))
+                before, self.metadata = self.metadata, await self.client.run(operations.metadata(None))
+                erased = newly_erased(before.topics, self.metadata.topics)
+                for (topic_id, _), tail in self._tails.items():
+                    if topic_id in erased:
+                        tail.on_erasure()
                 self.topics = {topic.name: topic for topic in self.metadata.topics if topic.error is None}
                 self._read_probes = {}
                 self._tell_watchers()

@@ -59,12 +59,22 @@ class Tail:
         self.reader = reader
         self._kept: deque[_Kept] = deque()
         self._size = 0
+        self._erasures = 0
         self._task = asyncio.create_task(self._follow())
         self._task.add_done_callback(self._on_end)
 
     def close(self) -> None:
         """Stops fetching."""
         self._task.cancel()
+
+    def on_erasure(self) -> None:
+        """Forgets the kept records, and those of the fetch that is under way."""
+        self._erasures += 1
+        self._forget()
+
+    def _forget(self) -> None:
+        self._kept.clear()
+        self._size = 0
 
     def span_from(self, offset: int) -> Span | None:
         """Returns the records from an offset before `position` on; None if they are no longer kept."""
@@ -109,16 +119,18 @@ class Tail:
         if self.position is None:
             self.position = await self.reader.position_at(await self.reader.offset_of("latest"))
             return True
+        erasures = self._erasures
         span = await self.reader.read(self.position, wait=self.is_ready)
         if span.gaps:
             self.generation += 1
-            self._kept.clear()
-            self._size = 0
+            self._forget()
         elif span.position != self.position:
             await aside(lambda: Selection().select(span, self.reader.topic.schema))
             size = sum(len(entry.json) for entry in span.entries)
             self._kept.append(_Kept(self.position.offset, span, size, monotonic()))
             self._size += size
+        if erasures != self._erasures:
+            self._forget()
         self.position = span.position
         return span.is_last
 

@@ -29,6 +29,7 @@ from zbroker.gateways.kafka.wire import Fields, Message
 from zbroker.protocol import messages
 from zbroker.protocol.batch import BatchHeader, Buffer, iter_batches
 from zbroker.protocol.chunks import Batch
+from zbroker.protocol.erasures import last_erasure_id
 from zbroker.protocol.runs import Run, join_runs
 from zbroker.protocol.unreadable import unreadable_offsets
 
@@ -72,7 +73,7 @@ class _Part:
     """One partition of a fetch. `offset` and `max_bytes` say what may still be added, and `end` up to where."""
 
     def __init__(self, name: str, wanted: Message) -> None:
-        self.name, self.topic_id = name, ""
+        self.name, self.topic_id, self.erasure = name, "", ""
         self.number: int = wanted.partition
         self.offset: int = wanted.fetch_offset
         self.batches_end = self.offset
@@ -131,7 +132,8 @@ class _Fetch:
         async for (name, _), asked in paced(wanted.items()):
             self._parts.append(part := _Part(name, asked))
             try:
-                part.topic_id = self._client.find(part.name, unknown, part.number).topic_id
+                found = self._client.find(part.name, unknown, part.number)
+                part.topic_id, part.erasure = found.topic_id, last_erasure_id(found.erasures)
                 if part.offset < 0:
                     raise KafkaError(Code.OFFSET_OUT_OF_RANGE)
                 part.ahead = self._session.gateway.read_aheads.find(self._reader(part), part.offset)
@@ -210,7 +212,7 @@ class _Fetch:
                     part.last_stable_offset = stable if stable >= 0 else log.high_watermark
 
     def _reader(self, part: _Part) -> Reader:
-        return Reader(self._session.id, part.name, part.topic_id, part.number, self._isolation)
+        return Reader(self._session.id, part.name, part.topic_id, part.number, self._isolation, part.erasure)
 
     def _read_ahead(self, part: _Part) -> None:
         """Prepares the next response. Its batches come first there, so they have to leave room for other partitions."""

@@ -26,6 +26,7 @@ from zbroker.errors import (
 from zbroker.gateways.kafka.client.request_loop import Allowance, Call, Completed, Event, Partition, Pushed, RequestLoop
 from zbroker.gateways.kafka.client.tails import Tails
 from zbroker.gateways.kafka.pacing import paced
+from zbroker.gateways.reading.erased import newly_erased
 from zbroker.protocol import messages
 from zbroker.protocol.frames import HEAD_MAX
 from zbroker.shared.security.keys import KeyFile
@@ -212,6 +213,7 @@ class ClusterClient:
             elif isinstance(event, Pushed):
                 self.tails.on_push(event.push, event.body, monotonic())
             elif isinstance(event, messages.MetadataReply):
+                self.tails.forget_batches(newly_erased(self.metadata.topics, event.topics))
                 self.metadata, self.topics = event, {topic.name: topic for topic in event.topics}
                 self.topic_names = {topic.topic_id: topic.name for topic in event.topics}
             else:

@@ -8,7 +8,7 @@ everything else is fetched from the node. Batches of transactions are never push
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 
 import msgspec
 
@@ -123,6 +123,12 @@ class Tails:
         if has_moved:
             for wake in tail.waiters:
                 wake()
+
+    def forget_batches(self, topic_ids: Container[str]) -> None:
+        """Forgets the pushed batches of topics that have a new erasure."""
+        for (topic_id, _), tail in self.by_id.items():
+            if topic_id in topic_ids:
+                tail.batches.clear()
 
     def on_tick(self, now: float) -> None:
         """Forgets old batches, and partitions that nobody waits at."""
