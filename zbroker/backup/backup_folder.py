@@ -29,7 +29,7 @@ from zbroker.base.system.file_names import is_device_name
 from zbroker.base.system.flush import flush, flush_folder
 from zbroker.base.system.locks import lock_file
 from zbroker.errors import BackupError, CorruptBatch, ZBrokerError
-from zbroker.protocol.batch import iter_batches, read_header
+from zbroker.protocol.batch import MAX_INT64, iter_batches, read_header
 from zbroker.protocol.packs import without_packs
 
 FILE_SIZE = 128 << 20
@@ -246,11 +246,41 @@ class BackupFolder:
                 base = first.base_offset
                 last = SavedFile(f"{base:0{BASE_DIGITS}d}.log", 0, 0, base)
                 partition.files.append(last)
-            self._file(self.path / partition.folder / last.name, last.size).write(batches)
-            last.size += len(batches)
+            self.extend(partition, last, batches)
             last.saved_by_packs += saved_by_packs
             last.records += records
             last.end_offset = end_offset
+
+    def extend(self, partition: SavedPartition, file: SavedFile, batches: bytes | memoryview) -> None:
+        """Adds bytes to a file, and to its `size`."""
+        with self._writing():
+            self._file(self.path / partition.folder / file.name, file.size).write(batches)
+            file.size += len(batches)
+
+    def take_over(self, old: SavedPartition, file: SavedFile, new: SavedPartition) -> None:
+        """Puts a file into another copy's folder too, as it is. A missing file stays missing."""
+        source, target = (self.path / copy.folder / file.name for copy in (old, new))
+        with self._writing():
+            self._make_folder(target.parent)
+            self._new_folders.add(target.parent)
+            try:
+                os.link(source, target)
+            except FileNotFoundError:
+                pass
+            except OSError:  # shares and cards may have no links
+                with contextlib.suppress(FileNotFoundError), source.open("rb") as original:
+                    shutil.copyfileobj(original, self._file(target, 0))
+
+    def replace_file(self, partition: SavedPartition, file: SavedFile, pieces: Iterable[bytes]) -> None:
+        """Replaces a file that the manifest does not list, in one step."""
+        path, temporary = self.path / partition.folder / file.name, self.path / manifests.UNFINISHED
+        with self._writing():
+            with _open_private(temporary, "wb") as new:
+                new.writelines(pieces)
+                new.flush()
+                flush(new.fileno())
+            os.replace(temporary, path)
+            _flush_folder(path.parent)
 
     def make_readable(self) -> None:
         """Lets `read` find what was appended. It need not be on disk yet."""
@@ -329,6 +359,16 @@ class BackupFolder:
             for file in copy.files
         )
         return [sentence for sentence in found if sentence]
+
+    def has_surplus(self, partition: SavedPartition, file: SavedFile) -> bool:
+        """Returns whether an interrupted run has left bytes behind a file's listed size."""
+        path = self.path / partition.folder / file.name
+        return path.exists() and path.stat().st_size > file.size
+
+    def list_files(self, folder: str) -> list[SavedFile]:
+        """Returns the files of a replaced copy, as far as their names and sizes describe them."""
+        paths = sorted((self.path / folder).glob("*.log")) if _COPY_FOLDER.fullmatch(folder) else []
+        return [SavedFile(one.name, one.stat().st_size, 0, MAX_INT64) for one in paths if _SEGMENT.fullmatch(one.name)]
 
     def batches(self, partition: SavedPartition, start: int, size: int) -> Iterator[tuple[memoryview, int]]:
         """Yields a partition's batches from an offset on, and some before it, as `read` does. Packs are rebuilt."""

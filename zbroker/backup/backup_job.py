@@ -2,8 +2,8 @@
 
 Groups, queues and the MQTT server's table are read before the records, so that no offset points behind the last saved
 record, and stream apps in between. If the cluster has transactions, the copies are then extended to a cut (see `cut`),
-whose offsets replace those of the groups. What the cluster has deleted stays in the folder until `prune`. A backup
-stores nothing in the cluster.
+whose offsets replace those of the groups. Erasures are read last, so the backup has no correction without its erasure.
+What the cluster has deleted stays in the folder until `prune`. A backup stores nothing in the cluster.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from zbroker.backup.app_logs import app_of
 from zbroker.backup.backup_folder import BackupFolder, partition_folder
 from zbroker.backup.cut import Cut, CutSpoiled, copy_to, take_cut
 from zbroker.backup.cut_restore import takes_part_in_cuts
+from zbroker.backup.erased_files import erase_in_files
 from zbroker.backup.manifest import OUTSIDE_CUT, Manifest, SavedOffset, SavedPartition, SavedTopic
 from zbroker.backup.parallel import run_parallel
 from zbroker.backup.partition_copier import BackupReport, PartitionCopier, Progress, now_ms
@@ -43,6 +44,7 @@ from zbroker.errors import (
     ZBrokerError,
 )
 from zbroker.protocol import messages
+from zbroker.protocol.erasures import last_erasure_id
 from zbroker.shared.mqtt.routes import STATE_TOPIC
 from zbroker.shared.topics import TopicIdPartition
 
@@ -161,6 +163,7 @@ class BackupJob:
                 and not self._is_hidden(self._client.describe_topic, saved.name)
             ):
                 self._mark_deleted(saved)
+        self._take_erasures(found)
         self._save(prune=prune)  # before anything is copied: the disk may be full, and pruning makes room
         report.problems += [
             f"topic {topic.name} was not saved: a backup is being restored into it"
@@ -181,6 +184,7 @@ class BackupJob:
             lacks_results = self._copier.has_given_up  # they may lie behind the open transaction
             cut = self._reach_cut(watch, patterns, groups)
             self._finish_apps(chosen, found, patterns)
+            self._read_erasures()
         except BaseException:
             # After a second Ctrl-C, other threads may still append. The lock keeps each piece whole.
             with contextlib.suppress(OSError, BackupError), self._copier.lock:
@@ -200,6 +204,7 @@ class BackupJob:
         if not report.problems:
             manifest.finished = now_ms()
         self._save(prune=prune)
+        report.problems += erase_in_files(folder, manifest)
         self._count_totals()
         report.damaged = folder.find_missing(manifest)
         return report
@@ -224,6 +229,20 @@ class BackupJob:
             {topic.topic_id for topic in found},
             patterns,
         )
+
+    def _read_erasures(self) -> None:
+        try:
+            self._take_erasures(self._client.metadata().topics)
+        except ClientClosed:
+            raise
+        except ZBrokerError as error:
+            self.report.problems.append(f"records that were erased during the backup may be saved: {error}")
+
+    def _take_erasures(self, topics: Iterable[messages.Topic]) -> None:
+        """Notes the erasures of all saved topics, even of those that this run does not save."""
+        erasures = {topic.topic_id: topic.erasures for topic in topics if topic.error is None}
+        for saved in self._manifest.topics:
+            saved.erasures = erasures.get(saved.topic_id, saved.erasures)
 
     def _save(self, *, prune: bool) -> None:
         if prune:
@@ -270,7 +289,9 @@ class BackupJob:
         """Adds a topic and its partitions to the manifest, or updates them there."""
         saved = self._manifest.topic(topic.topic_id)
         if saved is None:
-            saved = SavedTopic(topic.name, topic.topic_id, {})
+            saved = SavedTopic(topic.name, topic.topic_id, {}, erasures=topic.erasures)
+            if not any(self._manifest.topic(ancestor.topic_id) for ancestor in topic.ancestors):
+                saved.erased = last_erasure_id(topic.erasures)  # leaders serve none of these records
             self._manifest.topics.append(saved)
         saved.settings, saved.kafka_configs = dict(topic.settings), dict(topic.kafka_configs)
         saved.ancestors, saved.automatic = ancestors_of(topic), topic.automatic

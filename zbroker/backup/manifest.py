@@ -17,7 +17,7 @@ import msgspec
 
 from zbroker.errors import BackupError, UnsupportedVersion
 from zbroker.protocol.batch import crc32c
-from zbroker.protocol.messages import Ancestor, ProtobufSchema, TopicSchema, User
+from zbroker.protocol.messages import Ancestor, Erasure, ProtobufSchema, TopicSchema, User
 from zbroker.version import __version__, written_by
 
 NAME = "manifest.json"
@@ -28,6 +28,8 @@ TOPICS = "topics"
 
 FORMAT = 7
 """The format that is written. Each earlier format has a part of its contents, and is read in the same way."""
+FORMAT_WITH_ERASURES = 8
+"""Written instead once a topic has an erasure. Earlier releases would restore erased records, or refuse their packs."""
 
 OUTSIDE_CUT = -1
 """The `cut` of a partition whose copy does not end at a cut, and so may contain part of a transaction."""
@@ -113,6 +115,8 @@ class SavedTopic(msgspec.Struct):
         deleted: whether the cluster has deleted the topic since it was saved.
         ancestors: the topics from which the saved topic was itself restored.
         automatic: the settings that followed the number of nodes.
+        erasures: as the topic had them after its records were read.
+        erased: the id of the last erasure whose records are in none of the files.
     """
 
     name: str
@@ -125,6 +129,8 @@ class SavedTopic(msgspec.Struct):
     schema: TopicSchema | None = None
     protobuf: ProtobufSchema | None = None
     automatic: tuple[str, ...] = ()
+    erasures: tuple[Erasure, ...] = ()
+    erased: str = ""
 
 
 class SavedOffset(msgspec.Struct, omit_defaults=True):
@@ -197,8 +203,9 @@ class Manifest(msgspec.Struct):
 
     def raise_format(self) -> None:
         """Gives a backup of an earlier format the present one. `BackupFolder.save` calls this."""
-        if self.format != FORMAT:
-            self.format, self.software = FORMAT, __version__
+        wanted = FORMAT_WITH_ERASURES if any(topic.erasures for topic in self.topics) else FORMAT
+        if self.format != wanted:
+            self.format, self.software = wanted, __version__
 
     def topic(self, topic_id: str) -> SavedTopic | None:
         """Returns the topic with this id, or None."""
@@ -241,9 +248,9 @@ def decode(data: bytes, path: str) -> Manifest:
         if f"{crc32c(body):08x}" != sealed.crc32c:
             raise BackupError(f"{path} does not match its checksum: it was changed or damaged")
         found = msgspec.json.decode(body, type=_Format)
-        if found.format > FORMAT:
+        if found.format > FORMAT_WITH_ERASURES:
             raise UnsupportedVersion(
-                f"{path} has format {found.format}, and this zbroker knows up to {FORMAT}; "
+                f"{path} has format {found.format}, and this zbroker knows up to {FORMAT_WITH_ERASURES}; "
                 f"use {written_by(found.software)}"
             )
         return msgspec.json.decode(body, type=Manifest)

@@ -189,6 +189,7 @@ class PartitionCopier:
             return
         with self.lock:
             saved.partitions[number] = copy  # only now that it is complete
+            saved.erased = ""  # the old copy may have lost records, which no erasure has been applied to
             if difference:
                 self._manifest.replaced.append(present.folder)
                 self._report.notes.append(

@@ -30,6 +30,7 @@ from zbroker.backup.app_logs import app_of, is_registry
 from zbroker.backup.app_restore import AppRestore
 from zbroker.backup.backup_folder import BackupFolder
 from zbroker.backup.cut_restore import abort_open, is_omitted, note_cuts
+from zbroker.backup.erased_files import without_erased
 from zbroker.backup.holes import describe_holes
 from zbroker.backup.manifest import Manifest, SavedFile, SavedOffset, SavedPartition, SavedTopic
 from zbroker.backup.parallel import run_parallel
@@ -38,6 +39,7 @@ from zbroker.backup.service_stops import restore_stops
 from zbroker.backup.topic_choice import NAMED_MAX, choose_topics, join_names, note_earlier_topics
 from zbroker.backup.users import users_to_restore
 from zbroker.base.units import parse_size
+from zbroker.client.admin import erase_operations
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.errors import (
     BackupError,
@@ -45,10 +47,13 @@ from zbroker.errors import (
     InvalidSchema,
     InvalidSetting,
     TopicExists,
+    UnsupportedVersion,
     ZBrokerError,
 )
 from zbroker.protocol import messages
 from zbroker.protocol.batch import COMPACTED, HEADER_SIZE, encode_batch, iter_batches, stamp
+from zbroker.protocol.erasures import carried_over
+from zbroker.protocol.features import ERASE_LEVEL
 from zbroker.protocol.markers import is_blank
 from zbroker.protocol.packs import SMALL_BYTES
 from zbroker.protocol.restored_writers import as_written
@@ -345,6 +350,13 @@ class _RestoreJob:
         if replicas != 1:
             report.notes += _note_single_replicas(report.topics, nodes)
         plans = [plan for plan in found if plan.topic.state != "done"]
+        if (erased := [plan.saved.name for plan in plans if plan.saved.erasures]) and (
+            self._client.feature_level() < ERASE_LEVEL
+        ):
+            raise UnsupportedVersion(
+                f"records of {join_names(erased)} were erased, which this cluster cannot store yet; upgrade its nodes, "
+                "and run `zbroker cluster finish-upgrade`"
+            )
         if not checked:
             self._check([plan.saved for plan in plans], removed=False)
         blocking = sorted(each for plan in plans for each in self._checks[plan.saved.topic_id].blocking)
@@ -442,16 +454,31 @@ class _RestoreJob:
         self._total_size = sum(file.plain_size for copy in copies for file in copy.files_from(copy.start_offset))
         ids = {one.restored_from: one.topic_id for one in (*self._client.metadata().topics, *made.values())}
         size = min(PIECE, self._client.frame_max())
-        jobs = [
-            partial(self._restore_partition, made[plan.saved.topic_id], copy, apps.batches(plan.saved, copy, size, ids))
-            for plan in plans
-            for copy in plan.saved.partitions
-        ]
+        jobs = []
+        for saved in (plan.saved for plan in plans):
+            self._restore_erasures(saved, made[saved.topic_id])
+            for copy in saved.partitions:
+                pieces = without_erased(saved, copy.partition, apps.batches(saved, copy, size, ids))
+                jobs.append(partial(self._restore_partition, made[saved.topic_id], copy, pieces))
         run_parallel(jobs, self._stop)
         for group, offsets in groups.items():
             for part in _split_offsets(offsets, made):
                 self._client.commit(group, part)
         queues.fill(made)
+
+    def _restore_erasures(self, saved: SavedTopic, topic: messages.Topic) -> None:
+        """Gives an empty topic the saved erasures, so that their names stay used, and archives still follow them."""
+        known = {erasure.id for erasure in topic.erasures}
+        missing = [erasure for erasure in saved.erasures if not (erasure.id in known or erasure.is_compaction)]
+        if missing and any(self._client.restore(topic, copy.partition, b"", 0) for copy in saved.partitions):
+            raise InvalidRequest(
+                f"records of {topic.name} were erased in the backup after its restore began; delete the topic and "
+                "restore it again"
+            )
+        for erasure in missing:
+            self._client._run(
+                erase_operations.commit(topic, carried_over(erasure, saved.topic_id)), timeout_each_step=True
+            )
 
     def _open_all(
         self, plans: list[_Plan], made: dict[str, messages.Topic], users: list[messages.User], notes: list[str]

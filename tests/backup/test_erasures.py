@@ -1,0 +1,270 @@
+"""Backups of topics with erasures: the bytes leave the folder, and all other records come back."""
+
+import contextlib
+import errno
+import itertools
+import os
+import shutil
+
+import pytest
+from backup.cluster_content import records
+
+from zbroker import Admin, Producer
+from zbroker.backup import backup, backup_folder, backup_job, erased_files, manifest, restore, restore_job
+from zbroker.backup.backup_folder import BackupFolder
+from zbroker.client.admin.partition_history import find_topic
+from zbroker.errors import BackupError, InvalidRequest
+from zbroker.protocol.batch import encode_batch, iter_batches, stamp
+from zbroker.protocol.chunks import single_batches
+from zbroker.protocol.erasures import make_erasure
+from zbroker.protocol.packs import make_pack
+from zbroker.testing.nodes import running_node
+
+pytestmark = pytest.mark.slow
+
+NAME = b"Quillfeather"
+NUMBERS = itertools.count()
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory):
+    with running_node(tmp_path_factory.mktemp("node")) as running:
+        yield running
+
+
+class Saved:
+    """A topic and its backup."""
+
+    def __init__(self, servers, admin, folder):
+        self.servers, self.admin, self.folder = servers, admin, folder
+        self.topic = f"meters-{next(NUMBERS)}"
+        admin.create_topic(self.topic, partitions=2)
+
+    def send(self, keys, **settings):
+        with Producer(self.servers, **{"compression": "none"} | settings) as producer:
+            for key, partition in itertools.product(keys, (0, 1)):
+                producer.send(self.topic, b"reading " * 20, key, partition=partition)
+
+    def erase(self):
+        self.admin.erase_records(self.topic, keys=[NAME])
+
+    def back_up(self):
+        return backup(self.servers, self.folder, [self.topic])
+
+    def files_with_name(self):
+        return [path for path in self.folder.rglob("*") if path.is_file() and NAME in path.read_bytes()]
+
+    def records(self):
+        return records(self.servers, self.topic)
+
+    def restored(self, **options):
+        self.admin.delete_topic(self.topic)
+        restore(self.servers, self.folder, [self.topic], **options)
+        return self.records()
+
+    def manifest(self):
+        return manifest.decode((self.folder / manifest.NAME).read_bytes(), "")
+
+
+@pytest.fixture
+def saved(node, tmp_path, monkeypatch):
+    """Each partition has three files, and the name is in the first and the last."""
+    monkeypatch.setattr(backup_folder, "FILE_SIZE", 1)
+    with Admin(node.servers) as admin:
+        saved = Saved(node.servers, admin, tmp_path / "saved")
+        for keys in ([NAME, b"a", NAME], [b"b"], [b"c", NAME]):
+            saved.send(keys)
+            saved.back_up()
+        assert len(saved.files_with_name()) >= 4
+        yield saved
+
+
+@pytest.mark.parametrize("has_links", [True, False])
+def test_the_next_backup_lacks_the_erased_records_and_keeps_those_that_only_it_has(saved, monkeypatch, has_links):
+    def refuse(*_):
+        raise OSError(errno.EPERM, "no links")
+
+    if not has_links:
+        monkeypatch.setattr(os, "link", refuse)
+    assert saved.manifest().format == manifest.FORMAT
+    saved.erase()
+    saved.send([b"later"])
+    expected = saved.records()
+    saved.admin.delete_records(saved.topic, 0, 4)
+    report = saved.back_up()
+    assert (report.problems, report.damaged, saved.files_with_name()) == ([], [], [])
+    assert saved.manifest().format == manifest.FORMAT_WITH_ERASURES
+    assert saved.restored(removed=True) == expected
+    assert [record[3] for record in expected] == [b"a", b"b", b"c", b"later"] * 2
+
+
+def test_later_records_of_the_key_stay_and_files_are_searched_once(saved, monkeypatch):
+    saved.erase()
+    saved.send([NAME])
+    saved.back_up()
+    monkeypatch.setattr(erased_files, "_has_erased", pytest.fail)
+    saved.send([b"d"])
+    assert not saved.back_up().problems
+    assert [record[3] for record in saved.restored()] == [b"a", b"b", b"c", NAME, b"d"] * 2
+
+
+@pytest.mark.parametrize("compression", ["none", "lz4", "zstd"])
+def test_a_first_backup_restores_batches_without_any_record(saved, compression):
+    saved.send([NAME, b"d"] * 50, compression=compression)
+    saved.send([NAME] * 50, compression=compression)
+    saved.erase()
+    shutil.rmtree(saved.folder)
+    saved.back_up()
+    expected, ends = saved.records(), saved.admin.offsets(saved.topic)
+    assert saved.files_with_name() == []
+    assert (saved.restored(), saved.admin.offsets(saved.topic)) == (expected, ends)
+
+
+def test_an_erasure_during_a_backup_counts(saved, monkeypatch):
+    def erase_afterwards(jobs, _stop):
+        for job in jobs:
+            job()
+        saved.erase()
+
+    saved.send([NAME])
+    monkeypatch.setattr(backup_job, "run_parallel", erase_afterwards)
+    saved.back_up()
+    assert saved.files_with_name() == []
+
+
+class Killed(BaseException):
+    pass
+
+
+@pytest.mark.parametrize("error", [Killed(), OSError(errno.ENOSPC, "full")], ids=["kill", "full disk"])
+def test_a_backup_ends_at_each_disk_operation(saved, tmp_path, monkeypatch, error):
+    """Each backup that is left is whole, and the next one finishes the work."""
+    monkeypatch.setattr(erased_files, "FILE_SIZE", 1)
+    saved.erase()
+    expected = [record[:2] for record in saved.records()]
+    before = shutil.copytree(saved.folder, tmp_path / "before")
+    erase_in_files = erased_files.erase_in_files
+    for step in itertools.count():
+        calls = itertools.count()
+
+        def failing(original, step=step, calls=calls):
+            def call(*arguments, **options):
+                if next(calls) >= step:
+                    raise error
+                return original(*arguments, **options)
+
+            return call
+
+        def erase_and_fail(*arguments):
+            with monkeypatch.context() as patch:
+                for owner, name in [(os, "link"), (os, "replace"), (backup_folder, "flush"), (BackupFolder, "_file")]:
+                    patch.setattr(owner, name, failing(getattr(owner, name)))
+                if isinstance(error, Killed):
+                    patch.setattr(os, "unlink", failing(os.unlink))
+                return erase_in_files(*arguments)
+
+        with monkeypatch.context() as patch, contextlib.suppress(Killed, BackupError):
+            patch.setattr(backup_job, "erase_in_files", erase_and_fail)
+            saved.back_up()
+        assert to_restore(saved.folder) == expected
+        report = saved.back_up()
+        assert (report.problems, report.damaged, saved.files_with_name()) == ([], [], [])
+        assert to_restore(saved.folder) == expected
+        if next(calls) <= step:
+            break
+        shutil.rmtree(saved.folder)
+        shutil.copytree(before, saved.folder)
+    assert step > 10
+
+
+def to_restore(path):
+    """Returns the partition and the offset of each record that a restore would send."""
+    with BackupFolder(path, create=False) as folder:
+        (topic,) = folder.load().topics
+        return [
+            (copy.partition, offset)
+            for copy in topic.partitions
+            for piece, _ in erased_files.without_erased(topic, copy.partition, folder.batches(copy, 0, 1 << 20))
+            for batch in single_batches(piece, iter_batches(piece))
+            for offset in batch.records(0)[0]
+        ]
+
+
+def test_a_restore_filters_files_that_a_backup_has_not_rewritten(saved, monkeypatch):
+    saved.erase()
+    monkeypatch.setattr(backup_job, "erase_in_files", lambda *_: [])
+    saved.back_up()
+    expected, (erasure,) = saved.records(), find_topic(saved.admin, saved.topic).erasures
+    assert saved.files_with_name()
+    assert saved.restored() == expected
+    (carried,) = find_topic(saved.admin, saved.topic).erasures
+    assert (carried.id, carried.ends, carried.made_in.end_offsets) == (erasure.id, (), (6, 6))
+
+
+def test_a_restore_does_not_resume_behind_records_that_were_erased_since(saved, tmp_path, monkeypatch):
+    def interrupt(*_):
+        raise Killed
+
+    with running_node(tmp_path / "target") as target:
+        with monkeypatch.context() as patch, pytest.raises(Killed):  # noqa: PT012
+            patch.setattr(restore_job._RestoreJob, "_open_all", interrupt)
+            restore(target.servers, saved.folder)
+        saved.erase()
+        saved.back_up()
+        with pytest.raises(InvalidRequest, match="delete the topic and restore it again"):
+            restore(target.servers, saved.folder)
+
+
+def test_a_damaged_file_is_named_and_not_rewritten(saved):
+    damaged = saved.files_with_name()[0]
+    intact = damaged.read_bytes()
+    damaged.write_bytes(intact[:-1] + b"?")
+    saved.erase()
+    (problem,) = saved.back_up().problems
+    assert "is damaged" in problem
+    assert "erased records may stay in it" in problem
+    (damaged,) = saved.files_with_name()
+    damaged.write_bytes(intact)
+    assert (saved.back_up().problems, saved.files_with_name()) == ([], [])
+
+
+def test_bytes_that_an_interrupted_backup_has_left_are_removed(saved):
+    with next(path for path in saved.folder.rglob("*.log") if NAME not in path.read_bytes()).open("ab") as file:
+        file.write(NAME)
+    saved.erase()
+    saved.back_up()
+    assert saved.files_with_name() == []
+
+
+def test_the_copy_that_a_topic_was_restored_from_loses_the_records_too(saved):
+    saved.restored()
+    saved.erase()
+    assert (saved.back_up().problems, saved.files_with_name()) == ([], [])
+    assert [topic.deleted for topic in saved.manifest().topics] == [True, False]
+
+
+def batches(keys, epoch):
+    found = bytearray()
+    for offset, key in enumerate(keys):
+        batch = encode_batch([(0, key, b"1", ())], base_timestamp=1, max_timestamp=1)
+        stamp(batch, base_offset=offset, append_time=1, run_time=1, leader_epoch=epoch, stamp_attributes=0)
+        found += batch
+    return found
+
+
+def test_packs_stay_packs_and_a_replaced_copy_loses_records_beyond_the_end(tmp_path):
+    """The cluster has lost all records of epoch 0, and had 100 of epoch 1 at the erasure."""
+    plain = batches([NAME, b"a"] * 100, 1)
+    pack = make_pack(plain, *zip(*iter_batches(plain), strict=True))
+    old, copy = manifest.SavedPartition(0, "topics/t-1/0"), manifest.SavedPartition(0, "topics/t-1/0.2")
+    topic = manifest.SavedTopic("t", "1", {}, [copy], erasures=(make_erasure("e", [(100, 1)], [NAME]),))
+    whole = manifest.Manifest("id", "lab", topics=[topic], replaced=[old.folder])
+    with BackupFolder(tmp_path, create=True) as folder:
+        folder.append(old, memoryview(batches([NAME, b"lost"] * 100, 0)), 200, 200)
+        folder.append(copy, memoryview(pack), 200, 200, len(plain) - len(pack))
+        folder.save(whole)
+        assert erased_files.erase_in_files(folder, whole) == []
+    replaced = (tmp_path / old.folder / old.files[0].name).read_bytes()
+    assert (replaced.count(NAME), replaced.count(b"lost")) == (0, 100)
+    assert to_restore(tmp_path) == [(0, offset) for offset in range(200) if offset % 2 or offset >= 100]
+    assert topic.partitions[0].files[0].size < len(plain) / 4

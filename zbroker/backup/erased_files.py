@@ -1,0 +1,151 @@
+"""Applies the cluster's erasures to a backup's own files. Fetching again would lose records that only the backup has.
+
+The manifest gets a topic's erasures first, and `SavedTopic.erased` last. A restore filters the records in between. A
+copy that changes gets a new folder, so the old one is whole until the manifest names its successor.
+"""
+
+from __future__ import annotations
+
+import posixpath
+from collections.abc import Iterable, Iterator, Sequence
+
+from msgspec.structs import replace
+
+from zbroker.backup.backup_folder import FILE_SIZE, BackupFolder
+from zbroker.backup.manifest import Manifest, SavedFile, SavedPartition, SavedTopic
+from zbroker.backup.partition_copier import CHUNK, next_folder
+from zbroker.errors import BackupError
+from zbroker.protocol.batch import MAX_INT64, iter_batches
+from zbroker.protocol.erasures import (
+    Rule,
+    erase_in_batch,
+    erase_in_chunk,
+    erased_in_pack,
+    erasures_after,
+    last_erasure_id,
+    rules_for,
+)
+from zbroker.protocol.messages import Erasure
+
+Piece = tuple[memoryview, int]
+
+
+def unapplied(topic: SavedTopic) -> list[Erasure]:
+    """Returns the erasures whose records a topic's files may still have."""
+    later = erasures_after(topic.erasures, topic.erased)
+    return [erasure for erasure in (topic.erasures if later is None else later) if not erasure.is_compaction]
+
+
+def without_erased(topic: SavedTopic, number: int, pieces: Iterable[Piece]) -> Iterator[Piece]:
+    """Yields a partition's pieces without the records that an interrupted backup has left in them."""
+    rules = rules_for(unapplied(topic), number)
+    for piece, following in pieces:
+        yield memoryview(erase_in_chunk(piece, rules)) if rules else piece, following
+
+
+def erase_in_files(folder: BackupFolder, manifest: Manifest) -> list[str]:
+    """Removes erased records from all files, and returns a sentence about each file that has to stay as it is.
+
+    Raises:
+        BackupError: the disk is full, for example.
+    """
+    eraser = _Eraser(folder, manifest)
+    for topic in manifest.topics:
+        if topic.erased != last_erasure_id(topic.erasures):
+            eraser.apply(topic)
+    eraser.save()
+    return eraser.problems
+
+
+class _Eraser:
+    def __init__(self, folder: BackupFolder, manifest: Manifest) -> None:
+        self.problems: list[str] = []
+        self._folder = folder
+        self._manifest = manifest
+        self._has_changes = False
+        self._unsaved_bytes = 0
+
+    def apply(self, topic: SavedTopic) -> None:
+        """Applies a topic's new erasures to its copies, and to those of the topics that it was restored from."""
+        erasures, problems_before = unapplied(topic), len(self.problems)
+        self._erase_in_topic(topic, erasures)
+        for ancestor in filter(None, (self._manifest.topic(one.topic_id) for one in topic.ancestors)):
+            if ancestor.deleted:  # it had its last record before the restore, and so before the erasure
+                everything = ((MAX_INT64, MAX_INT64),) * len(ancestor.partitions)
+                self._erase_in_topic(ancestor, [replace(one, ends=everything) for one in erasures if one.ends])
+        if len(self.problems) == problems_before:
+            topic.erased = last_erasure_id(topic.erasures)
+            self._has_changes = True
+
+    def save(self) -> None:
+        """Makes the new copies count, and deletes the old ones."""
+        if self._has_changes:
+            self._folder.save(self._manifest)
+            self._folder.remove_unlisted(self._manifest)
+        self._has_changes, self._unsaved_bytes = False, 0
+
+    def _erase_in_topic(self, topic: SavedTopic, erasures: Sequence[Erasure]) -> None:
+        # A replaced copy has lost records of earlier epochs, whose offsets may lie beyond an erasure's end.
+        earlier = [replace(one, ends=tuple((MAX_INT64, epoch - 1) for _, epoch in one.ends)) for one in erasures]
+        for number, copy in enumerate(topic.partitions if erasures else ()):
+            topic.partitions[number] = self._erase_in_copy(copy, rules_for(erasures, number))
+            if self._unsaved_bytes >= FILE_SIZE:
+                self.save()
+            for name in self._manifest.replaced:
+                head, tail = posixpath.split(name)
+                if head == posixpath.dirname(copy.folder) and tail.partition(".")[0] == str(number):
+                    self._erase_in_replaced(name, rules_for([*erasures, *earlier], number))
+
+    def _erase_in_copy(self, copy: SavedPartition, rules: Sequence[Rule]) -> SavedPartition:
+        """Returns the copy, or its successor if it has erased records."""
+        changing = {file.name for file in copy.files if self._must_change(copy, file, rules)}
+        if not changing:
+            return copy
+        new = replace(copy, folder=next_folder(copy.folder), files=[])
+        self._folder.remove(new.folder)
+        for file in copy.files:
+            if file.name not in changing:
+                self._folder.take_over(copy, file, new)
+                new.files.append(file)
+                continue
+            changed = replace(file, size=0, saved_by_packs=0)
+            for piece in self._erased_pieces(copy, file, rules):
+                self._folder.extend(new, changed, piece)
+                changed.saved_by_packs += sum(header.plain_size - header.size for _, header in iter_batches(piece))
+            new.files.append(changed)
+        self._has_changes = True
+        self._unsaved_bytes += sum(file.size for file in new.files)
+        return new
+
+    def _erase_in_replaced(self, name: str, rules: Sequence[Rule]) -> None:
+        """Replaces the files themselves, since the manifest does not have their sizes."""
+        copy = SavedPartition(0, name, files=self._folder.list_files(name))
+        for file in copy.files:
+            if self._must_change(copy, file, rules):
+                self._folder.replace_file(copy, file, self._erased_pieces(copy, file, rules))
+
+    def _erased_pieces(self, copy: SavedPartition, file: SavedFile, rules: Sequence[Rule]) -> Iterator[bytes]:
+        return (erase_in_chunk(piece, rules) for piece, _ in self._folder.read(copy, file, CHUNK))
+
+    def _must_change(self, copy: SavedPartition, file: SavedFile, rules: Sequence[Rule]) -> bool:
+        """Returns whether a file is intact and may have erased records. New checksums would hide its damage."""
+        must_change = self._folder.has_surplus(copy, file)
+        if not must_change and all(file.base_offset >= rule.end for rule in rules):
+            return False
+        try:
+            for piece, _ in self._folder.read(copy, file, CHUNK):
+                must_change = must_change or _has_erased(piece, rules)
+        except BackupError as error:
+            is_replaced = copy.folder in self._manifest.replaced
+            advice = "delete the file" if is_replaced else "put the file back, or back up into a new folder"
+            self.problems.append(f"{error}, so erased records may stay in it; {advice}")
+            return False
+        return must_change
+
+
+def _has_erased(piece: memoryview, rules: Sequence[Rule]) -> bool:
+    for at, header in iter_batches(piece):
+        part = piece[at : at + header.size]
+        if erased_in_pack(part, header, rules) if header.is_pack else erase_in_batch(part, header, rules):
+            return True
+    return False
