@@ -309,3 +309,17 @@ def test_a_copy_starts_although_its_sink_always_has_uncommitted_records(servers,
     fill(servers, topic, [b"own"])
     assert run(f"topic:{topic}", f"topic:{sink}", "--group", topic, "--until-end")[0] == 0
     assert values(servers, sink) == [b"other", b"other", b"own"]
+
+
+@pytest.mark.parametrize("erased_in", [["{}"], ["{}.copy"], ["{}", "{}.copy"]], ids=["source", "sink", "both"])
+@pytest.mark.parametrize("kept", [0, 2])
+def test_a_copy_goes_on_quietly_behind_erased_records(servers, admin, topic, run, erased_in, kept):
+    command = (f"topic:{topic}", "topic:{topic}.copy", "--until-end", "--group", topic)
+    fill(servers, topic, numbers(0, 5), [b"kept"] * kept + [b"gone"] * (5 - kept))
+    assert run(*command)[0] == 0
+    for name in erased_in:
+        admin.erase_records(name.format(topic), keys=["gone"])
+    fill(servers, topic, numbers(5, 7))
+    status, said = run(*command)
+    assert (status, "warning" in said) == (0, False), said
+    assert values(servers, f"{topic}.copy") == numbers(0, kept if "{}.copy" in erased_in else 5) + numbers(5, 7)

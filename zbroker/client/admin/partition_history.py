@@ -16,8 +16,9 @@ from zbroker.client.positions import Absence, absence_in
 from zbroker.client.records import Record, TopicPartition
 from zbroker.errors import CorruptBatch, DataDamaged, InvalidRecord, NotReady, OffsetOutOfRange
 from zbroker.protocol import messages
-from zbroker.protocol.batch import APPEND_TIME, BatchHeader, iter_batches
+from zbroker.protocol.batch import APPEND_TIME, NO_PRODUCER, BatchHeader, iter_batches
 from zbroker.protocol.chunks import Batch
+from zbroker.protocol.restored_writers import writer_of
 from zbroker.protocol.timestamps import TIMESTAMP_MAX
 from zbroker.protocol.unreadable import find_gap, unreadable_offsets
 
@@ -42,6 +43,7 @@ class PartitionHistory:
     Attributes:
         start, end: the log start offset and the high watermark, when they were last seen.
         removed_until: the newest time of the records before `start`; None if the log does not know it.
+        last_erased: by producer id, the highest erased offset that was fetched so far.
     """
 
     def __init__(self, client: Admin, topic: messages.Topic, partition: int) -> None:
@@ -52,6 +54,7 @@ class PartitionHistory:
         self._client = client
         self.start = self.end = 0
         self.removed_until: int | None = None
+        self.last_erased: dict[int, int] = {}
         self._refresh_ends()
         self._fetched = range(0)
         self._records: dict[int, Record] = {}
@@ -85,6 +88,12 @@ class PartitionHistory:
         while self.record_at(offset) != "deleted":
             yield from (record for record in reversed(self._records.values()) if record.offset <= offset)
             offset = self._fetched.start - 1
+
+    def writer_at(self, offset: int) -> int:
+        """Returns the id of the producer that has written an offset, even before a restore, or else `NO_PRODUCER`."""
+        self.record_at(offset)
+        found = (header for header in self._headers if header.base_offset <= offset < header.next_offset)
+        return next(map(writer_of, found), NO_PRODUCER)
 
     def has_append_time(self, record: Record) -> bool:
         """Returns whether the leader has replaced the timestamp of the record that was returned last."""
@@ -149,3 +158,9 @@ class PartitionHistory:
             self._records[record.offset] = record
             if batch.header.stamp_attributes & APPEND_TIME:
                 self._stamped.add(record.offset)
+        header = batch.header
+        if self.topic.erasures and absence_in([header], header.base_offset) == "erased":
+            offsets = range(max(first, header.base_offset), header.next_offset)
+            if erased := [offset for offset in offsets if offset not in self._records]:
+                writer = writer_of(header)
+                self.last_erased[writer] = max(erased[-1], self.last_erased.get(writer, 0))

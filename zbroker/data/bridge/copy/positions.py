@@ -33,12 +33,15 @@ class CopyPosition:
         self._sink_end = sink_end
         self._has_progress = committed is not None and committed > source.start
         self._has_other_writers = False
+        self._newest_copy = -1
         self._source_place = f"{source.topic.name}/{source.partition}"
         self._sink_place = f"{sink.topic.name}/{sink.partition}"
 
     def find(self) -> int | None:
         """Returns the offset, or None for the group's offset, or else `--from`."""
         offset = resume(self._job, self._source, self._positions())
+        if self._committed is not None and self._may_have_erased_copies():
+            return max(offset or 0, self._committed)
         if offset is not None:
             if self._has_other_writers and self._committed is not None:
                 # Records that had come from the sink left no copy, and are not missing once they are deleted.
@@ -50,6 +53,11 @@ class CopyPosition:
             return self._start_of_new_sink()
         self._warn_of_no_copy()
         return None
+
+    def _may_have_erased_copies(self) -> bool:
+        """Returns whether erased records follow the newest copy. After a restore, the sink may also lack copies."""
+        erased = max(self._sink.last_erased.values(), default=-1)
+        return erased > self._newest_copy and self._sink.lineage.first_written_in(erased) == self._sink.topic.topic_id
 
     def _positions(self) -> Iterator[Position]:
         """Yields the position behind each copy of the source, the newest first."""
@@ -67,6 +75,7 @@ class CopyPosition:
                     return
                 continue
             others = 0
+            self._newest_copy = max(self._newest_copy, record.offset)
             timestamp = None if self._sink.has_append_time(record) else record.timestamp
             yield Position(label.topic_id, label.offset + 1, digest_of(record), timestamp, newest=timestamp)
             backup_end = lineage.shared_ends[label.topic_id]
