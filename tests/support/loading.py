@@ -7,6 +7,7 @@ from click.testing import CliRunner
 
 from zbroker import Consumer
 from zbroker.cli.commands import produce as command
+from zbroker.cli.commands import topic as topic_commands
 
 NUMBERS = itertools.count()
 
@@ -21,6 +22,13 @@ class Topic:
         """Returns what the command says."""
         arguments = [self.name, "--servers", self.admin.address, *(["--once", name] if name else []), *options]
         done = CliRunner().invoke(command.produce, arguments, input=data, catch_exceptions=False)
+        assert done.exit_code == status, done.output
+        return done.output
+
+    def erase(self, *options, status=0, answer=None):
+        """Returns what `topic erase` says."""
+        arguments = ["erase", self.name, "--servers", self.admin.address, *options]
+        done = CliRunner().invoke(topic_commands.topic, arguments, input=answer, catch_exceptions=False)
         assert done.exit_code == status, done.output
         return done.output
 

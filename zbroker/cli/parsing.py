@@ -17,7 +17,8 @@ from zbroker.base.units import UnitError, parse_duration, parse_servers
 from zbroker.cli.new_cluster import advising_restore_first
 from zbroker.errors import InvalidTopic, OffsetOutOfRange, UnknownPartition
 from zbroker.formats.escapes import unescape
-from zbroker.formats.times import now_ms, parse_start
+from zbroker.formats.times import now_ms, parse_start, parse_time
+from zbroker.formats.zones import parse_zone
 
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
@@ -81,6 +82,27 @@ class ParsedText(ParamType):
             self.fail(str(problem), param, ctx)
 
 
+def read_time(option: str, text: str | None, time_zone: str | None) -> int | None:
+    """Returns a time in ms. A time without a zone is in `--time-zone`."""
+    try:
+        zone = parse_zone(time_zone or "local")
+    except ValueError as problem:
+        raise click.BadParameter(str(problem), param_hint="'--time-zone'") from None
+    if text is None or (option, text) == ("--from", "earliest"):
+        return None
+    try:
+        return parse_time(text, now_ms(), zone)
+    except ValueError as problem:
+        raise click.BadParameter(str(problem), param_hint=f"'{option}'") from None
+
+
+def _read_record_key(text: str) -> bytes:
+    if not text:
+        raise ValueError("found nothing, expected a key such as room1")
+    return os.fsencode(text)
+
+
+RECORD_KEY = ParsedText(_read_record_key)
 START = ParsedText(lambda text: parse_start(text, now_ms()))
 SECONDS = ParsedText(parse_seconds)
 

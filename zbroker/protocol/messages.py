@@ -1540,6 +1540,7 @@ class EraseRecords(Message, tag_field="op", tag="erase_records"):
     name: Annotated[TopicName, Meta(description="the topic's name")] = ""
     topic_id: TopicId = ""
     erasure: Annotated[Erasure | None, Meta(description="which records; required")] = None
+    validate_only: Annotated[bool, Meta(description="only checks whether the erasure would be accepted")] = False
 
 
 class EraseRecordsReply(Message, tag_field="op", tag="erase_records"):

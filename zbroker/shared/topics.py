@@ -143,6 +143,8 @@ def check_name(name: str) -> str:
 NOTIFY_FOLLOWED_SUFFIX = ".followed"
 """Of the group in which `zbroker notify` notes the offsets that it has last given the group of `--group`."""
 NOTIFY_TOPIC_PREFIX = "zbroker.notify."
+BRIDGE_ERRORS_PREFIX = "zbroker.refused."
+"""Before its group, the name of the topic in which an SQL bridge without `--errors-to` sets records aside."""
 APP_TOPIC_PREFIX = "_streams."
 """How the names of stream apps' own topics begin."""
 RESTORE_FIRST = "If a backup is to be restored, run `zbroker restore DIR` first, and create no topic"
@@ -178,6 +180,12 @@ def app_of_registry(topic: str) -> str | None:
 def app_errors(app: str) -> str:
     """Returns the name of the topic in which a running stream app without `on_error` sets malformed records aside."""
     return f"{APP_TOPIC_PREFIX}{app}.errors"
+
+
+def is_error_topic(name: str) -> bool:
+    """Returns whether a stream app or a bridge sets records aside in a topic by default."""
+    app = name.removeprefix(APP_TOPIC_PREFIX).rpartition(".")[0]
+    return name == app_errors(app) or name.startswith(BRIDGE_ERRORS_PREFIX)
 
 
 def is_repartition_topic(name: str) -> bool:

@@ -30,6 +30,7 @@ from zbroker.cli.loading.file_options import check_file_options, file_options
 from zbroker.cli.loading.record_sender import RecordFailed, RecordSender
 from zbroker.cli.loading.standard_input import stopping_between_chunks, would_wait
 from zbroker.cli.parsing import (
+    RECORD_KEY,
     SECONDS,
     LocalPath,
     ParsedText,
@@ -103,12 +104,6 @@ def _read_not_before(text: str) -> dict[str, Any]:
         raise ValueError(f"found {text!r}, expected a time such as 2027-01-04T06:00 or 2027-01-04T05:00Z") from None
 
 
-def _read_record_key(text: str) -> bytes:
-    if not text:
-        raise ValueError("found nothing, expected a key such as room1")
-    return os.fsencode(text)
-
-
 def _read_record_header(text: str) -> tuple[str, bytes]:
     name, equals, value = text.partition("=")
     if not (name and equals and name.isprintable()) or name.startswith("--"):
@@ -178,7 +173,7 @@ def _read_input_name(text: str) -> str:
     type=click.Path(path_type=Path),
     help="Read a Parquet file, or a folder of such files, instead of standard input: each row becomes a JSON object.",
 )
-@click.option("--record-key", metavar="TEXT", type=ParsedText(_read_record_key), help="Give all records this key.")
+@click.option("--record-key", metavar="TEXT", type=RECORD_KEY, help="Give all records this key.")
 @click.option(
     "--record-header",
     "record_headers",

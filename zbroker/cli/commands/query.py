@@ -15,11 +15,10 @@ from zbroker.base.extras import missing_extra
 from zbroker.base.units import parse_size
 from zbroker.cli import terminal
 from zbroker.cli.help import epilog
-from zbroker.cli.parsing import LocalPath, ParsedText, check_exclusive, check_output_file, client_options
+from zbroker.cli.parsing import LocalPath, ParsedText, check_exclusive, check_output_file, client_options, read_time
 from zbroker.cli.query_results.interruption import run_interruptibly
 from zbroker.data.archive.locations import check_location
 from zbroker.errors import InvalidRequest
-from zbroker.formats.times import now_ms, parse_time
 from zbroker.formats.zones import parse_zone
 
 PLOT_SUFFIXES = (".png", ".svg", ".pdf")
@@ -114,8 +113,8 @@ def query(
         check_output_file("--parquet", parquet)
     if plot is not None:
         _check_plot(plot)
-    since = _read_time("--from", start, time_zone)
-    before = _read_time("--until", until, time_zone)
+    since = read_time("--from", start, time_zone)
+    before = read_time("--until", until, time_zone)
     check_extra()
     terminal.log_to_stderr()
     if sql == "-":
@@ -199,17 +198,3 @@ def read_sql() -> str:
         return "".join(read_text(filter(None, [sys.stdin.buffer.read()]), None, lambda _note: None))
     except BadInput:
         raise click.ClickException("the SQL on standard input is not in UTF-8; save it in that encoding") from None
-
-
-def _read_time(option: str, text: str | None, time_zone: str | None) -> int | None:
-    """Returns a time in ms. A time without a zone is in `--time-zone`."""
-    try:
-        zone = parse_zone(time_zone or "local")
-    except ValueError as problem:
-        raise click.BadParameter(str(problem), param_hint="'--time-zone'") from None
-    if text is None or (option, text) == ("--from", "earliest"):
-        return None
-    try:
-        return parse_time(text, now_ms(), zone)
-    except ValueError as problem:
-        raise click.BadParameter(str(problem), param_hint=f"'{option}'") from None

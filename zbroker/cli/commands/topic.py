@@ -23,6 +23,7 @@ from zbroker.cli.formatting import align_facts, format_count, format_known, form
 from zbroker.cli.help import epilog
 from zbroker.cli.new_cluster import with_restore_first
 from zbroker.cli.parsing import (
+    RECORD_KEY,
     START,
     NodeName,
     ParsedText,
@@ -34,6 +35,7 @@ from zbroker.cli.parsing import (
     json_option,
     open_admin,
     partition_option,
+    read_time,
     with_admin,
     yes_option,
 )
@@ -557,6 +559,58 @@ def delete_records(admin: Admin, name: str, before: Start, partition: int | None
     for number, offset in sorted(offsets.items()):
         start = admin.delete_records(name, number, offset)
         print_info(f"partition {number} of {name} starts at offset {start}")
+
+
+@topic.command(
+    epilog=epilog(
+        "zbroker topic erase readings --record-key meter-17",
+        "zbroker topic erase readings --record-key inv03 --from 2026-03-02 --until 2026-03-09 --once week.csv",
+    )
+)
+@click.argument("name", type=TopicName())
+@click.option(
+    "--record-key",
+    "keys",
+    metavar="TEXT",
+    type=RECORD_KEY,
+    multiple=True,
+    help="Only records with this key. Can be repeated.",
+)
+@click.option("--from", "start", metavar="TIME", help="Only records from this time on, such as 2026-03-02 or -1h.")
+@click.option("--until", metavar="TIME", help="Only records before this time.")
+@click.option(
+    "--time-zone",
+    metavar="ZONE",
+    help="Read times in this zone: a name such as Europe/Berlin, or an offset such as +05:30.  [default: local]",
+)
+@click.option("--once", metavar="NAME", help="Erase only once. Load the correction with `produce --once NAME`.")
+@yes_option
+@with_admin
+def erase(
+    admin: Admin, name: str, keys: tuple[bytes, ...], start: str | None, until: str | None, time_zone: str | None,
+    once: str | None, yes: bool,
+) -> None:  # fmt: skip
+    """Erase the records of some keys, of a period, or both.
+
+    This cannot be undone. On a terminal, the command counts the records and asks first. Records that are written later
+    stay, whatever their key and time.
+
+    To correct records, erase them and load the right ones, both with the same new --once NAME. You can then repeat or
+    kill both commands without losing or doubling a row.
+    """
+    from zbroker.cli import erasing
+    from zbroker.client.admin.selected_records import Selection
+
+    since, before = read_time("--from", start, time_zone), read_time("--until", until, time_zone)
+    if not keys and since is None and before is None:
+        raise click.UsageError("say which records to erase, with --record-key, --from or --until")
+    if since is not None and before is not None and since >= before:
+        raise click.UsageError("--from must be before --until, which is the first time that stays")
+    if once == "":
+        raise click.UsageError("--once needs a name, such as that of the corrected file")
+    if once and any(text.startswith("-") for text in (start, until) if text):
+        raise click.UsageError("with --once, a time must be the same in each run; write it like 2026-03-02T12:00")
+    erasing.erase(admin, name, Selection(tuple(dict.fromkeys(keys)), since, before, once), yes=yes)
 
 
 # Move ---------------------------------------------------------------------------------------------

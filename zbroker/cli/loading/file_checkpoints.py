@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
 
@@ -23,16 +23,13 @@ from zbroker.client.admin.partition_history import PartitionHistory, find_topic,
 from zbroker.client.admin.requests import GroupCoordinator
 from zbroker.client.consumer.offset_committer import Transaction
 from zbroker.client.lineage import ancestors_of
+from zbroker.client.loads import LABEL, group_of, read_label
 from zbroker.client.producer.partitioner import partition_of
 from zbroker.client.records import Record
 from zbroker.errors import InvalidRequest, error_from_code
 from zbroker.protocol import messages
-from zbroker.shared.lag import LOAD_PREFIX
+from zbroker.protocol.batch import NO_PRODUCER
 
-LABEL = "zbroker-once"
-"""The header `NAME:ROW`. Rows that are sent together all have the number of the first."""
-
-GROUP_MAX = 255
 COLUMNS_MAX = 3500
 """Columns whose types fit into an offset's metadata."""
 
@@ -49,6 +46,7 @@ class Checkpoint(msgspec.Struct, frozen=True):
         topic_id: differs from the topic's id after a restore.
         offsets_sum: of the group's offsets. A backup that lacks records lowers the offsets.
         key_spelling: of keys such as `1.0`. The default is for the checkpoints of 0.15.0 and before.
+        writer: the load's producer id, which an erasure leaves in its batches; -1 up to 0.25.
     """
 
     rows: int = 0
@@ -59,14 +57,16 @@ class Checkpoint(msgspec.Struct, frozen=True):
     topic_id: str = ""
     offsets_sum: int = 0
     key_spelling: Spelling = "input"
+    writer: int = -1
 
 
 @dataclass
 class LastRun:
-    """A partition's last rows: the first `count` of its rows from row `first` on."""
+    """A partition's last rows: the first `count` of its rows from row `first` on. `offset` is the last one's."""
 
     first: int
     count: int
+    offset: int = field(default=-1, compare=False)
 
 
 class Start(NamedTuple):
@@ -107,11 +107,6 @@ class Start(NamedTuple):
         return row >= run.first and self.is_stored(row, partition)
 
 
-def group_of(topic: str, name: str) -> str:
-    """Returns the group of an input's checkpoint, which is also the transactional id of its loads."""
-    return f"{LOAD_PREFIX}{topic}:{name}"
-
-
 def may_be_same_file(name: str, other: str) -> bool:
     """Returns whether two different names are paths of which one is the other's end.
 
@@ -135,12 +130,11 @@ def find_last_run(name: str, newest_first: Iterable[Record], lowest_offset: int)
     for record in newest_first:
         if record.offset < lowest_offset:
             break
-        text = dict(record.headers).get(LABEL) if record.headers else None
-        found, _, row = (text or b"").rpartition(b":")
-        if found != wanted or not row.isdigit():
+        found = read_label(dict(record.headers).get(LABEL)) if record.headers else None
+        if found is None or found[0] != wanted:
             continue
-        run = run or LastRun(int(row), 0)
-        if run.first != int(row):
+        run = run or LastRun(found[1], 0, record.offset)
+        if run.first != found[1]:
             break
         run.count += 1
     return run
@@ -152,8 +146,6 @@ class Checkpoints:
     def __init__(self, client: BatchClient, topic: str, name: str) -> None:
         self.name = name
         self.group = group_of(topic, name)
-        if len(self.group) > GROUP_MAX:
-            raise InvalidRequest(f"the names of the topic and of --once may have {GROUP_MAX - 6} characters together")
         self.topic = find_topic(client, topic)
         self._client = client
 
@@ -178,8 +170,8 @@ class Checkpoints:
         if ancestors and not has_expired:
             count = len(ancestors[-1].end_offsets) or count  # partitions may have been added since
         if checkpoint.topic_id and sum(offsets.values()) >= checkpoint.offsets_sum:
-            return Start(checkpoint, checkpoint.rows, self._last_runs(offsets), count)
-        return Start(checkpoint, 0, self._last_runs({}), count, has_expired)
+            return Start(checkpoint, checkpoint.rows, self._last_runs(offsets, checkpoint), count)
+        return Start(checkpoint, 0, self._last_runs({}, checkpoint), count, has_expired)
 
     def commit(self, checkpoint: Checkpoint, transaction: Transaction) -> None:
         """Adds a checkpoint to a transaction, all of whose records are acknowledged."""
@@ -187,7 +179,9 @@ class Checkpoints:
             raise InvalidRequest(f"--once takes at most {COLUMNS_MAX:,} columns; convert the table, and use --jsonl")
         name, topic_id = self.topic.name, self.topic.topic_id
         ends = self._client.offsets(name)
-        checkpoint = msgspec.structs.replace(checkpoint, topic_id=topic_id, offsets_sum=sum(ends.values()))
+        checkpoint = msgspec.structs.replace(
+            checkpoint, topic_id=topic_id, offsets_sum=sum(ends.values()), writer=transaction.producer_id
+        )
         text = msgspec.json.encode(checkpoint).decode()
         offsets = [
             messages.GroupOffset(
@@ -226,12 +220,22 @@ class Checkpoints:
         fetch = partial(ask, request, messages.FetchOffsetsReply, GroupCoordinator(self.group))
         return run_operation(self._client, fetch)
 
-    def _last_runs(self, lowest_offsets: dict[int, int]) -> dict[int, LastRun]:
+    def _last_runs(self, lowest_offsets: dict[int, int], checkpoint: Checkpoint) -> dict[int, LastRun]:
+        """Returns the rows beyond some offsets, by their labels. Raises if an erasure has removed such labels."""
         runs = {}
+        writers, erased = {checkpoint.writer}, set()
         for partition, end in self._client.offsets(self.topic.name, isolation="committed").items():
-            records = PartitionHistory(self._client, self.topic, partition).records_before(end)
-            if run := find_last_run(self.name, records, lowest_offsets.get(partition, 0)):
+            history, lowest = PartitionHistory(self._client, self.topic, partition), lowest_offsets.get(partition, 0)
+            if run := find_last_run(self.name, history.records_before(end), lowest):
                 runs[partition] = run
+                writers.add(history.writer_at(run.offset))
+            erased |= {writer for writer, offset in history.last_erased.items() if offset >= lowest}
+        if (writers & erased) - {NO_PRODUCER}:
+            raise InvalidRequest(
+                f"the progress of {self.name!r} was not restored or has expired, and some of its last rows are erased, "
+                "so it is not known which rows are loaded. Erase the input's keys and period, and load it under a new "
+                "name"
+            )
         return runs
 
 

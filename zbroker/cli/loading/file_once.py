@@ -16,10 +16,11 @@ import msgspec
 
 from zbroker.cli.errors import with_advice
 from zbroker.cli.formatting import format_count
-from zbroker.cli.loading.file_checkpoints import LABEL, Checkpoint, Checkpoints, Start, label
+from zbroker.cli.loading.file_checkpoints import Checkpoint, Checkpoints, Start, label
 from zbroker.cli.loading.key_spelling import KeySpelling
 from zbroker.cli.loading.record_sender import RECORD_ERRORS, RecordFailed, RecordSender
 from zbroker.cli.loading.standard_input import InputStopped
+from zbroker.client.loads import LABEL
 from zbroker.client.producer.producer import Producer
 from zbroker.client.producer.transaction import Transaction
 from zbroker.errors import ProducerFenced, TransactionAborted, ZBrokerError

@@ -30,6 +30,7 @@ from zbroker.client.admin import (
 from zbroker.client.admin.operations import OffsetSpec, Operation, Result, VoterAction
 from zbroker.client.admin.requests import AdminRequest, AdminRequests
 from zbroker.client.admin.schema_operations import Encoding, SchemaSource
+from zbroker.client.admin.selected_records import parse_selection
 from zbroker.client.admin.user_operations import Grants, new_user
 from zbroker.client.base_client import BaseClient, parse_server_argument, require
 from zbroker.client.consumer.consumer_settings import check_choice, parse_start
@@ -524,18 +525,21 @@ class Admin(BaseAdmin):
             admin.erase_records("readings", keys=["inv03"], since=datetime(2026, 3, 2), until=datetime(2026, 3, 9))
 
         Returns once no running node serves these records. The nodes remove them from their disks later. Records that
-        are written later stay, whatever their key and time. Needs the right `manage`.
+        are written later stay, whatever their key and time. The call also erases the topic's failed records, and in a
+        compacted topic writes a tombstone for each key. Needs the rights `manage` and `read`.
 
         Args:
             keys: defaults to all keys. An empty list is refused.
             since: the first time that is erased, as a `datetime` or in milliseconds since the epoch.
             until: the first time that stays.
-            once: a name. If the topic has an erasure with this name, the call erases nothing more.
+            once: a name. If the topic has an erasure with this name, the call erases nothing more. Load the
+                correction with `zbroker produce --once` and the same name.
 
         Raises:
-            InvalidRequest: neither keys nor a period are given, or `once` was used for other keys or times.
+            InvalidRequest: neither keys nor a period are given; or `once` was used for other keys or times, or
+                already by a load; or a period is given for a compacted topic.
         """
-        selection = erase_operations.parse_selection(keys, since, until, once)
+        selection = parse_selection(keys, since, until, once)
         return self._run(erase_operations.erase_records(topic, selection), timeout_each_step=True)
 
     def offsets(

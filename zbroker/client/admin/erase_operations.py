@@ -1,81 +1,250 @@
-"""The operations that erase records; see `operations`."""
+"""The operations that erase records; see `operations`.
+
+The erasure's commit is the last step. Whoever finds its name in the topic can rely on all earlier steps, and a process
+that is killed before the commit only has to begin again.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import Any, NamedTuple
+import contextlib
+import time
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
 
-from zbroker.client.admin.operations import Operation, ask, expect_reply, find_topic, new_request_id
-from zbroker.client.admin.requests import AdminRequest
-from zbroker.client.base_client import require
-from zbroker.client.consumer.consumer_settings import check_time, parse_until
+from zbroker.base.units import parse_size
+from zbroker.client.admin.operations import Operation, ask, find_topic, metadata, new_request_id
+from zbroker.client.admin.requests import GroupCoordinator, TransactionCoordinator
+from zbroker.client.admin.selected_records import Ends, Selection, list_ends, offsets_below, tally
+from zbroker.client.lineage import NO_END, ancestors_of, shared_ends
+from zbroker.client.loads import group_of, loaded_rows
+from zbroker.client.logger import log
 from zbroker.client.records import TopicPartition
-from zbroker.errors import NotReady
+from zbroker.errors import InvalidRequest, NotReady, TopicChanged, UnknownTopic, ZBrokerError
 from zbroker.protocol import messages
-from zbroker.protocol.erasures import make_erasure
+from zbroker.protocol.batch import HEADER_SIZE, encode_batch
+from zbroker.protocol.erasures import make_erasure, once_digest
+from zbroker.shared.mqtt.routes import refused_topic
+from zbroker.shared.topics import is_error_topic
 
 LATE_TRIES = 15
 """How often an erasure is sent while running nodes lack it. The controller waits two seconds each time."""
+TOMBSTONES_BYTES = 32 << 10
 
 
-class Selection(NamedTuple):
-    """Which records to erase."""
+class SetAside(NamedTuple):
+    """The selected records of a topic that lie in a topic for errors.
 
-    keys: tuple[bytes, ...] = ()
-    since: int | None = None
-    until: int | None = None
-    once: str | None = None
+    Attributes:
+        records: how many there are; 0 if the topic cannot be read.
+        obstacle: why they are not erased; empty if they are.
+    """
 
-
-def parse_selection(keys: Iterable[str | bytes] | None, since: Any, until: Any, once: str | None) -> Selection:
-    """Returns the arguments of `Admin.erase_records` as a selection. Raises `InvalidRequest`."""
-    require(not isinstance(keys, str | bytes), f"keys is a list, such as [{keys!r}]")
-    chosen = [key.encode() if isinstance(key, str) else key for key in keys or ()]
-    require(keys is None or bool(chosen), "keys is empty; leave it out to erase the records of all keys in a period")
-    require(bool(chosen) or (since, until) != (None, None), "an erasure needs keys, a period, or both")
-    return Selection(tuple(dict.fromkeys(chosen)), _parse_time("since", since), _parse_time("until", until), once)
-
-
-def _parse_time(name: str, moment: Any) -> int | None:
-    return check_time(moment) if type(moment) is int else parse_until(moment)
+    topic: messages.Topic
+    ends: Ends
+    records: int
+    obstacle: str = ""
 
 
 def erase_records(name: str, selection: Selection) -> Operation[None]:
     """See `Admin.erase_records`."""
+    topic = yield from check(name, selection)
+    for one in (yield from erase(topic, selection)):
+        if one.obstacle:
+            log.warning("nothing was erased in %s, which has failed records: %s", one.topic.name, one.obstacle)
+
+
+def check(name: str, selection: Selection) -> Operation[messages.Topic]:
+    """Returns a topic, or raises the error with which its erasure would be refused. Changes nothing."""
     _, topic = yield from find_topic(name, "manage")
-    ends = yield from take_ends(topic)
-    yield from commit(topic, make_erasure(new_request_id(), ends, *selection))
+    if not is_made(topic, selection):
+        yield from _validate(topic, selection)
+        if selection.once is not None and (yield from _has_loaded(topic, selection.once)):
+            return (yield from _find_made(topic, selection))
+    return topic
 
 
-def take_ends(topic: messages.Topic) -> Operation[tuple[tuple[int, int], ...]]:
-    """Returns each partition's high watermark and leader epoch."""
-    outcomes = yield [
-        AdminRequest(
-            messages.ListOffsets(topic=topic.name, topic_id=topic.topic_id, partition=number),
-            TopicPartition(topic.name, number),
-        )
-        for number in range(len(topic.partitions))
-    ]
-    replies = [expect_reply(outcome, messages.ListOffsetsReply) for outcome in outcomes]
-    return tuple((reply.offset, reply.leader_epoch) for reply in replies)
+def is_made(topic: messages.Topic, selection: Selection) -> bool:
+    """Returns whether a topic has an erasure with a selection's name."""
+    return selection.once is not None and once_digest(selection.once) in (each.once for each in topic.erasures)
 
 
-def commit(topic: messages.Topic, erasure: messages.Erasure) -> Operation[messages.Topic]:
-    """Commits an erasure, and returns the topic once every running replica knows it."""
+def erase(checked: messages.Topic, selection: Selection) -> Operation[list[SetAside]]:
+    """Erases records of a topic that `check` has returned, and returns what was done about its failed records."""
+    _, topic = yield from find_topic(checked.name, "manage")  # it may have got partitions, or this erasure
+    if topic.topic_id != checked.topic_id:
+        raise TopicChanged(f"topic {topic.name!r} was deleted and created again meanwhile", topic=topic.name)
+    if is_made(topic, selection):
+        yield from commit(topic, selection.erasure(new_request_id(), ()))  # compares the selections, and waits
+        return []
+    set_aside = yield from find_set_aside(topic, selection)
+    ends, doomed = yield from _take_ends(topic, selection)
+    group, producer = "", None
+    if selection.once is not None:
+        # After the ends: a load that begins later writes behind them. Of an earlier one, no row may be committed.
+        group = group_of(topic.name, selection.once)
+        fence = messages.InitProducerId(group, request_id=new_request_id())
+        producer = yield from ask(fence, messages.InitProducerIdReply, TransactionCoordinator(group))
+        if (yield from _has_loaded(topic, selection.once)):
+            return (yield from erase((yield from _find_made(topic, selection)), selection))
+    for one in set_aside:
+        if not one.obstacle:
+            yield from commit(one.topic, selection._replace(once=None).erasure(new_request_id(), one.ends))
+    if any(doomed.values()):
+        producer = producer or (yield from ask(messages.InitProducerId(), messages.InitProducerIdReply))
+        yield from _write_tombstones(topic, doomed, producer, group)
+        # Tombstones have the keys too, and only compaction begins their grace. Without room for this, it comes later.
+        with contextlib.suppress(InvalidRequest):
+            yield from compact_topic(topic.name)
+    yield from commit(topic, selection.erasure(new_request_id(), ends))
+    return set_aside
+
+
+def commit(topic: messages.Topic, erasure: messages.Erasure) -> Operation[None]:
+    """Commits an erasure, and returns once every running replica knows it."""
     for _ in range(LATE_TRIES):
         request = messages.EraseRecords(name=topic.name, topic_id=topic.topic_id, erasure=erasure)
-        reply = yield from ask(request, messages.EraseRecordsReply)
-        if not reply.late:
-            return reply.topic
-    raise NotReady(f"the erasure is stored, but {', '.join(reply.late)} may still serve the records")
+        late = (yield from ask(request, messages.EraseRecordsReply)).late
+        if not late:
+            return
+    raise NotReady(
+        f"the records of {topic.name} are erased, but {', '.join(late)} has not confirmed it, and may still serve "
+        "them; see `zbroker cluster status`"
+    )
 
 
 def compact_topic(name: str) -> Operation[None]:
     """Has a compacted topic compacted up to its present ends. Needs the rights `read` and `write`.
 
-    Run it with `client._run`. Each call stays in the topic's metadata, so call it only after an erasure.
+    Each call stays in the topic's metadata, so call it only after an erasure.
     """
     _, topic = yield from find_topic(name, "write")
-    ends = yield from take_ends(topic)
+    ends = tuple((end.offset, end.leader_epoch) for end in (yield from list_ends(topic)))
     request = messages.CompactTopic(name=name, topic_id=topic.topic_id, erasure_id=new_request_id(), ends=ends)
     yield from ask(request, messages.CompactTopicReply)
+
+
+def _validate(topic: messages.Topic, selection: Selection) -> Operation[None]:
+    erasure = make_erasure(new_request_id(), [(0, -1)] * len(topic.partitions), *selection)
+    request = messages.EraseRecords(name=topic.name, topic_id=topic.topic_id, erasure=erasure, validate_only=True)
+    yield from ask(request, messages.EraseRecordsReply)
+
+
+# Loads ---
+
+
+def _has_loaded(topic: messages.Topic, name: str) -> Operation[bool]:
+    """Returns whether `produce --once` would leave out rows of an input, by its checkpoint or by its labels."""
+    group = group_of(topic.name, name)
+    numbers = list(range(len(topic.partitions)))
+    wanted = messages.TopicPartitions(topic=topic.name, topic_id=topic.topic_id, partitions=numbers)
+    request = messages.FetchOffsets(group=group, partitions=[wanted])  # naming them waits for an ending transaction
+    reply = yield from ask(request, messages.FetchOffsetsReply, GroupCoordinator(group))
+    if any(loaded_rows(one.metadata) for one in reply.offsets):
+        return True
+    offsets = offsets_below((yield from list_ends(topic)))
+    if not any(one.offset >= 0 for one in reply.offsets) and all(one.topic != topic.name for one in reply.expired):
+        if not (ancestors := ancestors_of(topic)):
+            return False
+        # Only restored rows can lack their checkpoint.
+        ends = (max(shared_ends(ancestors, number).values(), default=NO_END) for number in numbers)
+        offsets = [range(each.start, min(each.stop, end)) for each, end in zip(offsets, ends, strict=True)]
+    return name in (yield from tally(topic, offsets, Selection())).loads
+
+
+def _find_made(topic: messages.Topic, selection: Selection) -> Operation[messages.Topic]:
+    """Returns the topic if another process has made the erasure since it was described, and else refuses the name."""
+    _, found = yield from find_topic(topic.name, "manage")
+    if found.topic_id == topic.topic_id and is_made(found, selection):
+        return found
+    raise InvalidRequest(
+        f"{selection.once!r} is already loaded into {topic.name}, so its rows would be erased and not loaded again; "
+        "give the erasure and the load of the correction a new name"
+    )
+
+
+# Compacted topics ---
+
+
+def _take_ends(topic: messages.Topic, selection: Selection) -> Operation[tuple[Ends, dict[int, set[bytes]]]]:
+    """Returns the ends, and the keys that need a tombstone in each partition, since tables may have their values."""
+    ends = yield from list_ends(topic)
+    if "compact" not in str(topic.settings["cleanup"]):
+        return ends, {}
+    older = yield from tally(topic, offsets_below(ends), selection)
+    # A tombstone also deletes a value that follows the ends, so they are taken again after the long search.
+    newest = yield from list_ends(topic)
+    newer = yield from tally(topic, [range(a.offset, b.offset) for a, b in zip(ends, newest, strict=True)], selection)
+    doomed: dict[int, set[bytes]] = {}
+    for found in (older, newer):
+        for number in range(len(ends)):
+            keys = found.keys.get(number, ()) if found.is_complete else selection.keys
+            doomed.setdefault(number, set()).update(key for key in keys if key is not None)
+    return newest, doomed
+
+
+def _write_tombstones(
+    topic: messages.Topic, doomed: dict[int, set[bytes]], producer: messages.InitProducerIdReply, transaction: str
+) -> Operation[None]:
+    """Writes each tombstone once.
+
+    Args:
+        transaction: the transactional id of the correction's load, if any. That load fences tombstones that are late.
+    """
+    room = min(TOMBSTONES_BYTES, parse_size(topic.settings["max_batch"]) - HEADER_SIZE)
+    now = time.time_ns() // 1_000_000
+    for number, keys in doomed.items():
+        sequence = 0
+        for some in _split(sorted(keys), room):
+            batch = encode_batch(
+                [(0, key, None, ()) for key in some], base_timestamp=now, max_timestamp=now,
+                producer_id=producer.producer_id, producer_epoch=producer.producer_epoch, base_sequence=sequence,
+            )  # fmt: skip
+            request = messages.Produce(
+                topic.name, topic.topic_id, number, transaction=transaction, adds=bool(transaction)
+            )
+            yield from ask(request, messages.ProduceReply, TopicPartition(topic.name, number), body=bytes(batch))
+            sequence += len(some)
+    if transaction:
+        end = messages.EndTransaction(transaction, producer.producer_id, producer.producer_epoch, commit=True)
+        yield from ask(end, messages.EndTransactionReply, TransactionCoordinator(transaction))
+
+
+def _split(keys: Iterable[bytes], room: int) -> Iterator[list[bytes]]:
+    some: list[bytes] = []
+    size = 0
+    for key in keys:
+        if some and size + len(key) + 16 > room:
+            yield some
+            some, size = [], 0
+        some.append(key)
+        size += len(key) + 16
+    if some:
+        yield some
+
+
+# Failed records ---
+
+
+def find_set_aside(topic: messages.Topic, selection: Selection) -> Operation[list[SetAside]]:
+    """Returns the topics in which the MQTT server, apps and bridges have set selected records of a topic aside."""
+    found = []
+    for other in (yield from metadata(None)).topics:
+        is_own = other.name == refused_topic(topic.name)
+        if other.error is not None or other.name == topic.name or not (is_own or is_error_topic(other.name)):
+            continue
+        one = SetAside(other, (), 0)
+        try:
+            ends = yield from list_ends(other)
+            selected = yield from tally(other, offsets_below(ends), selection)
+            one = SetAside(other, ends, selected.count if is_own else selected.origins[topic.name])
+            if not one.records:
+                continue
+            yield from _validate(other, selection._replace(once=None))
+            if one.records < selected.count:
+                one = one._replace(obstacle="it also has records of other topics with these keys and times")
+        except (UnknownTopic, TopicChanged):
+            continue
+        except ZBrokerError as error:
+            one = one._replace(obstacle=str(error))
+        found.append(one)
+    return found

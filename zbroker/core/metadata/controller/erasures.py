@@ -38,7 +38,8 @@ def erase_records(state: ClusterState, request: EraseRecords) -> list[MetadataRe
             f"topic {topic.name!r} is compacted, so a period cannot be erased: an older value of a key would count "
             "again. Erase by keys alone"
         )
-    return _add(state, topic, erasure, share=1.0)
+    records = _add(state, topic, erasure, share=1.0)
+    return [] if request.validate_only else records
 
 
 def compact_topic(state: ClusterState, request: CompactTopic) -> list[MetadataRecord]:

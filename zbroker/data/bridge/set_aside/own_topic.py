@@ -15,6 +15,7 @@ from zbroker.data.bridge.endpoint import BridgeError, BridgeRun
 from zbroker.data.bridge.inbound.topic_writer import describe_for_writing
 from zbroker.data.bridge.settings import BridgeSettings
 from zbroker.errors import Forbidden, InvalidTopic, TopicExists, UnknownTopic
+from zbroker.shared.topics import BRIDGE_ERRORS_PREFIX
 
 SIZE_MAX = "1GiB"
 """No record expires before it is retried, but a faulty device must not fill the disk."""
@@ -22,7 +23,7 @@ SIZE_MAX = "1GiB"
 
 def own_topic(settings: BridgeSettings) -> str | None:
     """Returns the name of a bridge's own topic for errors, or None if its sink is no table."""
-    return f"zbroker.refused.{settings.group}" if settings.sink.kind == "sql" else None
+    return f"{BRIDGE_ERRORS_PREFIX}{settings.group}" if settings.sink.kind == "sql" else None
 
 
 def use_own_topic(job: BridgeRun, admin: BatchClient, misfit: str) -> None:

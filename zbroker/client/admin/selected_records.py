@@ -1,0 +1,205 @@
+"""Which records a user wants to erase, and the operations that look for them in a topic; see `operations`."""
+
+from __future__ import annotations
+
+import datetime
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import compress
+from operator import attrgetter
+from typing import Any, NamedTuple
+
+from zbroker.client.admin.fetching import fetch_batches
+from zbroker.client.admin.operations import Operation, expect_reply
+from zbroker.client.admin.requests import AdminRequest
+from zbroker.client.base_client import require
+from zbroker.client.consumer.consumer_settings import check_time, parse_until
+from zbroker.client.loads import LABEL, read_label
+from zbroker.client.periods import ALWAYS, EARLIEST, LATEST, Period
+from zbroker.client.records import TopicPartition
+from zbroker.errors import (
+    DataDamaged,
+    InvalidRecord,
+    InvalidRequest,
+    LimitReached,
+    OffsetOutOfRange,
+    UnsupportedAttribute,
+)
+from zbroker.protocol import messages
+from zbroker.protocol.batch import PayloadRecord
+from zbroker.protocol.chunks import Batch
+from zbroker.protocol.erasures import make_erasure
+from zbroker.protocol.runs import Run, join_runs
+from zbroker.protocol.unreadable import find_gap
+
+ORIGIN = "zbroker.topic"
+"""The header in which apps and bridges name the topic of a record that they set aside."""
+
+Ends = Sequence[messages.ListOffsetsReply]
+"""Where each partition of a topic begins and ends."""
+
+_key_of, _headers_of = attrgetter("key"), attrgetter("headers")
+
+
+class Selection(NamedTuple):
+    """The records of some keys, of a period, or both. `once` is the name of their erasure."""
+
+    keys: tuple[bytes, ...] = ()
+    since: int | None = None
+    until: int | None = None
+    once: str | None = None
+
+    @property
+    def period(self) -> Period:
+        """The selected times."""
+        return Period(EARLIEST if self.since is None else self.since, LATEST if self.until is None else self.until)
+
+    def erasure(self, erasure_id: str, ends: Ends) -> messages.Erasure:
+        """Returns the erasure of these records below some ends."""
+        return make_erasure(erasure_id, ((end.offset, end.leader_epoch) for end in ends), *self)
+
+
+def parse_selection(keys: Iterable[str | bytes] | None, since: Any, until: Any, once: str | None) -> Selection:
+    """Returns the arguments of `Admin.erase_records` as a selection. Raises `InvalidRequest`."""
+    require(keys is None or (isinstance(keys, Iterable) and not isinstance(keys, str | bytes)), "keys is a list")
+    chosen = [key.encode() if isinstance(key, str) else key for key in (() if keys is None else keys)]
+    require(all(isinstance(key, bytes) for key in chosen), "each key is a str or bytes")
+    require(keys is None or bool(chosen), "keys is empty; leave it out to erase the records of all keys in a period")
+    require(bool(chosen) or since is not None or until is not None, "an erasure needs keys, a period, or both")
+    require(once is None or (isinstance(once, str) and bool(once)), f"once is a name, not {once!r}")
+    is_relative = any(isinstance(moment, datetime.timedelta) for moment in (since, until))
+    require(once is None or not is_relative, "with once, a time must be the same in each call; give a datetime")
+    return Selection(tuple(dict.fromkeys(chosen)), _parse_time("since", since), _parse_time("until", until), once)
+
+
+def _parse_time(name: str, moment: Any) -> int | None:
+    if type(moment) is int:
+        return check_time(moment)
+    try:
+        return parse_until(moment)
+    except InvalidRequest:
+        raise InvalidRequest(
+            f"{name} is a datetime, a timedelta (that long ago) or milliseconds since the epoch, not {moment!r}"
+        ) from None
+
+
+class Tally:
+    """What a topic has of a selection.
+
+    Attributes:
+        keys: by partition, how many records each key has.
+        loads: the names of `produce --once` that the records have.
+        origins: how many of the records were set aside from each topic.
+        is_complete: False if some records could not be read.
+    """
+
+    def __init__(self, selection: Selection) -> None:
+        self.keys: dict[int, Counter[bytes | None]] = {}
+        self.loads: set[str] = set()
+        self.origins: Counter[str] = Counter()
+        self.is_complete = True
+        self.period = selection.period
+        self._keys = frozenset(selection.keys)
+
+    @property
+    def count(self) -> int:
+        """The number of records."""
+        return sum(keys.total() for keys in self.keys.values())
+
+    def add(self, partition: int, timestamps: list[int], rows: list[PayloadRecord]) -> None:
+        """Counts those of some records that are selected."""
+        if self._keys:
+            is_chosen = list(map(self._keys.__contains__, map(_key_of, rows)))
+            timestamps, rows = list(compress(timestamps, is_chosen)), list(compress(rows, is_chosen))
+        if self.period != ALWAYS:
+            since, until = self.period.since, self.period.until
+            rows = [row for time, row in zip(timestamps, rows, strict=True) if since <= time < until]
+        self.keys.setdefault(partition, Counter()).update(map(_key_of, rows))
+        for headers, count in Counter(filter(None, map(_headers_of, rows))).items():
+            named = dict(headers)
+            if label := read_label(named.get(LABEL)):
+                self.loads.add(label[0].decode(errors="replace"))
+            if origin := named.get(ORIGIN):
+                self.origins[origin.decode(errors="replace")] += count
+
+
+def list_ends(topic: messages.Topic) -> Operation[Ends]:
+    """Returns each partition's start, high watermark and leader epoch."""
+    outcomes = yield [
+        AdminRequest(
+            messages.ListOffsets(topic=topic.name, topic_id=topic.topic_id, partition=number),
+            TopicPartition(topic.name, number),
+        )
+        for number in range(len(topic.partitions))
+    ]
+    return [expect_reply(outcome, messages.ListOffsetsReply) for outcome in outcomes]
+
+
+def offsets_below(ends: Ends) -> list[range]:
+    """Returns the offsets of each partition."""
+    return [range(end.log_start_offset, end.offset) for end in ends]
+
+
+def tally(
+    topic: messages.Topic, offsets: Sequence[range], selection: Selection, on_progress: Callable[[int], None] = int
+) -> Operation[Tally]:
+    """Counts the selected records among some offsets of each partition. `on_progress` gets numbers of offsets."""
+    found = Tally(selection)
+    found.is_complete = yield from scan(topic, offsets, found.period, found.add, on_progress=on_progress)
+    return found
+
+
+def scan(
+    topic: messages.Topic, offsets: Sequence[range], period: Period,
+    take: Callable[[int, list[int], list[PayloadRecord]], None], isolation: messages.Isolation = "committed",
+    on_progress: Callable[[int], None] = int,
+) -> Operation[bool]:  # fmt: skip
+    """Gives `take` a partition's number, timestamps and records, at least those of a period. It waits for nothing.
+
+    Returns:
+        Whether all records could be read.
+    """
+    is_complete = True
+    for partition, wanted in enumerate(offsets):
+        offset, reading = wanted.start, isolation
+        while offset < wanted.stop:
+            fetch = messages.Fetch(topic.name, topic.topic_id, partition, offset, isolation=reading, packs=True)
+            try:
+                reply, batches = yield from fetch_batches(period.narrow(fetch))
+            except (OffsetOutOfRange, DataDamaged, InvalidRecord, LimitReached) as error:
+                gap = find_gap(error, offset)
+                is_complete = is_complete and isinstance(error, OffsetOutOfRange)
+                offset = gap.offsets.stop if gap else wanted.stop
+                continue
+            for decoded in _decode(batches, range(offset, wanted.stop)):
+                if decoded is None:
+                    is_complete = False
+                else:
+                    take(partition, *decoded)
+            if reply.next_offset > offset:
+                on_progress(min(reply.next_offset, wanted.stop) - offset)
+                offset = reply.next_offset
+            elif reading == "committed":  # an erasure also reaches an open transaction, and what lies behind it
+                reading = "uncommitted"
+            else:
+                break
+    return is_complete
+
+
+def _decode(batches: list[Batch], offsets: range) -> Iterator[tuple[list[int], list[PayloadRecord]] | None]:
+    """Yields the timestamps and the records among some offsets, and None for each malformed batch."""
+    for part in join_runs(batches[0].chunk, ((one.at, one.header) for one in batches)) if batches else ():
+        if isinstance(part, Run) and (columns := part.decode()) is not None:
+            if part.header.base_offset < offsets.start or part.header.next_offset > offsets.stop:
+                columns = columns.between(offsets.start, offsets.stop)
+            yield columns.timestamps, columns.rows
+            continue
+        for batch in part.batches() if isinstance(part, Run) else (part,):
+            if batch.header.is_control or batch.header.base_offset >= offsets.stop:
+                continue
+            try:
+                _, rows = batch.records(offsets.start)
+            except (InvalidRecord, UnsupportedAttribute):
+                yield None
+            else:
+                yield [batch.header.timestamp_of(row.timestamp_delta) for row in rows], rows

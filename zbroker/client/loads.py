@@ -1,0 +1,43 @@
+"""What `produce --once` leaves in a cluster: a group with a checkpoint, and a label on each record. Pure."""
+
+from __future__ import annotations
+
+import msgspec
+
+from zbroker.errors import InvalidRequest
+from zbroker.shared.lag import LOAD_PREFIX
+
+LABEL = "zbroker-once"
+"""The header `NAME:ROW`. Rows that are sent together all have the number of the first."""
+
+GROUP_MAX = 255
+
+
+class _Progress(msgspec.Struct):
+    rows: int = 0
+
+
+def group_of(topic: str, name: str) -> str:
+    """Returns the group of an input's checkpoint, which is also the transactional id of its loads."""
+    group = f"{LOAD_PREFIX}{topic}:{name}"
+    if len(group) > GROUP_MAX:
+        raise InvalidRequest(f"the names of the topic and of --once may have {GROUP_MAX - 6} characters together")
+    return group
+
+
+def read_label(text: bytes | None) -> tuple[bytes, int] | None:
+    """Returns the input's name and the row of a label; None for any other text.
+
+    >>> read_label(b"a:b.csv:17"), read_label(b"a.csv")
+    ((b'a:b.csv', 17), None)
+    """
+    name, _, row = (text or b"").rpartition(b":")
+    return (name, int(row)) if row.isdigit() and len(row) < 20 else None
+
+
+def loaded_rows(metadata: str) -> int:
+    """Returns how many rows a stored checkpoint has passed; 0 if the text is no checkpoint."""
+    try:
+        return msgspec.json.decode(metadata, type=_Progress).rows
+    except msgspec.DecodeError:
+        return 0
