@@ -40,6 +40,8 @@ ADDED: dict[str, int] = {
     "Erasure": ERASE_LEVEL,
     "Fetch.erasure": ERASE_LEVEL,
     "ListOffsetsReply.erasure": ERASE_LEVEL,
+    "Handshake.erased": ERASE_LEVEL,
+    "GroupFloorsReply.groups": ERASE_LEVEL,
     "Topic.erasures": ERASE_LEVEL,
     "Topic.erasing": ERASE_LEVEL,
     "RecordsErased": ERASE_LEVEL,

@@ -161,6 +161,7 @@ class Handshake(PeerMessage, tag="handshake"):
         lacking_bytes: by topic id, the room that the sender lacks to unpack the topic.
         unserved_views: the views without a worker whose groups the sender coordinates.
         disk: None until the sender serves.
+        erased: by topic id, the last erasure, if none of the sender's replicas has its records any more.
     """
 
     disk_id: str
@@ -187,6 +188,7 @@ class Handshake(PeerMessage, tag="handshake"):
     lacking_bytes: dict[str, int] = {}
     unserved_views: list[str] = []
     disk: DiskReport | None = None
+    erased: dict[str, str] = {}
 
 
 class LinkProbe(PeerMessage, tag="link_probe"):
@@ -628,11 +630,13 @@ class GroupFloorsReply(PeerMessage, tag="group_floors_reply"):
 
     Attributes:
         floors: each with topic id, partition, the lowest committed offset of a leader epoch, and that epoch.
+        groups: for each floor, the group that has committed it.
     """
 
     asked_at: int
     shard: Number
     floors: list[tuple[str, Number, Offset, Epoch]]
+    groups: list[str] = []
 
 
 ControllerRequest = (

@@ -16,21 +16,21 @@ OFFSET_MAX = 1 << 62
 
 def lowest_offsets(
     state: GroupsState, topic_ids: Iterable[str], catalog: TopicCatalog
-) -> list[tuple[str, int, int, int]]:
-    """Returns topic id, partition, offset and leader epoch of the lowest committed offset of each epoch.
+) -> list[tuple[str, int, int, int, str]]:
+    """Returns topic id, partition, offset, leader epoch and group of the lowest committed offset of each epoch.
 
     Offsets of different epochs cannot be compared here: only a replica knows where each epoch ends.
     """
     wanted = set(topic_ids)
-    lowest: dict[tuple[str, int, int], int] = {}
+    lowest: dict[tuple[str, int, int], tuple[int, str]] = {}
     for group in state.groups.values():
         if wanted.isdisjoint(group.offsets) or group.name.startswith(LOAD_PREFIX):
             continue
         for topic_id in filter(wanted.__contains__, group.offsets):
             for number, offset, epoch in _positions(group, topic_id, catalog):
                 place = topic_id, number, epoch
-                lowest[place] = min(offset, lowest.get(place, OFFSET_MAX))
-    return [(topic_id, number, offset, epoch) for (topic_id, number, epoch), offset in lowest.items()]
+                lowest[place] = min((offset, group.name), lowest.get(place, (OFFSET_MAX, group.name)))
+    return [(topic_id, number, offset, epoch, name) for (topic_id, number, epoch), (offset, name) in lowest.items()]
 
 
 def _positions(group: Group, topic_id: str, catalog: TopicCatalog) -> Iterator[tuple[int, int, int]]:

@@ -3,7 +3,9 @@
 Segments may begin and end at different offsets, and flush marks differ: each replica writes its own. Each replica is
 compacted on its own, too. A batch that is marked `COMPACTED` may lack records that the other replica has, and batches
 before it may be missing; the records that both have are the same. It is not transactional any more, and may be a blank
-in place of a marker. Never changes a file.
+in place of a marker. Replicas also erase one after the other, so a record may be nil in only one of them.
+
+Never changes a file.
 """
 
 from __future__ import annotations
@@ -108,8 +110,7 @@ def _equal(mine: ScannedBatch, other: ScannedBatch) -> bool:
     header, theirs = mine.header, other.header
     if header.header_crc == theirs.header_crc:
         return without_flush_mark(mine.data) == without_flush_mark(other.data)
-    if not (header.is_compacted or theirs.is_compacted):
-        return False
+    is_compacted = header.is_compacted or theirs.is_compacted
     header, theirs = _compacted_like(header, theirs), _compacted_like(theirs, header)
     if _fixed_fields(header) != _fixed_fields(theirs):
         return False
@@ -117,10 +118,12 @@ def _equal(mine: ScannedBatch, other: ScannedBatch) -> bool:
         return False
     one, another = without_flush_mark(mine.data), without_flush_mark(other.data)
     if one[HEADER_SIZE:] == another[HEADER_SIZE:]:
-        return True
+        return is_compacted
     rows, others = _records(one, header), _records(another, theirs)
     if rows is None or others is None:  # a malformed batch changes only if it is aborted
-        return [None] * header.span in (rows, others)
+        return is_compacted and [None] * header.span in (rows, others)
+    if not (is_compacted or None in rows or None in others):
+        return False
     pairs = zip(rows, others, strict=True)
     return all(ours == their for ours, their in pairs if ours is not None and their is not None)
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from zbroker.core.log import os_errors
 from zbroker.core.log.files import Files
+from zbroker.core.log.journal.frames import FOLDER as JOURNAL
 from zbroker.core.log.packs.view import view_of
 from zbroker.core.log.segment_copies import SegmentPart, copy_part, log_name
 
@@ -35,6 +36,16 @@ def keep(files: Files, log_folder: str, parts: list[SegmentPart]) -> None:
     except OSError as error:
         if not os_errors.is_limit(error):
             raise
+
+
+def remove_tails(files: Files, log_folders: list[str]) -> None:
+    """Removes the tails of some logs, which may have erased records. A tail of the journal may have any log's."""
+    owners = {JOURNAL, *map(log_name, log_folders)}
+    names = [name for name in files.list(FOLDER) if name.partition("-")[2] in owners]
+    for name in names:
+        files.remove_folder(f"{FOLDER}/{name}")
+    if names:
+        files.flush_folder(FOLDER)
 
 
 def _number(name: str) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from zbroker.core.log import durable_file, file_names
 from zbroker.core.log.checkpoint import Checkpoint
 from zbroker.core.log.derived_state import UNSAVED
+from zbroker.core.log.erasing import state as erasing_state
 from zbroker.core.log.files import Files
 from zbroker.core.log.segment import DamagedRange, ScanCursor, Segment, scan
 from zbroker.core.log.storage import ReadFailed
@@ -23,14 +24,16 @@ def forget(files: Files, folder: str, checkpoint: Checkpoint, unreadable: set[st
         segments = [each for each in segments if each.base_offset < behind and first < each.end_offset]
         if not segments or first < segments[0].base_offset:
             continue
-        if all(_is_whole(files, folder, segment, unreadable) for segment in segments):
+        if all(is_whole(files, folder, segment, unreadable) for segment in segments):
+            erasing_state.forget(files, folder, segments[0].base_offset)  # an older file may have been put back
             _remove_derived_files(files, folder, segments, first)
             checkpoint.damaged.remove((first, behind))
             checkpoint.producer_snapshot = UNSAVED
             checkpoint.clean = False
 
 
-def _is_whole(files: Files, folder: str, segment: Segment, unreadable: set[str]) -> bool:
+def is_whole(files: Files, folder: str, segment: Segment, unreadable: set[str]) -> bool:
+    """Returns whether a segment's file has intact batches up to its end."""
     path = file_names.path(folder, segment.base_offset, file_names.LOG)
     if files.size(path) < segment.size:
         return False

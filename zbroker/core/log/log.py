@@ -8,8 +8,8 @@ A transactional batch is flushed by the request that writes it, whatever `fsync`
 files until its first write.
 
 Callers use the log's parts directly: `log.reader` reads, `log.retention` moves the log start offset, `log.cleaner`
-compacts, `log.packer` packs, `log.producers` tells duplicates, and `log.epochs` says where leader epochs begin. `tail`
-and `checkpointer` are for the log's own use.
+compacts, `log.packer` packs, `log.eraser` erases, `log.producers` tells duplicates, and `log.epochs` says where leader
+epochs begin. `tail` and `checkpointer` are for the log's own use.
 
 Offsets, in rising order: start_offset, flushed_offset, written_offset, end_offset.
 
@@ -41,6 +41,8 @@ from zbroker.core.log.checkpointer import Checkpointer
 from zbroker.core.log.cleaner.cleaner import Cleaner
 from zbroker.core.log.cleaner.state import CleanerState
 from zbroker.core.log.damage import merge_ranges
+from zbroker.core.log.erasing.eraser import Eraser
+from zbroker.core.log.erasing.rewriting import ERASING_REQUESTS
 from zbroker.core.log.events import (
     AppendFailed,
     EpochBegun,
@@ -127,7 +129,6 @@ class Log:
         pending_bytes: bytes that are appended and not written yet.
         full: the last write failed for a full disk or another limit. The log takes nothing until a probe finds room.
         limit_error: the error for that limit, or for the one that keeps the log from being opened.
-        erasures: the partition's erasures, the oldest first.
         resend_search: looks for set-aside batches in the log; None if there are none to look for.
     """
 
@@ -135,7 +136,7 @@ class Log:
     __slots__ = (
         "__weakref__", "_close_requested", "_epochs_unsaved", "_maintenance", "_marked_flushed_offset", "_now",
         "_probed_at", "_refused_size", "_reopen_at", "_retry_at", "_storage", "_truncation", "_written_epochs",
-        "checkpointer", "cleaner", "damaged", "end_offset", "epochs", "erasures", "flushed_offset", "folder", "full",
+        "checkpointer", "cleaner", "damaged", "end_offset", "epochs", "eraser", "flushed_offset", "folder", "full",
         "kept_tails",
         "last_epoch", "last_run_time", "limit_error", "lost", "packer", "pending_bytes", "producers", "read_retries",
         "reader", "removed_until", "resend_search", "retention", "segments", "settings", "size", "start_offset",
@@ -160,7 +161,6 @@ class Log:
         self._now: int = 0
         self.tail = LogTail()
         self.kept_tails = KeptTails()
-        self.erasures: tuple[Rule, ...] = ()
         self.resend_search: ResendSearch | None = None
         view: Log = weakref.proxy(self)  # without a reference cycle, the log of a deleted partition is freed at once
         self.checkpointer = Checkpointer(view)
@@ -169,6 +169,9 @@ class Log:
         self.retention = Retention(view, self.tail, self.reader)
         self.cleaner = Cleaner(view, self.reader, self.checkpointer)
         self.packer = Packer(view, self.checkpointer)
+        self.eraser = Eraser(
+            view, self.tail, self.reader, self.checkpointer, self.cleaner, self.packer, self.kept_tails
+        )
         self._storage = storage
         self._probed_at = self._retry_at = 0
         self._reopen_at: int | None = None
@@ -210,6 +213,7 @@ class Log:
         if self.state == "open":
             self.cleaner.abort()
             self.packer.abort()
+            self.eraser.abort()
             self._set_state("closing")
             self.proceed()
             return
@@ -253,6 +257,7 @@ class Log:
         self.checkpointer.on_recovered(found)
         self.packer.on_recovered(found.opened_packs)
         self.cleaner.reset(found.cleaner_state)
+        self.eraser.on_erased(found.erased)
         self.reader.release_indexes()
         self.reader.find_first_batches()
         if self._close_requested:
@@ -530,6 +535,8 @@ class Log:
     def update_settings(self, settings: LogSettings) -> None:
         """Applies new settings. If they say `fsync: always`, everything that is written is flushed at once."""
         assert settings.lane == self.settings.lane
+        if settings.compact != self.settings.compact:
+            self.eraser.abort()
         self.settings = settings
         if settings.compact:
             self.packer.abort()
@@ -596,6 +603,10 @@ class Log:
                 self._start_maintenance("close")
             elif self._is_still:  # nothing has changed since the checkpoint on disk
                 self._maintain(ImmediateResult(owner=self.folder, lane="write", event=LogClosed()))
+        elif self.eraser.swap_end:
+            # A read of an earlier segment may look for a transaction's marker in this one.
+            if self.reader.block_range(0, self.eraser.swap_end):
+                self._maintain(self.eraser.make_swap())
         elif self.packer.is_ready:  # also if the log is full, since the exchange makes room
             self._exchange_packed()
         elif self.full:
@@ -610,7 +621,7 @@ class Log:
     @property
     def _is_still(self) -> bool:
         """Whether no request that writes a segment in any form is under way, and no write can begin."""
-        if self.cleaner.is_busy or self.packer.is_writing:
+        if self.cleaner.is_busy or self.packer.is_writing or self.eraser.is_busy:
             return False
         return self.tail.current is None and (not self.tail.writes or self.full)
 
@@ -623,6 +634,7 @@ class Log:
         if request.deleted_segments:
             self.cleaner.abort()
             self.packer.on_deleting(request.deleted_segments)
+            self.eraser.on_deleting(request.deleted_segments)
         if purpose != "flush":
             self.checkpointer.add_checkpoint(request, start, self._now)
         if purpose == "swap":
@@ -659,6 +671,7 @@ class Log:
         if saved:
             self.checkpointer.on_checkpoint_saved(request)
             self.cleaner.on_checkpointed()
+            self.eraser.on_checkpointed()
             self.reader.release_indexes()
         elif request.checkpoint is not None:
             self.checkpointer.on_checkpoint_refused(request)
@@ -710,7 +723,15 @@ class Log:
 
     def erasures_from(self, offset: int) -> tuple[Rule, ...]:
         """Returns the erasures whose records the segments may still have, from an offset on. Reads apply them."""
-        return tuple(rule for rule in self.erasures if offset < rule.end and not rule.is_compaction)
+        pending = self.eraser.pending
+        return pending and tuple(rule for rule in pending if offset < rule.end and not rule.is_compaction)
+
+    def _on_erasing_request(self, completion: Completion) -> LogEvent | None:
+        if completion.request is self._maintenance:
+            self._maintenance = None
+        event = self.eraser.on_done(completion, self._now)
+        self.proceed()
+        return event
 
     # Truncation ---
 
@@ -731,6 +752,7 @@ class Log:
             request.keeps_tail = keeps_tail
             return request
 
+        self.eraser.on_truncating(offset)
         self._truncate_once_still(make_request)
 
     def skip_damage(self, token: Any, offset: int, epochs: list[tuple[int, int]]) -> None:
@@ -748,6 +770,7 @@ class Log:
             self._epochs_unsaved = True  # a request that is refused may have saved the longer table
             return self.checkpointer.make_skip(token, offset, LeaderEpochs([*self.epochs.entries, *begun]))
 
+        self.eraser.abort()
         self._truncate_once_still(make_request)
 
     def record_compacted_below(self, token: Any, offset: int) -> None:
@@ -791,6 +814,7 @@ class Log:
             lost: the offsets before `offset` that the leader has lost.
             keep_from: the batches from this offset on are copied to `cut_off` first.
         """
+        self.eraser.on_truncating(-1)
         self._truncate_once_still(
             lambda: TruncateFully(
                 owner=self.folder, lane="write", token=token, offset=offset, epoch=epoch,
@@ -927,7 +951,7 @@ class Log:
             self._maintain(
                 ReleaseResent(
                     owner=self.folder, lane="flush", search=search, segments=list(self.segments), end=end,
-                    index_interval=self.settings.index_interval,
+                    index_interval=self.settings.index_interval, keeps_tails=not self.eraser.rules,
                 )
             )  # fmt: skip
 
@@ -990,12 +1014,14 @@ class Log:
             return None
         if type(request) in PACK_REQUESTS:
             return self._on_pack_request(completion)
+        if type(request) in ERASING_REQUESTS:
+            return self._on_erasing_request(completion)
         if completion.is_read_error and (delay := self._on_read_error(completion)) is not None:
             return delay
         event: LogEvent | None = None
         if isinstance(request, _READS):
             event = self.reader.on_done(completion)
-            if self.cleaner.swap_range is not None:
+            if self.cleaner.swap_range is not None or self.eraser.swap_end:
                 self.proceed()
         elif isinstance(request, ImmediateResult):
             event = request.event

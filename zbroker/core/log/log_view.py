@@ -47,6 +47,7 @@ class LogView(Protocol):
     start_offset: int
     removed_until: int | None
     end_offset: int
+    last_epoch: int
     written_offset: int
     written_run_time: int
     size: int
@@ -68,6 +69,9 @@ class LogView(Protocol):
     @property
     def is_truncating(self) -> bool:
         """Whether a truncation, or a move of the log start offset, waits or is under way."""
+
+    def end_of_epoch(self, epoch: int) -> tuple[int, int]:
+        """Returns the largest known epoch up to the given one, and the offset at which it ends."""
 
     def submit(self, request: StorageRequest) -> None:
         """Submits a request to the storage."""

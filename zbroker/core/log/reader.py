@@ -214,6 +214,8 @@ class LogReader:
         elif isinstance(error, OffsetOutOfRange) and isinstance(completion.error, DataDamaged):
             # A follower copies the deleted records of the first segment too, and has to get past them.
             self._note_damage(request, completion.error, [(request.offset, completion.error.details["next"])])
+        if error is None and self._log.erasures_from(request.offset) and self._has_missed_erasure(request):
+            error = NotReady("records were erased while they were read; read them again")
         if error is None and found is not None and found.undecided is not None:
             error = self._interpret_error(found.undecided, request.offset, request.generation)
             if request.segments is not self._log.segments or self._blocked_range[1]:
@@ -228,6 +230,11 @@ class LogReader:
         if request.place is not None:
             self._remember(request.place.base_offset, found)
         return ReadDone(request.token, found.base_offset, found.next_offset, found.chunk)
+
+    def _has_missed_erasure(self, request: Read) -> bool:
+        applied = {rule.id for rule in request.erasures}
+        pending = self._log.erasures_from(request.offset)
+        return request.place is not None and any(rule.id not in applied for rule in pending)
 
     def _note_damage(self, request: Read, error: DataDamaged, ranges: list[tuple[int, int]]) -> ZBrokerError:
         """Notes the ranges in which a read has found no valid batch, and returns the error for the reader."""

@@ -55,6 +55,7 @@ from zbroker.core.log.derived_state import (
     rebuild_producers,
     save_index,
 )
+from zbroker.core.log.erasing import state as erasing_state
 from zbroker.core.log.files import Files
 from zbroker.core.log.index import Index
 from zbroker.core.log.leader_epochs import LeaderEpochs
@@ -112,6 +113,7 @@ class RecoveredLog(msgspec.Struct):
     kept_tail_ends: list[int] = []
     has_set_aside: bool = False
     opened_packs: int = 0
+    erased: erasing_state.Erased = msgspec.field(default_factory=erasing_state.Erased)
 
 
 class _ScannedSegment(msgspec.Struct):
@@ -184,6 +186,8 @@ class _Recovery:
         """Everything below this offset had been on disk."""
         if self.checkpoint is not None:
             self.recorded_end = flushed_ends.flushed_below(files, folder, self.checkpoint)
+        if self.checkpoint is not None and file_names.ERASING in self.listing:
+            self._accept_rewritten_segments(self.checkpoint)
         if self.checkpoint is not None and self.checkpoint.damaged:
             healed_damage.forget(self.files, folder, self.checkpoint, unreadable)
             self.listing = files.list(folder)
@@ -227,6 +231,7 @@ class _Recovery:
         state.producers.written_offset = state.end_offset
         state.removed_until = self._removed_until()
         self._restore_cleaner_state()
+        self._restore_erased()
         if self.unreadable and state.damaged:
             for segment in state.segments:
                 segment.was_unreadable = self._path(segment.base_offset) in self.unreadable
@@ -272,6 +277,29 @@ class _Recovery:
             unpack(self.files, self.folder, base, size)
             self.packed.remove(base)
         self.files.truncate(self._path(base), size)
+
+    # Erasures ---
+
+    def _accept_rewritten_segments(self, checkpoint: Checkpoint) -> None:
+        """Corrects the rows of sealed segments that are whole at another size: from before or after their rewrite."""
+        for row, segment in zip(checkpoint.segments[:-1], checkpoint.restore_segments(), strict=False):
+            row.packed_size = 0  # both packed files may have the same size
+            segment.size = self.files.size(self._path(row.base_offset))
+            if 0 < segment.size != row.size and healed_damage.is_whole(
+                self.files, self.folder, segment, self.unreadable
+            ):
+                durable_file.remove_caches(self.files, self.folder, row.base_offset)
+                row.size = segment.size
+                checkpoint.clean = False
+
+    def _restore_erased(self) -> None:
+        """Restores which erasures are finished. None is if the log has lost its end, which it will copy again."""
+        if file_names.ERASED in self.listing:
+            erased = erasing_state.load(self.files, self.folder)
+            if erased.reached <= self.state.end_offset:
+                self.state.erased = erased
+            else:
+                erasing_state.forget(self.files, self.folder)
 
     # Compaction ---
 
@@ -404,6 +432,7 @@ class _Recovery:
         for name in [name for name in self.listing if name.endswith(suffixes)]:
             stem = name.removesuffix(file_names.TEMPORARY)
             is_unfinished = stem != name and file_names.offset_of(stem, file_names.LOG) is not None
+            is_unfinished |= name.endswith(file_names.REWRITTEN)
             # Older releases have left time maps without their segments.
             mapped = file_names.offset_of(stem, file_names.TIMES)
             if is_unfinished or (mapped is not None and (stem != name or mapped not in bases)):

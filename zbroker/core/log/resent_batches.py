@@ -66,12 +66,12 @@ class _Copy(msgspec.Struct):
     batches: list[_Batch]
     is_in_cut_off: bool = False
 
-    def release_found(self, files: Files, log_folder: str) -> None:
+    def release_found(self, files: Files, log_folder: str, *, keeps_tails: bool) -> None:
         """Removes the batches that the log has from the file."""
         missing = [batch for batch in self.batches if batch.found < batch.header.span]
         if len(missing) == len(self.batches):
             return
-        if not self.is_in_cut_off:
+        if keeps_tails and not self.is_in_cut_off:
             cut_off.keep(files, log_folder, [self.part])
             self.is_in_cut_off = True
         self.batches = missing
@@ -154,14 +154,14 @@ class ResendSearch:
                 missing = batch.read_contents(files)[batch.found :]
                 start = sequence - header.base_sequence
                 resent = contents[start : start + len(missing)]
-                if resent == missing[: len(resent)]:
+                if all(one in (None, other) for one, other in zip(resent, missing, strict=False)):  # None: erased
                     batch.found += len(resent)
                 self._want(batch)
 
-    def release_found(self, files: Files, log_folder: str) -> bool:
+    def release_found(self, files: Files, log_folder: str, *, keeps_tails: bool) -> bool:
         """Removes the batches that the log has. Returns whether others may still be resent."""
         for copy in self._copies:
-            copy.release_found(files, log_folder)
+            copy.release_found(files, log_folder, keeps_tails=keeps_tails)
         has_files = any(files.size(copy.part.path) > 0 for copy in self._copies)  # an operator may have removed them
         return has_files and any(self._wanted.values())
 
@@ -171,12 +171,14 @@ class ReleaseResent(StorageRequest):
 
     Attributes:
         end: the batches below this offset are committed and written.
+        keeps_tails: False if the topic has erasures, whose records must not get into `cut_off` again.
     """
 
     search: ResendSearch
     segments: list[Segment]
     end: int
     index_interval: int
+    keeps_tails: bool = True
 
     disk_evidence: ClassVar[DiskEvidence] = "work"
     may_cut_segments: ClassVar[bool] = False
@@ -198,7 +200,7 @@ class ReleaseResent(StorageRequest):
             search.compare(files, batch)
         searched_below = batches[-1].header.next_offset if len(batches) == SLICE_BATCHES else self.end
         search.offset = max(search.offset, searched_below)
-        return search.release_found(files, self.owner)
+        return search.release_found(files, self.owner, keeps_tails=self.keeps_tails)
 
     def _iter_batches(self, files: Files, offset: int) -> Iterator[_Batch]:
         """Yields the log's committed batches that reach beyond an offset."""

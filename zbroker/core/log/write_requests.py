@@ -24,6 +24,7 @@ from zbroker.core.log.derived_state import (
     rebuild_producers,
     save_index,
 )
+from zbroker.core.log.erasing import state as erasing_state
 from zbroker.core.log.files import Files
 from zbroker.core.log.index import Index
 from zbroker.core.log.leader_epochs import LeaderEpochs
@@ -389,6 +390,7 @@ class Truncate(StorageRequest):
         end = place.end_offset
         # All reads come before the first change, so that the request can be repeated after a read error.
         rebuilt = self._rebuild_producers(files, kept, place)
+        erasing_state.forget(files, self.owner, end)
         if self.keeps_tail:
             self._keep_tail(files, kept, place)
         if kept and kept[-1].index is None:
@@ -574,6 +576,7 @@ class TruncateFully(StorageRequest):
         """
         cut_off.keep(files, self.owner, parts_beyond(files, self.owner, self.tail, self.keep_from))
         inventory.create_folder(files, self.owner)
+        erasing_state.forget(files, self.owner)
         if self.lost is not None:
             lost_offsets.save(files, self.owner, self.lost)
         begun = msgspec.structs.replace(self.cleaner_state, restart_offset=self.offset)

@@ -30,6 +30,7 @@ from typing import Any, Literal, NamedTuple, Protocol
 from zbroker.base.units import Address, parse_address
 from zbroker.core.broker.broker import Broker
 from zbroker.core.broker.interfaces import BrokerSettings, PeerLane, RequestContext
+from zbroker.core.log.erasing.rewriting import RemoveTails
 from zbroker.core.log.flushed_ends import SaveFlushedEnds
 from zbroker.core.log.journal.requests import JournalRequest, RemoveJournal, WriteFrame
 from zbroker.core.log.packs.packer import PackTools
@@ -569,7 +570,7 @@ class Process:
         """A disk request has run; the broker does not know yet."""
         if isinstance(completion.request, WriteFrame | RemoveJournal) and completion.error is None:
             self.machine.disk_logs.on_journaled(completion.request.writes)
-        if isinstance(completion.request, SaveFlushedEnds | JournalRequest):
+        if isinstance(completion.request, SaveFlushedEnds | RemoveTails | JournalRequest):
             return  # it belongs to no log
         copy, added, cut = self.machine.disk_logs.on_completion(completion)
         self.cluster.observer.on_write(self, copy, added, cut)

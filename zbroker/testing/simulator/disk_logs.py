@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from zbroker.core.log import durable_file, file_names
+from zbroker.core.log.erasing.rewriting import SwapRewritten
 from zbroker.core.log.files import Files
 from zbroker.core.log.leader_epochs import MAGIC, decode
 from zbroker.core.log.packs.requests import ExchangePacked
@@ -174,7 +175,9 @@ class DiskLogs:
             if done.error is None:
                 added = self._recovered(copy, done.result)
         elif done.error is not None:
-            if isinstance(request, Write | Truncate | TruncateFully | SkipDamage | Maintenance | ExchangePacked):
+            if isinstance(
+                request, Write | Truncate | TruncateFully | SkipDamage | Maintenance | ExchangePacked | SwapRewritten
+            ):
                 self._failed(copy, done)
         elif isinstance(request, Write):
             added = self._write(copy, request)
@@ -317,10 +320,15 @@ def _split(buffer: Buffer) -> Iterator[bytes]:
         rest = rest[size:]
 
 
+def batch_checksum(header: BatchHeader) -> int:
+    """Returns the checksum in a batch's identity. An erasure changes it, so runs with erasures replace this function."""
+    return header.header_crc
+
+
 def batch_identity(header: BatchHeader) -> StoredBatch:
     """A batch's identity, by its header as stamped."""
     return StoredBatch(
-        header.base_offset, header.next_offset, header.leader_epoch, header.header_crc, header.is_compacted,
+        header.base_offset, header.next_offset, header.leader_epoch, batch_checksum(header), header.is_compacted,
         header.is_transactional,
     )  # fmt: skip
 

@@ -124,6 +124,7 @@ class PeerConnections:
         late_drops: see `Handshake`.
         late_causes: see `Handshake`.
         lacking_bytes: see `Handshake`.
+        erased: see `Handshake`.
         unserved_views: see `Handshake`.
         speeds: see `Handshake`.
         disk: see `Handshake`.
@@ -159,6 +160,7 @@ class PeerConnections:
         self.lacking_bytes: dict[str, int] = {}
         self.speeds: Speeds | None = None
         self.disk: DiskReport | None = None
+        self.erased: dict[str, str] = {}
         self.topic_count = -1
         self.by_name: dict[str, PeerConnection] = {name: PeerConnection() for name in settings.peers}
         self._settings = settings
@@ -222,6 +224,7 @@ class PeerConnections:
             late_drops=self.late_drops, late_causes=self.late_causes, frame_max=settings.frame_max,
             expected_node=node, topic_count=self.topic_count, wall_time=self._wall(self._now), speeds=self.speeds,
             mqtt=settings.mqtt, lacking_bytes=self.lacking_bytes, unserved_views=self.unserved_views, disk=self.disk,
+            erased=self.erased,
         )  # fmt: skip
         self._peer_transport.send(node, "control", [self._envelope(node, peer), peer_messages.encode(handshake)])
 

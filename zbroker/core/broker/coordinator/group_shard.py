@@ -22,7 +22,7 @@ from zbroker.core.groups.state import GroupsState
 from zbroker.core.groups.topic_catalog import TopicCatalog
 from zbroker.errors import NotReady, ZBrokerError
 from zbroker.protocol.batch import EncodedRecord
-from zbroker.protocol.features import KEEP_LEVEL, MIN_LEVEL, level_of
+from zbroker.protocol.features import ERASE_LEVEL, KEEP_LEVEL, MIN_LEVEL, level_of
 from zbroker.protocol.messages import CommitOffsets, CommitOffsetsReply, GroupHeartbeat, GroupHeartbeatReply, ListGroups
 from zbroker.protocol.peer_messages import (
     GROUP,
@@ -138,11 +138,13 @@ class GroupShard:
         """Tells the lowest offsets once they are committed and this node is confirmed. Raises as `handle` does."""
         self._replicated.check_loaded()
         self.partition.wake(now)
-        floors = lowest_offsets(self.state, request.topic_ids, self._catalog())
+        lowest = lowest_offsets(self.state, request.topic_ids, self._catalog())
+        floors = [each[:4] for each in lowest]
+        groups = [each[4] for each in lowest] if self._feature_level() >= ERASE_LEVEL else []
 
         def done(error: ZBrokerError | None) -> None:
             if error is None:
-                tell(GroupFloorsReply(request.asked_at, request.shard, floors))
+                tell(GroupFloorsReply(request.asked_at, request.shard, floors, groups))
 
         self._replicated.answer_when_sure(done, CommitOffsetsReply())
 

@@ -337,6 +337,8 @@ class HealthMonitor:
         self.facts.queues, self.facts.held_partitions = list(floors.reports()), floors.held_partitions()
         self.facts.damaged = sorted(self._damaged_partitions())
         self.facts.lost = sorted(self._lost_partitions())
+        self.facts.overdue_erasures = sorted(self._replica_manager.erasures.overdue(now))
+        self.facts.held_erasures = sorted(set(self._replica_manager.group_floors.held_erasures()))
         self.facts.transactions = list(self._unfinished_transactions(now))
         self.facts.used_limits = self.limit_usage.nearly_used_up(self._quorum.cluster_state, now)
         self.facts.schema_violations = self.schema_violations.reports(self._quorum.cluster_state, now)

@@ -136,6 +136,6 @@ class CleanupScheduler:
         """Returns how urgent a compaction is; 0 if it is not due."""
         partition, committed, run_time = compaction
         at_work = partition.serves or partition.replica.follower is not None
-        if partition.state != "open" or partition.restoring or not at_work:
+        if partition.state != "open" or partition.restoring or not at_work or partition.log.eraser.is_busy:
             return 0.0
         return partition.log.cleaner.cleanable_ratio(committed, run_time, self._tombstones_below(partition))

@@ -7,7 +7,8 @@ the answer of every partition of `__groups`. Followers ask too, since each repli
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from itertools import chain, repeat
 from typing import NamedTuple
 
 from zbroker.core.broker.cluster.peer_connections import PeerConnections
@@ -32,22 +33,26 @@ class _Question(NamedTuple):
     Attributes:
         ripe: the offset below which the grace was over in each partition. The answers say nothing of later tombstones.
         awaited: the partitions of `__groups` that have not answered.
-        floors: offsets and their leader epochs, by topic id and partition.
+        floors: offsets with their leader epochs and groups, by topic id and partition.
     """
 
     asked_at: int
     ripe: dict[Partition, int]
     awaited: set[int]
-    floors: dict[tuple[str, int], list[tuple[int, int]]]
+    floors: dict[tuple[str, int], list[tuple[int, int, str]]]
 
 
 class _Floor(NamedTuple):
-    """What the answers have allowed. `epoch` is that of the record before `offset`, and shows a truncation."""
+    """What the answers have allowed. `epoch` is that of the record before `offset`, and shows a truncation.
+
+    `group` has read the least.
+    """
 
     offset: int
     epoch: int
     ripe: int
     answered_at: int
+    group: str
 
 
 class GroupFloors:
@@ -74,6 +79,15 @@ class GroupFloors:
             return NO_FLOOR
         floor = self._floors.get(partition)
         return floor.offset if floor is not None and partition.log.epoch_at(floor.offset - 1) == floor.epoch else 0
+
+    def held_erasures(self) -> Iterator[tuple[str, str]]:
+        """Yields each topic with a group that holds tombstones from before its last erasure, although they are ripe."""
+        for partition, floor in self._floors.items():
+            rules, state = partition.log.eraser.rules, partition.log.cleaner.state
+            if floor.group and rules and partition.leads and partition.log.settings.compact and state.tombstone_count:
+                end = max(rule.end for rule in rules)
+                if max(floor.offset, state.tombstones_removed_below) < end <= floor.ripe:
+                    yield partition.topic, floor.group
 
     def _waits_for_groups(self, partition: Partition) -> bool:
         """Returns False for zbroker's own topics, which must stay small even if a group's pattern fits them."""
@@ -128,28 +142,31 @@ class GroupFloors:
         question = self._question
         if question is None or question.asked_at != message.asked_at:
             return
-        for topic_id, number, offset, epoch in message.floors:
-            question.floors.setdefault((topic_id, number), []).append((offset, epoch))
+        for (topic_id, number, offset, epoch), group in zip(
+            message.floors, chain(message.groups, repeat("")), strict=False
+        ):
+            question.floors.setdefault((topic_id, number), []).append((offset, epoch, group))
         question.awaited.discard(message.shard)
         if not question.awaited:
             self._question = None
             for partition, ripe in question.ripe.items():
                 self._due.pop(partition, None)
                 if partition.state == "open":
-                    offset = _read_by_all(
+                    offset, group = _read_by_all(
                         partition, ripe, question.floors.get((partition.topic_id, partition.number), ())
                     )
-                    self._floors[partition] = _Floor(offset, partition.log.epoch_at(offset - 1), ripe, now)
+                    self._floors[partition] = _Floor(offset, partition.log.epoch_at(offset - 1), ripe, now, group)
 
 
-def _read_by_all(partition: Partition, ripe: int, floors: Iterable[tuple[int, int]]) -> int:
-    """Returns the offset below which tombstones are ripe and every group has read them."""
+def _read_by_all(partition: Partition, ripe: int, floors: Iterable[tuple[int, int, str]]) -> tuple[int, str]:
+    """Returns the offset below which tombstones are ripe and every group has read them, and the slowest group."""
     log = partition.log
     # A log can lose its end, and get other records at those offsets.
-    lowest = min(
-        (offset if epoch < 0 else min(offset, log.end_of_epoch(epoch)[1]) for offset, epoch in floors), default=ripe
+    lowest, group = min(
+        ((offset if epoch < 0 else min(offset, log.end_of_epoch(epoch)[1]), name) for offset, epoch, name in floors),
+        default=(ripe, ""),
     )
     if lowest >= log.producers.end_before_markers(ripe):  # a client that commits behind its last record stays there
-        return ripe
+        return ripe, ""
     # Whole steps only, since otherwise each commit of a slow group would have the log written again.
-    return max((each.below for each in log.cleaner.state.tombstone_horizons if each.below <= lowest), default=0)
+    return max((each.below for each in log.cleaner.state.tombstone_horizons if each.below <= lowest), default=0), group

@@ -350,7 +350,7 @@ class Partition:
         """Takes the topic's erasures. From now on, no read returns their records."""
         self.resume_ticks()
         self.erasures = erasures
-        self.log.erasures = rules_for(erasures, self.number)
+        self.log.eraser.set_rules(rules_for(erasures, self.number))
 
     def hand_over(self, nodes: Collection[str], now: int) -> None:
         """Gives the leadership to one of these nodes, if the partition can take records without this node."""

@@ -18,6 +18,7 @@ from zbroker.core.broker.interfaces import BrokerSettings, ClientTransport, Repo
 from zbroker.core.broker.partitions.bundler import Bundler
 from zbroker.core.broker.partitions.cleanup_scheduler import CleanupScheduler
 from zbroker.core.broker.partitions.disk_share import DiskShare
+from zbroker.core.broker.partitions.erase_scheduler import EraseScheduler
 from zbroker.core.broker.partitions.group_floors import GroupFloors
 from zbroker.core.broker.partitions.isr_manager import IsrManager
 from zbroker.core.broker.partitions.pacer import Pacer
@@ -26,12 +27,14 @@ from zbroker.core.broker.partitions.partition import TOPICS_FOLDER, Partition, p
 from zbroker.core.broker.partitions.retention_floors import RetentionFloors
 from zbroker.core.broker.partitions.tick_scheduler import TickScheduler
 from zbroker.core.broker.quotas import FetchQuota, MemoryQuota
-from zbroker.core.log import flushed_ends
+from zbroker.core.log import cut_off, flushed_ends
 from zbroker.core.log.checkpoint_scheduler import CheckpointScheduler
+from zbroker.core.log.erasing.rewriting import ERASING_REQUESTS
 from zbroker.core.log.flushed_ends import SaveFlushedEnds
+from zbroker.core.log.journal.journal import Journal
 from zbroker.core.log.log import Log
 from zbroker.core.log.packs.packer import PackTools
-from zbroker.core.log.storage import Completion, Storage
+from zbroker.core.log.storage import Completion
 from zbroker.core.log.write_requests import DeleteFolder, delete_folder
 from zbroker.core.metadata.changed_partitions import ChangedPartitions
 from zbroker.core.metadata.controller import reassignment, unclean_recovery
@@ -79,7 +82,7 @@ class ReplicaManager:
         peers: PeerConnections,
         controller_channel: ControllerChannel,
         *,
-        storage: Storage,
+        storage: Journal,
         transport: ClientTransport,
         clock: Callable[[], int],
         report: ReportEvent,
@@ -128,6 +131,9 @@ class ReplicaManager:
         self.group_floors = GroupFloors(settings.node, quorum, peers)
         self._cleanup = CleanupScheduler(quorum, controller_channel, self.floors, self.group_floors)
         self._packs = PackScheduler(free_bytes)
+        self.erasures = EraseScheduler(
+            settings.node, quorum, peers, storage, free_bytes=free_bytes, rest_ms=pack_tools.rest_ms
+        )
         self._pack_tools = pack_tools
         self._settings = settings
         self._quorum = quorum
@@ -179,6 +185,7 @@ class ReplicaManager:
             if topic is None:
                 self._delete(topic_id, now)
                 continue
+            self.erasures.on_topic(topic, now)
             for number in range(len(topic.partitions)) if numbers is None else sorted(numbers):
                 self._apply_partition(metadata, topic, number, now)
         self._complete_awaited(changed)
@@ -206,6 +213,7 @@ class ReplicaManager:
             partition.alter(topic.settings, restoring=topic.restoring)
         if partition.erasures != topic.erasures:
             partition.erase(topic.erasures)
+            self.erasures.on_event(partition, now)
         if partition.schema != topic.schema:
             partition.schema = topic.schema
             partition.checker = None
@@ -310,6 +318,7 @@ class ReplicaManager:
             link.on_tick(now, partial(self._is_alive, node))
 
     def _delete(self, topic_id: str, now: int) -> None:
+        self.erasures.on_topic_deleted(topic_id)
         for partition in self.partitions.pop(topic_id, {}).values():
             if not self.pacer.defers(partial(self._delete_partition, partition)):
                 self._delete_partition(partition, now)
@@ -394,6 +403,10 @@ class ReplicaManager:
         owner = completion.request.owner
         partition = self._by_folder.get(owner)
         if partition is None:
+            if owner == cut_off.FOLDER:
+                if completion.error is not None:
+                    self._report("storage_request_failed", folder=owner, error=str(completion.error))
+                return True
             if owner not in self._deleting_folders:
                 return False
             if not isinstance(completion.request, DeleteFolder):
@@ -406,6 +419,10 @@ class ReplicaManager:
         state, role = partition.state, partition.replica.state
         partition.on_event(completion, now)
         self._packs.on_event(partition, now)
+        if partition.erasures:
+            self.erasures.on_event(partition, now)
+            if type(completion.request) in ERASING_REQUESTS:
+                self.erasures.on_erasing_request(partition, now)
         if partition.state != state or partition.replica.state != role:
             self._on_life_changed(partition)
         return True
@@ -458,7 +475,8 @@ class ReplicaManager:
                 del self._subscribed[partition]
 
     def on_second(self, now: int, *, has_controller: bool) -> None:
-        """Once a second: retention, rates, compaction and packing."""
+        """Once a second: retention, rates, erasures, compaction and packing."""
+        self.erasures.on_second(now, self.partitions, has_controller=has_controller)
         partitions = self._scheduler.due_for_second()
         self._cleanup.on_second(partitions, now, has_controller=has_controller)
         self._packs.offer(partitions, now)
@@ -530,6 +548,7 @@ class ReplicaManager:
         self._scheduler.forget(partition)
         self._cleanup.forget(partition)
         self._packs.forget(partition)
+        self.erasures.forget(partition)
         self.checkpoints.remove(partition.log)
         self.leaderless.pop(partition, None)
         self._subscribed.pop(partition, None)

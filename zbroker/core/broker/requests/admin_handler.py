@@ -280,6 +280,12 @@ class AdminHandler:
 
             self._controller_channel.when_caught_up(caught_up, now)
 
+    def _describe_topic(self, state: ClusterState, topic: TopicState) -> messages.Topic:
+        described = _describe_topic(state, topic)
+        if topic.erasures:
+            described.erasing = self._replica_manager.erasures.erasing_nodes(topic)
+        return described
+
     def _describe(self, to: RequestContext, request: messages.Metadata, error_if_unknown: str, now: int) -> None:
         """
         Args:
@@ -290,14 +296,16 @@ class AdminHandler:
         may_describe = describable(user)
         if request.topics is None:
             topics = [
-                _describe_topic(state, topic)
+                self._describe_topic(state, topic)
                 for topic in state.topics.values()
                 if (request.include_internal or not is_internal(topic.name)) and may_describe(topic.name)
             ]
         else:
             named = {name: state.topic_by_name(name) for name in request.topics}
             topics = [
-                messages.Topic(name=name, error=error_if_unknown) if topic is None else _describe_topic(state, topic)
+                messages.Topic(name=name, error=error_if_unknown)
+                if topic is None
+                else self._describe_topic(state, topic)
                 for name, topic in named.items()
                 if may_describe(name)
             ]
@@ -377,7 +385,7 @@ class AdminHandler:
                 self._reply(to, UnknownTopic(f"topic {name!r} was deleted"))
                 return
             state = self._quorum.cluster_state
-            reply = TOPIC_REPLIES[type(request)](topic=_describe_topic(state, topic))
+            reply = TOPIC_REPLIES[type(request)](topic=self._describe_topic(state, topic))
             if isinstance(reply, messages.EraseRecordsReply):
                 reply.late = _late_replicas(topic, result)
             if isinstance(reply, messages.AlterTopicReply):

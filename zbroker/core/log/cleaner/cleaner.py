@@ -56,11 +56,16 @@ class Cleaner:
     Attributes:
         state: what is on disk; `compacted_below` and `tombstones_removed_below` may be ahead of it.
         dedupe_buffer_bytes: most memory for the map from keys to offsets.
+        forced_below: an erasure waits for a compaction of all below this offset; else 0.
+        may_force: it is this replica's turn for that compaction.
     """
 
     def __init__(self, log: LogView, reader: LogReader, checkpointer: Checkpointer) -> None:
         self._log, self._reader, self._checkpointer = log, reader, checkpointer
         self.dedupe_buffer_bytes = DEDUPE_BUFFER_BYTES
+        self.forced_below = 0
+        self.may_force = False
+        self._is_forced = False
         self.reset(CleanerState())
 
     def reset(self, state: CleanerState) -> None:
@@ -95,6 +100,14 @@ class Cleaner:
 
     # When ---
 
+    def force_below(self, offset: int) -> None:
+        """Sets `forced_below`. A compaction that is under way does not count, since it may not know the erasure."""
+        self.forced_below = offset
+        self._is_forced = False
+
+    def _reaches_forced_end(self, segments: list[Segment]) -> bool:
+        return bool(segments) and 0 < self.forced_below <= segments[-1].end_offset
+
     def cleanable_ratio(self, committed: int, run_time: int, tombstones_below: int) -> float:
         """The part of the log's bytes that is new since the last compaction; 0 where no compaction is due.
 
@@ -107,6 +120,8 @@ class Cleaner:
         if not settings.compact or self.is_running or not self._may_proceed() or run_time < self._retry_at:
             return 0.0
         segments = self._cleanable_segments(committed)
+        if self.may_force and self._reaches_forced_end(segments):
+            return 1.0
         total = sum(segment.size for segment in segments)
         new = sum(segment.size for segment in segments if segment.end_offset > self._mapped_to)
         if new and new * 100 >= total * settings.min_dirty:
@@ -147,6 +162,7 @@ class Cleaner:
             compacted_below=max(state.compacted_below, segments[-1].end_offset),
         )
         self._run_time = run_time
+        self._is_forced = self._reaches_forced_end(segments)
         self._compaction = Compaction(log.folder, self._plan(segments, removable_below))
         self.is_running = True
         if state.swap is not None:
@@ -163,6 +179,7 @@ class Cleaner:
             snapshots=snapshots if snapshots or len(self._log.producers) else None,
             segment_size=settings.segment_size, index_interval=settings.index_interval,
             producer_expiry=settings.producer_expiry, dedupe_buffer_bytes=self.dedupe_buffer_bytes,
+            erasures=self._log.erasures_from(0),
         )  # fmt: skip
 
     # How it goes on ---
@@ -233,6 +250,10 @@ class Cleaner:
         else:
             self._log.damaged = merge_ranges([*self._log.damaged, *stats.damaged])
         self._mapped_to = max(self._mapped_to, stats.mapped_to)
+        if self._is_forced and stats.has_skipped:
+            self._retry_at = self._run_time + RETRY_MS
+        elif self._is_forced and stats.first_dirty_offset >= self.forced_below:
+            self.force_below(0)
         self._done_event = CompactionDone(
             stats.first_dirty_offset, stats.bytes_read, stats.bytes_written, stats.removed_records,
             stats.tombstone_count,

@@ -37,6 +37,7 @@ from zbroker.core.log.storage import StorageRequest
 from zbroker.errors import InvalidRecord, UnsupportedAttribute
 from zbroker.protocol import compacted_batch, markers
 from zbroker.protocol.batch import HEADER_SIZE, BatchHeader, Buffer, payload_intact, read_header
+from zbroker.protocol.erasures import Rule, erase_in_batch
 
 DEDUPE_BUFFER_BYTES = 48 << 20
 """Most memory for the map of keys, unless a single batch needs more. The next compaction does the rest."""
@@ -61,6 +62,7 @@ class CompactionPlan(msgspec.Struct, frozen=True, kw_only=True):
         tombstones_removable_below: tombstones and markers below it are removed.
         snapshots: offsets of the producer snapshots on disk; None where the log has no idempotent producers.
         segment_size, index_interval, producer_expiry: the log's settings.
+        erasures: their records are removed first, so that none of them replaces another record.
     """
 
     sources: list[Segment]
@@ -73,6 +75,7 @@ class CompactionPlan(msgspec.Struct, frozen=True, kw_only=True):
     index_interval: int
     producer_expiry: int
     dedupe_buffer_bytes: int = DEDUPE_BUFFER_BYTES
+    erasures: tuple[Rule, ...] = ()
 
 
 class CompactedSegment(msgspec.Struct):
@@ -92,6 +95,7 @@ class CompactionStats(msgspec.Struct):
         removed_records: how many records were removed.
         tombstone_count: tombstones and markers that wait for their grace below `first_dirty_offset`.
         damaged: ranges of offsets that were found to be unreadable.
+        has_skipped: a segment has stayed as it was, for its damage or a lost marker.
     """
 
     first_dirty_offset: int
@@ -101,9 +105,10 @@ class CompactionStats(msgspec.Struct):
     removed_records: int = 0
     tombstone_count: int = 0
     damaged: list[tuple[int, int]] = []
+    has_skipped: bool = False
 
 
-class _DamagedSegment(Exception):
+class DamagedSegment(Exception):
     """A segment has something else than its batches in it, or a batch whose outcome is not known."""
 
 
@@ -192,14 +197,14 @@ class Compaction:
     def _decided_batches(
         self, files: Files, source: Segment, outcomes: Outcomes
     ) -> Iterator[tuple[Buffer, BatchHeader, bool]]:
-        """The batches of a segment, each with whether it is aborted. Raises `_DamagedSegment`."""
+        """The batches of a segment, each with whether it is aborted. Raises `DamagedSegment`."""
         position = 0
-        for batch, header in _batches(files, self._folder, source):
+        for batch, header in intact_batches(files, self._folder, source):
             is_aborted = False
             if header.is_transactional and not header.is_control:
                 marker = outcomes.find_marker(header, position)
                 if marker is None and header.next_offset > self.plan.start_offset:
-                    raise _DamagedSegment
+                    raise DamagedSegment
                 is_aborted = marker is None or not marker.commit  # what is deleted may be open, and is never read
             yield batch, header, is_aborted
             position += header.size
@@ -214,6 +219,11 @@ class Compaction:
             writer.add(batch, header, new=False)
 
     # Keys ---
+
+    def _erase(self, batch: Buffer, header: BatchHeader) -> tuple[Buffer, BatchHeader]:
+        """Returns a batch without its erased records, and its header; the same batch if it has none."""
+        erased = erase_in_batch(batch, header, self.plan.erasures) if self.plan.erasures else None
+        return (batch, header) if erased is None else (erased, read_header(erased))
 
     def _find_producer_batches(self, files: Files) -> set[int]:
         """Base offsets of the batches by which producers are known at the end of the sealed segments."""
@@ -237,10 +247,10 @@ class Compaction:
                     if header.next_offset > self.plan.first_dirty_offset:
                         if room <= 0:
                             return
-                        room -= 0 if is_aborted else self._map_keys(batch, header)
+                        room -= 0 if is_aborted else self._map_keys(*self._erase(batch, header))
                         stats.mapped_to = stats.first_dirty_offset = header.next_offset
                     yield header.size
-            except _DamagedSegment:
+            except DamagedSegment:
                 self._stop_before(source)
             stats.mapped_to = stats.first_dirty_offset = source.end_offset
 
@@ -283,9 +293,11 @@ class Compaction:
                 if header.is_marker:
                     self._write_marker(writer, batch, header)
                 else:
-                    self._write_remaining(writer, batch, header, is_aborted=is_aborted)
+                    left, its_header = self._erase(batch, header)
+                    writer.is_changed |= left is not batch
+                    self._write_remaining(writer, left, its_header, is_aborted=is_aborted)
                 yield header.size
-        except _DamagedSegment:
+        except DamagedSegment:
             self.stats.removed_records, self.stats.tombstone_count = counted
             self._report_damage(files, source)
             kept = writer.undo_source()
@@ -358,13 +370,9 @@ class Compaction:
 
     def _report_damage(self, files: Files, source: Segment) -> None:
         """Adds a segment's damaged ranges to the result."""
-        stats = self.stats
         self._stop_before(source)
-        bounds = ScanCursor(source.base_offset, limit=source.end_offset)
-        path = file_names.path(self._folder, source.base_offset, file_names.LOG)
-        for found in scan(files, path, 0, source.size, bounds, payloads=True):
-            if isinstance(found, DamagedRange):
-                stats.damaged.append((found.first_offset, found.next_offset or source.end_offset))
+        self.stats.damaged += damaged_ranges(files, self._folder, source)
+        self.stats.has_skipped = True
 
     def _finish_segment(self, files: Files) -> Iterator[int]:
         """Completes the new segment, if there is one, and waits until it is in place."""
@@ -391,7 +399,7 @@ class _SegmentWriter:
         self._end_offset = base
         self._last_run_time = -1
         self._dropped: BatchHeader | None = None
-        self._changed = False
+        self.is_changed = False
         self.begin_source()
         files.write(self._path, 0, [])
         files.truncate(self._path, 0)
@@ -403,7 +411,7 @@ class _SegmentWriter:
     def begin_source(self) -> None:
         """Remembers the present state for `undo_source`."""
         self._before = (
-            self._size, self._end_offset, self._last_run_time, self._index.max_timestamp, self._changed, self._dropped,
+            self._size, self._end_offset, self._last_run_time, self._index.max_timestamp, self.is_changed, self._dropped,
         )  # fmt: skip
 
     def end_source(self, source: Segment) -> None:
@@ -413,7 +421,7 @@ class _SegmentWriter:
     def undo_source(self) -> bool:
         """Takes back everything since `begin_source`. Returns whether anything is left."""
         self._write()
-        self._size, self._end_offset, self._last_run_time, latest, self._changed, self._dropped = self._before
+        self._size, self._end_offset, self._last_run_time, latest, self.is_changed, self._dropped = self._before
         self._files.truncate(self._path, self._size)
         self._index.truncate(self._size, latest)
         if not self._sources:
@@ -425,7 +433,7 @@ class _SegmentWriter:
         if header.base_offset > self._end_offset and not header.is_compacted:
             batch = bytearray(batch)
             compacted_batch.stamp_compacted(batch, header)
-        self._changed = self._changed or new or self._dropped is not None
+        self.is_changed = self.is_changed or new or self._dropped is not None
         self._dropped = None
         self._index.add(header.base_offset, self._size, header.size, header.visible_max_timestamp)
         self._index.add_marker(header, self._size)
@@ -439,14 +447,14 @@ class _SegmentWriter:
 
     def drop(self, header: BatchHeader, *, new: bool) -> None:
         """Leaves a batch out; `new`: until now it had records."""
-        self._changed = self._changed or new or self._dropped is not None
+        self.is_changed = self.is_changed or new or self._dropped is not None
         self._dropped = header
 
     def finish(self, files: Files) -> CompactedSegment | None:
         """Flushes the new segment and returns it; None, and no file, where it would equal the old one."""
         self._write_last_empty_batch()
         self._write()
-        if not self._changed and len(self._sources) == 1:
+        if not self.is_changed and len(self._sources) == 1:
             files.remove(self._path)
             return None
         durable_file.flush(files, self._folder, self._path)
@@ -484,15 +492,29 @@ class CompactionSlice(StorageRequest):
         self.work.step(files)
 
 
-def _batches(files: Files, folder: str, source: Segment) -> Iterator[tuple[memoryview, BatchHeader]]:
+def damaged_ranges(files: Files, folder: str, source: Segment) -> list[tuple[int, int]]:
+    """Returns the offsets for which a segment's file has something else than intact batches."""
+    bounds = ScanCursor(source.base_offset, limit=source.end_offset)
+    path = file_names.path(folder, source.base_offset, file_names.LOG)
+    found = scan(files, path, 0, source.size, bounds, payloads=True)
+    gaps = (each for each in found if isinstance(each, DamagedRange))
+    return [(gap.first_offset, gap.next_offset or source.end_offset) for gap in gaps]
+
+
+def intact_batches(
+    files: Files, folder: str, source: Segment, *, may_end_early: bool = False
+) -> Iterator[tuple[memoryview, BatchHeader]]:
     """The batches of a segment, each whole and with both CRCs checked.
 
+    Args:
+        may_end_early: the file may lack the segment's last offsets, as where a follower has skipped damage.
+
     Raises:
-        _DamagedSegment: there is something else in the segment, or it does not end where it should.
+        DamagedSegment: there is something else in the segment, or it does not end where it should.
     """
     path = file_names.path(folder, source.base_offset, file_names.LOG)
     if files.size(path) < source.size:
-        raise _DamagedSegment
+        raise DamagedSegment
     bounds = ScanCursor(source.base_offset, limit=source.end_offset)
     data, start, position = b"", 0, 0
     while position < source.size:
@@ -501,17 +523,17 @@ def _batches(files: Files, folder: str, source: Segment) -> Iterator[tuple[memor
             data, start, at = _chunk(files, path, position, CHUNK, source.size), position, 0
         header = valid_header_at(data, at, bounds, exact=True)
         if header is None or position + header.size > source.size:
-            raise _DamagedSegment
+            raise DamagedSegment
         if at + header.size > len(data):
             wanted = max(CHUNK, header.size)
             data, start, at = _chunk(files, path, position, wanted, source.size), position, 0
         if not payload_intact(data, at, header):
-            raise _DamagedSegment
+            raise DamagedSegment
         yield memoryview(data)[at : at + header.size], header
         bounds.advance(header)
         position += header.size
-    if bounds.offset != source.end_offset:
-        raise _DamagedSegment
+    if bounds.offset != source.end_offset and not may_end_early:
+        raise DamagedSegment
 
 
 def _chunk(files: Files, path: str, position: int, length: int, size: int) -> bytes:

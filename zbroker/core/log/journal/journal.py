@@ -11,7 +11,7 @@ replaying  the last run's journal is replayed, if any   absent     all logs may 
 absent     many logs flush at once, and it is allowed   creating   fills the file
 creating   the file is on disk                          ready      writes get entries
 creating   a limit, such as a full disk                 absent     no new try for a minute
-ready      close, or a limit has refused a frame        draining   flushes the segments, and removes the file
+ready      close, drain, or a limit has refused a frame draining   flushes the segments, and removes the file
 draining   the file is removed                          absent     held requests run
 any        the disk has failed                          failed     nothing is retired; the node has to stop
 ========== ============================================ ========== ============================================
@@ -78,6 +78,7 @@ class Journal:
 
     Attributes:
         error: why the node has to stop.
+        removals: how often the file has been removed.
     """
 
     def __init__(
@@ -108,6 +109,8 @@ class Journal:
         self._is_writing = False
         """A frame's write, or the file's removal, is under way."""
         self._is_closing = False
+        self._must_drain = False
+        self.removals = 0
         self._now = 0
         self._retry_at = 0
 
@@ -122,6 +125,14 @@ class Journal:
         """Flushes the segments and removes the journal, once all logs are closed. May be called repeatedly."""
         self._is_closing = True
         self._retire()
+
+    def drain(self) -> int:
+        """Has the file removed, since retired frames keep their records. Returns `removals` as it will be then."""
+        if self.state in ("absent", "creating"):
+            return self.removals
+        self._must_drain = True
+        self._retire()
+        return self.removals + 1
 
     @property
     def is_closed(self) -> bool:
@@ -165,7 +176,7 @@ class Journal:
         if not self._waiting or self._staging or self._is_writing:
             return
         is_alone = len(self._waiting) == 1 and len(self._own_flushes) < self._settings.own_flushes
-        if self.state == "ready" and not is_alone and self._stage_frame():
+        if self.state == "ready" and not (is_alone or self._must_drain) and self._stage_frame():
             return
         many = max(2 * self._settings.own_flushes, 1)
         # The journal will be there before the disk has flushed hundreds of segments.
@@ -209,7 +220,7 @@ class Journal:
         if self.state not in ("ready", "draining") or self._now < self._retry_at:
             return
         is_idle = not self._staging and not self._is_writing
-        if self._is_closing and is_idle:
+        if (self._is_closing or self._must_drain) and is_idle:
             self.state = "draining"
         is_draining = self.state == "draining"
         if is_draining and retirement.is_flushed and retirement.has_new_entries:
@@ -300,6 +311,8 @@ class Journal:
             refused = self._gate.on_replayed(completion, self._now)
             if self._gate.is_done:
                 self.state = "absent"
+                self._must_drain = False
+                self.removals += 1
             return [*refused, completion]
         if isinstance(request, WriteFrame | RemoveJournal):
             self._is_writing = False
@@ -320,7 +333,9 @@ class Journal:
                 return list(map(Completion, request.writes))
             case RemoveJournal():
                 self.state = "absent"
-                self._retry_at = self._now + CREATE_RETRY_MS
+                self._retry_at = self._now + (RETRY_MS if self._must_drain else CREATE_RETRY_MS)
+                self._must_drain = False
+                self.removals += 1
                 self._without_frame = []
                 self._on_retired()
                 return [*map(Completion, request.writes), completion]

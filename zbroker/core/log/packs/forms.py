@@ -32,9 +32,10 @@ class PackWriter:
     the writer must be discarded: a second flush could succeed without writing anything.
     """
 
-    def __init__(self, folder: str, segment: Segment) -> None:
-        self._path = file_names.path(folder, segment.base_offset, PACK) + file_names.TEMPORARY
-        self._size = segment.size
+    def __init__(self, folder: str, segment: Segment, suffix: str = PACK + file_names.TEMPORARY) -> None:
+        self._path = file_names.path(folder, segment.base_offset, suffix)
+        self.size = segment.size
+        """The plain size that the finished file must have."""
         self._end_offset = segment.end_offset
         self._borders = [first_border(segment.base_offset)]
 
@@ -60,7 +61,7 @@ class PackWriter:
         Raises:
             DataDamaged: the slices do not end where the segment does.
         """
-        if (self.end.position, self.end.offset) != (self._size, self._end_offset):
+        if (self.end.position, self.end.offset) != (self.size, self._end_offset):
             raise damaged_error(self._borders[0].offset, self._end_offset)
         head = encode_head(self.end)
         with self._raising_limits():

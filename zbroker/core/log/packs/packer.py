@@ -130,6 +130,8 @@ class Packer:
         """How many requests to discard a resting file are outstanding."""
         self._damaged: set[int] = set()
         """The segments that stay plain until the next start, by base offset."""
+        self._held: set[int] = set()
+        """The segments that an erasure may replace, by base offset."""
         self._found_below = 0
         """The segments below this offset were sealed before the start."""
         self._unsaved_looks = 0
@@ -192,7 +194,8 @@ class Packer:
             base, end = segment.base_offset, segment.end_offset
             if end <= from_offset:
                 return
-            if end <= high_watermark and not any(first < end and base < behind for first, behind in self._log.damaged):
+            is_damaged = any(first < end and base < behind for first, behind in self._log.damaged)
+            if end <= high_watermark and not is_damaged and base not in self._held:
                 yield segment
 
     # Steps ---
@@ -265,6 +268,18 @@ class Packer:
     def on_deleting(self, bases: list[int]) -> None:
         """Stops packing the segments that retention deletes."""
         self._abort_segments(bases.__contains__)
+
+    def hold(self, base: int) -> bool:
+        """Leaves a segment as it is until `release`. Returns False, and does not hold it, while it is being packed."""
+        if self._job is not None and self._job.segment.base_offset == base:
+            return False
+        self._held.add(base)
+        self._abort_segments(base.__eq__)  # a resting file would bring the erased records back
+        return True
+
+    def release(self, base: int) -> None:
+        """Lets a segment be packed again."""
+        self._held.discard(base)
 
     def _abort_segments(self, is_chosen: Callable[[int], bool]) -> None:
         for base in list(filter(is_chosen, self._resting)):

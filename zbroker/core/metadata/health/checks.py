@@ -40,6 +40,7 @@ from zbroker.core.metadata.health.cluster_checks import (
     voters_share_machine,
 )
 from zbroker.core.metadata.health.disk_checks import disk_filling, disk_full
+from zbroker.core.metadata.health.erasure_checks import erasure_pending
 from zbroker.core.metadata.health.limit_checks import limit_used_up
 from zbroker.core.metadata.health.node_checks import (
     WRONG_ADDRESS,
@@ -145,6 +146,9 @@ NODE_CHECKS = (
     Check("records_damaged", True, "a leader cannot read records, and no other replica is in sync", records_damaged),
     Check("state_damaged", False, "the same for an internal topic", state_damaged),
     Check("records_lost", False, "in the last day, a log was found to lack committed records", records_lost),
+    Check(
+        "erasure_pending", False, "erased records or keys are still on a disk, for longer than usual", erasure_pending
+    ),
     Check("disk_filling", False, "a node's disk is nearly full, or will be at the present rate", disk_filling),
     Check("not_upgraded", True, "a node runs a version before 0.25", not_upgraded),
     Check("no_keys", False, "a node of the first release still lets everybody in", no_keys),

@@ -171,6 +171,8 @@ class NodeFacts(msgspec.Struct, kw_only=True):
         queues: those that the node coordinates.
         held_partitions: those that it leads, and that queues keep beyond their retention.
         transactions: the unfinished ones that it coordinates.
+        overdue_erasures: topic, node and cause of the replicas that should have finished an erasure, sorted.
+        held_erasures: topic and group, where the group holds tombstones of erased keys, sorted.
         used_limits: the limits that users have nearly or wholly used up.
         schema_violations: the topics for which it has recently been sent records that do not fit their schema.
         services: what is wrong with services.
@@ -214,6 +216,8 @@ class NodeFacts(msgspec.Struct, kw_only=True):
     set_aside: dict[str, str] = {}
     damaged: list[DamagedPartition] = []
     lost: list[DamagedPartition] = []
+    overdue_erasures: list[tuple[str, str, str]] = []
+    held_erasures: list[tuple[str, str]] = []
     is_exposed: bool = False
     failing_gateways: dict[str, str] = {}
     gateway_certificates: dict[str, str] = {}

@@ -1,0 +1,245 @@
+"""When a node's replicas remove the bytes of erased records, and what the node tells of that.
+
+One segment is rewritten at a time. The new files wait beside the old ones for the replica's turn, and take at most a
+quarter of the free space together.
+
+Turns follow from the cluster's run time, so they need no message. Each replica of a partition has one rest's length for
+its swaps, and then nobody has for as long. So a card has stored a swap before the next replica makes its own.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from typing import NamedTuple
+
+from zbroker.core.broker.cluster.peer_connections import PeerConnections
+from zbroker.core.broker.partitions.partition import Partition, partition_folder
+from zbroker.core.log import cut_off
+from zbroker.core.log.erasing.eraser import Conditions
+from zbroker.core.log.erasing.rewriting import RemoveTails
+from zbroker.core.log.journal.journal import Journal
+from zbroker.core.metadata.quorum import MetadataQuorum
+from zbroker.core.metadata.state import PartitionState, TopicState
+from zbroker.protocol.erasures import last_erasure_id
+
+TURN_MIN_MS = 1500
+"""A turn outlasts the time between two calls of `on_second`."""
+WAITING_SHARE = 4
+WAITING_PLAIN_BYTES_MAX = 8 << 30
+"""The indexes of waiting files are in memory."""
+PATIENCE_MS = 60_000
+"""How long a replica may make no progress, beyond its rests and a round of turns."""
+
+
+def has_turn(node: str, state: PartitionState, run_time: int, rest_ms: int) -> bool:
+    """Returns whether a node may replace segments of a partition now. Nobody may during a move, which changes turns."""
+    if state.target is not None or node not in state.replicas:
+        return False
+    if len(state.replicas) == 1 or not rest_ms:
+        return True
+    return run_time // max(rest_ms, TURN_MIN_MS) % (2 * len(state.replicas)) == 2 * sorted(state.replicas).index(node)
+
+
+class _Progress(NamedTuple):
+    """`Eraser.progress`, and when it last grew or had a good reason not to."""
+
+    steps: int
+    at: int
+
+
+class _Seen(NamedTuple):
+    """A topic's last erasure, when this node heard of it, and whether it had known the topic without it."""
+
+    erasure_id: str
+    at: int
+    is_new: bool
+
+
+class EraseScheduler:
+    """The erasures of one node.
+
+    Args:
+        free_bytes: returns the disk's free space, or None if that is not known.
+    """
+
+    def __init__(
+        self, node: str, quorum: MetadataQuorum, peers: PeerConnections, journal: Journal, *,
+        free_bytes: Callable[[], int | None], rest_ms: int,
+    ) -> None:  # fmt: skip
+        self._node = node
+        self._quorum = quorum
+        self._peers = peers
+        self._journal = journal
+        self._free_bytes = free_bytes
+        self._rest_ms = rest_ms
+        self._has_controller = False
+        self._pending: dict[Partition, _Progress] = {}
+        self._rewriting: Partition | None = None
+        self._queue: dict[Partition, None] = {}
+        """The partitions that wait for the rewrite of another."""
+        self._waiting_bytes: dict[Partition, tuple[int, int]] = {}
+        """The stored and the plain bytes of the files that wait."""
+        self._seen: dict[str, _Seen] = {}
+        """By topic id, also for topics without an erasure."""
+        self._erased_topics: dict[str, None] = {}
+        self._unswept: dict[str, None] = {}
+        """The ids of the topics whose former replicas may have left tails here."""
+
+    # What happens ---
+
+    def on_topic(self, topic: TopicState, now: int) -> None:
+        """Takes a topic whose metadata may have changed."""
+        last, seen = last_erasure_id(topic.erasures), self._seen.get(topic.topic_id)
+        if seen is None or seen.erasure_id != last:
+            self._seen[topic.topic_id] = _Seen(last, now, is_new=seen is not None)
+            if last:
+                self._erased_topics[topic.topic_id] = self._unswept[topic.topic_id] = None
+
+    def on_topic_deleted(self, topic_id: str) -> None:
+        """Drops what is noted of a topic."""
+        self._seen.pop(topic_id, None)
+        self._erased_topics.pop(topic_id, None)
+
+    def on_event(self, partition: Partition, now: int) -> None:
+        """Notes a partition that may have a pending erasure: after new metadata, its opening or a truncation."""
+        if partition.log.eraser.pending and partition not in self._pending:
+            self._pending[partition] = _Progress(partition.log.eraser.progress, now)
+
+    def on_erasing_request(self, partition: Partition, now: int) -> None:
+        """Goes on at once after a request of a partition's eraser."""
+        if partition in self._pending and not partition.log.eraser.is_rewriting:
+            self._advance(partition, now)
+            while self._queue and self._may_rewrite():
+                self._advance(next(iter(self._queue)), now)
+
+    def forget(self, partition: Partition) -> None:
+        """Drops a partition that is gone. Its tails are not."""
+        self._drop(partition)
+        if partition.erasures:
+            self._unswept[partition.topic_id] = None
+
+    def _drop(self, partition: Partition) -> None:
+        self._pending.pop(partition, None)
+        self._queue.pop(partition, None)
+        self._waiting_bytes.pop(partition, None)
+        if partition is self._rewriting:
+            self._rewriting = None
+
+    def on_second(self, now: int, kept: Mapping[str, Mapping[int, Partition]], *, has_controller: bool) -> None:
+        """Lets each pending erasure go on, and tells the other nodes what is finished.
+
+        Args:
+            kept: the partitions on this node, by topic id and number.
+        """
+        self._has_controller = has_controller
+        for partition in list(self._pending):
+            self._advance(partition, now)
+        self._sweep_former_replicas(kept)
+        unfinished = {partition.topic_id for partition in self._pending}
+        erased = {each: self._seen[each].erasure_id for each in self._erased_topics if each not in unfinished}
+        if erased != self._peers.erased:
+            self._peers.erased = erased
+            self._peers.handshake_all()
+
+    # Steps ---
+
+    def _state_of(self, partition: Partition) -> PartitionState | None:
+        topic = self._quorum.cluster_state.topics.get(partition.topic_id)
+        return topic.partitions[partition.number] if topic and partition.number < len(topic.partitions) else None
+
+    def _advance(self, partition: Partition, now: int) -> None:
+        eraser, state = partition.log.eraser, self._state_of(partition)
+        self._queue.pop(partition, None)
+        self._note_waiting(partition)
+        if state is not None and partition.state == "open":
+            run_time = self._quorum.cluster_clock.run_time
+            given = Conditions(
+                now, partition.high_watermark, is_in_sync=self._node in state.isr, may_rewrite=self._may_rewrite(),
+                has_turn=self._has_controller and has_turn(self._node, state, run_time, self._rest_ms),
+                rest_ms=self._rest_ms,
+            )  # fmt: skip
+            eraser.advance(given, self._journal)
+            if not partition.log.is_idle:
+                partition.resume_ticks()
+            if eraser.wants_rewrite:
+                self._queue[partition] = None
+        if eraser.is_rewriting:
+            self._rewriting = partition
+        is_served = (eraser.is_rewriting or partition in self._queue) and not eraser.obstacle
+        if not eraser.pending:
+            self._drop(partition)
+        elif is_served or eraser.progress != self._pending[partition].steps:
+            self._pending[partition] = _Progress(eraser.progress, now)
+
+    def _note_waiting(self, partition: Partition) -> None:
+        self._waiting_bytes.pop(partition, None)
+        if segments := partition.log.eraser.waiting_segments():
+            stored = sum(each.packed_size or each.size for each in segments)
+            self._waiting_bytes[partition] = (stored, sum(each.size for each in segments))
+
+    def _may_rewrite(self) -> bool:
+        if self._rewriting is not None and self._rewriting.log.eraser.is_rewriting:
+            return False
+        free, waiting = self._free_bytes(), self._waiting_bytes.values()
+        stored, plain = sum(each[0] for each in waiting), sum(each[1] for each in waiting)
+        return plain < WAITING_PLAIN_BYTES_MAX and (free is None or stored * WAITING_SHARE <= free)
+
+    def _sweep_former_replicas(self, kept: Mapping[str, Mapping[int, Partition]]) -> None:
+        """Removes what erased topics' partitions have left that are not on this node: tails, and old frames."""
+        topics = self._quorum.cluster_state.topics
+        folders = [
+            partition_folder(topic_id, number)
+            for topic_id in self._unswept
+            for number in range(len(topics[topic_id].partitions) if topic_id in topics else 0)
+            if number not in kept.get(topic_id, ())
+        ]
+        if folders:
+            self._journal.drain()
+            self._journal.submit(RemoveTails(owner=cut_off.FOLDER, lane="compaction", folders=folders))
+        self._unswept.clear()
+
+    # What is told ---
+
+    def erasing_nodes(self, topic: TopicState) -> tuple[str, ...]:
+        """Returns a topic's nodes that are not known to have finished its last erasure."""
+        if not any(erasure.ends for erasure in topic.erasures):
+            return ()
+        last = last_erasure_id(topic.erasures)
+        nodes = sorted({node for partition in topic.partitions for node in partition.replicas})
+        return tuple(node for node in nodes if (self._told_by(node) or {}).get(topic.topic_id) != last)
+
+    def _told_by(self, node: str) -> Mapping[str, str] | None:
+        """Returns `Handshake.erased` as a node has last told it, even if it has died; None if it was never heard."""
+        if node == self._node:
+            return self._peers.erased
+        peer = self._peers.by_name.get(node)
+        return None if peer is None or peer.handshake is None else peer.handshake.erased
+
+    def _patience_ms(self, replicas: int) -> int:
+        return (2 * replicas + 2) * max(self._rest_ms, TURN_MIN_MS) + PATIENCE_MS
+
+    def overdue(self, now: int) -> Iterator[tuple[str, str, str]]:
+        """Yields the topic, the node and the cause for this node's and dead nodes' replicas that are overdue."""
+        for partition, progress in self._pending.items():
+            state = self._state_of(partition)
+            if state is not None and now >= progress.at + self._patience_ms(len(state.replicas)):
+                cause = partition.log.eraser.obstacle or self._wait_of(partition, state)
+                yield partition.topic, self._node, f"in partition {partition.number}, {cause}"
+        cluster = self._quorum.cluster_state
+        if all(map(cluster.is_up, cluster.nodes)):
+            return
+        for topic in (cluster.topics[each] for each in self._erased_topics if each in cluster.topics):
+            seen = self._seen[topic.topic_id]
+            if now >= seen.at + self._patience_ms(topic.settings.replicas):
+                for node in self.erasing_nodes(topic):
+                    if not cluster.is_up(node) and (seen.is_new or self._told_by(node)):
+                        yield topic.name, node, "the node is down"
+
+    def _wait_of(self, partition: Partition, state: PartitionState) -> str:
+        if state.target is not None:
+            return "it waits for the end of a move"
+        if not self._has_controller:
+            return "it waits for a controller"
+        if partition.log.cleaner.forced_below > partition.last_stable_offset:
+            return "it waits for the end of a transaction"
+        return "it has made no progress; look at the node's log, and at the disk's free space"

@@ -1,0 +1,1 @@
+"""Removes the bytes of erased records from one replica. `zbroker.protocol.erasures` says which records these are."""
