@@ -31,6 +31,7 @@ class Flags(TypedDict):
     queues: bool | None
     transactions: bool
     schemas: bool
+    erasures: bool
 
 
 @click.command()
@@ -46,6 +47,7 @@ class Flags(TypedDict):
 @click.option("--queues/--no-queues", default=None, help="Whether a queue has workers; by the seed if left out.")
 @click.option("--transactions", is_flag=True, help="Add transactional producers.")
 @click.option("--schemas", is_flag=True, help="Add a topic with a schema, and producers with misfits.")
+@click.option("--erasures", is_flag=True, help="Erase records of two further topics.")
 @click.option("--keys", is_flag=True, help="Check rights; clients are a user who is no administrator.")
 @click.option("--replay", type=int, metavar="SEED", help="Run one seed again, and show all of it.")
 def main(
@@ -58,6 +60,7 @@ def main(
     queues: bool | None,
     transactions: bool,
     schemas: bool,
+    erasures: bool,
     keys: bool,
     replay: int | None,
 ) -> None:
@@ -65,7 +68,9 @@ def main(
     _prepare_process()
     if streams and transactions:
         raise click.UsageError("a stream app runs in place of all other clients: use --streams or --transactions")
-    flags = Flags(streams=streams, keys=keys, queues=queues, transactions=transactions, schemas=schemas)
+    flags = Flags(
+        streams=streams, keys=keys, queues=queues, transactions=transactions, schemas=schemas, erasures=erasures
+    )
     if replay is not None:
         sys.exit(_replay(replay, "mixed" if profile == "all" else profile, flags))
     names = list(PROFILES) if profile == "all" else [profile]

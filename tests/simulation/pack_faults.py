@@ -8,6 +8,7 @@ from functools import partial
 from simulation.fault_schedule import FaultSchedule
 
 from zbroker.core.log import file_names
+from zbroker.core.log.erasing.rewriting import ERASING_REQUESTS, SwapRewritten
 from zbroker.core.log.packs.requests import ExchangePacked, WritePacked
 from zbroker.testing.simulator.cluster import Machine
 from zbroker.testing.simulator.timeline import MS
@@ -94,7 +95,7 @@ class PackFaults:
         disk.hook = hook
 
     def late_cards(self) -> None:
-        """All cards do the flushes of packing a second after they confirm them, until the whole site goes dark.
+        """All cards do the flushes of packing and erasing a second late, until the whole site goes dark.
 
         Other flushes stay honest, since losing the newest records is no fault of packing. So does a packer in a hurry.
         """
@@ -120,7 +121,7 @@ class PackFaults:
 
         def put_off(machine: Machine, _path: str, flush: Callable[[], None]) -> bool:
             request = machine.process.storage.running
-            if not isinstance(request, WritePacked | ExchangePacked):
+            if not isinstance(request, (WritePacked, ExchangePacked, *ERASING_REQUESTS)):
                 return False
             logs = [each.log for each in machine.broker.replica_manager if each.log.folder == request.owner]
             if not schedule.active or any(log.packer.hurries for log in logs):
@@ -129,7 +130,7 @@ class PackFaults:
                 return False
             owed.append(flush)
             schedule.cluster.timeline.after(CARD_DELAY, lambda: flush_now(flush))
-            if isinstance(request, ExchangePacked) and self._rng.random() < 0.2:
+            if isinstance(request, ExchangePacked | SwapRewritten) and self._rng.random() < 0.2:
                 schedule.later(self._rng.randrange(CARD_DELAY // 4), cut_power)
             return True
 
