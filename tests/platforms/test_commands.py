@@ -63,6 +63,7 @@ def test_topics(cli: CommandLine) -> None:
     assert "retention=30d" in cli("topic alter parts --set retention=30d")
     assert len(json.loads(cli("topic describe parts --json"))["partitions"]) == 2
     assert "starts at offset 0" in cli("topic delete-records parts --partition 0 --before 0")
+    assert "erased 0 records" in cli("topic erase parts --from 2026-03-01 --once gap.csv")
     assert "has a leader" in cli("topic accept-loss parts --partition 0", status=1)
     cli("topic delete parts")
     assert "parts" not in cli("topic list").split()
