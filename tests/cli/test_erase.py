@@ -17,11 +17,14 @@ from zbroker.backup.transaction_watch import TransactionWatch
 from zbroker.cli import erasing, terminal
 from zbroker.cli.commands import produce as command
 from zbroker.cli.loading import file_loading, file_once
-from zbroker.client.admin import erase_operations
+from zbroker.client.admin import erase_operations, selected_records
 from zbroker.client.admin.admin import BaseAdmin
 from zbroker.client.admin.partition_history import find_topic
 from zbroker.errors import Forbidden, InvalidRequest, ProducerFenced, TopicChanged
 from zbroker.protocol import messages
+from zbroker.protocol.batch import encode_batch, iter_batches, stamp
+from zbroker.protocol.chunks import single_batches
+from zbroker.protocol.packs import make_pack
 from zbroker.shared.security.keys import cluster_key
 from zbroker.testing.nodes import running_node
 
@@ -146,6 +149,42 @@ def test_it_neither_waits_for_an_open_transaction_nor_misses_records_behind_it(a
         assert "erased 2 records" in topic.erase("--record-key", "a")
         transaction.send(topic.name, b"2", "a")
     assert topic.values() == [2]
+
+
+def test_a_key_of_aborted_records_is_erased(admin, topic):
+    with Producer(admin.address, transactional_id=topic.name) as producer, contextlib.suppress(KeyError):  # noqa: SIM117
+        with producer.transaction() as transaction:
+            transaction.send(topic.name, b"1", "aborted").result(PATIENCE)
+            raise KeyError
+    assert "erased 0 records" in topic.erase("--record-key", "aborted")
+
+
+@pytest.mark.parametrize("since", [None, MARCH + 50])
+def test_packs_and_runs_are_counted_between_any_offsets(monkeypatch, since):
+    plain = bytearray()
+    for offset in range(300):
+        row = (0, b"ab"[offset % 2 :][:1], b"1", ())
+        batch = encode_batch(
+            [None if offset == 120 else row], base_timestamp=MARCH + offset, max_timestamp=MARCH + offset
+        )
+        stamp(batch, base_offset=offset, append_time=1, run_time=1, leader_epoch=0, stamp_attributes=0)
+        plain += batch
+    found = list(iter_batches(plain))
+    chunk = b"".join(make_pack(plain, *zip(*found[first : first + 100], strict=True)) for first in (0, 100))
+    chunk += plain[found[200][0] :]
+
+    def fetch(_request):
+        return messages.FetchReply(next_offset=300), single_batches(chunk, iter_batches(chunk))
+        yield
+
+    monkeypatch.setattr(selected_records, "fetch_batches", fetch)
+    with pytest.raises(StopIteration) as end:
+        next(
+            selected_records.tally(
+                messages.Topic(name="t"), [range(10, 290)], selected_records.Selection((b"a",), since)
+            )
+        )
+    assert end.value.value.count == len(range(50 if since else 10, 290, 2)) - 1
 
 
 def test_a_topic_that_is_replaced_during_the_question_keeps_its_records(admin, topic, monkeypatch):

@@ -13,7 +13,7 @@ SECTIONS = {
         ("completion", "root", "Write a completion script for your shell."),
     ),
     "Records": (
-        ("topic", "commands.topic", "Create, list, describe, change, move and delete topics."),
+        ("topic", "commands.topic", "Create, list, describe, change, move and delete topics, and erase records."),
         ("schema", "commands.schema", "Validate a topic's values against a JSON Schema, or decode them as Protobuf."),
         ("produce", "commands.produce", "Send standard input to a topic, one record per line."),
         ("consume", "commands.consume", "Write a topic's records to standard output."),

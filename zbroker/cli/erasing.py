@@ -84,37 +84,40 @@ def _count(topic: messages.Topic, selection: Selection) -> Operation[Tally]:
 
         found = yield from tally(topic, offsets, selection, advance)
     unseen = set(selection.keys).difference(*found.keys.values())
-    if found.is_complete and (unseen or not found.count) and (problem := (yield from _doubt(topic, ends, selection))):
+    is_plain = not found.is_complete or (found.count and not unseen)
+    if not is_plain and (problem := (yield from _doubt(topic, ends, selection, found))):
         if not _may_have_had_more(topic, ends):
             raise click.ClickException(f"{problem}. Nothing was erased")
         print_error(f"{problem}. An archive or a backup may have older records, which are erased too", kind="warning")
     return found
 
 
-def _doubt(topic: messages.Topic, ends: Ends, selection: Selection) -> Operation[str]:
+def _doubt(topic: messages.Topic, ends: Ends, selection: Selection, found: Tally) -> Operation[str]:
     """Returns a sentence if a key has no record, or if nothing is selected. An earlier erasure may be the reason."""
     rules = [(erasure, Rule(erasure, 0)) for erasure in topic.erasures]
     unknown = {key for key in selection.keys if not any(erasure.keys and rule.has_key(key) for erasure, rule in rules)}
     is_repeated = not unknown and (selection.since, selection.until) in ((one.since, one.until) for one, _ in rules)
     if is_repeated or (selection.once is not None and not unknown):  # a correction may also fill a gap
         return ""
-    found = Tally(selection)
     known: set[bytes] = set()
 
-    def take(partition: int, timestamps: list[int], rows: list[PayloadRecord]) -> None:
-        found.add(partition, timestamps, rows)
+    def take(_partition: int, _timestamps: list[int], rows: list[PayloadRecord]) -> None:
         keys = {row.key for row in rows if row.key}
         unknown.difference_update(keys)
         if len(known) < KEYS_COMPARED:
             known.update(keys)
 
-    yield from scan(topic, offsets_below(ends), ALWAYS if unknown else found.period, take, "uncommitted")
+    unknown.difference_update(*found.keys.values())
+    if unknown:  # aborted records count too, since the disks have them
+        yield from scan(topic, offsets_below(ends), ALWAYS, take, "uncommitted", is_done=lambda: not unknown)
     for key in selection.keys:
         if key in unknown and not (yield from erase_operations.find_set_aside(topic, Selection((key,)))):
             return f"topic {topic.name} has no record with the key {_text(key)!r}{_suggest(key, known)}"
     if found.count or selection.once is not None or (yield from erase_operations.find_set_aside(topic, selection)):
         return ""
-    return f"topic {topic.name} has no record {_describe(selection)}"
+    aborted = Tally(selection)
+    yield from scan(topic, offsets_below(ends), aborted.period, aborted.add, "uncommitted")
+    return "" if aborted.count else f"topic {topic.name} has no record {_describe(selection)}"
 
 
 def _may_have_had_more(topic: messages.Topic, ends: Ends) -> bool:

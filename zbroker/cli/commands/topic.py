@@ -1,4 +1,4 @@
-"""`zbroker topic`: creates, lists, describes, changes, moves and deletes topics.
+"""`zbroker topic`: creates, lists, describes, changes, moves and deletes topics, and erases records.
 
 `zbroker.shared.topics` knows which settings there are. The controller decides which replicas may be given up.
 """
@@ -104,7 +104,7 @@ _set_option = click.option(
 
 @click.group(cls=CommandGroup, epilog=epilog("zbroker topic create sales --partitions 4 --set retention=30d"))
 def topic() -> None:
-    """Create, list, describe, change, move and delete topics."""
+    """Create, list, describe, change, move and delete topics, and erase records."""
 
 
 @topic.command(

@@ -165,7 +165,8 @@ class OnceSender(RecordSender):
         return RecordFailed(
             f"the part of {self._checkpoints.name!r} that is already loaded {how}. If this is a new file, give --once "
             f"a new name. If you have only corrected loaded rows, add --accept-changes, which continues after row "
-            f"{self.loaded.rows:,} and leaves the stored rows as they are"
+            f"{self.loaded.rows:,} and leaves the stored rows as they are; `zbroker topic erase --help` says how to "
+            "replace them"
         )
 
     # Rows -----------------------------------------------------------------------------------------

@@ -29,7 +29,8 @@ from zbroker.protocol import messages
 from zbroker.protocol.batch import PayloadRecord
 from zbroker.protocol.chunks import Batch
 from zbroker.protocol.erasures import make_erasure
-from zbroker.protocol.runs import Run, join_runs
+from zbroker.protocol.packs import read_rows
+from zbroker.protocol.runs import Pack, Run, join_runs
 from zbroker.protocol.unreadable import find_gap
 
 ORIGIN = "zbroker.topic"
@@ -140,8 +141,12 @@ def offsets_below(ends: Ends) -> list[range]:
     return [range(end.log_start_offset, end.offset) for end in ends]
 
 
+def _ignore(_count: int) -> None:
+    pass
+
+
 def tally(
-    topic: messages.Topic, offsets: Sequence[range], selection: Selection, on_progress: Callable[[int], None] = int
+    topic: messages.Topic, offsets: Sequence[range], selection: Selection, on_progress: Callable[[int], None] = _ignore
 ) -> Operation[Tally]:
     """Counts the selected records among some offsets of each partition. `on_progress` gets numbers of offsets."""
     found = Tally(selection)
@@ -152,9 +157,11 @@ def tally(
 def scan(
     topic: messages.Topic, offsets: Sequence[range], period: Period,
     take: Callable[[int, list[int], list[PayloadRecord]], None], isolation: messages.Isolation = "committed",
-    on_progress: Callable[[int], None] = int,
+    on_progress: Callable[[int], None] = _ignore, is_done: Callable[[], bool] = lambda: False,
 ) -> Operation[bool]:  # fmt: skip
     """Gives `take` a partition's number, timestamps and records, at least those of a period. It waits for nothing.
+
+    Without a period, the timestamps may be left out.
 
     Returns:
         Whether all records could be read.
@@ -162,7 +169,7 @@ def scan(
     is_complete = True
     for partition, wanted in enumerate(offsets):
         offset, reading = wanted.start, isolation
-        while offset < wanted.stop:
+        while offset < wanted.stop and not is_done():
             fetch = messages.Fetch(topic.name, topic.topic_id, partition, offset, isolation=reading, packs=True)
             try:
                 reply, batches = yield from fetch_batches(period.narrow(fetch))
@@ -171,7 +178,7 @@ def scan(
                 is_complete = is_complete and isinstance(error, OffsetOutOfRange)
                 offset = gap.offsets.stop if gap else wanted.stop
                 continue
-            for decoded in _decode(batches, range(offset, wanted.stop)):
+            for decoded in _decode(batches, range(offset, wanted.stop), with_times=period != ALWAYS):
                 if decoded is None:
                     is_complete = False
                 else:
@@ -186,11 +193,18 @@ def scan(
     return is_complete
 
 
-def _decode(batches: list[Batch], offsets: range) -> Iterator[tuple[list[int], list[PayloadRecord]] | None]:
+def _decode(
+    batches: list[Batch], offsets: range, *, with_times: bool
+) -> Iterator[tuple[list[int], list[PayloadRecord]] | None]:
     """Yields the timestamps and the records among some offsets, and None for each malformed batch."""
     for part in join_runs(batches[0].chunk, ((one.at, one.header) for one in batches)) if batches else ():
+        is_inside = offsets.start <= part.header.base_offset and part.header.next_offset <= offsets.stop
+        if isinstance(part, Pack) and is_inside and not with_times:
+            rows = read_rows(part.chunk, part.positions[0], part.header)
+            yield None if rows is None else ([], rows)
+            continue
         if isinstance(part, Run) and (columns := part.decode()) is not None:
-            if part.header.base_offset < offsets.start or part.header.next_offset > offsets.stop:
+            if not is_inside:
                 columns = columns.between(offsets.start, offsets.stop)
             yield columns.timestamps, columns.rows
             continue
