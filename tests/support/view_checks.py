@@ -85,6 +85,14 @@ class Sent(contextlib.ExitStack):
             self._rows[topic] = [row for row in self._rows[topic] if row not in gone]
         return gone
 
+    def erase(self, topic, key=None, since=None, until=None):
+        """Erases a key's records, a period's, or both."""
+        self.flush()
+        self.admin.erase_records(topic, keys=key and [key], since=since, until=until)
+        times = range(since or 0, until or 2**63)
+        rows = self._rows[topic]
+        self._rows[topic] = [row for row in rows if key not in (None, row["_key"]) or row["_timestamp"] not in times]
+
     def database(self, zone=ZONE):
         """Returns a new DuckDB with a table for each topic that has records."""
         database = duckdb.connect(config={"threads": 1})

@@ -95,6 +95,10 @@ class Rule:
                 self._known[key] = found
         return found
 
+    def may_reach(self, first: int, oldest: int, newest: int) -> bool:
+        """Returns whether a copy may have an erased record, given its first offset and the range of its timestamps."""
+        return not self.is_compaction and first < self.end and oldest < self.until and newest >= self.since
+
     def reaches(self, header: BatchHeader) -> bool:
         """Returns whether a batch or a pack may have an erased record."""
         is_before = header.base_offset < self.end and header.leader_epoch <= self.epoch
@@ -109,6 +113,11 @@ def rules_for(erasures: Iterable[Erasure], partition: int) -> tuple[Rule, ...]:
 def last_erasure_id(erasures: Sequence[Erasure]) -> str:
     """Returns the id that a copy stores once it has applied all of a topic's erasures; empty without any."""
     return erasures[-1].id if erasures else ""
+
+
+def erasure_mark(erasure_id: str) -> str:
+    """Returns a short form of an id, for the names and footers of files. Archives store it, so it can never change."""
+    return hashlib.blake2b(erasure_id.encode(), digest_size=6).hexdigest()
 
 
 def carried_over(erasure: Erasure, topic_id: str) -> Erasure:

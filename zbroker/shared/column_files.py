@@ -1,7 +1,7 @@
 """The names in the folder of Parquet files that SQL readers share, and the removal of what it must not keep.
 
     columns/topics/<topic id>/label                    the cluster's id and the topic's name
-    columns/topics/<topic id>/<recipe>/<partition>/<first>_<end>_<oldest>_<newest>_<token>.parquet
+    columns/topics/<topic id>/<recipe>/<partition>/<first>_<end>_<oldest>_<newest>_<erasure>_<token>.parquet
     columns/topics/<topic id>/<recipe>/snapshot/…      the newest values of a compacted topic's only partition
     columns/readers/<token>/                           one reader's lock, links and private files
 
@@ -16,11 +16,13 @@ import os
 import re
 import shutil
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
 from zbroker.base.system.locks import lock_file
+from zbroker.protocol.erasures import Rule, erasure_mark, last_erasure_id
+from zbroker.protocol.messages import Erasure
 
 FOLDER = "columns"
 TOPICS = "topics"
@@ -35,10 +37,13 @@ RESERVED_PART = 10
 
 TOKEN = re.compile(r"[0-9A-Za-z_-]{8,64}", re.ASCII)
 """The names of topics' folders, recipes and readers."""
+VIEW_CACHE_PREFIX = "view-cache-"
+VIEW_CACHES = re.compile(rf"{VIEW_CACHE_PREFIX}\w+", re.ASCII)
+"""The folders with the databases of views and of the SQL port. In a node's state folder, they lie beside `columns`."""
 
 _STARTING_S = 600
 """A reader takes its lock within this time."""
-_NAME = re.compile(r"(\d+)_(\d+)_(-?\d+)_(-?\d+)_([0-9a-f]+)\.parquet", re.ASCII)
+_NAME = re.compile(r"(\d+)_(\d+)_(-?\d+)_(-?\d+)_([0-9a-f]+)_([0-9a-f]+)\.parquet", re.ASCII)
 _NUMBER = re.compile(r"\d+", re.ASCII)
 _SNAPSHOTS = re.compile(f"{SNAPSHOT}|{RAW_SNAPSHOT}")
 
@@ -49,6 +54,7 @@ class FileName(NamedTuple):
     Attributes:
         first, end: the offsets, without `end`.
         oldest, newest: the lowest and the highest timestamp.
+        erasure: from `mark_of`. The file has no record of that erasure, or of an earlier one.
         token: makes sure that a name never stands for other bytes.
     """
 
@@ -56,6 +62,7 @@ class FileName(NamedTuple):
     end: int
     oldest: int
     newest: int
+    erasure: str
     token: str
 
     def __str__(self) -> str:
@@ -106,8 +113,36 @@ class TopicFolder(NamedTuple):
                 if name.first < start:
                     remove_file(folder / str(name))
 
+    def remove_erased(self, erasures: Sequence[Erasure]) -> None:
+        """Removes the files that may have an erased record."""
+        for number, folder in self.partitions() if erasures else ():
+            erased = ErasedFiles(erasures, number)
+            for name in filter(erased.includes, list_files(folder)):
+                remove_file(folder / str(name))
+
     def _shelves(self, names: re.Pattern[str]) -> list[Path]:
         return [folder for recipe in _folders(self.path, TOKEN) for folder in _folders(recipe, names)]
+
+
+class ErasedFiles:
+    """Decides which of a partition's files no longer hold after a topic's erasures. All others stay in use."""
+
+    def __init__(self, erasures: Sequence[Erasure], partition: int) -> None:
+        self._rules = [Rule(erasure, partition) for erasure in erasures]
+        ids = ["", *(erasure.id for erasure in erasures)]
+        self._applied = {erasure_mark(one): count for count, one in enumerate(ids)}
+
+    def includes(self, name: FileName) -> bool:
+        """Returns whether a file may have an erased record, or may lack records because of an unknown erasure."""
+        applied = self._applied.get(name.erasure)
+        if applied is None:
+            return True
+        return any(rule.may_reach(name.first, name.oldest, name.newest) for rule in self._rules[applied:])
+
+
+def mark_of(erasures: Sequence[Erasure]) -> str:
+    """Returns `FileName.erasure` for records that were fetched with a topic's metadata."""
+    return erasure_mark(last_erasure_id(erasures))
 
 
 def list_files(folder: Path) -> list[FileName]:
@@ -116,7 +151,7 @@ def list_files(folder: Path) -> list[FileName]:
         found = filter(None, map(_NAME.fullmatch, os.listdir(folder)))
     except OSError:
         return []
-    return sorted(FileName(int(one[1]), int(one[2]), int(one[3]), int(one[4]), one[5]) for one in found)
+    return sorted(FileName(int(one[1]), int(one[2]), int(one[3]), int(one[4]), one[5], one[6]) for one in found)
 
 
 def topic_folders(root: Path) -> list[TopicFolder]:
@@ -139,6 +174,7 @@ def write_label(folder: Path, cluster_id: str, name: str) -> None:
 def remove_unused(root: Path) -> None:
     """Removes the folders of readers that have ended, and the files that nobody has used for a long time."""
     remove_dead_readers(root / READERS, TOKEN)
+    remove_dead_readers(root.parent, VIEW_CACHES)
     for topic in topic_folders(root):
         for recipe in _folders(topic.path, TOKEN):
             if _age_s(recipe) > UNUSED_S:

@@ -10,7 +10,7 @@ from unittest import mock
 import psutil
 import pytest
 from data.columns.test_partition_files import Reader
-from data.columns.test_queries import ask, numbers, record
+from data.columns.test_queries import START, ask, numbers, record
 from support.patience import PATIENCE
 from support.state_folder import StateFolder
 
@@ -145,6 +145,13 @@ def test_a_node_cleans_its_services_folder_without_pyarrow(tmp_path, monkeypatch
         node.admin.delete_records("a", 0, 4)
         node.admin.delete_topic("b")
         wait_for(lambda: state.offsets() == [(6, 9)], PATIENCE, "the node to remove the files")
+        record(node.servers, "a", 9, 12)
+        numbers(node.servers, "a")
+        killed = state.path / "view-cache-killed"
+        killed.mkdir()
+        (killed / "lock").touch()
+        node.admin.erase_records("a", until=START + 7000)
+        wait_for(lambda: state.offsets() == [(9, 12)] and not killed.exists(), PATIENCE, "the erased records to go")
         assert not any("arrow" in mapped.path for mapped in psutil.Process(node.pid).memory_maps())
     finally:
         node.close()

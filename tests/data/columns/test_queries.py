@@ -21,7 +21,9 @@ from support.sites import running_site, without_clock
 import zbroker
 from zbroker import Producer
 from zbroker.client.admin.batch_client import BatchClient
+from zbroker.client.admin.partition_history import find_topic
 from zbroker.data.archive.store import ArchiveError
+from zbroker.data.columns.folder import ColumnFolder
 from zbroker.data.queries import few_rows, topic_table
 from zbroker.data.queries.session import QuerySession
 from zbroker.errors import Forbidden, UnknownTopic
@@ -95,6 +97,9 @@ def test_no_answer_depends_on_the_files(seed, state, servers, admin, name, tmp_p
         fill(servers, name, values, timestamps=times, partition=chance.randrange(2))
         if chance.random() < 0.2:
             admin.delete_records(name, 0, admin.describe_topic(name).partitions[0].end_offset // 3)
+        if step % 2:
+            first = chance.randrange(12 * step + 12)
+            admin.erase_records(name, since=moment(first), until=moment(first + chance.randint(1, 12)))
         state.harm(chance)
         since, until = sorted(moment(chance.randrange(12 * step + 12)) for _ in range(2))
         for sql in chance.sample(QUERIES, 2):
@@ -147,6 +152,31 @@ def test_a_topic_that_is_created_again_has_no_old_files(state, servers, admin, t
     admin.create_topic(topic)
     record(servers, topic, 10, 13)
     assert (numbers(servers, topic), state.offsets()) == ([10, 11, 12], [(0, 3)])
+
+
+def test_an_erasure_costs_only_the_files_that_it_overlaps(state, servers, admin, topic, monkeypatch):
+    record(servers, topic, 0, 4)
+    fill(servers, topic, [b'{"n": 4, "secret": 1}'], timestamps=[START + 4000])
+    record(servers, topic, 5, 12)
+    numbers(servers, topic)
+    admin.erase_records(topic, since=moment(4), until=moment(5))
+    state.converted = 0
+    with monkeypatch.context() as patch:  # as if a slower reader had shared the file after the cleaning
+        patch.setattr(ColumnFolder, "clean", lambda *_: None)
+        assert (numbers(servers, topic), state.converted) == ([*range(4), *range(5, 12)], 2)
+        assert "secret" not in ask(servers, f"from {topic}").columns
+    ask(servers, "select 1")
+    assert not any(b"secret" in path.read_bytes() for path in state.files())
+
+
+def test_a_query_waits_for_a_node_that_lacks_an_erasure(state, servers, admin, topic, monkeypatch):
+    record(servers, topic, 0, 6)
+    numbers(servers, topic)
+    late = [topic_table.find_topic(admin, topic)] * 5
+    admin.erase_records(topic, until=moment(1))
+    monkeypatch.setattr(ColumnFolder, "clean", lambda *_: None)
+    monkeypatch.setattr(topic_table, "find_topic", lambda *call: late.pop() if late else find_topic(*call))
+    assert numbers(servers, topic) == [1, 2, 3, 4, 5]
 
 
 def test_a_new_schema_applies_to_converted_records(state, servers, admin, topic):

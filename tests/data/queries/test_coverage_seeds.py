@@ -37,6 +37,10 @@ class History:
         """The records that were written to the present topic or to its ancestors."""
         self.given_up = set()
         """The records that came after the newest file when their topic was gone. Nothing remembers them."""
+        self.erased = set()
+        """The records of all erasures. A restore may have brought some of them back."""
+        self.hidden = set()
+        """Those that the files may still have, and that the present topic's erasures reach."""
         self.backups = []
         self.create()
 
@@ -73,6 +77,19 @@ class History:
     def expire(self):
         self.admin.delete_records(self.archive.topic, 0, self.random.randint(0, len(self.lineage)))
 
+    def erase(self):
+        if not self.compacts:  # which refuses a period
+            since, until = sorted(self.random.sample(range(len(self.offsets) + 1), 2))
+            others = self.in_files() - set(range(since, until))
+            self.admin.erase_records(self.archive.topic, since=moment(since), until=moment(until))
+            self.erased.update(range(since, until))
+            self.hidden = set(range(since, until))
+            self.check()
+            self.catch_up()
+            assert not self.in_files() & self.hidden
+            assert self.in_files() >= others
+            self.hidden = set()
+
     def delete_file(self):
         if files := data_files(self.archive.folder):
             self.random.choice(files).unlink()
@@ -95,7 +112,7 @@ class History:
 
     def check(self):
         written = range(len(self.offsets))
-        in_files = self.in_files()
+        in_files = self.in_files() - self.hidden
         kept = in_files | self.in_log()
         self.given_up |= {n for n in written if n > max(in_files, default=-1) and n not in self.lineage}
         start, until = sorted(self.random.sample(range(len(written) + 1), 2))
@@ -113,7 +130,7 @@ class History:
             assert (in_files & period) - set(self.lineage)
         # A restore can bring back older records, which the archive then has after newer records.
         first_archived = next(iter(archived(self.archive.folder)), len(written))
-        for n in period - kept - self.given_up:
+        for n in period - kept - self.given_up - self.erased:
             has_expired = start is None and n < first_archived and not self.predecessors[n] & kept
             assert has_expired or any(self.offsets[n] in gap.offsets for gap in topic.gaps), (n, options, topic)
         for gap in topic.gaps:
@@ -125,7 +142,7 @@ def test_an_answer_is_right_or_names_its_gaps(number, archive, admin, run):
     history = History(number, archive, admin, run)
     for step in (history.write, history.catch_up, history.write, history.back_up):
         step()
-    steps = ["catch_up"] * 4 + ["expire", "delete_file", "restore"] * 2 + ["compact", "recreate", "back_up"]
+    steps = ["catch_up"] * 4 + ["expire", "delete_file", "restore"] * 2 + ["compact", "recreate", "back_up", "erase"]
     history.random.shuffle(steps)
     for step in steps:
         if history.random.random() < 0.7:

@@ -129,6 +129,8 @@ class History:
                 is_edited = self.worker.views[view]["sql"] == EDITS[view]
                 self.worker.views[view] = VIEWS[view] if is_edited else {**VIEWS[view], "sql": EDITS[view]}
             self.start_worker()
+        elif self._turn:
+            self.erase()
         self.send_readings(change)
         self.harm()
         self.change_halls()
@@ -196,6 +198,17 @@ class History:
                 self.sent.send_raw("halls", device, '{"hall":', None)
             else:
                 self.sent.send("halls", device, value)
+
+    def erase(self):
+        """Erases a device, some hours, or a device's hours. The worker may be killed before it has followed."""
+        dice = self.dice
+        device, since = dice.choice(DEVICES), self.clock - dice.randrange(DAY)
+        hours = {"since": since, "until": since + dice.randrange(HOUR, DAY)}
+        selection = dice.choice([{"key": device}, hours, {"key": device, **hours}])
+        print(f"erasing {selection}")
+        for topic in ("readings", "journal"):
+            self.sent.erase(topic, **selection)
+        self.sent.erase("halls", device)
 
     def expire(self):
         """Deletes each partition's records up to the end of one of the last turns."""

@@ -6,6 +6,7 @@ import contextlib
 import random
 
 import pytest
+from support.archives import data_files
 from support.views import TODAY
 
 from zbroker.data.archive.columns import COLUMNS_MAX
@@ -40,6 +41,10 @@ def test_deleted_and_damaged_files_change_no_row(site, state, seed):
         for _ in range(5):
             value = {"n": chance.choice([1, 2, 3, 0.5, "n/a", "4"][: turn + 1])}
             site.send(value, key=chance.choice("abc"), at=TODAY - chance.randrange(3 * DAY))
+        if turn % 3 == 2:
+            since = TODAY - chance.randrange(3 * DAY)
+            period = {"since": since, "until": since + DAY}
+            site.admin.erase_records(site.t, **chance.choice([period, {"keys": ["b"]}, {"keys": ["a"], **period}]))
         if chance.random() < 0.3:
             running.worker.close()
             running = site.start_all(views)
@@ -56,7 +61,7 @@ def test_an_archives_damaged_file_fails_the_view_and_stays(site, archive, state)
     site.send({"n": 1}, {"n": 2})
     archive.catch_up()
     site.admin.delete_records(site.t, 0, 2)
-    path = max(archive.root.rglob("*.parquet"), key=lambda one: len(one.parts))
+    [path] = data_files(archive.folder)
     intact = path.read_bytes()
     path.write_bytes(intact[:20] + bytes(20) + intact[40:])
     with pytest.raises(ArchiveError, match="restore or remove it"):

@@ -102,6 +102,13 @@ def test_running_and_new_readers_equal_the_query(site, state, sums, seed):
         assert len(snapshots(state)) <= 1
 
 
+def test_erased_records_leave_the_snapshot(site, state, sums):
+    [old] = snapshots(state)
+    site.admin.erase_records(site.u, keys=["b"])
+    site.refresh(SHOWN)
+    assert ([row["k"] for row in site.rows()], old.exists()) == (["a", "c", "d"], False)
+
+
 def test_deleted_records_leave_the_snapshot(site, state, sums):
     running = site.start(SHOWN)
     running.settle()

@@ -95,6 +95,20 @@ def copied(monkeypatch):
     return offsets
 
 
+def test_an_idle_copy_lets_go_of_erased_records(database, admin, state, monkeypatch):
+    assert database.ask("select count(old) from TOPIC") == [(1,)]
+    admin.erase_records(database.name, until=now_ms() - 99 * HOUR)
+    monkeypatch.setattr(copies, "UPKEEP_S", 0.05)
+    database.in_keeper()
+
+    def is_gone():
+        with contextlib.suppress(FileNotFoundError):
+            return not any(b'"old"' in path.read_bytes() for path in state.files() + state.links())
+
+    wait_for(is_gone, PATIENCE, "the files to go")
+    assert database.count(200) == 99
+
+
 def test_zooming_out_copies_each_record_once_and_no_more_than_is_asked(database, copied):
     for hours in (1, 24, 6, 48):
         assert database.count(hours) == hours

@@ -13,6 +13,8 @@ from zbroker.data.archive.columns import COLUMNS_MAX
 
 pytestmark = pytest.mark.keyless("it has keys of its own")
 
+START = 1_772_496_000_000
+
 
 @pytest.fixture
 def state(tmp_path, monkeypatch):
@@ -44,14 +46,22 @@ def test_another_users_files_give_no_right(lab, port, state):
                     other.execute(sql)
 
 
-def test_deleted_and_damaged_files_change_no_answer(lab, port, state):
+def test_answers_follow_erasures_whichever_files_are_deleted_or_damaged(lab, port, state):
     chance = random.Random(0)
     lab.admin.create_topic("counts", 2)
     with connect(port, lab.key) as db:
+        left = []
         for end in range(6, 60, 6):
-            send(lab, "counts", [{"n": n} for n in range(end - 6, end)])
+            with Producer(lab.servers, key=lab.key) as producer:
+                for n in range(end - 6, end):
+                    producer.send("counts", json.dumps({"n": n}), str(n % 5), timestamp=START + n)
+            left += range(end - 6, end)
+            if chance.random() < 0.5:
+                key, since = chance.randrange(5), chance.randrange(end)
+                lab.admin.erase_records("counts", keys=[str(key)], since=START + since, until=START + since + 20)
+                left = [n for n in left if n % 5 != key or not since <= n < since + 20]
             for _ in range(2):
-                assert db.execute("select n from counts order by n").fetchall() == [(n,) for n in range(end)]
+                assert db.execute("select n from counts order by n").fetchall() == [(n,) for n in left]
                 state.harm(chance, links=True)
 
 

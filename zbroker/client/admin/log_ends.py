@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from zbroker.client.admin.admin import Admin
 from zbroker.client.admin.fetching import fetch_batches
@@ -22,17 +22,21 @@ Ends = dict[TopicPartition, range | ZBrokerError]
 Listed = dict[TopicPartition, messages.ListOffsetsReply | ZBrokerError]
 
 
-def take_ends(client: Admin, topics: Sequence[messages.Topic]) -> Ends:
-    """Returns the ends of all partitions. All requests are sent before an answer is awaited."""
-    return {
-        tp: found if isinstance(found, ZBrokerError) else range(found.high_watermark, found.offset)
-        for tp, found in list_ends(client, topics).items()
-    }
-
-
 def list_ends(client: Admin, topics: Sequence[messages.Topic]) -> Listed:
     """Returns what `take_ends` rests on, which also says where each log starts."""
     return run_operation(client, lambda: _list_ends(topics)) if topics else {}
+
+
+def take_ends(
+    client: Admin,
+    topics: Sequence[messages.Topic],
+    ask: Callable[[Admin, Sequence[messages.Topic]], Listed] = list_ends,
+) -> Ends:
+    """Returns the ends of all partitions. All requests are sent before an answer is awaited."""
+    return {
+        tp: found if isinstance(found, ZBrokerError) else range(found.high_watermark, found.offset)
+        for tp, found in ask(client, topics).items()
+    }
 
 
 def _list_ends(topics: Sequence[messages.Topic]) -> Operation[Listed]:

@@ -8,6 +8,7 @@
 | `folders` | a topic's files, and how bridges add a file without overlapping |
 | `continuation`, `log_reader`, `live_partition` | where the log continues the files, and its records from there |
 | `coverage`, `gaps` | which offsets are missing and why, and which periods that concerns |
+| `erased_rows`, `later_erasures` | which rows are erased; the check that a reader knows all erasures |
 | `deleted_topics` | which files belong to a deleted topic with the same name |
 
 The bridges to and from an archive are `zbroker.data.bridge.parquet.sink` and `zbroker.data.bridge.parquet.source`.

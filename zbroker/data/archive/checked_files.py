@@ -24,7 +24,9 @@ _NEVER_CHANGED = datetime.fromtimestamp(0, UTC)
 class Source(Protocol):
     """A sealed file."""
 
-    size: int
+    @property
+    def size(self) -> int:
+        """The file's bytes."""
 
     def read_at(self, size: int, start: int) -> bytes:
         """Returns bytes without a check."""
@@ -91,8 +93,12 @@ class _ArchivedFile:
         self._name = name
         self._path = folder.store.full_path(folder.path(name))
         self._is_verified = False
+
+    @property
+    def size(self) -> int:
+        """The present size, since a bridge may have removed erased rows."""
         try:
-            self.size = os.stat(self._path).st_size
+            return os.stat(self._path).st_size
         except OSError as error:
             raise self.failure(error) from None
 
@@ -116,6 +122,7 @@ class _Handle:
 
     def __init__(self, file: Source) -> None:
         self._file = file
+        self._size = file.size
         # No `threading.local`: Python may forget a thread of DuckDB between two calls.
         self._positions: dict[int, int] = {}
         self._reader: SealedReader | None = None
@@ -130,7 +137,7 @@ class _Handle:
         file = self._file
         start = self.tell()
         try:
-            reader = self._reader or SealedReader(file.read_at, file.size)
+            reader = self._reader or SealedReader(file.read_at, self._size)
             self._reader = reader
             data = reader.read(start, size)
             if not reader.is_sealed:

@@ -25,7 +25,7 @@ from zbroker.protocol import messages
 
 
 class Content(NamedTuple):
-    """How many records a file has, and their lowest and highest timestamp in ms."""
+    """How many records a file has, and their lowest and highest timestamp in ms; 0 if all are erased."""
 
     records: int
     first: int
@@ -60,7 +60,7 @@ def content_of(folder: TopicFiles, file: DataFile) -> Content:
     """Returns what a file holds."""
     with folder.reading(file.name) as source:
         times = source.read(["_timestamp"], use_threads=False)["_timestamp"].cast(pa.int64())
-    return Content(len(times), pc.min(times).as_py(), pc.max(times).as_py())
+    return Content(len(times), pc.min(times).as_py() or 0, pc.max(times).as_py() or 0)
 
 
 def _deleted_ids(client: Admin) -> set[str]:

@@ -95,6 +95,7 @@ class Footer(msgspec.Struct, frozen=True):
             None if it is not known, and in older files.
         written: when the bridge wrote the file, in ms. None in older files.
         schema_digest: identifies the Protobuf schema that filled the columns. None without it, and in older files.
+        erasures: the marks of the erasures that have been applied to the file. Empty in older files.
     """
 
     positions: tuple[Position, ...]
@@ -108,6 +109,7 @@ class Footer(msgspec.Struct, frozen=True):
     earlier_until: int | None = None
     written: int | None = None
     schema_digest: str | None = None
+    erasures: tuple[str, ...] = ()
 
 
 class _Envelope(msgspec.Struct):

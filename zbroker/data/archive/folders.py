@@ -8,12 +8,14 @@
     ROOT/__zbroker/topics/TOPIC/lost/P-N-END  the offsets between file N of partition P and END were never archived
     ROOT/__zbroker/topics/TOPIC/purged/P-G-N  generation G of partition P ended with file N, and its end was removed
     ROOT/__zbroker/topics/TOPIC/restored/ID   purged files showed that the topic with this id was restored
+    ROOT/__zbroker/topics/TOPIC/erased/P-N-MARK  the files of partition P up to number N have no row of that erasure
 
 TOPIC is the topic's name, except where `topic_folders` changes it.
 
 A file is added in three steps: its draft is written and flushed, its number is claimed by a conditional write, and the
 draft is renamed. Of all bridges that continue the same file, one wins the claim, however long another was frozen.
 Whoever finds a claim without its file does the last step. So a number is only claimed when all earlier files exist.
+Afterwards a file changes only when its erased rows are removed, by the rename of another draft.
 """
 
 from __future__ import annotations
@@ -47,6 +49,8 @@ VERIFY_BYTES = 4 << 20
 T = TypeVar("T")
 
 _PURGE_MARK = re.compile(r"(\d+)-(\d+)-(\d+)", re.ASCII)
+_ERASURE_MARK = re.compile(r"(\d+)-(\d+)-([0-9a-f]+)", re.ASCII)
+_REWRITTEN = "was rewritten while it was read"
 _DAMAGE = re.compile(r"CRC checksum|deserialize thrift|decompression failed|Corrupt ")
 """pyarrow raises a plain `OSError` for these, as it does for a store that fails."""
 
@@ -102,6 +106,11 @@ def check_conditional_writes(store: Store) -> None:
             f"{store.location} ignores conditional writes (If-None-Match), so two bridges could store a record twice; "
             "use another server, or a folder"
         )
+
+
+def is_rewritten(error: BaseException) -> bool:
+    """Returns whether a read has failed only because a bridge has removed erased rows from the file meanwhile."""
+    return _REWRITTEN in str(error)
 
 
 def archived_topics(store: Store) -> list[str]:
@@ -161,6 +170,10 @@ class TopicFiles:
         """Returns, by generation, the number of the last file that was removed as a deleted topic's."""
         return {}
 
+    def finished_erasures(self, _partition: int, /) -> dict[str, int]:
+        """Returns, by an erasure's mark, the number up to which no file has its rows."""
+        return {}
+
     def check_no_overlap(self, found: Sequence[DataFile]) -> None:
         """Raises `ArchiveError` if two of a partition's files have the same records.
 
@@ -188,14 +201,7 @@ class TopicFiles:
     def verify(self, name: str) -> None:
         """Reads a whole file. Raises `ArchiveError` if a part of it does not match its checksum."""
         with self._opening(name) as source:
-            reader = SealedReader(source.read_at, source.size())
-            if reader.is_sealed:
-                for start in range(0, reader.data_size, VERIFY_BYTES):
-                    reader.read(start, VERIFY_BYTES)
-            else:
-                file = pq.ParquetFile(source, page_checksum_verification=True)
-                for group in range(file.num_row_groups):
-                    file.read_row_group(group, use_threads=False)
+            _verify(source)
 
     @contextlib.contextmanager
     def reading(self, name: str) -> Iterator[pq.ParquetFile]:
@@ -215,7 +221,11 @@ class TopicFiles:
                 raise self.damage_error(name, error) from None
 
     def damage_error(self, name: str, cause: Exception) -> ArchiveError:
-        """Returns the error for a damaged file."""
+        """Returns the error for a read that has met wrong bytes."""
+        # The advice to remove a file must never be given for a sound one.
+        with contextlib.suppress(Damaged, pa.ArrowInvalid, OSError), self.store.open(self.path(name)) as source:
+            _verify(source)
+            return ArchiveError(f"{self.describe(name)} {_REWRITTEN}; run the query again")
         return ArchiveError(f"{self.describe(name)} is damaged ({cause}); restore or remove it")
 
     def describe(self, name: str) -> str:
@@ -223,9 +233,22 @@ class TopicFiles:
         return f"{self.store.location.rstrip('/')}/{self.path(name)}"
 
     def _read_footer(self, name: str, kind: type[T]) -> T:
+        return files.decode(self._stored_footer(name), kind, self.describe(name))
+
+    def _stored_footer(self, name: str) -> bytes:
         with self.reading(name) as file:
-            metadata = file.metadata.metadata or {}
-        return files.decode(metadata.get(files.FOOTER_KEY, b""), kind, self.describe(name))
+            return bytes((file.metadata.metadata or {}).get(files.FOOTER_KEY, b""))
+
+
+def _verify(source: Any) -> None:
+    reader = SealedReader(source.read_at, source.size())
+    if reader.is_sealed:
+        for start in range(0, reader.data_size, VERIFY_BYTES):
+            reader.read(start, VERIFY_BYTES)
+    else:
+        file = pq.ParquetFile(source, page_checksum_verification=True)
+        for group in range(file.num_row_groups):
+            file.read_row_group(group, use_threads=False)
 
 
 class TopicArchive(TopicFiles):
@@ -301,6 +324,45 @@ class TopicArchive(TopicFiles):
                 self.store.set_once(f"{self._own}/{mark}", files.encode({}))
         for file in reversed(ordered):
             self.store.delete(self.path(file.name))
+
+    def finished_erasures(self, partition: int, /) -> dict[str, int]:
+        marks = filter(None, map(_ERASURE_MARK.fullmatch, self.store.names(f"{self._own}/erased")))
+        return dict(sorted((mark[3], int(mark[2])) for mark in marks if int(mark[1]) == partition))
+
+    def finish_erasure(self, last: DataFile, mark: str) -> None:
+        """Stores that a partition's files up to one have no row of an erasure, so that nobody searches them again."""
+        self.store.make_folder(f"{self._own}/erased")
+        self.store.set_once(f"{self._own}/erased/{last.partition}-{last.number}-{mark}", files.encode({}))
+
+    def replace_file(self, file: DataFile, footer: bytes, write: Callable[[Any], None]) -> bool:
+        """Gives a file other content, if it still has a footer. Returns False if another bridge was faster."""
+        draft = self._draft_path(self._write_draft(f"{file.partition}-{file.number}", write))
+        try:
+            with self.store.open(draft) as written:  # the file may be the only copy
+                _verify(written)
+            if self._stored_footer(file.name) != footer:
+                return False
+            self.store.move(draft, self.path(file.name))
+        except (Damaged, pa.ArrowInvalid) as error:
+            raise OSError(f"a new file reads back with other bytes ({error})") from None
+        except OSError:
+            if self.store.exists(draft):
+                raise
+            return False
+        finally:
+            with contextlib.suppress(OSError):
+                self.store.delete(draft)
+        return True
+
+    def delete_unclaimed_drafts(self, partition: int) -> None:
+        """Deletes a partition's drafts, unless a claim still needs them. A bridge that loses one tries again."""
+        for draft in self.store.names(f"{self._own}/drafts"):
+            first, _, rest = draft.partition("-")
+            number = rest.partition("-")[0]
+            if first == str(partition) and number.isdecimal():
+                claim = next(self._claims_from(partition, int(number)), None)
+                if claim is None or claim.draft != draft or self.store.exists(self.path(claim.name)):
+                    self.store.delete(self._draft_path(draft))
 
     def restored_ids(self) -> set[str]:
         """Returns the ancestors of purged topics. No remaining file may show that these were restored."""

@@ -151,9 +151,10 @@ class LogReader:
                 records = self._decode(batch, expected)
             else:
                 continue
-            self.size += header.plain_size
             if records and self.arrival is None:
                 self.arrival = records[0].arrival
+            if self.arrival is not None:  # or erased records alone could use up a file's size, again and again
+                self.size += header.plain_size
             yield records, header.uncompressed_size
         self.offset = min(fetched.next_offset, end)
         self._epoch = fetched.next_epoch if fetched.next_offset <= end else -1

@@ -1,4 +1,4 @@
-"""Asks a cluster which of the shared files have records that it has deleted, and removes these files."""
+"""Asks a cluster which of the shared files have records that it has deleted or erased, and removes these files."""
 
 from __future__ import annotations
 
@@ -29,6 +29,7 @@ def remove_deleted(root: Path) -> Operation[messages.MetadataReply]:
             folder.remove()
             continue
         folder.remove_unfit(compacts=topic.settings["cleanup"] != "delete")
+        folder.remove_erased(topic.erasures)
         numbers = {number for number, _ in folder.partitions()}
         for one in topic.partitions:
             if one.partition in numbers and one.leader in nodes:

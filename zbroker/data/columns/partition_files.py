@@ -29,7 +29,7 @@ from zbroker.errors import NotReady, OffsetOutOfRange, ZBrokerError
 from zbroker.protocol import messages
 from zbroker.protocol.batch import BatchHeader
 from zbroker.protocol.unreadable import unreadable_offsets
-from zbroker.shared.column_files import FileName, list_files, remove_file
+from zbroker.shared.column_files import ErasedFiles, FileName, list_files, mark_of, remove_file
 
 PATIENCE_S = 3.0
 """A reader waits so long for another to convert the same records. That one may have been stopped."""
@@ -37,7 +37,7 @@ _POLL_S = 0.02
 
 
 class PartitionFiles:
-    """Lasts for as long as the topic keeps its id, its schema and its `cleanup`.
+    """Lasts for as long as the topic keeps its id, its schema, its erasures and its `cleanup`.
 
     Args:
         raw: whether private files need the column `_raw`. All other parts have it.
@@ -71,7 +71,9 @@ class PartitionFiles:
         self._partition = partition
         self._on_progress = on_progress
         self._shelf = folder.shelf_of(topic, partition)
-        self._target = Target(folder, partition, generation, lambda: None, lambda _summary: True, raw)
+        self._erased = ErasedFiles(topic.erasures, partition)
+        mark = mark_of(topic.erasures)
+        self._target = Target(folder, partition, generation, lambda: None, lambda _summary: True, raw, mark)
         self._tail_maker = PieceMaker(topic.schema)
         self._start = self._end = 0
         self._leader_epoch = -1
@@ -150,9 +152,8 @@ class PartitionFiles:
         """Returns the shared files that this reader might still take."""
         if self._shelf is None:
             return []
-        return [
-            name for name in list_files(self._shelf) if name.first >= self._start and str(name) not in self._refused
-        ]
+        names = itertools.filterfalse(self._erased.includes, list_files(self._shelf))
+        return [name for name in names if name.first >= self._start and str(name) not in self._refused]
 
     def _adopt(self, offset: int, period: Period) -> Part | None:
         """Takes the longest shared file that has an offset, if it may have records of a period."""

@@ -7,6 +7,7 @@ the log has every value of the snapshot, and every record that replaces one. Aft
 from __future__ import annotations
 
 import contextlib
+import itertools
 import secrets
 from collections.abc import Iterable
 from pathlib import Path
@@ -22,7 +23,7 @@ from zbroker.data.columns.summary import Fingerprint, Summary
 from zbroker.errors import OffsetOutOfRange, ZBrokerError
 from zbroker.protocol import messages
 from zbroker.protocol.unreadable import unreadable_offsets
-from zbroker.shared.column_files import RAW_SNAPSHOT, SNAPSHOT, FileName, list_files, remove_file
+from zbroker.shared.column_files import RAW_SNAPSHOT, SNAPSHOT, ErasedFiles, FileName, list_files, mark_of, remove_file
 
 
 class SnapshotSummary(Summary, frozen=True, kw_only=True):
@@ -63,7 +64,8 @@ class Snapshots:
         """Returns the newest snapshot that holds. The check also shows that the user may read the topic."""
         if (shelf := self._shelf) is None:
             return None
-        for name in sorted(list_files(shelf), key=lambda name: -name.end):
+        names = itertools.filterfalse(ErasedFiles(self._topic.erasures, 0).includes, list_files(shelf))
+        for name in sorted(names, key=lambda name: -name.end):
             shared = shelf / str(name)
             with contextlib.suppress(ColumnsDamaged):
                 snapshot = Snapshot(
@@ -125,7 +127,8 @@ class Snapshots:
         for older in list_files(shelf):
             if older.end <= summary.end:
                 remove_file(shelf / str(older))
-        name = FileName(summary.first, summary.end, summary.oldest, summary.newest, secrets.token_hex(4))
+        mark = mark_of(self._topic.erasures)
+        name = FileName(summary.first, summary.end, summary.oldest, summary.newest, mark, secrets.token_hex(4))
         own, shared = self._folder.share(path, shelf, name)
         self._folder.note_use(shelf)
         return Snapshot(self._folder.files, own, 0, 1, summary=summary, shared=shared, has_raw=self._raw)

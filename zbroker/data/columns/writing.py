@@ -31,6 +31,7 @@ class Target(NamedTuple):
         find_shelf: returns the folder in which a part is shared, or None if it stays private.
         needs_file: returns whether a part that begins so is kept in a file.
         raw: whether private files need the column `_raw`.
+        erasure: see `FileName`.
     """
 
     folder: ColumnFolder
@@ -39,6 +40,7 @@ class Target(NamedTuple):
     find_shelf: Callable[[], Path | None]
     needs_file: Callable[[Summary], bool]
     raw: bool = True
+    erasure: str = ""
 
 
 def write_pieces(target: Target, pieces: Iterable[Piece]) -> list[Part]:
@@ -136,7 +138,8 @@ class _Draft:
             self._file.close()
         shared = None
         if self._path is not None and self._shelf is not None:
-            name = FileName(summary.first, summary.offsets.stop, summary.oldest, summary.newest, secrets.token_hex(4))
+            times = summary.oldest, summary.newest
+            name = FileName(summary.first, summary.offsets.stop, *times, target.erasure, secrets.token_hex(4))
             content, shared = target.folder.share(self._path, self._shelf, name)
         self._is_finished = True
         part = Part(

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from zbroker.client.periods import ALWAYS, Period
 from zbroker.data.archive.columns import ColumnType, Layout
 from zbroker.data.archive.coverage import Gap
+from zbroker.data.archive.erased_rows import ErasedRows
 from zbroker.data.archive.files import DataFile
 from zbroker.data.archive.traits import Traits
 from zbroker.data.columns.parts import Part
@@ -48,6 +49,7 @@ class TopicTable:
     Attributes:
         is_newest_only: whether the query sees only each key's newest value. Any record may then replace a row.
         archived: the files in the archive.
+        erased: by partition, the rows that these files still have, and that no query may see.
         outdated: those of these files that were not written with the topic's present schema.
         cuts: the records from the log. Only those of `period` belong to the table.
         has_more_fields: whether fields may have no column, because there are too many.
@@ -77,6 +79,7 @@ class TopicTable:
     layout: Layout
     is_newest_only: bool = False
     archived: list[DataFile] = field(default_factory=list)
+    erased: dict[int, ErasedRows] = field(default_factory=dict)
     outdated: OutdatedFiles = field(default_factory=OutdatedFiles)
     cuts: list[Cut] = field(default_factory=list)
     period: Period = ALWAYS

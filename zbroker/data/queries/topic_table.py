@@ -23,9 +23,11 @@ from zbroker.data.archive.continuation import generations_before, generations_of
 from zbroker.data.archive.conversion import Converter
 from zbroker.data.archive.coverage import Gap, cover, lost_by_topic
 from zbroker.data.archive.deleted_topics import find_deleted_files
+from zbroker.data.archive.erased_rows import ErasedRows
 from zbroker.data.archive.files import DataFile
 from zbroker.data.archive.folders import TopicArchive, check_archive
 from zbroker.data.archive.gaps import FileGaps
+from zbroker.data.archive.later_erasures import list_current_ends, with_current_erasures
 from zbroker.data.archive.live_partition import LivePartition
 from zbroker.data.archive.log_reader import PIECE_BYTES, LogReader
 from zbroker.data.archive.store import ArchiveError
@@ -78,10 +80,13 @@ def describe_outage(place: str, cause: str) -> str:
 def load_tables(client: BatchClient, loaders: list[TableLoader]) -> list[TopicTable]:
     """Returns the tables of a query's topics as of one moment."""
 
-    def load(*, is_last_attempt: bool) -> list[TopicTable]:
+    def prepare() -> Ends:
         # Files that were listed after the ends were taken could have later records.
         topics = [loader.prepare() for loader in loaders]
-        ends = take_ends(client, [topic for topic in topics if topic is not None])
+        return take_ends(client, [topic for topic in topics if topic is not None], list_current_ends)
+
+    def load(*, is_last_attempt: bool) -> list[TopicTable]:
+        ends = with_current_erasures(client, prepare)
         return [loader.load(ends, is_last_attempt=is_last_attempt) for loader in loaders]
 
     for _ in range(ATTEMPTS - 1):
@@ -219,6 +224,9 @@ class TableLoader:
             assert self._archive is not None
             self._archive.check_no_overlap(found)
             table.archived += found
+            if self._topic is not None and self._topic.erasures:  # also if its leaders do not answer
+                present = logs[number].generation if number in logs else None
+                table.erased[number] = ErasedRows(self._archive, self._topic, found, present)
             if table.is_newest_only:
                 table.lost += self._find_lost(found, logs.get(number), table.partitions)
         table.traits = {}

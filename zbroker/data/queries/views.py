@@ -18,6 +18,7 @@ from zbroker.data.archive.folders import TopicFiles
 from zbroker.data.archive.locations import is_s3
 from zbroker.data.columns.union import SQL_TYPES as SQL_TYPES
 from zbroker.data.columns.union import read_files, select_cuts, select_nothing, select_parts
+from zbroker.data.queries.hidden_erasures import without_erased
 from zbroker.data.queries.replaced_rows import newest_files_have, without_replaced
 from zbroker.data.queries.statement import TablePath, identifier, literal
 from zbroker.data.queries.topic_table import Selection, TopicTable
@@ -85,18 +86,19 @@ def select_stored(
     selects = []
     if archive is not None and table.archived:
         copies = table.outdated.copies
-        if is_s3(archive.store.location):
+        in_bucket = is_s3(archive.store.location)
+        needed = needed_files(table, archive, selection, period) if table.erased or not in_bucket else []
+        if in_bucket:
             selects += [select_parts(parts, layout) for parts in copies.values()]
             selects.append(_select_from_bucket(connection, table, archive, schema))
         else:
-            for is_copied, files in itertools.groupby(
-                needed_files(table, archive, selection, period), copies.__contains__
-            ):
+            for is_copied, files in itertools.groupby(needed, copies.__contains__):
                 if is_copied:
                     selects.append(select_parts([part for file in files for part in copies[file]], layout))
                 else:
                     urls = [checked_files.add(archive, file.name) for file in files]
                     selects.append(f"select * from {read_files(urls, {one.name: one.type for one in schema})}")
+        selects = [without_erased(" union all ".join(selects), table.erased, needed)] if selects else []
     if cuts := [cut for cut in table.cuts if cut.part.may_have(table.period)]:
         selects.append(of_period(select_cuts(cuts, layout), table.period))
     return " union all ".join(selects) or select_nothing(schema)

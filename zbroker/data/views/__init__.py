@@ -19,6 +19,7 @@
 | `writer`, `output`, `progress` | who writes the view; its topic; its group's offsets and its note |
 | `basis` | what lets a restart with `--each` keep the earlier periods |
 | `final_rows` | which rows stay after a restore of the input; pure |
+| `erasures` | which erasures of the inputs a view has yet to follow; pure |
 | `view`, `worker`, `findings` | one view's steps; the loop over all views; what the nodes are told |
 | `pause`, `watchdog` | when a view with `--every` may refresh; whether the worker hangs; both pure |
 | `follow` | `zbroker query --follow` |

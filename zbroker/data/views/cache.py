@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import itertools
 import math
-import os
 import re
 import shutil
 import tempfile
@@ -16,21 +15,20 @@ from pathlib import Path
 import duckdb
 
 from zbroker.base.local_state import local_state_folder
-from zbroker.base.system.locks import lock_file
+from zbroker.base.system.locks import create_locked
 from zbroker.data.archive.checked_files import CheckedFiles
 from zbroker.data.columns.folder import ColumnFolder
 from zbroker.data.queries.session import explaining_errors, prepare_connection
 from zbroker.data.queries.sql_errors import first_line
 from zbroker.data.queries.statement import literal
 from zbroker.errors import InvalidRequest
-from zbroker.shared.column_files import lacking_bytes
+from zbroker.shared.column_files import LOCK, VIEW_CACHE_PREFIX, VIEW_CACHES, lacking_bytes, remove_dead_readers
 
 MEMORY_BYTES = 192 << 20
 SPILL_BYTES = 2 << 30
 RUN_MAX_S = 60.0
 CHECKPOINT_BYTES = 16 << 20
 """So much new data is collected in memory, because a checkpoint writes each table's last rows again."""
-_PREFIX = "view-cache-"
 _EMPTY = '"zbroker cache".main.empty'
 _REWRITTEN = range(1000, 500_000)
 """Sizes of tables, with their deleted rows. DuckDB frees such rows only by merging groups of 122,880 rows."""
@@ -81,6 +79,7 @@ class Cache:
     Attributes:
         connection: for the copies.
         columns: the Parquet files. DuckDB can open only those that this process has been given by a node's consent.
+        needs_new_file: whether deleted rows have to leave the disk. DuckDB overwrites them only by chance.
 
     Raises:
         CacheFailed: see there.
@@ -110,9 +109,10 @@ class Cache:
         """Each with the database that has its names."""
         self.connection.register_filesystem(self.columns.files)
         prepare_connection(self.connection)
-        file = literal(str(self.folder / "cache.db"))
+        self.connection.execute("pragma disable_checkpoint_on_shutdown")
+        self.needs_new_file = False
         try:
-            self.connection.execute(f"attach {file} as \"zbroker cache\" (recovery_mode 'no_wal_writes')")
+            self._attach_file()
         except duckdb.IOException as error:
             self.close()
             raise CacheFailed(self.folder.parent, error) from None
@@ -154,6 +154,8 @@ class Cache:
 
         They stay in memory while the disk has no room for them.
         """
+        if self.needs_new_file:
+            self._replace_file()
         self._rewrite_sparse_tables()
         size = self._size()
         room = self.limit_spilling()
@@ -178,6 +180,27 @@ class Cache:
     def failure(self, error: duckdb.Error) -> CacheFailed:
         """Returns what an error in the database's upkeep means. Call it before `close`."""
         return CacheFailed(self.folder.parent, error, self._file_size())
+
+    def _attach_file(self) -> None:
+        file = literal(str(self.folder / "cache.db"))
+        self.connection.execute(f"attach {file} as \"zbroker cache\" (recovery_mode 'no_wal_writes')")
+
+    def _replace_file(self) -> None:
+        """Moves the tables to a new file. They go by way of memory, since DuckDB may open no other path."""
+        self.connection.execute("""
+            attach ':memory:' as "zbroker move";
+            copy from database "zbroker cache" to "zbroker move";
+            detach "zbroker cache"
+        """)
+        try:
+            self.folder.mkdir(parents=True, exist_ok=True)  # somebody may have emptied the state folder
+            (self.folder / "cache.db").unlink(missing_ok=True)
+        except OSError as error:
+            raise CacheFailed(self.folder.parent, error) from None
+        self._attach_file()
+        self.connection.execute('copy from database "zbroker move" to "zbroker cache"; detach "zbroker move"')
+        self.needs_new_file = False
+        self._size_after_checkpoint = 0
 
     def _size(self) -> int:
         """Returns the bytes of the file, and of the rows that are not in the file."""
@@ -209,8 +232,6 @@ class Cache:
 
     def close(self) -> None:
         """Removes the database."""
-        with contextlib.suppress(duckdb.Error):
-            self.connection.execute("pragma disable_checkpoint_on_shutdown")
         for connection in reversed(self._connections):
             connection.close()
         self._stack.close()
@@ -250,26 +271,12 @@ def _own_folder() -> Iterator[Path]:
     parent = local_state_folder("views")
     try:
         parent.mkdir(parents=True, exist_ok=True)
-        folder = Path(tempfile.mkdtemp(prefix=_PREFIX, dir=parent))
+        folder = Path(tempfile.mkdtemp(prefix=VIEW_CACHE_PREFIX, dir=parent))
     except OSError:  # as for a user without a home
-        folder = Path(tempfile.mkdtemp(prefix=_PREFIX))
+        folder = Path(tempfile.mkdtemp(prefix=VIEW_CACHE_PREFIX))
     try:
-        with open(folder / "lock", "wb") as lock:
-            with contextlib.suppress(OSError):
-                lock_file(lock.fileno())
-                for other in folder.parent.glob(f"{_PREFIX}*"):
-                    if other != folder and _is_abandoned(other):
-                        shutil.rmtree(other, ignore_errors=True)
+        with create_locked(folder / LOCK):
+            remove_dead_readers(folder.parent, VIEW_CACHES)
             yield folder
     finally:
         shutil.rmtree(folder, ignore_errors=True)
-
-
-def _is_abandoned(folder: Path) -> bool:
-    try:
-        os.stat(folder / "cache.db")  # its owner creates it only after taking the lock
-        with open(folder / "lock", "r+b") as lock:
-            lock_file(lock.fileno())
-    except OSError:
-        return False
-    return True

@@ -14,10 +14,10 @@ from functools import partial
 from typing import NamedTuple
 
 from zbroker.client.admin.batch_client import BatchClient
-from zbroker.client.admin.log_ends import list_ends
 from zbroker.client.admin.partition_history import PartitionHistory, run_operation
 from zbroker.client.expiry import find_newest_before
 from zbroker.client.periods import ALWAYS, EARLIEST, LATEST, Period
+from zbroker.data.archive.later_erasures import list_current_ends
 from zbroker.data.columns.parts import is_damage
 from zbroker.data.queries.topic_table import SAMPLE_RECORDS
 from zbroker.data.views.cache import Cache
@@ -29,6 +29,7 @@ from zbroker.data.views.topic_copy import CopyIsWrong, Origin, TopicCopy
 from zbroker.errors import Diverged, NotReady, OffsetOutOfRange, TopicChanged, ZBrokerError
 from zbroker.formats.times import now_ms
 from zbroker.protocol import messages
+from zbroker.protocol.erasures import last_erasure_id
 
 SLICE_S = 0.25
 FEW_OFFSETS = 8192
@@ -291,7 +292,8 @@ class Feed:
             if partition.leader is None:  # a request would hold up the other views until its timeout
                 raise NotReady(f"{topic.name}/{partition.partition} has no leader")
         losses = {one.partition: one.lost_from for one in topic.partitions if one.lost_from >= 0}
-        metadata = (topic.topic_id, topic.settings["cleanup"], topic.schema, losses)
+        # After an erasure, the new copy takes the shared files that still hold, and converts only the others again.
+        metadata = (topic.topic_id, topic.settings["cleanup"], topic.schema, losses, last_erasure_id(topic.erasures))
         if topic.topic_id != self._topic_id:
             self._topic_id = topic.topic_id
             self._note(self.describe_replacement())
@@ -327,7 +329,7 @@ class Feed:
     def _list_ends(self, copy: TopicCopy) -> dict[int, messages.ListOffsetsReply]:
         """Returns the log's ends. If the log has lost records that the archive had not had, lists the archive again."""
         found = {}
-        for (_, number), ends in list_ends(self._client, [self.topic]).items():
+        for (_, number), ends in list_current_ends(self._client, [self.topic]).items():
             if isinstance(ends, ZBrokerError):
                 raise ends
             found[number] = ends

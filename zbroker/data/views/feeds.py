@@ -17,7 +17,8 @@ from zbroker.client.admin import operations
 from zbroker.client.admin.batch_client import StreamsClient
 from zbroker.client.admin.partition_history import run_operation
 from zbroker.client.network.network_client import Body, ReplyOrError
-from zbroker.data.archive.folders import archived_topics
+from zbroker.data.archive.folders import archived_topics, is_rewritten
+from zbroker.data.archive.later_erasures import with_current_erasures
 from zbroker.data.archive.store import ArchiveError
 from zbroker.data.columns.parts import is_damage
 from zbroker.data.queries.session import open_archive
@@ -26,6 +27,7 @@ from zbroker.data.views.feed import Feed
 from zbroker.data.views.readers import Reader
 from zbroker.errors import UnknownTopic, ZBrokerError
 from zbroker.protocol import messages
+from zbroker.protocol.erasures import last_erasure_id
 
 LOOK_S = 5.0
 """How often the topics' settings and the starts of their logs are looked up while no record arrives."""
@@ -53,6 +55,8 @@ class Feeds:
         self._read_at: dict[Feed, float] = {}
         """Lacks the feeds that may have news."""
         self._described_at: dict[Feed, float] = {}
+        self._erasures: dict[Feed, str] = {}
+        """The last erasure as of each feed's last read. The shared files are cleaned after a new one."""
         self._watched: set[tuple[Feed, int]] = set()
         self._checkpoint_at = time.monotonic()
         self._is_cleaned = False
@@ -74,6 +78,7 @@ class Feeds:
             del self._feeds[feed.topic.name, feed.archive]
             self._read_at.pop(feed, None)
             self._described_at.pop(feed, None)
+            self._erasures.pop(feed, None)
 
     def due_at(self, feeds: Iterable[Feed]) -> float:
         """Returns when any of some feeds should be read next."""
@@ -88,9 +93,18 @@ class Feeds:
 
     def read(self, feed: Feed) -> None:
         """Reads a feed if it is due, and watches for its next record."""
-        now = time.monotonic()
-        if now < self.due_at([feed]):
+        if time.monotonic() < self.due_at([feed]):
             return
+        with_current_erasures(self.client, partial(self._read, feed))
+        if not self._is_cleaned:  # no earlier, since it would wait for a cluster that is away
+            self._is_cleaned = True
+            self.cache.columns.clean(self.client)
+            self.cache.limit_spilling()
+        if feed.is_read:
+            self._watch(feed)
+
+    def _read(self, feed: Feed) -> None:
+        now = time.monotonic()
         try:
             if now >= self._described_at.get(feed, -math.inf) + LOOK_S:
                 feed.topic = self._describe(feed.topic.name)
@@ -104,12 +118,9 @@ class Feeds:
             self._read_at.pop(feed, None)
             self._described_at.pop(feed, None)
             raise
-        if not self._is_cleaned:  # no earlier, since it would wait for a cluster that is away
-            self._is_cleaned = True
-            self.cache.columns.clean(self.client)
-            self.cache.limit_spilling()
-        if feed.is_read:
-            self._watch(feed)
+        if self._erasures.setdefault(feed, last := last_erasure_id(feed.topic.erasures)) != last:
+            self._erasures[feed] = last
+            self._is_cleaned = False
 
     def fill(self, feed: Feed, reader: Reader) -> None:
         """Copies the records that a reader lacks, for a short while."""
@@ -120,11 +131,11 @@ class Feeds:
             raise
 
     def is_damage(self, error: BaseException) -> bool:
-        """Returns whether work has failed because of a file of the cache, and will succeed after the next reads."""
+        """Returns whether work has met a damaged or rewritten file, and will succeed after the next reads."""
         if isinstance(error, ArchiveError):
             for feed in self._feeds.values():
                 feed.doubt_archive()
-        return is_damage(error)
+        return is_damage(error) or is_rewritten(error)
 
     def tidy_soon(self) -> None:
         """Makes the next `tidy` work, however recent the last one is."""
@@ -134,7 +145,7 @@ class Feeds:
         """Keeps the cache's size in step with the records that are needed. Raises `CacheFailed`."""
         is_loading = any(feed.is_loading for feed in self._feeds.values())
         pause = LOADING_CHECKPOINT_S if is_loading else CHECKPOINT_S
-        if time.monotonic() < self._checkpoint_at + pause:
+        if time.monotonic() < self._checkpoint_at + pause and not self.cache.needs_new_file:
             return
         try:
             for feed in self._feeds.values():

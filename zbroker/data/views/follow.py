@@ -10,6 +10,7 @@ import duckdb
 
 from zbroker.client.cluster_wait import is_cluster_away
 from zbroker.client.periods import ALWAYS
+from zbroker.data.archive.store import ArchiveError
 from zbroker.data.columns.parts import ColumnsDamaged
 from zbroker.data.queries.expressions import may_read_clock
 from zbroker.data.queries.session import explaining_errors
@@ -53,9 +54,9 @@ class Follower:
             try:
                 with explaining_errors():
                     found = self._run_if_due()
-            except ColumnsDamaged:
+            except (ColumnsDamaged, ArchiveError) as error:
                 damages += 1
-                if damages > DAMAGES_MAX:
+                if damages > DAMAGES_MAX or not self._feeds.is_damage(error):
                     raise
                 self._ran_at = -math.inf
             except (InputIsEmpty, ZBrokerError) as error:

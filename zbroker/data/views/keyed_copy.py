@@ -174,6 +174,7 @@ class KeyedCopy(TopicCopy):
     def drop(self) -> None:
         self._older.drop()
         self._connection.execute(f"drop table {self._name}")
+        self._origin.cache.needs_new_file = True  # the records may be erased, now or later
 
     def _settle(self, is_whole: Callable[[], bool]) -> None:
         table = self.table

@@ -6,6 +6,7 @@ import time
 from collections.abc import Iterable
 
 from zbroker.base.log_limits import LogLimiter
+from zbroker.base.text import command_line
 from zbroker.client.periods import EARLIEST
 from zbroker.data.queries.left_out import LeftOut
 from zbroker.data.views.calendar import Calendar
@@ -54,6 +55,15 @@ class Losses:
     def expect_late_records(self) -> None:
         """Has the next `find` search the new records."""
         self._may_have_late_records = True
+
+    def note_final_rows(self, view: str, source: str, open_from: int) -> None:
+        """Notes that final rows overlap an erasure."""
+        assert self._periods.calendar is not None
+        self._note(
+            "erased",
+            f"records of {source} were erased, but the rows before {self._periods.calendar.describe(open_from)} are "
+            f"final and may still count them; `{command_line('topic erase', view)} --record-key KEY` removes a row",
+        )
 
     def note_done(self, inputs: Iterable[Feed]) -> None:
         """Notes the records that are in the rows, so that they are not late when their period becomes final."""

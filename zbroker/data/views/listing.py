@@ -18,6 +18,7 @@ from zbroker.data.archive.seal import Damaged
 from zbroker.data.archive.store import ArchiveError
 from zbroker.data.columns.union import Offsets, read_files, select_parts
 from zbroker.data.queries.expressions import Expressions
+from zbroker.data.queries.hidden_erasures import without_erased
 from zbroker.data.queries.replaced_rows import have_removable_rows, newest_files_have
 from zbroker.data.queries.scope import Scope
 from zbroker.data.queries.session import explaining_errors, open_archive
@@ -115,6 +116,7 @@ class Listing:
             else f"select * from {read_files(map(self._url_of, run), types)}"
             for is_copied, run in itertools.groupby(files, copies.__contains__)
         )
+        rows = without_erased(rows, self.table.erased, files)
         return rows if offsets is None else f"select * from ({rows}) where {at_offsets(offsets, self._generations)}"
 
     def _has_any(self, file: DataFile, offsets: Offsets) -> bool:

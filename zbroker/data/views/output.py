@@ -13,9 +13,10 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 import duckdb
 import pyarrow as pa
 
+from zbroker.client.admin import operations
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.log_ends import list_ends
-from zbroker.client.admin.partition_history import PartitionHistory, find_topic
+from zbroker.client.admin.partition_history import PartitionHistory, find_topic, run_operation
 from zbroker.client.periods import EARLIEST, LATEST, Period
 from zbroker.client.producer.producer import Producer
 from zbroker.client.records import Headers, Record
@@ -73,6 +74,13 @@ def create_topic(client: BatchClient, name: str) -> messages.Topic:
     with contextlib.suppress(TopicExists):
         client.create_topic(name, 1, cleanup="compact", timestamp="create")
     return find_topic(client, name)
+
+
+def find_layout(client: BatchClient, topic: messages.Topic) -> str:
+    """Returns the layout of the last row in a view's topic."""
+    history = PartitionHistory(client, topic, 0)
+    last = next(history.records_before(history.end), None)
+    return NO_PERIODS if last is None else str(_loaded_row(last)[4]) or NO_PERIODS
 
 
 class Output:
@@ -188,6 +196,22 @@ class Output:
             self._read(Period(since, self._known_from), {})
             self._adopt(open_from)
             self._known_from = since
+
+    def has_rows(self, period: Period) -> bool:
+        """Returns whether the topic has any record of a period's rows."""
+        stamps = Period(period.since if period.since in _TIMESTAMPS else EARLIEST, period.until)
+        for number, end in enumerate(self._ends()):
+            reader = LogReader(self._client, self.topic, number, end.log_start_offset, lambda _: None, period=stamps)
+            if any(map(stamps.select, reader.pieces(end.high_watermark))):
+                return True
+        return False
+
+    def compact(self, erasure_id: str) -> None:
+        """Has the nodes remove the earlier versions of all rows that are written. See `views.erasures`."""
+        ends = tuple((end.offset, end.leader_epoch) for end in self.wait_for_readers())
+        topic = self.topic
+        request = messages.CompactTopic(name=topic.name, topic_id=topic.topic_id, erasure_id=erasure_id, ends=ends)
+        run_operation(self._client, lambda: operations.ask(request, messages.CompactTopicReply))
 
     def end_offsets(self) -> list[int]:
         """Returns where each partition of the topic ends."""

@@ -92,6 +92,13 @@ class Periods:
             return self.schedule.open_from()
         return max(self.visible.since, self._restored_floor, *(feed.floor for feed in self._query.feeds))
 
+    def rows_seeing(self, records: Period) -> Period:
+        """Returns the times of the rows that may count the records of some timestamps. There must be a calendar."""
+        assert self.calendar is not None
+        margin = self._definition.margin
+        since = self.calendar.period_at(records.since - margin).since if margin < records.since < TIME_MAX else EARLIEST
+        return Period(since, min(records.until + margin, LATEST))
+
     def latest(self) -> list[Period]:
         """Returns `Schedule.latest` for the present time."""
         return self.schedule.latest(CHECKED_PERIODS, now_ms())

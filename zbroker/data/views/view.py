@@ -204,7 +204,7 @@ class View:
     def _take_changes(self) -> None:
         periods = self._periods
         writer = self._writer
-        if periods.is_outdated(self.progress.final_rows):
+        if writer.has_new_erasure() or periods.is_outdated(self.progress.final_rows):
             writer.start_over()
             periods.start_over()
             self._runs.strays.clear()
@@ -230,6 +230,7 @@ class View:
             if not self.is_waiting:
                 writer.find_or_create_topic()  # its readers can start meanwhile
                 self._messages.say(str(empty))
+            writer.delete_erased_rows()
             self.progress.attend()
             self.is_waiting = self.is_current = True
             return
@@ -245,7 +246,7 @@ class View:
         writer.await_due_periods()
         self._run_periods(rows, ALWAYS)
         if writer.output is None and not schedule.due:
-            writer.take_over(rows, schedule.open_from())
+            writer.take_over(rows.layout, schedule.open_from())
         self.is_current = not (self._periods.ready(ALWAYS) or self._periods.is_behind)
         if writer.output is not None:
             writer.delete_lost_periods()

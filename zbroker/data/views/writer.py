@@ -5,25 +5,28 @@ from __future__ import annotations
 import contextlib
 import math
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 
 from zbroker.client.admin.partition_history import find_topic
-from zbroker.client.periods import EARLIEST, Period
+from zbroker.client.periods import ALWAYS, EARLIEST, Period
 from zbroker.data.queries.session import explaining_errors
 from zbroker.data.views import rules
 from zbroker.data.views.basis import Basis, Fingerprints, find_basis, find_later_rows
 from zbroker.data.views.definition import Definition
+from zbroker.data.views.erasures import compaction_id, erased_period, unfollowed
+from zbroker.data.views.feed import Feed
 from zbroker.data.views.feeds import Feeds
 from zbroker.data.views.late_records import Losses
 from zbroker.data.views.live_query import LiveQuery
-from zbroker.data.views.output import NewProducer, Output, create_topic
+from zbroker.data.views.output import NewProducer, Output, create_topic, find_layout
 from zbroker.data.views.periods import Periods
 from zbroker.data.views.progress import Offsets, Progress, Topics, offsets_of
 from zbroker.data.views.result import Rows
-from zbroker.errors import MessageTooLarge, TopicChanged, UnknownTopic
+from zbroker.errors import InvalidRequest, MessageTooLarge, TopicChanged, UnknownTopic
 from zbroker.formats.times import now_ms
 from zbroker.protocol import messages
+from zbroker.protocol.erasures import last_erasure_id
 
 
 class Replaced(Exception):
@@ -65,7 +68,13 @@ class Writer:
         self._warn = warn
         self._on_progress = on_progress
         self._may_have_lost_periods = False
-        """Whether the topic may have rows of periods whose records are all newer than a restored backup."""
+        """Whether the topic may have rows of periods whose records are all erased, or newer than a restored backup."""
+        self._erasures: list[str] | None = None
+        """Each input's last erasure, as of the last refresh."""
+        self._has_caught_up = False
+        """Whether all periods have been written since the last `start_over`."""
+        self._followed: set[str] = set()
+        """The ids of the compactions that this worker has asked for."""
         self._awaited: tuple[Offsets, set[Period]] | None = None
         """Offsets that are done once some periods are."""
         self._unread_while_replaced: Offsets = {}
@@ -91,7 +100,7 @@ class Writer:
         if (basis := self._find_basis()) is None:
             return
         with explaining_errors():
-            output = self.take_over(rows, periods.present.since)  # so that the last worker writes no further row
+            output = self.take_over(rows.layout, periods.present.since)  # so that the last worker writes no further row
         topic = output.topic
         first = offsets.get((topic.name, topic.topic_id, 0))
         if first is None or len(topic.partitions) > 1 or not offsets.keys() >= offsets_of(self._query.feeds).keys():
@@ -137,9 +146,9 @@ class Writer:
                 raise TopicChanged(f"topic {feed.topic.name!r} was replaced")
         return create_topic(client, self._name)
 
-    def take_over(self, rows: Rows, since: int) -> Output:
+    def take_over(self, layout: str, since: int) -> Output:
         """Returns the output, after fencing the earlier worker if that has not been done yet."""
-        if self.output is not None and self.output.layout == rows.layout:
+        if self.output is not None and self.output.layout == layout:
             return self.output
         self.close()
         self.look()
@@ -147,7 +156,7 @@ class Writer:
         topic = self.find_or_create_topic()
         rules.check_output(topic, self._definition)
         client.check_write_right(self._name)
-        output = Output(self._feeds.cache, self._query.connection, client, topic, rows.layout, self._on_progress)
+        output = Output(self._feeds.cache, self._query.connection, client, topic, layout, self._on_progress)
         read_from = since if self.progress.is_stored else EARLIEST
         try:
             output.take_over(self._new_producer, read_from, self._periods.final_before())
@@ -159,8 +168,33 @@ class Writer:
             raise
         self.output = output
         self.has_taken_over = True
-        self._may_have_lost_periods = any(feed.topic.restored_from for feed in self._periods.split_feeds)
+        self._may_have_lost_periods = any(
+            feed.topic.restored_from or self._unfollowed(feed, topic) for feed in self._periods.split_feeds
+        )
         return output
+
+    def has_new_erasure(self) -> bool:
+        """Returns whether an input has got an erasure since the last call."""
+        before, self._erasures = self._erasures, [last_erasure_id(feed.topic.erasures) for feed in self._query.feeds]
+        return before not in (None, self._erasures)
+
+    def delete_erased_rows(self) -> None:
+        """Deletes the rows that are not final, if the SQL cannot run because an erasure has left its input empty."""
+        split = self._periods.split_feeds
+        empty = [feed for feed in split or self._query.feeds if feed.copy and not feed.copy.table.layout.columns]
+        if not (self.progress.is_stored and any(feed.topic.erasures for feed in empty)) or len(empty) < len(split):
+            return
+        topic = self.find_or_create_topic()
+        if not any(self._unfollowed(feed, topic) for feed in empty):
+            return
+        self.close()
+        open_from = self._periods.final_before() if split else EARLIEST
+        self.progress.done = offsets_of(self._query.feeds)
+        with self._writing():
+            output = self.take_over(find_layout(self._feeds.client, topic), open_from)
+            output.delete_outside([], self.progress.final_rows.first_offset if split else 0, open_from)
+            self._follow_erasures(output)
+        self.close()
 
     def await_due_periods(self) -> None:
         """Notes that the copies' records are done once the periods that are due now have been written."""
@@ -170,7 +204,7 @@ class Writer:
     def write(self, rows: Rows, period: Period) -> None:
         """Makes a period's rows equal those of its last run."""
         with explaining_errors():
-            output = self.take_over(rows, period.since)
+            output = self.take_over(rows.layout, period.since)
         # Without records of its own, a period's old rows may be all that is left of a deleted topic.
         # A row that the present records give is written all the same, or those records would silently not count.
         kept_below = 0 if self._periods.schedule.has_records(period) else self.progress.final_rows.first_offset
@@ -183,7 +217,7 @@ class Writer:
             self._awaited[1].discard(period)
 
     def delete_lost_periods(self) -> None:
-        """Deletes the rows of the periods that a restore has left without records. The copies must be complete."""
+        """Deletes the rows of the periods that a restore or an erasure has emptied. The copies must be complete."""
         if self.output is None or not self._may_have_lost_periods:
             return
         periods = self._periods
@@ -206,6 +240,8 @@ class Writer:
         progress = self.progress
         self.losses.find()
         self._advance(output)
+        if self._has_caught_up and not self._may_have_lost_periods:
+            self._follow_erasures(output)
         is_settled = not (is_doubted or self._periods.schedule.due or self._may_have_lost_periods)
         basis = self._find_basis() if is_settled and len(output.topic.partitions) == 1 else None
         self._basis = basis and (basis, output, output.written)
@@ -235,6 +271,7 @@ class Writer:
         """Ends the present turn, and forgets the periods that it waits for."""
         self.close()
         self._awaited = None
+        self._has_caught_up = False
         self._fingerprints.forget()
 
     @contextlib.contextmanager
@@ -247,6 +284,29 @@ class Writer:
             except BaseException:
                 self.close()  # it is not known which rows the topic has now
                 raise
+
+    def _unfollowed(self, feed: Feed, output: messages.Topic) -> Sequence[messages.Erasure]:
+        found = unfollowed(feed.topic, output)
+        return () if found and compaction_id(found[-1]) in self._followed else found
+
+    def _follow_erasures(self, output: Output) -> None:
+        """Has what erased records have left in the topic and in the cache removed. The rows must be right."""
+        periods = self._periods
+        for feed in self._query.feeds:
+            if not (erasures := self._unfollowed(feed, output.topic)):
+                continue
+            open_from = periods.schedule.open_from()
+            if periods.calendar is not None and open_from > EARLIEST:
+                erased = erased_period(erasures) if feed in periods.split_feeds else ALWAYS
+                final = periods.rows_seeing(erased) & Period(until=open_from)
+                if final.since < final.until and output.has_rows(final):
+                    self.losses.note_final_rows(self._name, feed.topic.name, open_from)
+            try:
+                output.compact(compaction_id(erasures[-1]))
+            except InvalidRequest as error:  # the rows are right, so the view goes on
+                self._warn(f"earlier versions of the rows stay until the next compaction, since {error}")
+            self._followed.add(compaction_id(erasures[-1]))
+            self._feeds.cache.needs_new_file = True
 
     def _resume_counting(self, output: Output) -> None:
         """Goes on from the last worker's offsets, and logs the restores that it has not seen."""
@@ -267,6 +327,7 @@ class Writer:
                 done = offsets_of(feeds)
             elif self._awaited is not None:
                 done = self._awaited[0]
+            self._has_caught_up |= self._awaited is not None or not due
             self._awaited = None
             if done != progress.done or output.written != self._written_before or not progress.refreshed_at:
                 progress.refreshed_at = now_ms()

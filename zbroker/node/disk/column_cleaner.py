@@ -52,6 +52,7 @@ class ColumnCleaner:
             self._removals.put(folder.remove)
             return
         self._removals.put(partial(folder.remove_unfit, compacts=topic.settings.compacts))
+        self._removals.put(partial(folder.remove_erased, topic.erasures))
         for number, partition in enumerate(topic.partitions):
             if number in partitions and partition.leader is not None:
                 on_ends = partial(self._on_ends, folder, number)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import time
 from collections import Counter
+from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial
 from math import inf
@@ -31,14 +32,17 @@ from zbroker.data.archive.continuation import (
 )
 from zbroker.data.archive.conversion import Converter, describe_misfits
 from zbroker.data.archive.coverage import continued, deleted_behind
+from zbroker.data.archive.erased_rows import ErasedRows, marks_of
 from zbroker.data.archive.file_writer import Spool
 from zbroker.data.archive.files import DataFile, Footer, Generation, encoding_of, schema_digest
 from zbroker.data.archive.folders import TopicArchive, is_archive
+from zbroker.data.archive.later_erasures import check_with_leader
 from zbroker.data.archive.log_reader import LogReader, append_time_at
 from zbroker.data.archive.store import Store
 from zbroker.data.bridge.endpoint import BridgeRun, HeldBack, NeedsRepair, Stopped
 from zbroker.data.bridge.outbound.resuming import describe_loss, find_open_topic, resume
 from zbroker.data.bridge.outbound.topic_reader import report_deleted
+from zbroker.data.bridge.parquet.erasing import erase_files
 from zbroker.data.bridge.parquet.schedule import Limits, bytes_behind
 from zbroker.errors import UnknownGroup
 from zbroker.formats.times import now_ms
@@ -73,6 +77,7 @@ class NextFile:
     first: int
     generations: list[Generation]
     earlier_until: int | None
+    files: list[DataFile]
 
     def footer(self, reader: LogReader, positions: tuple[Position, ...], misfits: Counter[str]) -> Footer:
         """Returns the file's footer, once its records have been read."""
@@ -84,7 +89,7 @@ class NextFile:
         earlier_until = None if reader.damage_end else self.earlier_until  # nothing tells the damaged records' times
         return Footer(
             positions, self.history.compacts, dict(misfits), generations, removed, reader.arrival, encoding, partitions,
-            earlier_until, now_ms(), schema_digest(self.history.topic.schema),
+            earlier_until, now_ms(), schema_digest(self.history.topic.schema), marks_of(self.history.topic),
         )  # fmt: skip
 
 
@@ -116,6 +121,9 @@ class PartitionArchiver:
         self._log_size = 0
         self._grown = 0
         """Bytes that the log has got since the last file, as far as looks have shown."""
+        self._erasing: Iterator[None] | None = None
+        self._erased_for: object = None
+        """The topic's erasures and the archive's end, when erased rows were last looked for."""
         self._warnings: set[str] = set()
         self._verifying_job = BridgeRun(job.settings, job.say, self._warn_once)
         """Each verification would repeat the warning about a log that has lost records."""
@@ -141,6 +149,7 @@ class PartitionArchiver:
         began = time.monotonic()
         planned = self._find_next_file()
         history = planned.history
+        check_with_leader(self._admin, history.topic, history.partition)  # the footer has to list all earlier erasures
         size_max = Limits.of(history.topic.settings, None).file_bytes
         target = history.end if end is None else min(end, history.end)
         # Queries learn from the files' names which offsets are missing, so no file may span damaged offsets.
@@ -163,6 +172,43 @@ class PartitionArchiver:
         if reader.offset > planned.offset:
             self._since = began
         return True
+
+    def erase(self, topic: Topic, deadline: float) -> bool:
+        """Removes erased rows from the files until a monotonic time. Returns False if more has to follow at once."""
+        if self._erasing is None:
+            # Another bridge may add a file that it has read before an erasure, so the offset counts too.
+            if not marks_of(topic) or self._erased_for == (topic.topic_id, marks_of(topic), self.offset):
+                return True
+            self._erasing = self._erase_files()
+        try:
+            for _ in self._erasing:
+                self._job.note_call_progress()
+                if time.monotonic() > deadline:
+                    return False
+        except BaseException:
+            self._erasing = self._erased_for = None
+            raise
+        self._erasing = None
+        return self._erased_for == (topic.topic_id, marks_of(topic), self.offset)
+
+    def _erase_files(self) -> Iterator[None]:
+        topic_id, offset = self.topic.topic_id, self.offset
+        planned = self._find_next_file()
+        history, continuation = planned.history, planned.continuation
+        if topic_id == self.topic.topic_id:  # the offset may have passed erased records, which get no file
+            self.offset = max(offset or 0, planned.first)
+        self._erased_for = (history.topic.topic_id, marks_of(history.topic), self.offset)
+        if not planned.files:
+            self._archive.delete_unclaimed_drafts(history.partition)
+        else:
+            present = continuation.generation_up_to(continuation.covered, history.lineage)
+            erased = ErasedRows(self._archive, history.topic, planned.files, present)
+            yield from erase_files(self._job, self._archive, planned.files, erased)
+        # An earlier topic of this name may have had more partitions, which no bridge owns now.
+        for number, found in self._archive.partitions().items() if history.partition == 0 else ():
+            if number >= len(history.topic.partitions):
+                erased = ErasedRows(self._archive, history.topic, found, None)
+                yield from erase_files(self._job, self._archive, found, erased)
 
     def report_lost(self, waiting: Waiting, *, is_replaced: bool) -> None:
         """Warns about the offsets that were waiting in an earlier topic of this name, unless they have survived."""
@@ -229,7 +275,7 @@ class PartitionArchiver:
         generations = generations_before(continuation.generation, archive, found, history.lineage)
         earlier_until = archive_end.earlier_until(self.offset)
         offset = max(offset, history.start)
-        return NextFile(history, continuation, number, offset, self.offset, generations, earlier_until)
+        return NextFile(history, continuation, number, offset, self.offset, generations, earlier_until, found)
 
     def _check_mounted(self) -> None:
         store = self._archive.store

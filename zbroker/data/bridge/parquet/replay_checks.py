@@ -7,7 +7,9 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.log_ends import take_ends
 from zbroker.client.admin.partition_history import PartitionHistory, find_topic
+from zbroker.client.lineage import Lineage
 from zbroker.client.periods import Period, stamps_records
+from zbroker.data.archive.erased_rows import ErasedRows
 from zbroker.data.archive.files import DataFile, encoding_of
 from zbroker.data.archive.folders import TopicFiles
 from zbroker.data.archive.gaps import describe_gaps
@@ -70,6 +72,21 @@ def unarchived_warnings(
         return  # a replay needs neither the archived topic nor the right to read it
     except ZBrokerError as error:
         yield f"it is not known whether {name} has records of the period that are not archived yet: {error}"
+
+
+def find_erased(
+    client: BatchClient, name: str, folder: TopicFiles, partitions: Mapping[int, Sequence[DataFile]]
+) -> dict[int, ErasedRows]:
+    """Returns the rows that the files still have, by partition, if this cluster has the archived topic."""
+    try:
+        topic = find_topic(client, name)
+    except (UnknownTopic, Forbidden):
+        return {}
+    footers = (folder.footer(files[-1]) for files in partitions.values() if topic.erasures)
+    archived = {position.topic_id for footer in footers for position in footer.positions}
+    if archived.isdisjoint(Lineage(topic, 0).shared_ends):  # another cluster's topic may have the same name
+        return {}
+    return {number: ErasedRows(folder, topic, files, None) for number, files in partitions.items()}
 
 
 class MovedKeys:

@@ -47,6 +47,8 @@ from zbroker.errors import (
 )
 
 POLL_S = 0.2
+ERASING_S = 2.0
+"""For so long at a time, erased rows are removed from old files. New files must not wait for years of them."""
 RETRY_FACTOR = 4
 RETRY_MAX_S = 30.0
 _REMOVED = "the group has removed this bridge, which it had not heard from in time; it joins again"
@@ -153,6 +155,7 @@ class ParquetSink:
         """Archives each partition up to its end. A partition that has to wait does not hold up the others."""
         job = self._job
         waiting = deque(self._owned)
+        archived: set[TopicPartition] = set()
         while waiting:
             if job.stopping.is_set():
                 raise Stopped
@@ -161,8 +164,12 @@ class ParquetSink:
                 if tp not in ends:
                     ends |= self._find_ends(tp.topic, [tp.partition])
                 with job.calling("sink"), self._waiting_for_store(), contextlib.suppress(*_LOG_CHANGES):
-                    if self._owned[tp].write_file(ends[tp]):
-                        waiting.popleft()
+                    if tp in archived:
+                        if self._owned[tp].erase(find_topic(self._admin, tp.topic), inf):
+                            waiting.popleft()
+                    elif self._owned[tp].write_file(ends[tp]):
+                        archived.add(tp)
+                        waiting.rotate(-1)  # new records come before erased ones
             except (Away, ZBrokerError) as error:
                 waiting.rotate(-1)
                 job.wait_out(error)
@@ -298,7 +305,15 @@ class ParquetSink:
             self._commit(member)
         if failure is not None:
             raise failure
+        is_behind |= not self._erase(topic, [part.partition for part in description.partitions if part.leader])
         self._look_at[topic] = monotonic() + (0.0 if is_behind else limits.look_s)
+
+    def _erase(self, name: str, partitions: list[int]) -> bool:
+        """Removes erased rows from some partitions' files for a while. Returns False if more has to follow at once."""
+        archivers = [self._owned[tp] for number in partitions if (tp := TopicPartition(name, number)) in self._owned]
+        topic = find_topic(self._admin, name)
+        deadline = monotonic() + ERASING_S
+        return all(archiver.erase(topic, deadline) for archiver in archivers)
 
     def _archive_if_due(self, tp: TopicPartition, topic_id: str, part: PartitionDescription, limits: Limits) -> bool:
         """Writes a partition's next file if it is due. Returns False if a further file is due at once."""

@@ -6,12 +6,13 @@ import contextlib
 import hashlib
 import heapq
 import os
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import Generator, Iterator
 from operator import attrgetter
 from typing import Any
 
 import pyarrow as pa
 import pyarrow.compute as pc
+import pyarrow.parquet as pq
 
 from zbroker.base.system.claims import claiming
 from zbroker.base.text import format_count
@@ -22,6 +23,7 @@ from zbroker.client.periods import Period
 from zbroker.client.records import Headers
 from zbroker.data.archive.continuation import generations_of
 from zbroker.data.archive.coverage import cover
+from zbroker.data.archive.erased_rows import ErasedRows, without_hits
 from zbroker.data.archive.files import DataFile
 from zbroker.data.archive.folders import TopicArchive, TopicFiles, is_archive, open_store
 from zbroker.data.archive.gaps import FileGaps, describe_gaps
@@ -33,6 +35,7 @@ from zbroker.data.bridge.inbound.topic_writer import TopicWriter
 from zbroker.data.bridge.parquet.present_records import PresentRecords, fingerprint, read_sink
 from zbroker.data.bridge.parquet.replay_checks import (
     MovedKeys,
+    find_erased,
     spans_a_replacement,
     target_warnings,
     unarchived_warnings,
@@ -62,6 +65,7 @@ class ParquetSource(Source):
         self._topic = topic_of(os.path.basename(address.rstrip("/") if is_s3(address) else os.path.realpath(address)))
         self._writer: TopicWriter | None = None
         self._partitions = self._folder.partitions()
+        self._erased: dict[int, ErasedRows] = {}
         self._encodings: set[str] = set()
         self._moved_keys: MovedKeys | None = None
         self._present: PresentRecords | None = None
@@ -71,9 +75,9 @@ class ParquetSource(Source):
         """The archived partitions of which this run has sent a record."""
         self._is_out_of_order = False
         # All files are checked first, so that a replay does not fail halfway.
-        plan = self._plan(self._files(), self._period)
+        plan = [file for file in self._files() if self._check(file, self._period)]
         self._batches = self._read(plan, self._period)
-        self._spans_a_replacement = spans_a_replacement(self._folder, [file for file, _ in plan])
+        self._spans_a_replacement = spans_a_replacement(self._folder, plan)
         if plan and self._topic == settings.sink.address:
             job.warn(
                 f"if {settings.sink} is archived to this folder or queried with it, the replayed records count twice; "
@@ -86,6 +90,7 @@ class ParquetSource(Source):
         warnings = list(target_warnings(target, self._encodings))
         with self._job.calling("source"):
             warnings += unarchived_warnings(admin, self._topic, self._folder, self._partitions, self._period)
+            self._erased = find_erased(admin, self._topic, self._in_archive(), self._partitions)
         is_table = target.settings["cleanup"] != "delete"
         if is_table and self._spans_a_replacement:
             warnings.append(
@@ -227,17 +232,12 @@ class ParquetSource(Source):
                 return TopicArchive(store, self._topic)
         return self._folder
 
-    def _plan(self, files: Iterable[DataFile], period: Period) -> list[tuple[DataFile, list[int]]]:
-        return [(file, groups) for file in files if (groups := self._row_groups(file, period))]
-
-    def _row_groups(self, file: DataFile, period: Period) -> list[int]:
-        """Returns the row groups of a file that may have records of a period."""
+    def _check(self, file: DataFile, period: Period) -> bool:
+        """Returns whether a file may have records of a period. Raises an error if they cannot be replayed."""
         self._job.note_call_progress()
         footer = self._folder.footer(file)  # refuses a later format
         with self._folder.reading(file.name) as source:
-            column = source.schema.names.index("_timestamp")
-            ranges = [source.metadata.row_group(at).column(column).statistics for at in range(source.num_row_groups)]
-            groups = [at for at, one in enumerate(ranges) if period.overlaps(one.min_raw, one.max_raw)]
+            groups = _row_groups(source, period)
             if groups and footer.encoding and (footer.encoding == "protobuf" or VALUE in source.schema_arrow.names):
                 self._encodings.add(footer.encoding)
             if groups and "_raw" not in source.schema_arrow.names:
@@ -245,17 +245,26 @@ class ParquetSource(Source):
                     f"{self._folder.describe(file.name)} was written with --no-raw, and lacks the records' bytes; "
                     "choose another period with --from and --until"
                 )
-        return groups
+        return bool(groups)
 
-    def _read(self, plan: list[tuple[DataFile, list[int]]], period: Period) -> Generator[Any, None, None]:
-        for file, groups in plan:
+    def _read(self, plan: list[DataFile], period: Period) -> Generator[Any, None, None]:
+        for file in plan:
+            hits = self._erased[file.partition].find_hits(file) if self._erased else []
             with self._folder.reading(file.name) as source:
-                for group in groups:
-                    table = source.read_row_group(group, _COLUMNS).select(_COLUMNS)
+                for group in _row_groups(source, period):  # a bridge may have removed erased rows since the check
+                    table = source.read_row_group(group, [*_COLUMNS, "_key", "_offset"] if hits else _COLUMNS)
+                    table = without_hits(table, hits).select(_COLUMNS)
                     times = table["_timestamp"].cast(pa.int64())
                     table = table.set_column(_COLUMNS.index("_timestamp"), "_timestamp", times)
                     is_wanted = pc.and_(pc.greater_equal(times, period.since), pc.less(times, period.until))
                     yield from table.filter(is_wanted).to_batches(BATCH_ROWS)
+
+
+def _row_groups(source: pq.ParquetFile, period: Period) -> list[int]:
+    """Returns the row groups of a file that may have records of a period."""
+    column = source.schema.names.index("_timestamp")
+    ranges = [source.metadata.row_group(at).column(column).statistics for at in range(source.num_row_groups)]
+    return [at for at, one in enumerate(ranges) if period.overlaps(one.min_raw, one.max_raw)]
 
 
 def _closest_topics(location: str, name: str) -> str:

@@ -1,7 +1,7 @@
 """A user's copies of topics. Each reaches back as far as the queries of the last hour have asked.
 
 A query has its copies brought up to date, so nothing is read or written while nobody asks. Only a copy that is not yet
-complete goes on by itself.
+complete goes on by itself, and one with erased records is freed.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from zbroker.client.admin.batch_client import StreamsClient
 from zbroker.client.cluster_wait import is_cluster_away
 from zbroker.client.logger import log
 from zbroker.client.periods import EARLIEST, LATEST
+from zbroker.data.archive.folders import is_rewritten
 from zbroker.data.archive.store import ArchiveError
 from zbroker.data.columns.folder import NoRoom
 from zbroker.data.columns.parts import is_damage
@@ -121,6 +122,7 @@ class Copies:
         self._end = end
         self._copies: dict[str, Copy] = {}
         self._reading: Copy | None = None
+        self._looked_at = monotonic()
         self._snapshots: dict[duckdb.DuckDBPyConnection, list[object]] = {}
         """Each with what keeps its files open."""
         self._keeper = Keeper(self._keep_up)
@@ -151,7 +153,7 @@ class Copies:
         """Returns whether a query that has failed some times before is worth another run, since a file has failed."""
         self._keeper.submit(partial(self._feeds.is_damage, error))
         # An archive's file may have been removed on purpose, which a new listing shows.
-        return failures < (DAMAGES_MAX if is_damage(error) else isinstance(error, ArchiveError))
+        return failures < (DAMAGES_MAX if is_damage(error) or is_rewritten(error) else isinstance(error, ArchiveError))
 
     def wait_for(self, wishes: list[Wish], job: Job) -> None:
         """Returns once the copies have what a query needs, with all records that were committed before the job began.
@@ -227,7 +229,7 @@ class Copies:
             copy.trouble = f"{first_line(error)}; give the port more with --memory"
         except ZBrokerError as error:
             copy.trouble = str(error)
-            if not is_cluster_away(error):
+            if not is_cluster_away(error) and not (is_rewritten(error) and self._feeds.is_damage(error)):
                 self._drop(name)
                 raise
         except (duckdb.Error, OSError) as error:
@@ -262,6 +264,7 @@ class Copies:
         try:
             self._expire(monotonic() - UNUSED_MAX_S)
             if is_idle:
+                self._drop_erased()
                 self._go_on()
             if not self._snapshots:  # DuckDB refuses a checkpoint while a snapshot needs older rows
                 self._feeds.tidy()
@@ -271,7 +274,18 @@ class Copies:
             log.error("the copies have failed", cause=error)
             self._end(first_line(error))
         pauses = [RETRY_S if copy.trouble else 0 for copy in self._incomplete().values()]
-        return min(pauses, default=UPKEEP_S if self._copies else None)
+        return min(pauses, default=UPKEEP_S if self._copies or self._feeds.cache.needs_new_file else None)
+
+    def _drop_erased(self) -> None:
+        """Frees the copies that no query has brought up to date since an erasure."""
+        if not self._copies or monotonic() < self._looked_at + UPKEEP_S:
+            return
+        self._looked_at = monotonic()
+        with contextlib.suppress(ZBrokerError):
+            for topic in self._feeds.client.metadata().topics:
+                if (feed := self.feed_of(topic)) and feed.topic.erasures != topic.erasures:
+                    self._drop(topic.name)
+                    self._feeds.cache.columns.clean(self._feeds.client)
 
     def _go_on(self) -> None:
         for name, copy in self._incomplete().items():

@@ -71,7 +71,7 @@ class TopicColumns:
 
     def _known_layout(self, topic: Topic) -> Layout:
         feed = self._copies.feed_of(topic)
-        if feed and (copy := feed.copy):
+        if feed and feed.topic.erasures == topic.erasures and (copy := feed.copy):
             return copy.table.layout
         archived = TopicArchive(open_archive(self._archive), topic.name).newest_layout() if self._archive else None
         return archived or Layout(topic.name, arrival=LIVE_ARRIVAL)

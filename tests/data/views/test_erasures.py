@@ -1,0 +1,207 @@
+"""Views follow an erasure, and its records leave their topics and their files."""
+
+from __future__ import annotations
+
+import contextlib
+from unittest import mock
+
+import pytest
+from support.patience import PATIENCE
+from support.views import TODAY
+
+from zbroker.client.admin.batch_client import StreamsClient
+from zbroker.client.admin.partition_history import find_topic
+from zbroker.data.views import cache, feeds, output
+from zbroker.data.views.follow import Follower
+from zbroker.errors import InvalidRequest, NotReady
+from zbroker.shared.topics import DAY
+
+SUMS = "select _key as k, sum(n)::int as n from T group by all"
+DAILY = "select _key as k, _timestamp::date as day, sum(n)::int as n from T group by all"
+NAME = "Quillfeather"
+FIRST = TODAY - 10 * DAY
+
+
+@pytest.fixture
+def days(site):
+    """Six days. The key `a` has the first five, and NAME has the last three."""
+    site.create(retention="forever")
+    for day in range(6):
+        for key in ["a"] * (day < 5) + [NAME] * (day >= 3):
+            site.send({"n": day + 1}, key=key, at=FIRST + day * DAY)
+
+
+def erase(site, topic="T", **selection):
+    site.admin.erase_records(site.named(topic), **selection)
+
+
+def compactions(site, topic="V"):
+    return len(find_topic(site.admin, site.named(topic)).erasures)
+
+
+def follow(site, running, sql):
+    running.until(lambda: site.rows() == site.query(sql) and compactions(site))
+    running.settle()
+
+
+@pytest.mark.parametrize("is_running", [True, False])
+@pytest.mark.parametrize(("sql", "options"), [(SUMS, {}), (DAILY, {"each": "day"})], ids=["whole", "each"])
+def test_rows_follow_and_the_topic_is_compacted_once(site, days, sql, options, is_running):
+    running = site.start(sql, **options)
+    running.settle()
+    if not is_running:
+        running.worker.close()
+    erase(site, keys=[NAME])
+    if is_running:
+        follow(site, running, sql)
+        running.worker.close()
+    for _ in range(2):
+        assert "final" not in site.refresh(sql, **options)
+        assert (site.rows(), compactions(site)) == (site.query(sql), 1)
+        assert NAME not in str(site.rows())
+    [end] = find_topic(site.admin, site.v).erasures[0].ends
+    assert end[0] == site.admin.offsets(site.v)[0], "the compaction covers the tombstones"
+
+
+def test_a_view_never_counts_a_record_beside_its_correction(site, days, monkeypatch):
+    running = site.start(SUMS)
+    running.settle()
+    monkeypatch.setattr(feeds, "LOOK_S", 3600)
+    erase(site, keys=["a"])
+    site.send({"n": 100})
+    running.worker._feeds.expect_news(site.t)
+    follow(site, running, SUMS)
+    assert [record.value["n"] for record in site.records() if record.key == b"a"][-2:] in ([15, 100], [100])
+    assert "erased" not in running.said
+
+
+def test_only_the_files_of_the_erased_period_are_converted_again(site, state):
+    site.create(retention="forever")
+    for day in range(30):
+        site.send({"n": 1}, at=TODAY - (40 - day) * DAY)
+    running = site.start(DAILY, each="day")
+    running.settle()
+    state.converted = 0
+    erase(site, since=TODAY - 30 * DAY, until=TODAY - 29 * DAY)
+    running.until(lambda: len(site.rows()) == 29)
+    assert (state.converted, len(state.files())) == (2, 10)
+
+
+def test_a_field_that_only_erased_records_had_leaves_the_rows(site, days):
+    site.send({"n": 1, "diagnosis": "flu"}, key=NAME, at=FIRST)
+    sql = "select _key as k, count(columns('^(n|diagnosis)$')) from T group by all"
+    running = site.start(sql)
+    running.settle()
+    erase(site, keys=[NAME])
+    follow(site, running, sql)
+    assert site.rows() == [{"k": "a", "n": 5}]
+
+
+@pytest.mark.parametrize("is_running", [True, False])
+@pytest.mark.parametrize(("sql", "options"), [(SUMS, {}), (DAILY, {"each": "day"})], ids=["whole", "each"])
+def test_a_view_has_no_rows_once_all_records_are_erased(site, days, sql, options, is_running):
+    running = site.start(sql, **options)
+    running.settle()
+    erase(site, since=0)
+    if not is_running:
+        running.worker.close()
+        running = site.start(sql, **options)
+    running.until(lambda: compactions(site))
+    assert site.rows() == []
+    site.send({"n": 7}, at=FIRST)
+    running.until(lambda: site.rows() == site.query(sql))
+    assert compactions(site) == 1
+
+
+def test_final_rows_stay_and_are_reported_if_the_erasure_overlaps_them(site, days):
+    site.send({"n": 10}, at=FIRST + 3 * DAY + 1)
+    running = site.start(DAILY, each="day")
+    running.settle()
+    before = site.rows()
+    site.admin.delete_records(site.t, 0, 4)
+    erase(site, since=FIRST + 5 * DAY)
+    running.until(lambda: compactions(site) == 1)
+    assert (len(site.rows()), running.worker.troubles) == (len(before) - 1, {})
+    erase(site, keys=[NAME])
+    assert "are final and may still count them" in str(running.trouble(site.v))
+    last_final = str(site.query(f"select epoch_ms({FIRST + 3 * DAY})::date as day")[0]["day"])
+    assert site.rows() == [row for row in before if row["k"] == "a" or row["day"] <= last_final]
+
+
+def test_a_worker_that_dies_before_the_compaction_leaves_it_to_the_next(site, days):
+    site.refresh(DAILY, each="day")
+    erase(site, keys=[NAME])
+    for method in ("delete_outside", "compact"):
+        with mock.patch.object(output.Output, method, side_effect=NotReady("killed")), pytest.raises(NotReady):
+            site.refresh(DAILY, each="day")
+        assert compactions(site) == 0
+    site.refresh(DAILY, each="day")
+    assert (site.rows(), compactions(site)) == (site.query(DAILY), 1)
+
+
+def test_a_refused_compaction_is_logged_and_stops_nothing(site, days, monkeypatch):
+    monkeypatch.setattr(output.Output, "compact", mock.Mock(side_effect=InvalidRequest("no room")))
+    erase(site, keys=[NAME])
+    assert site.refresh(SUMS).count("since no room") == 1
+    assert site.rows() == site.query(SUMS)
+
+
+def test_a_joined_table_and_a_view_of_a_view_follow(site, days):
+    site.create("U", cleanup="compact")
+    site.send({"owner": NAME}, to="U")
+    joined = "select owner, T._timestamp::date as day, sum(n)::int as n from T join U using (_key)"
+    views = {
+        site.v: site.definition(f"{joined} group by all", each="day"),
+        f"{site.v}w": site.definition("select owner, sum(n)::int as n from V group by all"),
+    }
+    site.send({"owner": "other"}, to="U", key=NAME)
+    running = site.start_all(views)
+    running.until(lambda: running.worker._jobs[f"{site.v}w"].view.written == 2)
+    erase(site, "U", keys=["a"])
+    running.until(lambda: site.rows(f"{site.v}w") == [{"owner": "other", "n": 15}] and compactions(site, f"{site.v}w"))
+
+
+def test_an_erased_value_leaves_the_workers_database_file(site, state_folder, monkeypatch):
+    monkeypatch.setattr(cache, "CHECKPOINT_BYTES", 0)
+    site.create(cleanup="compact")
+    for key in ("a", NAME):
+        site.send({"n": 1}, key=key)
+    running = site.start_all({site.v: site.definition(SUMS), site.u: site.definition("select 1 as one from T")})
+    running.settle()
+    running.worker._feeds.tidy_soon()
+    running.worker.step()
+
+    def has_name():
+        return any(NAME.encode() in path.read_bytes() for path in state_folder.rglob("*") if path.is_file())
+
+    assert has_name()
+    erase(site, keys=[NAME])
+    follow(site, running, SUMS)
+    assert not has_name()
+    site.send({"n": 5})
+    running.until(lambda: site.rows() == [{"k": "a", "n": 5}])
+
+
+def test_a_view_over_an_archive_follows_before_and_after_the_rewrite(site, archive, days):
+    archive.catch_up()
+    site.admin.delete_records(site.t, 0, 8)
+    options = {"archive": str(archive.root)}
+    running = site.start(DAILY, each="day", **options)
+    running.settle()
+    erase(site, keys=[NAME])
+    running.until(lambda: len(site.rows()) == 5)
+    archive.catch_up()
+    site.send({"n": 10}, at=FIRST + 4 * DAY)
+    running.until(lambda: site.rows() == site.query(DAILY, **options))
+    assert "rewritten" not in running.said
+    assert "damaged" not in running.said
+
+
+def test_a_followed_query_shows_the_new_result(site, days, monkeypatch):
+    monkeypatch.setattr("zbroker.data.views.follow.LOOK_S", 0.05)
+    with StreamsClient(site.servers, PATIENCE) as client, contextlib.closing(cache.Cache(None)) as copies:
+        sql = "select sum(n) from T"
+        results = Follower(feeds.Feeds(copies, client, print), site.definition(sql), print).results()
+        assert next(results).fetchall() == [(30,)]
+        erase(site, keys=[NAME], since=FIRST + 4 * DAY)
+        assert next(results).fetchall() == [(19,)]

@@ -1,0 +1,179 @@
+"""Decides which rows of an archive's files are erased. Queries and replays hide them, and the bridge removes them.
+
+An erasure reaches all that a query showed of the topic when it was made: the rows below its end, and all rows that the
+log had lost by then, such as those behind a restored backup. It never reaches a file whose footer lists it, since an
+unclean election may have given offsets below its end to later records.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from typing import NamedTuple
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from zbroker.client.lineage import NO_END, Lineage
+from zbroker.client.periods import Period
+from zbroker.data.archive.continuation import generations_of
+from zbroker.data.archive.coverage import lost_by_topic
+from zbroker.data.archive.files import DataFile, Generation
+from zbroker.data.archive.folders import TopicFiles
+from zbroker.protocol.erasures import Rule, erasure_mark
+from zbroker.protocol.messages import Erasure, Topic
+
+_ESCAPE = re.compile(rb"\\x([89a-f][0-9a-f])")
+_KEY_COLUMNS = ("_key", "_raw_key")
+
+
+class Hit(NamedTuple):
+    """The rows of one file that one erasure removes.
+
+    Attributes:
+        end: they lie below this offset.
+        keys: their keys as bytes, or as text for the rows that lack the bytes. None: any key.
+    """
+
+    mark: str
+    end: int
+    period: Period
+    keys: frozenset[str | bytes] | None
+
+    def mask(self, rows: pa.Table) -> pa.ChunkedArray:
+        """Returns which rows are erased."""
+        times = rows["_timestamp"].cast(pa.int64())
+        in_period = pc.and_(pc.greater_equal(times, self.period.since), pc.less(times, self.period.until))
+        found = pc.and_(in_period, pc.less(rows["_offset"], self.end))
+        if self.keys is None:
+            return found
+        texts, raw = _key_columns(rows)
+        by_text = pc.is_in(texts, pa.array([key for key in self.keys if isinstance(key, str)], pa.string()))
+        by_bytes = pc.is_in(raw, pa.array([key for key in self.keys if isinstance(key, bytes)], pa.binary()))
+        return pc.and_(found, pc.if_else(raw.is_null(), by_text, by_bytes))
+
+
+class ErasedRows:
+    """One partition's files, and the topic's erasures. A file is opened only when it is asked about.
+
+    Args:
+        present: the generation of the log's records behind the files; None if the log has not answered.
+
+    Attributes:
+        marks: of all erasures that select records.
+        unfinished: those of them that no bridge has finished in this partition.
+    """
+
+    def __init__(self, folder: TopicFiles, topic: Topic, files: Sequence[DataFile], present: Generation | None) -> None:
+        self.marks = marks_of(topic)
+        self.unfinished: list[str] = []
+        self._folder = folder
+        self._pending: list[tuple[str, Erasure, Rule, int, dict[int, int]]] = []
+        """Each erasure with the number of the last file that is known to be without it, and its ends by generation."""
+        self._hits: dict[DataFile, list[Hit]] = {}
+        if not (self.marks and files):
+            return
+        partition = files[0].partition
+        lineage = Lineage(topic, partition)
+        generations = generations_of(folder, files, lineage)
+        last = generations[-1]
+        if present is None and partition < len(topic.partitions) and last.topic_id in lineage.shared_ends:
+            is_behind_backup = last.end > lineage.shared_ends[last.topic_id]
+            present = Generation(last.number + is_behind_backup, last.end, last.end, lineage.shared_ends)
+        lost = lost_by_topic(generations, present)
+        finished = folder.finished_erasures(partition)
+        for erasure in topic.erasures:
+            if not erasure.is_compaction:
+                mark = erasure_mark(erasure.id)
+                ends = ends_by_generation(erasure, partition, generations, lost)
+                self._pending.append((mark, erasure, Rule(erasure, partition), finished.get(mark, 0), ends))
+        self.unfinished = [mark for mark in self.marks if mark not in finished]
+
+    def hits(self, file: DataFile) -> list[Hit]:
+        """Returns the erased rows that a file had when it was first asked about."""
+        if file not in self._hits:
+            self._hits[file] = self.find_hits(file)
+        return self._hits[file]
+
+    def may_have(self, file: DataFile) -> bool:
+        """Returns whether a file has to be opened to find its erased rows."""
+        return any(self._reaching(file))
+
+    def find_hits(self, file: DataFile) -> list[Hit]:
+        """Returns the erased rows that a file has now."""
+        if not self.may_have(file):
+            return []
+        times = self._folder.times_of(file)
+        reaching = [one for one in self._reaching(file) if one[0].period.overlaps(times.start, times.stop - 1)]
+        applied = self._folder.footer(file).erasures if reaching else ()
+        reaching = [(hit, rule) for hit, rule in reaching if hit.mark not in applied]
+        found: dict[str, Hit] = {}
+        for rows in self._read(file) if reaching else ():
+            for hit, rule in reaching:
+                selected = rows.filter(hit._replace(keys=None).mask(rows))
+                if hit.keys is None and len(selected):
+                    found[hit.mark] = hit
+                elif hit.keys is not None and (keys := _erased_keys(selected, rule)):
+                    found[hit.mark] = hit._replace(keys=keys.union(found.get(hit.mark, hit).keys or ()))
+        return list(found.values())
+
+    def _reaching(self, file: DataFile) -> Iterator[tuple[Hit, Rule]]:
+        for mark, erasure, rule, finished, ends in self._pending:
+            if file.number > finished and file.first < (end := ends.get(file.generation, 0)):
+                period = Period.between(("time", erasure.since), ("time", erasure.until))
+                yield Hit(mark, end, period, frozenset() if erasure.keys else None), rule
+
+    def _read(self, file: DataFile) -> Iterator[pa.Table]:
+        with self._folder.reading(file.name) as source:
+            names = [name for name in ("_offset", "_timestamp", *_KEY_COLUMNS) if name in source.schema_arrow.names]
+            for group in range(source.num_row_groups):
+                yield source.read_row_group(group, names, use_threads=False)
+
+
+def marks_of(topic: Topic) -> tuple[str, ...]:
+    """Returns `Footer.erasures` for a file that has no erased row."""
+    return tuple(erasure_mark(erasure.id) for erasure in topic.erasures if not erasure.is_compaction)
+
+
+def ends_by_generation(
+    erasure: Erasure, partition: int, generations: Sequence[Generation], lost: dict[int, int]
+) -> dict[int, int]:
+    """Returns, by generation, the offset below which an erasure reaches rows.
+
+    Args:
+        lost: from `lost_by_topic`.
+    """
+    if (made_in := erasure.made_in) is None:
+        end = Rule(erasure, partition).end
+        # If the log went on elsewhere before it had passed the end, all rows behind that point are older.
+        return {one.number: end if end < lost.get(one.number, NO_END) else NO_END for one in generations}
+    end = made_in.end_offsets[partition] if partition < len(made_in.end_offsets) else 0
+    sharing = {
+        one.number: one.shared_ends[made_in.topic_id] for one in generations if made_in.topic_id in one.shared_ends
+    }
+    earlier = {one.number: NO_END for one in generations if one.number < min(sharing, default=0)}
+    return earlier | {number: min(end, shared_end) for number, shared_end in sharing.items()}
+
+
+def without_hits(rows: pa.Table, hits: Iterable[Hit]) -> pa.Table:
+    """Returns those of a file's rows that are not erased."""
+    for hit in hits:
+        rows = rows.filter(pc.invert(hit.mask(rows)))
+    return rows
+
+
+def _key_columns(rows: pa.Table) -> tuple[pa.ChunkedArray, pa.ChunkedArray]:
+    """Returns the keys as text, and as bytes. With `--no-raw`, a row has the bytes only if the text is ambiguous."""
+    has_bytes = "_raw_key" in rows.column_names
+    return rows["_key"], rows["_raw_key"] if has_bytes else pa.chunked_array([pa.nulls(len(rows), pa.binary())])
+
+
+def _erased_keys(rows: pa.Table, rule: Rule) -> frozenset[str | bytes]:
+    distinct = pa.table(list(_key_columns(rows)), _KEY_COLUMNS).group_by(_KEY_COLUMNS, use_threads=False).aggregate([])
+    pairs = zip(*(distinct[name].to_pylist() for name in _KEY_COLUMNS), strict=True)
+    keys = (text if key is None else key for text, key in pairs if text is not None)
+    return frozenset(key for key in keys if rule.has_key(_bytes_of(key)))
+
+
+def _bytes_of(key: str | bytes) -> bytes:
+    return key if isinstance(key, bytes) else _ESCAPE.sub(lambda found: bytes.fromhex(found[1].decode()), key.encode())

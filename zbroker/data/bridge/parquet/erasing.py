@@ -1,0 +1,99 @@
+"""Removes the erased rows from one partition's files, a file at a time.
+
+A file keeps its name and its positions, even without any row, so nobody takes its offsets for missing. It is replaced
+in one step by a draft that has been read back. Until then, readers hide its erased rows.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from functools import partial
+from typing import Any
+
+import msgspec
+import pyarrow as pa
+
+from zbroker.base.text import format_count
+from zbroker.data.archive import files
+from zbroker.data.archive.conversion import NO_COLUMN
+from zbroker.data.archive.erased_rows import ErasedRows, Hit, without_hits
+from zbroker.data.archive.file_writer import Spool
+from zbroker.data.archive.files import DataFile
+from zbroker.data.archive.folders import TopicArchive, is_archive, is_rewritten
+from zbroker.data.archive.store import ArchiveError
+from zbroker.data.bridge.endpoint import BridgeRun, Stopped
+
+
+def erase_files(job: BridgeRun, archive: TopicArchive, found: Sequence[DataFile], erased: ErasedRows) -> Iterator[None]:
+    """Yields after each file. A file that cannot be read gets a warning, and holds up no other file."""
+    partition = found[0].partition
+    suspects = list(filter(erased.may_have, found))
+    removed = 0
+    is_whole = True
+    has_work = bool(erased.unfinished)
+    while True:
+        # A slower bridge must not put back a file that it has read earlier. So the last pass changes nothing, and
+        # follows the deletion of that bridge's draft.
+        if has_work:
+            archive.delete_unclaimed_drafts(partition)
+        has_work = False
+        for file in list(suspects):
+            if job.stopping.is_set():
+                raise Stopped
+            try:
+                if hits := erased.find_hits(file):
+                    has_work = True
+                    removed += _rewrite(job, archive, file, hits, erased.marks)
+            except FileNotFoundError:
+                if file in archive.partitions().get(partition, ()) or not is_archive(archive.store):
+                    raise
+                suspects.remove(file)
+            except ArchiveError as error:
+                if is_rewritten(error):
+                    has_work = True
+                    continue
+                job.warn_seldom(f"erasing {archive.describe(file.name)}", f"erased records may stay, since {error}")
+                suspects.remove(file)
+                is_whole = False
+            yield
+        if not has_work:
+            break
+    for mark in erased.unfinished if is_whole else ():
+        archive.finish_erasure(found[-1], mark)
+    if removed:
+        job.say(f"removed {format_count(removed, 'erased record')} from {archive.describe('')} (partition {partition})")
+
+
+def _rewrite(job: BridgeRun, archive: TopicArchive, file: DataFile, hits: list[Hit], marks: Sequence[str]) -> int:
+    """Returns how many rows have gone; 0 if another bridge was faster."""
+    layout = archive.newest_layout()
+    names = {column.field: column.name for column in layout.columns} if layout else {}
+    misfits: Counter[str] = Counter()
+    kept = 0
+    with contextlib.closing(Spool()) as spool:
+        with archive.reading(file.name) as source:
+            stored = (source.metadata.metadata or {}).get(files.FOOTER_KEY, b"")
+            schema, count = source.schema_arrow, source.metadata.num_rows
+            for group in range(source.num_row_groups):
+                if job.stopping.is_set():
+                    raise Stopped
+                rows = without_hits(source.read_row_group(group, use_threads=False), hits)
+                if len(rows):
+                    spool.add(rows)
+                kept += len(rows)
+                misfits.update(names.get(field, NO_COLUMN) for field in _misfit_fields(rows))
+                job.note_call_progress()
+        # As plain JSON, the footer keeps what a later version has added.
+        footer = files.decode(stored, dict[str, Any], archive.describe(file.name))
+        footer |= {"misfits": misfits, "erasures": list(dict.fromkeys([*footer.get("erasures", ()), *marks]))}
+        write = partial(spool.write_to, schema=schema, footer=files.encode(footer), on_progress=job.note_call_progress)
+        return count - kept if archive.replace_file(file, stored, write) else 0
+
+
+def _misfit_fields(rows: pa.Table) -> Iterator[str]:
+    decode = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+    for text in rows["_misfits"].drop_null().to_pylist():
+        with contextlib.suppress(msgspec.DecodeError, RecursionError):
+            yield from decode(text)

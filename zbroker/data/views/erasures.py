@@ -1,0 +1,33 @@
+"""Decides which erasures of its inputs a view has yet to follow. Pure.
+
+Once its rows are right, a view has its topic compacted, so that their earlier versions leave. That request stays among
+the erasures of the view's topic, with an id that follows from the input's erasure. So nothing else has to be stored.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from zbroker.client.periods import Period
+from zbroker.data.views.definition import digest_of
+from zbroker.protocol.messages import Erasure, Topic
+
+
+def compaction_id(erasure: Erasure) -> str:
+    """Returns the id with which a view's topic shows that it has followed an erasure, and all before it."""
+    return f"follows-{digest_of(erasure.id)}"
+
+
+def unfollowed(source: Topic, output: Topic) -> Sequence[Erasure]:
+    """Returns the erasures of an input that a view's topic has not followed."""
+    followed = {erasure.id for erasure in output.erasures}
+    for end in range(len(source.erasures), 0, -1):
+        if compaction_id(source.erasures[end - 1]) in followed:
+            return source.erasures[end:]
+    return source.erasures
+
+
+def erased_period(erasures: Sequence[Erasure]) -> Period:
+    """Returns the shortest period that has all records of some erasures."""
+    periods = [Period.between(("time", one.since), ("time", one.until)) for one in erasures]
+    return Period(min(one.since for one in periods), max(one.until for one in periods))
