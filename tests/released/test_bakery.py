@@ -7,6 +7,7 @@ import re
 import shutil
 
 import msgpack
+import pyarrow.parquet as pq
 import pytest
 from released.programs import bakery
 from released.releases import EIGHTH, FIFTH, FOURTH, HERE, LAST, NINTH, SEVENTH, SIXTH, TENTH, THIRTEENTH, TWELFTH
@@ -110,6 +111,24 @@ def test_an_archive_is_replayed_exactly(servers, tmp_path):
     replayed = records("replay")
     assert len(replayed) == 4
     assert replayed == records("ovens")[:4]
+
+
+@only_the_folder
+def test_an_erasure_reaches_the_archives_files(servers, tmp_path):
+    def numbers(**options):
+        result = zbroker.query("select n from ovens order by n", servers=servers, timeout=PATIENCE, **options)
+        return [n for (n,) in result.fetchall()]
+
+    def in_files():
+        return sorted(pq.read_table(tmp_path / "archive/ovens")["n"].to_pylist())
+
+    before = numbers(archive="")
+    with Admin(servers, PATIENCE) as admin:
+        admin.finish_upgrade()
+        admin.erase_records("ovens", until=bakery.BEGIN + 1)
+    assert (numbers(archive=tmp_path / "archive"), in_files()) == (before[1:], [0, 1, 2, 3])
+    assert "warning" not in bakery.archive(servers, tmp_path)
+    assert numbers(archive=tmp_path / "archive", verify=True) == in_files() == before[1:]
 
 
 def numbers_in(events):

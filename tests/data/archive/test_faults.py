@@ -183,6 +183,27 @@ def test_s3_has_nested_and_mixed_fields(seaweed, archive, topic, admin):
     assert rows == [("17", 100.5, 3), ("A-17", None, 0)]
 
 
+def test_s3_loses_erased_records(seaweed, archive, topic, admin):
+    archive.root = seaweed.location
+    for first in (0, 2):
+        archive.record(first, first + 2, keys=[b"ada", b"bob"])
+        archive.catch_up()
+    admin.delete_records(topic, 0, 4)
+    store = open_store(seaweed.location)
+
+    def in_files():
+        return sorted(
+            pyarrow.dataset.dataset(store.full_path(topic), filesystem=store.filesystem).to_table()["n"].to_pylist()
+        )
+
+    for key, before, left in (("ada", [0, 1, 2, 3], [1, 3]), ("bob", [1, 3], [])):
+        admin.erase_records(topic, keys=[key])
+        assert (archive.numbers(), in_files()) == (left, before)
+        assert archive.catch_up() == ""
+        assert archive.numbers(verify=True) == in_files() == left
+    assert store.names(f"__zbroker/topics/{topic}/drafts") == []
+
+
 def test_s3_replays_and_refusals(seaweed, archive, topic, admin, run, servers, monkeypatch):
     archive.root = seaweed.location
     archive.record(0, 3)

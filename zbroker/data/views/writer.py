@@ -193,6 +193,7 @@ class Writer:
         with self._writing():
             output = self.take_over(find_layout(self._feeds.client, topic), open_from)
             output.delete_outside([], self.progress.final_rows.first_offset if split else 0, open_from)
+            self.progress.commit(self._topics(output))  # its offset in the topic would keep the tombstones
             self._follow_erasures(output)
         self.close()
 
