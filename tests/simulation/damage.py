@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 from simulation.fault_schedule import FaultSchedule
 
-from zbroker.core.log import unused_space
+from zbroker.core.log import file_names, unused_space
 from zbroker.core.metadata.quorum import FOLDER as METADATA
 from zbroker.errors import DataFolderError
 from zbroker.testing.simulator.cluster import Machine
@@ -62,12 +62,13 @@ class Damage:
                 return None
         return machine
 
-    def _harm(self, act: Callable[[Machine, str], None]) -> None:
+    def _harm(self, act: Callable[[Machine, str], None], with_file: str = "") -> None:
         """Harms one partition's copy, while its node is down: what is found at the start is not what was left."""
         machine = self._victim()
         if machine is None:
             return
         folders = [partition.log.folder for partition in machine.broker.replica_manager]
+        folders = [each for each in folders if not with_file or with_file in machine.disk.list(each)]
         if not folders:
             return
         folder = self._rng.choice(folders)
@@ -136,6 +137,16 @@ class Damage:
                 machine.disk.cut(path, self._some_position(machine, path))
 
         self._harm(act)
+
+    def cut_erased_log(self) -> None:
+        """The first segment of a log that has finished an erasure is cut, so the log is copied again."""
+
+        def act(machine: Machine, folder: str) -> None:
+            path = next(f"{folder}/{name}" for name in machine.disk.list(folder) if name.endswith(SEGMENTS))
+            if machine.disk.size(path) > 0:
+                machine.disk.cut(path, self._some_position(machine, path))
+
+        self._harm(act, with_file=file_names.ERASED)
 
     def lose_file(self) -> None:
         """A file of a partition is gone: a segment, an index, a snapshot, the epochs, the checkpoint."""

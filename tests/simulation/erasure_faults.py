@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from simulation.fault_schedule import FaultSchedule
+from simulation.pack_faults import CARD_DELAY
 
 from zbroker.core.log import file_names
 from zbroker.testing.simulator.cluster import Machine
+from zbroker.testing.simulator.timeline import SECOND
 
 STEPS = (
     ("write", file_names.REWRITTEN), ("rename", file_names.REWRITTEN), ("rename", file_names.REWRITTEN),
@@ -63,3 +65,41 @@ class ErasureFaults:
             self._schedule.undo_later(lambda: setattr(disk, "free_bytes", None), most=3.0)
 
         self._at_some_step("filled a disk", strike)
+
+    def lost_swap(self) -> None:
+        """A card stores the writes after a swap, and loses the swap itself with its power."""
+        machine = self._schedule.any_up()
+        if machine is None:
+            return
+        disk = machine.disk
+
+        def hook(kind: str, path: str) -> None:
+            if kind != "rename" or not path.endswith(file_names.REWRITTEN):
+                return
+            disk.hook = None
+            stem = path.removesuffix(file_names.REWRITTEN)
+            old = next(stem + suffix for suffix in (file_names.LOG, file_names.PACK) if disk.size(stem + suffix) >= 0)
+            file, process = disk._file(old).copy(), machine.process
+
+            def cut_power() -> None:
+                if machine.process is process:
+                    self._schedule.done["lost a swap"] += 1
+                    machine.lose_power()
+                    folder, name = disk._place(old)
+                    folder.change((name, file))
+                    folder.flush()
+                    self._schedule.start_later(machine, most=1.0)
+
+            self._schedule.later(self._rng.randrange(CARD_DELAY), cut_power)
+
+        disk.hook = hook
+
+    def late_records(self) -> None:
+        """One node gets the metadata at once, and records seconds later."""
+        machine = self._schedule.any_up()
+        if machine is None:
+            return
+        cluster = self._schedule.cluster
+        lanes = [(name, machine.name, lane) for name in cluster.names for lane in ("data", "bulk")]
+        cluster.network.lane_delays.update(dict.fromkeys(lanes, 6 * SECOND))
+        self._schedule.undo_later(lambda: [cluster.network.lane_delays.pop(lane, None) for lane in lanes])

@@ -84,7 +84,8 @@ class ErasureObserver:
         turn_gap: microseconds that must pass between two replicas' swaps; 0 where faults may delay a swap.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, ledger) -> None:
+        self._ledger = ledger
         self.topic_ids: set[str] = set()
         self.selections: dict[str, Selection] = {}
         self.written: dict[tuple[str, int, int], tuple[BatchHeader, list[Row | None]]] = {}
@@ -144,6 +145,15 @@ class ErasureObserver:
         if isinstance(request, SaveErased) and self.watches(request.owner):
             self.checks["erasure-bytes finished"] += 1
             self.check_files(process.machine, request.owner, request.erased.id)
+            self._check_has_all(process.machine, request.owner, request.erased.id)
+
+    def _check_has_all(self, machine, folder: str, finished: str) -> None:
+        """Checks that a finished log has nothing left to copy that a late leader could give it with erased records."""
+        gone = self.known_to(machine, folder, finished)
+        for stored in self._ledger(folder).batches_between(machine.disk_logs.of(folder).written, 1 << 62):
+            rows = self.written[folder, stored.base, stored.epoch][1]
+            if any(each.selects(row) for each in gone for row in rows if row):
+                raise InvariantViolated(f"erasure-bytes: {machine.name} has finished in {folder}, and lacks {stored}")
 
     def _check_turn(self, process, folder: str) -> None:
         self.checks["erasure-turns swaps"] += 1
@@ -153,7 +163,10 @@ class ErasureObserver:
         if other != process.name and now - then < self.turn_gap:
             raise InvariantViolated(f"erasure-turns: {process.name} swaps in {folder} {now - then} µs after {other}")
 
-    def on_write(self, process, copy, added) -> None:
+    def on_write(self, process, copy, added, cut: int) -> None:
+        if cut >= 0 and self.watches(copy.folder):
+            finished = erasing_state.load(TrueFiles(process.machine.disk), copy.folder).id
+            self._check_has_all(process.machine, copy.folder, finished)
         has_swapped, self._has_swapped = self._has_swapped, False
         if not self.watches(copy.folder) or not (added or has_swapped):
             return
@@ -164,10 +177,14 @@ class ErasureObserver:
         for batch in copy.last_write if is_append else _stored_batches(disk, copy.folder):
             self._check_batch(f"{process.name} stores", copy.folder, batch, gone, "erasure-bytes")
 
-    def check_files(self, machine, folder: str, last: str | None = None) -> None:
-        """Checks that no file of a log, of the journal or in `cut-off` has a record of the log's erasures."""
+    def check_files(self, machine, folder: str, last: str | None = None, *, is_kept: bool = True) -> None:
+        """Checks that no file of a log, of the journal or in `cut-off` has a record of the log's erasures.
+
+        Args:
+            is_kept: False if the log has moved away. A node that hears of that by a snapshot leaves the log's folder.
+        """
         gone = self.known_to(machine, folder, last)
-        for top in (folder, frames.FOLDER, cut_off.FOLDER):
+        for top in (*[folder] * is_kept, frames.FOLDER, cut_off.FOLDER):
             for path, value in _values_below(machine.disk, top):
                 row = self._by_value.get(value)
                 if row is not None and row.folder == folder and any(each.selects(row) for each in gone):

@@ -28,12 +28,12 @@ Steps = Generator[int | tuple, object, None]
 
 
 class ErasureWorkload:
-    """`meters` keeps everything, and `customers` is compacted. No request is repeated, so each value is written once."""
+    """`meters` keeps everything, and `customers` is compacted. No write is repeated, so no value is doubled."""
 
     def __init__(self, cluster: SimulatedCluster, invariants: Invariants, fsyncs: tuple[str, ...], insync: int) -> None:
         self._cluster = cluster
         self._invariants = invariants
-        self.observer = invariants.erasures = ErasureObserver()
+        self.observer = invariants.erasures = ErasureObserver(invariants.committed_log)
         self._rng = rng = cluster.new_random("erasures")
         self._client = SimulatedAdmin("eraser", cluster)
         self._numbers = count()
@@ -154,8 +154,11 @@ class ErasureWorkload:
                 self.observer.selections[name] = Selection({self._folder(topic): ends[0]}, keys, since, until)
                 erasure = make_erasure(name, ends, keys, since, until)
                 request = messages.EraseRecords(name=topic, topic_id=self._ids[topic], erasure=erasure)
-            if self._is_active:
-                yield rng.choice(self._cluster.names), request, None
+            for _ in range(10):
+                answer = (yield rng.choice(self._cluster.names), request, None) if self._is_active else None
+                if not isinstance(answer, ZBrokerError):
+                    break
+                yield 300
 
     # After the healing ---
 
@@ -173,7 +176,7 @@ class ErasureWorkload:
             for machine in cluster.up:
                 partition = machine.broker.replica_manager.find(self._ids[topic], 0)
                 if partition is None or not partition.log.eraser.pending:
-                    self.observer.check_files(machine, self._folder(topic))
+                    self.observer.check_files(machine, self._folder(topic), is_kept=partition is not None)
             problems += self._compare(topic, may_have_damage)
         return problems
 

@@ -20,7 +20,7 @@ from zbroker.testing.simulator.cluster import SimulatedCluster
 SEEDS = 2
 """Of each profile: whoever changes what is decided here runs hundreds, by the command above."""
 MARKS = {"mixed": ()} | dict.fromkeys(
-    ["damage", "unreadable", "dark", "lying", "late-mixed", "packs", "cards"], pytest.mark.slow
+    ["damage", "unreadable", "dark", "lying", "late-mixed", "packs", "cards", "erasing"], pytest.mark.slow
 )
 """The profiles that CI runs."""
 

@@ -92,6 +92,21 @@ def test_a_group_holds_only_what_it_has_not_read_and_nothing_once_it_is_deleted(
     assert site.removed_below() == [3]
 
 
+def test_a_group_that_holds_an_erased_keys_tombstone_is_named():
+    def findings():
+        site.cluster.run(SETTLED)
+        return [each.subject for each in site.leader.broker.health.findings() if each.code == "erasure_pending"]
+
+    site = Site()
+    site.commit("away", 1)
+    site.write(b"k", None)
+    assert findings() == []
+    site.admin.call(m.CompactTopic(name="t", topic_id=site.topic_id, erasure_id="c", ends=((2, site.state.epoch),)))
+    assert findings() == ["t for away"]
+    site.commit("away", 2)
+    assert findings() == []
+
+
 @pytest.mark.parametrize("group", [None, "once:t:a.csv"])
 def test_without_a_reader_only_the_grace_counts(group):
     site = Site()

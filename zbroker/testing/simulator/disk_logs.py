@@ -321,7 +321,7 @@ def _split(buffer: Buffer) -> Iterator[bytes]:
 
 
 def batch_checksum(header: BatchHeader) -> int:
-    """Returns the checksum in a batch's identity. An erasure changes it, so runs with erasures replace this function."""
+    """Returns the checksum in a batch's identity. An erasure changes it, so runs with erasures replace this."""
     return header.header_crc
 
 

@@ -411,7 +411,8 @@ class _SegmentWriter:
     def begin_source(self) -> None:
         """Remembers the present state for `undo_source`."""
         self._before = (
-            self._size, self._end_offset, self._last_run_time, self._index.max_timestamp, self.is_changed, self._dropped,
+            self._size, self._end_offset, self._last_run_time, self._index.max_timestamp, self.is_changed,
+            self._dropped,
         )  # fmt: skip
 
     def end_source(self, source: Segment) -> None:
