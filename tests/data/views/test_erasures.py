@@ -11,7 +11,7 @@ from support.views import TODAY
 
 from zbroker.client.admin.batch_client import StreamsClient
 from zbroker.client.admin.partition_history import find_topic
-from zbroker.data.views import cache, feeds, output
+from zbroker.data.views import cache, feeds, output, runs
 from zbroker.data.views.follow import Follower
 from zbroker.errors import InvalidRequest, NotReady
 from zbroker.shared.topics import DAY
@@ -85,6 +85,43 @@ def test_only_the_files_of_the_erased_period_are_converted_again(site, state):
     erase(site, since=TODAY - 30 * DAY, until=TODAY - 29 * DAY)
     running.until(lambda: len(site.rows()) == 29)
     assert (state.converted, len(state.files())) == (2, 10)
+
+
+@pytest.mark.parametrize("is_running", [True, False])
+def test_an_erased_period_has_no_earlier_period_computed_again(site, monkeypatch, is_running):
+    sql = "select _timestamp::date as day, count(*) as n from T group by all having count(*) < 3"
+    site.create(retention="forever")
+    for day in range(10):
+        for hour in range(3 if day == 5 else 1):
+            site.send({"n": 1}, at=FIRST + day * DAY + hour * DAY // 24)
+    running = site.start(sql, each="day")
+    running.until(lambda: (note := running.worker._jobs[site.v].view.progress.note) and note.basis)
+    if not is_running:
+        running.worker.close()
+    computed = mock.create_autospec(runs.Runs.compute, side_effect=runs.Runs.compute)
+    monkeypatch.setattr(runs.Runs, "compute", computed)
+    erase(site, since=FIRST + 4 * DAY, until=FIRST + 4 * DAY + 1)
+    erase(site, since=FIRST + 5 * DAY + 1, until=FIRST + 6 * DAY)
+    follow(site, running if is_running else site.start(sql, each="day"), sql)
+    assert {(call.args[2].since - FIRST) // DAY for call in computed.call_args_list} == {4, 5, 7, 8, 9}
+
+
+def test_a_copy_of_a_view_lets_go_of_an_erased_key_with_its_tombstone(site, days, monkeypatch):
+    site.refresh(SUMS)
+    erase(site, keys=[NAME])
+    site.refresh(SUMS)
+    running = site.start_all({site.u: site.definition("select count(*) as n from V")})
+    running.settle()
+    [feed] = running.worker._jobs[site.u].view.query.feeds
+    first, end = feed.copy, site.admin.offsets(site.v)[0]
+    read = StreamsClient.read
+    monkeypatch.setattr(StreamsClient, "read", lambda *call, **more: read(*call, **more)._replace(tombstones=end))
+    for is_first in (True, False):
+        site.send({"n": 1})
+        site.refresh(SUMS)
+        running.settle()
+        assert (feed.copy is first) != is_first
+        first = feed.copy
 
 
 def test_a_field_that_only_erased_records_had_leaves_the_rows(site, days):
@@ -164,9 +201,10 @@ def test_a_joined_table_and_a_view_of_a_view_follow(site, days):
 def test_an_erased_value_leaves_the_workers_database_file(site, state_folder, monkeypatch):
     monkeypatch.setattr(cache, "CHECKPOINT_BYTES", 0)
     site.create(cleanup="compact")
-    for key in ("a", NAME):
-        site.send({"n": 1}, key=key)
-    running = site.start_all({site.v: site.definition(SUMS), site.u: site.definition("select 1 as one from T")})
+    for key, owner in (("a", "a"), ("b", NAME)):
+        site.send({"n": 1, "owner": owner}, key=key)
+    sql = "select owner as k, sum(n)::int as n from T group by all"
+    running = site.start_all({site.v: site.definition(sql), site.u: site.definition("select 1 as one from T")})
     running.settle()
     running.worker._feeds.tidy_soon()
     running.worker.step()
@@ -175,10 +213,10 @@ def test_an_erased_value_leaves_the_workers_database_file(site, state_folder, mo
         return any(NAME.encode() in path.read_bytes() for path in state_folder.rglob("*") if path.is_file())
 
     assert has_name()
-    erase(site, keys=[NAME])
-    follow(site, running, SUMS)
+    erase(site, keys=["b"])
+    follow(site, running, sql)
     assert not has_name()
-    site.send({"n": 5})
+    site.send({"n": 5, "owner": "a"})
     running.until(lambda: site.rows() == [{"k": "a", "n": 5}])
 
 

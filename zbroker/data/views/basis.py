@@ -32,10 +32,12 @@ class Basis(NamedTuple):
     Attributes:
         inputs: the topics that the view reads.
         context: whatever else would change rows.
+        erasures: each input's last erasure.
     """
 
     inputs: Sequence[messages.Topic]
     context: object
+    erasures: Sequence[str]
 
 
 def find_basis(inputs: Sequence[Feed], split: Sequence[Feed], columns: Sequence[str]) -> Basis | None:
@@ -45,7 +47,7 @@ def find_basis(inputs: Sequence[Feed], split: Sequence[Feed], columns: Sequence[
     # Any change of an input that is not split may change any row.
     whole = [sorted(offsets_of([feed], at_start=at).items()) for feed in inputs if feed not in split for at in _BOTH]
     context = (__version__, duckdb.__version__, columns, [feed.origin for feed in inputs], whole)
-    return Basis([feed.topic for feed in inputs], context)
+    return Basis([feed.topic for feed in inputs], context, [feed.erasure for feed in inputs])
 
 
 class Fingerprints:
@@ -64,7 +66,7 @@ class Fingerprints:
                 place = (topic.topic_id, number, offsets.get((topic.name, topic.topic_id, number), 0))
                 found[place] = self._known[place] if place in self._known else self._fetch(topic, *place[1:])
         self._known = found
-        return digest_of((basis.context, list(found.items())))
+        return digest_of((basis.context, basis.erasures, list(found.items())))
 
     def forget(self) -> None:
         """Has all records fetched again, since a log may have lost some."""

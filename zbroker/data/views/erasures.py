@@ -10,6 +10,7 @@ from collections.abc import Sequence
 
 from zbroker.client.periods import Period
 from zbroker.data.views.definition import digest_of
+from zbroker.protocol.erasures import last_erasure_id
 from zbroker.protocol.messages import Erasure, Topic
 
 
@@ -27,7 +28,11 @@ def unfollowed(source: Topic, output: Topic) -> Sequence[Erasure]:
     return source.erasures
 
 
-def erased_period(erasures: Sequence[Erasure]) -> Period:
-    """Returns the shortest period that has all records of some erasures."""
-    periods = [Period.between(("time", one.since), ("time", one.until)) for one in erasures]
-    return Period(min(one.since for one in periods), max(one.until for one in periods))
+def last_followed(source: Topic, output: Topic) -> str:
+    """Returns the id of an input's last erasure that a view's topic has followed; empty without any."""
+    return last_erasure_id(source.erasures[: len(source.erasures) - len(unfollowed(source, output))])
+
+
+def period_of(erasure: Erasure) -> Period:
+    """Returns the timestamps of the records that an erasure selects."""
+    return Period.between(("time", erasure.since), ("time", erasure.until))

@@ -76,6 +76,7 @@ class Feed:
         topic: its newest metadata.
         copy: None before the first `read`.
         is_read: whether the last `read` has succeeded, and nothing has called for another since.
+        erasure: the id of the last erasure that the copy has applied.
         floor: the time from which the topic has lost no record.
         copy_floor: the time from which the copy has every record, since it keeps some that the topic has lost.
     """
@@ -87,6 +88,7 @@ class Feed:
         self.archive = archive
         self.copy: TopicCopy | None = None
         self.is_read = False
+        self.erasure = ""
         self.floor = self.copy_floor = EARLIEST
         self._cache = cache
         self._client = client
@@ -106,7 +108,7 @@ class Feed:
 
     @property
     def origin(self) -> object:
-        """What the copy rests on, apart from the log's records. The copy is begun again when it changes."""
+        """What the copy rests on, apart from the log's records and `erasure`. A change has the copy begun again."""
         return self._metadata, self._listing and self._listing.identity
 
     @property
@@ -292,16 +294,17 @@ class Feed:
             if partition.leader is None:  # a request would hold up the other views until its timeout
                 raise NotReady(f"{topic.name}/{partition.partition} has no leader")
         losses = {one.partition: one.lost_from for one in topic.partitions if one.lost_from >= 0}
-        # After an erasure, the new copy takes the shared files that still hold, and converts only the others again.
-        metadata = (topic.topic_id, topic.settings["cleanup"], topic.schema, losses, last_erasure_id(topic.erasures))
+        metadata = (topic.topic_id, topic.settings["cleanup"], topic.schema, losses)
+        erasure = last_erasure_id(topic.erasures)
         if topic.topic_id != self._topic_id:
             self._topic_id = topic.topic_id
             self._note(self.describe_replacement())
-        if metadata != self._metadata or self._need().raw > self._copied.raw:
+        # After an erasure, the new copy takes the shared files that still hold, and converts only the others again.
+        if (metadata, erasure) != (self._metadata, self.erasure) or self._need().raw > self._copied.raw:
             self._discard()
         need = self._need()
         copy = self.copy or self._begin(need)
-        self._metadata = metadata
+        self._metadata, self.erasure = metadata, erasure
         is_wider = need.since < self._copied.since
         copy.reach_back(need.since)
         for number, ends in self._list_ends(copy).items():

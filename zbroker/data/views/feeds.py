@@ -27,7 +27,6 @@ from zbroker.data.views.feed import Feed
 from zbroker.data.views.readers import Reader
 from zbroker.errors import UnknownTopic, ZBrokerError
 from zbroker.protocol import messages
-from zbroker.protocol.erasures import last_erasure_id
 
 LOOK_S = 5.0
 """How often the topics' settings and the starts of their logs are looked up while no record arrives."""
@@ -55,8 +54,6 @@ class Feeds:
         self._read_at: dict[Feed, float] = {}
         """Lacks the feeds that may have news."""
         self._described_at: dict[Feed, float] = {}
-        self._erasures: dict[Feed, str] = {}
-        """The last erasure as of each feed's last read. The shared files are cleaned after a new one."""
         self._watched: set[tuple[Feed, int]] = set()
         self._checkpoint_at = time.monotonic()
         self._is_cleaned = False
@@ -78,7 +75,6 @@ class Feeds:
             del self._feeds[feed.topic.name, feed.archive]
             self._read_at.pop(feed, None)
             self._described_at.pop(feed, None)
-            self._erasures.pop(feed, None)
 
     def due_at(self, feeds: Iterable[Feed]) -> float:
         """Returns when any of some feeds should be read next."""
@@ -95,8 +91,9 @@ class Feeds:
         """Reads a feed if it is due, and watches for its next record."""
         if time.monotonic() < self.due_at([feed]):
             return
+        erasure = feed.erasure
         with_current_erasures(self.client, partial(self._read, feed))
-        if not self._is_cleaned:  # no earlier, since it would wait for a cluster that is away
+        if not self._is_cleaned or feed.erasure != erasure:  # no earlier, since it would wait for an absent cluster
             self._is_cleaned = True
             self.cache.columns.clean(self.client)
             self.cache.limit_spilling()
@@ -118,9 +115,6 @@ class Feeds:
             self._read_at.pop(feed, None)
             self._described_at.pop(feed, None)
             raise
-        if self._erasures.setdefault(feed, last := last_erasure_id(feed.topic.erasures)) != last:
-            self._erasures[feed] = last
-            self._is_cleaned = False
 
     def fill(self, feed: Feed, reader: Reader) -> None:
         """Copies the records that a reader lacks, for a short while."""

@@ -29,6 +29,7 @@ from zbroker.data.views.snapshot_rows import SnapshotRows
 from zbroker.data.views.topic_copy import Choice, CopyIsWrong, Origin, TopicCopy, at_offsets, in_period
 from zbroker.errors import NotReady
 from zbroker.protocol import messages
+from zbroker.protocol.erasures import Rule
 
 UNMARKED_MAX = 200_000
 """While no query can use the copy yet, so many rows are marked at a time, since each time all keys are read."""
@@ -75,6 +76,8 @@ class KeyedCopy(TopicCopy):
         self._columns: set[str] = set()
         self._reads: dict[int, list[_Read]] = {}
         self._starts: dict[int, int] = {}
+        self._tombstones_removed: dict[int, int] = {}
+        """By partition, the offset below which the log had no tombstones when the copy began."""
         self._has_new_rows = self._was_whole = self._older.snapshot is not None
         self._connection.execute(f"create table {self._name} ({_IS_SHOWN} boolean)")
         self._add_columns()
@@ -130,6 +133,10 @@ class KeyedCopy(TopicCopy):
             raise NotReady(f"{self._origin.topic.name}/{number} cannot be read from offset {first} yet")
         if log.tombstones_removed_below > first and self._was_whole:
             raise CopyIsWrong  # the copy would keep a deleted key
+        erased_end = max((Rule(one, number).end for one in self._origin.topic.erasures), default=0)
+        removed_before = self._tombstones_removed.setdefault(number, log.tombstones_removed_below)
+        if removed_before < min(erased_end, log.tombstones_removed_below):
+            raise CopyIsWrong  # the copy would keep the tombstones of erased keys
         # Compaction may have removed a record because of a record behind the end.
         self.ends[number] = max(self.ends[number], min(log.compacted_below, log.stable_end))
         for records in pieces:
@@ -192,6 +199,8 @@ class KeyedCopy(TopicCopy):
             table.archived_fields = table.archived_fields or {column.field for column in converter.layout.columns}
         self._add_columns()
         has_all = is_whole()
+        if has_all and not self._was_whole and self._origin.topic.erasures:
+            self._origin.cache.needs_new_file = True  # a view's topic may still have had the values of erased records
         self._was_whole |= has_all
         if self._has_new_rows and (has_all or self._unmarked >= UNMARKED_MAX):
             self._mark_newest_of_keys()

@@ -80,7 +80,7 @@ def find_layout(client: BatchClient, topic: messages.Topic) -> str:
     """Returns the layout of the last row in a view's topic."""
     history = PartitionHistory(client, topic, 0)
     last = next(history.records_before(history.end), None)
-    return NO_PERIODS if last is None else str(_loaded_row(last)[4]) or NO_PERIODS
+    return NO_PERIODS if last is None else _layout_and_time(last)[0] or NO_PERIODS
 
 
 class Output:
@@ -197,14 +197,14 @@ class Output:
             self._adopt(open_from)
             self._known_from = since
 
-    def has_rows(self, period: Period) -> bool:
-        """Returns whether the topic has any record of a period's rows."""
-        stamps = Period(period.since if period.since in _TIMESTAMPS else EARLIEST, period.until)
+    def row_times(self, period: Period) -> Iterator[int]:
+        """Yields the time of each record of a period's rows."""
+        stamps = _stamps_of(period)
         for number, end in enumerate(self._ends()):
             reader = LogReader(self._client, self.topic, number, end.log_start_offset, lambda _: None, period=stamps)
-            if any(map(stamps.select, reader.pieces(end.high_watermark))):
-                return True
-        return False
+            for records in reader.pieces(end.high_watermark):
+                yield from (row_time for _, row_time in map(_layout_and_time, records) if row_time in period)
+                self._on_progress()
 
     def compact(self, erasure_id: str) -> None:
         """Has the nodes remove the earlier versions of all rows that are written. See `views.erasures`."""
@@ -275,7 +275,7 @@ class Output:
 
     def _read(self, period: Period, starts: dict[int, int], *, is_fenced: bool = True) -> dict[int, int]:
         """Adds the records of a period's rows to the loaded records, and returns where reading has ended."""
-        stamps = Period(period.since if period.since in _TIMESTAMPS else EARLIEST, max(period.until, 1))
+        stamps = _stamps_of(period)
         positions = {}
         for number, end in enumerate(self.wait_for_readers() if is_fenced else self._ends()):
             start = max(starts.get(number, 0), end.log_start_offset)
@@ -406,12 +406,22 @@ def _stamp(row_time: int, layout: str) -> tuple[int | None, str]:
     return 0, f"{layout} {row_time}"
 
 
+def _stamps_of(period: Period) -> Period:
+    """Returns the timestamps that the records of a period's rows may have."""
+    return Period(period.since if period.since in _TIMESTAMPS else EARLIEST, max(period.until, 1))
+
+
+def _layout_and_time(record: Record) -> tuple[str, int]:
+    """Reverses `_stamp`."""
+    layout, _, row_time = (dict(record.headers).get(VIEW_HEADER) or b"").decode(errors="replace").partition(" ")
+    if _ROW_TIME.fullmatch(row_time):
+        return layout, int(row_time)
+    return layout, 0 if layout == NO_PERIODS else record.timestamp
+
+
 def _loaded_row(record: Record) -> tuple[object, ...]:
     headers = dict(record.headers)
-    layout, _, row_time = (headers.get(VIEW_HEADER) or b"").decode(errors="replace").partition(" ")
-    timestamp = 0 if layout == NO_PERIODS else record.timestamp
-    if _ROW_TIME.fullmatch(row_time):
-        timestamp = int(row_time)
+    layout, timestamp = _layout_and_time(record)
     key = (record.key or b"").decode(errors="replace")
     value = None if record.value is None else record.value.decode(errors="replace")
     if value and (digits := headers.get(DIGITS_HEADER)):

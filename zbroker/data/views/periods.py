@@ -95,9 +95,9 @@ class Periods:
     def rows_seeing(self, records: Period) -> Period:
         """Returns the times of the rows that may count the records of some timestamps. There must be a calendar."""
         assert self.calendar is not None
-        margin = self._definition.margin
-        since = self.calendar.period_at(records.since - margin).since if margin < records.since < TIME_MAX else EARLIEST
-        return Period(since, min(records.until + margin, LATEST))
+        oldest, newest = records.since - self._definition.margin, records.until - 1 + self._definition.margin
+        since = self.calendar.period_at(min(oldest, now_ms())).since if oldest > 0 else EARLIEST
+        return Period(since, self.calendar.period_at(max(newest, 0)).until if newest < now_ms() else LATEST)
 
     def latest(self) -> list[Period]:
         """Returns `Schedule.latest` for the present time."""
@@ -143,8 +143,12 @@ class Periods:
         self._unsearched = []
         self._searched_ahead = NEVER
 
-    def resume(self, offsets: Offsets, row_times: Collection[int]) -> None:
-        """Takes all periods as computed but those of the records from some offsets on, of some rows, and the last."""
+    def resume(self, offsets: Offsets, row_times: Collection[int], erased: Sequence[Period]) -> None:
+        """Takes all periods as computed but those of the records from some offsets on, of some rows, and the last.
+
+        Args:
+            erased: further periods that are due if they see any record.
+        """
         schedule = self.schedule
         self._unsearched = []
         for feed in self.split_feeds:
@@ -153,6 +157,8 @@ class Periods:
                 self._unsearched.append((feed, place[2], range(offsets[place], end)))
             # These periods also change without a new record: by a deletion, and as `visible` moves on.
             self._touch(feed.copy.spans(Period(self.present.since)))
+            for period in erased:
+                self._touch(feed.copy.spans(widened(period, self._definition.margin)))
         self._touch_latest()
         for row_time in row_times:
             schedule.touch_row(row_time)

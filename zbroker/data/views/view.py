@@ -204,7 +204,7 @@ class View:
     def _take_changes(self) -> None:
         periods = self._periods
         writer = self._writer
-        if writer.has_new_erasure() or periods.is_outdated(self.progress.final_rows):
+        if writer.notice_erasures() or periods.is_outdated(self.progress.final_rows):
             writer.start_over()
             periods.start_over()
             self._runs.strays.clear()

@@ -14,7 +14,7 @@ from zbroker.data.queries.session import explaining_errors
 from zbroker.data.views import rules
 from zbroker.data.views.basis import Basis, Fingerprints, find_basis, find_later_rows
 from zbroker.data.views.definition import Definition
-from zbroker.data.views.erasures import compaction_id, erased_period, unfollowed
+from zbroker.data.views.erasures import compaction_id, last_followed, period_of, unfollowed
 from zbroker.data.views.feed import Feed
 from zbroker.data.views.feeds import Feeds
 from zbroker.data.views.late_records import Losses
@@ -26,7 +26,6 @@ from zbroker.data.views.result import Rows
 from zbroker.errors import InvalidRequest, MessageTooLarge, TopicChanged, UnknownTopic
 from zbroker.formats.times import now_ms
 from zbroker.protocol import messages
-from zbroker.protocol.erasures import last_erasure_id
 
 
 class Replaced(Exception):
@@ -87,9 +86,13 @@ class Writer:
 
     def open(self) -> None:
         """Fetches the last worker's progress."""
+        self.progress.look()
+        if not self.has_taken_over:
+            self._prepare_resume()
+
+    def _prepare_resume(self) -> None:
         progress = self.progress
-        progress.look()
-        if progress.note is not None and progress.is_stored and not self.has_taken_over:
+        if progress.note is not None and progress.is_stored:
             self._former = (progress.note.basis, progress.committed)
             self._periods.may_resume = bool(progress.note.basis)
 
@@ -106,10 +109,19 @@ class Writer:
         if first is None or len(topic.partitions) > 1 or not offsets.keys() >= offsets_of(self._query.feeds).keys():
             return
         [ends] = output.wait_for_readers()
-        if first >= ends.log_start_offset and self._fingerprints.digest(basis, topic, offsets) == digest:
-            times = find_later_rows(self._feeds.client, topic, range(first, ends.offset), rows.layout)
-            if times is not None:
-                periods.resume(offsets, times)
+        if first < ends.log_start_offset:
+            return
+        erased: list[Period] = []
+        if self._fingerprints.digest(basis, topic, offsets) != digest:
+            # The rows may lack only the newest erasures, which leave the periods outside them as they are.
+            split = periods.split_feeds
+            erased = [periods.rows_seeing(period_of(one)) for feed in split for one in unfollowed(feed.topic, topic)]
+            before = [last_followed(feed.topic, topic) if feed in split else feed.erasure for feed in self._query.feeds]
+            if ALWAYS in erased or self._fingerprints.digest(basis._replace(erasures=before), topic, offsets) != digest:
+                return
+        times = find_later_rows(self._feeds.client, topic, range(first, ends.offset), rows.layout)
+        if times is not None:
+            periods.resume(offsets, times.union(*map(output.row_times, erased)), erased)
 
     def look(self) -> None:
         """Notices a newer worker, and a topic that was deleted or restored."""
@@ -173,10 +185,14 @@ class Writer:
         )
         return output
 
-    def has_new_erasure(self) -> bool:
-        """Returns whether an input has got an erasure since the last call."""
-        before, self._erasures = self._erasures, [last_erasure_id(feed.topic.erasures) for feed in self._query.feeds]
-        return before not in (None, self._erasures)
+    def notice_erasures(self) -> bool:
+        """Returns whether an input has got an erasure since the last call. The view then goes on as after a restart."""
+        erasures = [feed.erasure for feed in self._query.feeds]
+        if is_new := self._erasures not in (None, erasures):
+            self.progress.look()
+            self._prepare_resume()
+        self._erasures = erasures
+        return is_new
 
     def delete_erased_rows(self) -> None:
         """Deletes the rows that are not final, if the SQL cannot run because an erasure has left its input empty."""
@@ -298,9 +314,9 @@ class Writer:
                 continue
             open_from = periods.schedule.open_from()
             if periods.calendar is not None and open_from > EARLIEST:
-                erased = erased_period(erasures) if feed in periods.split_feeds else ALWAYS
-                final = periods.rows_seeing(erased) & Period(until=open_from)
-                if final.since < final.until and output.has_rows(final):
+                erased = map(period_of, erasures) if feed in periods.split_feeds else [ALWAYS]
+                final = [periods.rows_seeing(period) & Period(until=open_from) for period in erased]
+                if any(True for period in final if period.since < period.until for _ in output.row_times(period)):
                     self.losses.note_final_rows(self._name, feed.topic.name, open_from)
             try:
                 output.compact(compaction_id(erasures[-1]))
