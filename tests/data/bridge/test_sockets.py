@@ -182,6 +182,23 @@ def test_last_values_are_the_newest_records_of_the_present_topic(servers, admin,
     assert late.recv_multipart() == [b"only", b"1"]
 
 
+def test_an_erasure_uncovers_a_keys_earlier_last_value(servers, admin, topic, bridge, program):
+    fill(servers, topic, [b"right"], [b"a"], timestamp=1000)
+    fill(servers, topic, [b"wrong", b"wrong"], [b"a", b"b"], timestamp=2000)
+    bridge(f"topic:{topic}", f"pub:{(address := tcp())}", "--bind", "--last-values").ready()
+    early = program(zmq.SUB, connect=address)
+    early.subscribe(b"a")
+    assert early.recv_multipart() == [b"a", b"wrong"]
+    admin.erase_records(topic, since=2000)
+
+    def is_followed():
+        late = program(zmq.SUB, connect=address)
+        late.subscribe(b"")
+        return late.recv_multipart() == [b"a", b"right"]
+
+    wait_for(is_followed, PATIENCE, "the earlier value")
+
+
 def test_last_values_wait_for_an_open_transaction(servers, topic, bridge, program):
     with contextlib.closing(History(servers, topic)) as history:
         history.write()

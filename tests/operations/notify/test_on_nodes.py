@@ -427,6 +427,22 @@ def test_a_missing_topic_a_silent_key_and_its_return_are_told(node, admin, send,
     wait_for(lambda: "alrams hall: fire" in bodies(webhook), PATIENCE, "the first record of a new topic")
 
 
+def test_an_erased_key_is_no_longer_watched_but_a_key_with_an_erased_period_is(node, admin, send, stack, start):
+    webhook = stack.enter_context(Webhook())
+    admin.create_topic("meters")
+    for key in b"smith", b"jones":
+        send("meters", key, b"220")
+    start(node.servers, webhook.url, "--silent", "meters=2s", "--after", "1s")
+    wait_for(lambda: all(f"{key} has not" in str(bodies(webhook)) for key in ("smith", "jones")), PATIENCE, "both")
+    told = len(webhook.messages)
+    admin.erase_records("meters", keys=["jones"], since=0)
+    admin.erase_records("meters", keys=["smith"])
+    wait_for(lambda: len(webhook.messages) > told, PATIENCE, "the end of a problem")
+    assert titles(webhook)[told] == "resolved: silent meters"
+    assert "smith" in webhook.messages[told].body
+    assert "jones" not in webhook.messages[told].body
+
+
 def test_a_saved_silence_is_continued_and_saved_again(key, node, admin, stack, start):
     webhook = stack.enter_context(Webhook())
     admin.create_topic("readings")

@@ -309,6 +309,9 @@ class Sink(ABC):
     def on_source_rewritten(self) -> None:  # noqa: B027
         """Takes note that the source may no longer have records that the sink has got."""
 
+    def on_records_erased(self) -> None:  # noqa: B027
+        """Takes note that a source topic has a new erasure. The first call may be for an old erasure."""
+
     def idle(self) -> None:  # noqa: B027
         """Looks after the connection while there is nothing to write. Does not wait."""
 

@@ -6,10 +6,12 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import closing
+from functools import cache, partial
 from math import inf
 from typing import Any
 
 from zbroker.client.consumer.consumer import MAX_RECORDS, Consumer
+from zbroker.client.consumer.erasure_watch import ErasureWatch
 from zbroker.client.consumer.skipping import poll_skipping
 from zbroker.client.lasting_warning import LastingWarning, RecurringWarning, grace_for
 from zbroker.client.part_names import NOTIFY
@@ -19,6 +21,8 @@ from zbroker.operations.notify.context import TICK_S, Context
 from zbroker.operations.notify.problems import Observation
 from zbroker.operations.notify.shared_ledger import SavedSilences, ledger_topic
 from zbroker.operations.notify.silence import KEYS_MAX, SAVE_EVERY_S, KeyOrder, SilenceDetector, device_of
+from zbroker.protocol.erasures import rules_for
+from zbroker.protocol.messages import Erasure
 
 RETRY_S = 2.0
 PAUSE_S = 5.0
@@ -98,6 +102,9 @@ class SilenceReader(TopicReader):
         self._has_paused = False
         """Whether a pause has ended since the last observation."""
         self._has_resumed = False
+        self._erasures = ErasureWatch()
+        self._newest: dict[bytes, tuple[int, int]] = {}
+        """The partition and the offset of each watched key's newest record."""
         self._save_at = -inf
         self._saving_warning = LastingWarning(inf, inform=context.inform, warn=context.warn)
 
@@ -146,6 +153,7 @@ class SilenceReader(TopicReader):
             with self._mutex:
                 self._note_poll(time.monotonic())
                 self._feed(records, ends, order)
+                self._retire_erased(self._erasures.take_new(consumer))
             if self._detector.is_full and not was_full:
                 self._context.warn(f"{topic} has more than {KEYS_MAX:,} keys, which is the most that --silent watches")
             if order:
@@ -190,6 +198,15 @@ class SilenceReader(TopicReader):
         else:
             self._saving_warning.end(f"topic {table} can be used again", time.monotonic())
 
+    def _retire_erased(self, erasures: Sequence[Erasure]) -> None:
+        """Stops watching the keys whose records are all erased. A period is erased for a correction, so keys stay."""
+        if of_keys := [erasure for erasure in erasures if erasure.since is None and erasure.until is None]:
+            rules_of = cache(partial(rules_for, of_keys))
+            for key, (partition, offset) in list(self._newest.items()):
+                if any(rule.erases(offset, -1, 0, key) for rule in rules_of(partition)):
+                    del self._newest[key]
+                    self._detector.on_tombstone(key)
+
     def _feed(self, records: Sequence[Record], ends: dict[int, int], order: KeyOrder | None) -> None:
         now = time.time()
         for record in records:
@@ -197,7 +214,10 @@ class SilenceReader(TopicReader):
             key = device_of(record.key, record.value)
             if order and not order.admit(key, record.partition, record.timestamp, is_old=is_old):
                 continue
+            if key and record.value is not None and (key in self._newest or len(self._newest) < KEYS_MAX):
+                self._newest[key] = record.partition, record.offset
             if record.value is None:
+                self._newest.pop(key or b"", None)
                 self._detector.on_tombstone(key)
             elif is_old:
                 self._detector.on_old_record(key, now - record.timestamp / 1000, record.timestamp)

@@ -18,6 +18,7 @@ from typing import Any
 from zbroker.base.text import format_count
 from zbroker.client.admin.admin import Admin
 from zbroker.client.consumer.consumer import BUFFER_BYTES, Consumer, ResumableConsumer
+from zbroker.client.consumer.erasure_watch import ErasureWatch
 from zbroker.client.consumer.skipping import poll_skipping
 from zbroker.client.records import Record, TopicPartition
 from zbroker.data.bridge.client_links import disconnects, read_positions, unread_partitions
@@ -173,6 +174,7 @@ class TopicReader:
         self._unverified: set[TopicPartition] = set()
         """Partitions whose leader may have come back from an old disk image, with the same leader epochs."""
         self._disconnects = 0
+        self._erasures = ErasureWatch()
         self._committed: dict[TopicPartition, int] = {}
         self._uncommitted: set[TopicPartition] = set()
         """New partitions. Without a commit, `latest` would mean a later record to the next bridge."""
@@ -330,6 +332,8 @@ class TopicReader:
             self._replay.merge.add(records)
         self._polled_at = monotonic()
         self._gathering.add(records, self._polled_at)
+        if self._erasures.take_new(self._consumer):
+            self._sink.on_records_erased()
         if self._disconnects != (lost := disconnects(self._consumer)):
             self._disconnects = lost
             self._unverified = set(self._consumer.assignment())

@@ -165,6 +165,9 @@ class PubSink(PushSink):
     def on_source_rewritten(self) -> None:
         self._is_stale = self._job.settings.last_values
 
+    def on_records_erased(self) -> None:
+        self.on_source_rewritten()
+
     def idle(self) -> None:
         self._watch()
         if self._is_stale:
