@@ -116,6 +116,20 @@ def test_a_purge_drops_waiting_and_delayed_tasks_without_a_finding(servers, admi
         assert (queue.waiting, queue.delayed, queue.lost) == (0, 0, 0)
 
 
+def test_erased_tasks_count_as_discarded_and_never_run(servers, admin, tmp_path):
+    with Shop(servers, tmp_path) as shop:
+        shop.press.delay("erased")
+        shop.press.apply_async(("erased",), eta=datetime(9999, 1, 1, tzinfo=UTC))
+        (topic,) = admin.describe_queue(shop.queue).topics
+        admin.erase_records(topic, since=0)
+        shop.press.delay("later")
+        queue = admin.describe_queue(shop.queue)
+        assert (queue.waiting, queue.delayed, queue.lost) == (1, 0, 0)
+        with shop.app.connection() as connection:
+            (message,) = receive(connection, [Queue("celery")], 1)
+            assert message.payload[0] == ["later"]
+
+
 def test_a_task_without_a_route_raises(servers, tmp_path):
     with Shop(servers, tmp_path) as shop, pytest.raises(NoRoute, match="pass `queue=`"):
         shop.app.send_task("press", exchange="nowhere", routing_key="lost")

@@ -213,7 +213,7 @@ class MemoryCluster:
     def _metadata(self, message):
         nodes = [messages.Node(name=name, host=host, port=5550) for name, host in self.hosts.items()]
         topics = [self.topics.get(name) or messages.Topic(name=name, error="unknown_topic") for name in message.topics]
-        reply = messages.MetadataReply(nodes=nodes, topics=topics)
+        reply = messages.MetadataReply(nodes=nodes, topics=topics, metadata_offset=self.version)
         return msgspec.convert(msgspec.to_builtins(reply), messages.MetadataReply)
 
     def _log(self, message):

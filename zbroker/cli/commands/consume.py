@@ -770,9 +770,8 @@ def _read_to_end(
         if is_held_back and not waits:
             return
         before, positions = positions, consumer.position()  # erased records move them too
-        silent = (
-            0 if records or positions != before else silent + 1
-        )  # not by the clock: the process may only have been stopped
+        # Not by the clock: the process may only have been stopped.
+        silent = 0 if records or positions != before else silent + 1
         if silent * poll_timeout >= 2 * timeout and not consumer.ended:
             if not is_held_back:
                 raise RequestTimedOut(f"no record came within {2 * timeout:g} s")

@@ -68,8 +68,8 @@ class Cluster:
 
     @property
     def version(self) -> int:
-        """The version of the cluster's metadata. Nodes push each change."""
-        return self._prompt[0].metadata.version
+        """The version of the cluster's metadata. Nodes push each change, and one that lags may answer with an older."""
+        return self._prompt[0].metadata.newest_version
 
     @property
     def disconnects(self) -> int:

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from zbroker.base.units import parse_size
 from zbroker.client.admin.operations import Operation, ask, find_topic, metadata, new_request_id
-from zbroker.client.admin.requests import GroupCoordinator, TransactionCoordinator
+from zbroker.client.admin.requests import AdminRequest, GroupCoordinator, TransactionCoordinator
 from zbroker.client.admin.selected_records import Ends, Selection, list_ends, offsets_below, tally
 from zbroker.client.lineage import NO_END, ancestors_of, shared_ends
 from zbroker.client.loads import group_of, loaded_rows
@@ -28,6 +28,8 @@ from zbroker.shared.topics import is_error_topic
 
 LATE_TRIES = 15
 """How often an erasure is sent while running nodes lack it. The controller waits two seconds each time."""
+ANNOUNCING_S = 0.25
+"""The time that gateways get to hear of an erasure. They serve their cached records until then."""
 TOMBSTONES_BYTES = 32 << 10
 
 
@@ -96,6 +98,7 @@ def erase(checked: messages.Topic, selection: Selection) -> Operation[list[SetAs
         with contextlib.suppress(InvalidRequest):
             yield from compact_topic(topic.name)
     yield from commit(topic, selection.erasure(new_request_id(), ends))
+    yield [AdminRequest(messages.Metadata(topics=[]), attempts=1, delay=ANNOUNCING_S)]  # whatever its outcome is
     return set_aside
 
 

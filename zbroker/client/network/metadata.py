@@ -165,6 +165,11 @@ class MetadataCache:
         network.disconnect_listener = self._on_disconnect
         network.connect_listener = self._on_connect
 
+    @property
+    def newest_version(self) -> int:
+        """The newest version that is known to exist. It is announced a round trip before the cache has it."""
+        return max(self.version, self._announced_version)
+
     def track(self, topic: str, now: float) -> None:
         """Keeps a topic's metadata from now on."""
         backoff = REFRESH_BACKOFF
@@ -215,7 +220,7 @@ class MetadataCache:
         sender = self.nodes.get(change.node)
         if sender is not None and change.metadata_offset > self.announced_versions.get(sender, -1):
             self.announced_versions[sender] = change.metadata_offset
-        if change.metadata_offset <= max(self.version, self._announced_version):
+        if change.metadata_offset <= self.newest_version:
             return
         self._announced_version = change.metadata_offset
         self._announcer = sender or self._announcer

@@ -48,8 +48,8 @@ HELD_BACK_MS = 5000
 
 Kind = Literal["begin", "ahead", "again", "peek", "confirm", "audit", "erased", "stable"]
 """What a read is for: the first cursor, new records, a job that was set aside, the log's start and end, the same from a
-confirmed leader, to find the jobs whose records compaction or an erasure has removed, or the last stable offset with its
-epoch."""
+confirmed leader, to find the jobs whose records compaction or an erasure has removed, or the last stable offset with
+its epoch."""
 
 
 class Topic:

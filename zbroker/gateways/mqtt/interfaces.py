@@ -74,7 +74,7 @@ class Host(Protocol):
         """Sends a request to the node that can answer it, and retries for a few seconds."""
 
     def metadata_version(self) -> int:
-        """Returns a number that changes when topics, nodes or users may have changed."""
+        """Returns the newest version of the metadata that a node has announced or sent."""
 
     def check_password(self, password: bytes, password_hash: str, on_checked: Callable[[bool], None]) -> None:
         """Checks a password beside the server's work. The checks are done one by one, in the order of the calls."""

@@ -99,7 +99,7 @@ class UserClient(ReadingClient):
         version = self._cluster.version
         reply, topic = await self.run(find_topic(name, right))
         self.cluster_id = reply.cluster_id
-        self._topics[name] = _KnownTopic(topic, version, monotonic() + TOPIC_KEPT_S)
+        self._topics[name] = _KnownTopic(topic, min(version, reply.metadata_offset), monotonic() + TOPIC_KEPT_S)
         return topic
 
     def expire(self, now: float) -> None:

@@ -239,7 +239,7 @@ class _Fetch:
 
     async def _read_tail(self, part: _Part) -> bool:
         """Reads what was read ahead or pushed. Returns False if the leader has to be asked."""
-        if not self._uses_tails:
+        if not self._uses_tails or self._client.is_outdated:
             return False
         tail = await part.ahead.tail_at(part.offset) if part.ahead else None
         tail = tail or self._tail(part)

@@ -84,6 +84,11 @@ class ClusterClient:
         return {name.removeprefix("topics."): value for name, value in self.metadata.settings.items()}
 
     @property
+    def is_outdated(self) -> bool:
+        """Whether a node has announced newer metadata, which may have an erasure."""
+        return self._core.metadata.newest_version > self.metadata.metadata_offset
+
+    @property
     def batch_max(self) -> int:
         """The largest batch that fits into a frame, at all nodes to which this client is connected."""
         frames = [hello.max_frame_bytes for hello in self._core.network.connected.values()]

@@ -86,7 +86,7 @@ class Directory:
             if version != tasks.host.metadata_version() or self._wanted > self._begun:
                 version = tasks.host.metadata_version()
                 self._begun += 1
-                await self._refresh()
+                version = min(version, await self._refresh())  # a node that lags behind is asked again
                 self._finished += 1
                 self.on_change()
                 self._requests.followed_version = version
@@ -102,7 +102,8 @@ class Directory:
         wanted = self._wanted = self._begun + 1
         await self._refreshed.until(lambda: self._finished >= wanted)
 
-    async def _refresh(self) -> None:
+    async def _refresh(self) -> int:
+        """Returns the version that a node has answered with."""
         needed = {STATE_TOPIC, *self._routed}
         refused = {name for name in map(refused_topic, self._routed) if len(name) <= NAME_MAX}
         reply = await describe(self._requests, needed | refused | self.other_names)
@@ -117,6 +118,7 @@ class Directory:
             for node in reply.nodes
         }
         self.problem = self._find_problem()
+        return reply.metadata_offset
 
     def _find_problem(self) -> Problem | None:
         if restoring := [name for name, topic in self.topics.items() if topic.restoring]:
