@@ -120,6 +120,16 @@ def test_a_first_backup_restores_batches_without_any_record(saved, compression):
     assert (saved.restored(), saved.admin.offsets(saved.topic)) == (expected, ends)
 
 
+def test_a_compacted_topic_with_a_schema_comes_back_with_its_tombstones(saved):
+    saved.admin.alter_topic(saved.topic, cleanup="compact")
+    saved.admin.set_schema(saved.topic, {"type": "object"}, force=True)
+    saved.erase()
+    assert not saved.back_up().problems
+    expected = saved.records()
+    assert [record[4] for record in expected if record[3] == NAME] == [None, None]
+    assert saved.restored() == expected
+
+
 def test_an_erasure_during_a_backup_counts(saved, monkeypatch):
     def erase_afterwards(jobs, _stop):
         for job in jobs:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 from support.bridges import fill, query
+from support.sql import rows_of
 
 OLD_TABLE = (
     "create table zbroker_positions (table_name varchar(255), topic_id varchar(64), partition_number integer, "
@@ -48,3 +49,16 @@ def test_an_old_table_gets_fingerprints_if_the_user_may_alter_it(is_owner, serve
         assert (status, "its owner can run `ALTER TABLE" in said) == (0, not is_owner)
     assert query(url, "select n from rows order by n") == [(0,), (1,), (2,), (3,)]
     assert len(query(url, "select * from zbroker_positions")[0]) == (6 if is_owner else 5)
+
+
+@pytest.mark.parametrize("options", [[], ["--upsert"]], ids=["rows", "upsert"])
+def test_a_bridge_goes_on_quietly_behind_erased_records(servers, admin, topic, url, load, options):
+    fill(servers, topic, [b"1", b"2"], [b"kept", b"gone"])
+    assert load(*options)[0] == 0
+    fill(servers, topic, [b"3", b"4", b"5"], [b"gone", b"later", b"gone"])
+    admin.erase_records(topic, keys=["gone"])
+    for _ in range(2):
+        status, said = load(*options)
+        assert (status, "warning" in said) == (0, False), said
+    assert sorted(row["_offset"] for row in rows_of(url, topic)) == [0, 1, 3]
+    assert admin.describe_group(topic).lag == 0
