@@ -8,17 +8,19 @@ import shutil
 
 import pytest
 from backup.cluster_content import records
+from support.patience import PATIENCE
 
 from zbroker import Admin, Producer
 from zbroker.backup import backup, backup_folder, backup_job, erased_files, manifest, restore, restore_job
 from zbroker.backup.backup_folder import BackupFolder
+from zbroker.client.admin import erase_operations
 from zbroker.client.admin.partition_history import find_topic
 from zbroker.errors import BackupError, InvalidRequest
 from zbroker.protocol.batch import encode_batch, iter_batches, stamp
 from zbroker.protocol.chunks import single_batches
 from zbroker.protocol.erasures import make_erasure
 from zbroker.protocol.packs import make_pack
-from zbroker.testing.nodes import running_node
+from zbroker.testing.nodes import running_node, wait_for
 
 pytestmark = pytest.mark.slow
 
@@ -128,6 +130,27 @@ def test_a_compacted_topic_with_a_schema_comes_back_with_its_tombstones(saved):
     expected = saved.records()
     assert [record[4] for record in expected if record[3] == NAME] == [None, None]
     assert saved.restored() == expected
+
+
+def test_old_versions_and_tombstones_leave_the_backup_when_they_have_left_a_views_topic(saved):
+    admin, name = saved.admin, saved.topic
+    admin.alter_topic(name, cleanup="compact")
+    with Producer(saved.servers, compression="none") as producer:
+        for partition in (0, 1):
+            producer.send(name, None, NAME, partition=partition)
+    saved.back_up()
+    admin._run(erase_operations.compact_topic(name))
+    wait_for(lambda: not find_topic(admin, name).erasing, PATIENCE, "the compaction")
+    saved.back_up()
+    assert sum(path.read_bytes().count(NAME) for path in saved.files_with_name()) == 2
+    assert saved.back_up().new_bytes == 0
+    admin.alter_topic(name, tombstone_grace="0s")
+    wait_for(lambda: len(saved.records()) == 6, PATIENCE, "the tombstones to go")
+    saved.back_up()
+    assert (saved.files_with_name(), saved.back_up().new_bytes) == ([], 0)
+    (compaction,) = find_topic(admin, name).erasures
+    assert len(saved.restored()) == 6
+    assert [erasure.id for erasure in find_topic(admin, name).erasures] == [compaction.id]
 
 
 def test_an_erasure_during_a_backup_counts(saved, monkeypatch):

@@ -6,6 +6,7 @@ copy that changes gets a new folder, so the old one is whole until the manifest 
 
 from __future__ import annotations
 
+import contextlib
 import posixpath
 from collections.abc import Iterable, Iterator, Sequence
 
@@ -14,10 +15,15 @@ from msgspec.structs import replace
 from zbroker.backup.backup_folder import FILE_SIZE, BackupFolder
 from zbroker.backup.manifest import Manifest, SavedFile, SavedPartition, SavedTopic
 from zbroker.backup.partition_copier import CHUNK, next_folder
-from zbroker.errors import BackupError
+from zbroker.client.admin import erase_operations
+from zbroker.client.admin.batch_client import BatchClient
+from zbroker.client.admin.operations import ask
+from zbroker.errors import BackupError, Forbidden, InvalidRequest
+from zbroker.protocol import messages
 from zbroker.protocol.batch import MAX_INT64, iter_batches
 from zbroker.protocol.erasures import (
     Rule,
+    carried_over,
     erase_in_batch,
     erase_in_chunk,
     erased_in_pack,
@@ -41,6 +47,29 @@ def without_erased(topic: SavedTopic, number: int, pieces: Iterable[Piece]) -> I
     rules = rules_for(unapplied(topic), number)
     for piece, following in pieces:
         yield memoryview(erase_in_chunk(piece, rules)) if rules else piece, following
+
+
+def restore_erasures(client: BatchClient, saved: SavedTopic, topic: messages.Topic) -> None:
+    """Gives an empty topic the saved erasures, so that their names stay used, and archives and views know them."""
+    known = {erasure.id for erasure in topic.erasures}
+    missing = [erasure for erasure in saved.erasures if erasure.id not in known]
+    has_new = any(not erasure.is_compaction for erasure in missing)
+    if has_new and any(client.restore(topic, copy.partition, b"", 0) for copy in saved.partitions):
+        raise InvalidRequest(
+            f"records of {topic.name} were erased in the backup after its restore began; delete the topic and "
+            "restore it again"
+        )
+    last_compaction = last_erasure_id([erasure for erasure in saved.erasures if erasure.is_compaction])
+    is_compacted = all(copy.compacted == last_compaction for copy in saved.partitions)
+    for erasure in missing:
+        if not erasure.is_compaction:
+            client._run(erase_operations.commit(topic, carried_over(erasure, saved.topic_id)), timeout_each_step=True)
+        elif is_compacted:
+            # A view that lacks the id only follows the erasure and has its topic compacted once more.
+            with contextlib.suppress(Forbidden, InvalidRequest):
+                client._run(
+                    ask(messages.CompactTopic(topic.name, topic.topic_id, erasure.id), messages.CompactTopicReply)
+                )
 
 
 def erase_in_files(folder: BackupFolder, manifest: Manifest) -> list[str]:

@@ -79,6 +79,8 @@ class SavedPartition(msgspec.Struct):
         omitted: the offset ranges of the transactions that were open at the cut. Each range's end is exclusive.
         holes: the offset ranges that the cluster could not read; see `holes`. None if a release up to 0.25 has written
             the manifest, since those do not list them.
+        compacted: the id of the last forced compaction that the leader had finished when the copy began.
+        tombstones_at_start: as `tombstones`, but it stays once the copy has reached the end.
     """
 
     partition: int
@@ -96,6 +98,8 @@ class SavedPartition(msgspec.Struct):
     cut: int = 0
     omitted: list[tuple[int, int]] = []
     holes: list[tuple[int, int]] | None = None
+    compacted: str = ""
+    tombstones_at_start: int = 0
 
     def leave_cut(self) -> None:
         """Marks the copy as going beyond its cut, and includes the omitted records, which were committed since."""

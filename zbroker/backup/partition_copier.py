@@ -13,6 +13,7 @@ has removed records that were not saved yet      has a gap, which the report nam
 cannot read some records                         has a hole, which each run reports and asks for again
 has other records, or ends before the copy does  is set aside until it is pruned, and another copy replaces it
 may have removed tombstones that the copy lacks  is replaced by another copy, since it may have deleted keys
+has compacted a topic after an erasure           is replaced by another copy, and again once the tombstones are gone
 ================================================ =====================================================================
 """
 
@@ -48,6 +49,7 @@ from zbroker.errors import (
 from zbroker.protocol import messages
 from zbroker.protocol.batch import iter_batches, read_header
 from zbroker.protocol.chunks import joined
+from zbroker.protocol.erasures import last_erasure_id, rules_for
 from zbroker.protocol.markers import is_blank
 from zbroker.protocol.unreadable import LogGap, find_gap
 
@@ -125,6 +127,10 @@ class _LacksTombstones(Exception):
     """The copy may have keys that were deleted, and the cluster no longer has the tombstones."""
 
 
+class _HasErasedKeys(Exception):
+    """The copy may have old versions or tombstones that the cluster has removed because of an erasure."""
+
+
 class PartitionCopier:
     """Copies partitions. Several threads may call it.
 
@@ -176,7 +182,7 @@ class PartitionCopier:
                     self._ask_for_holes(topic, copy)
                 self._copy(topic, copy)
                 break
-            except _LacksTombstones:
+            except (_LacksTombstones, _HasErasedKeys):
                 pass
             except _HistoryReplaced as reason:
                 difference = str(reason)
@@ -246,10 +252,14 @@ class PartitionCopier:
             if chunk is None:
                 continue
             if copy.read_at < 0:
+                copy.compacted = _finished_compaction(topic, copy.partition)
+                copy.tombstones_at_start = chunk.tombstones
                 copy.read_at, copy.read_in_epoch = begun, chunk.epoch
                 copy.tombstones = chunk.tombstones
             if copy.files and _lacks_tombstones(copy, chunk, grace):
                 raise _LacksTombstones
+            if copy.files and target is None and _has_erased_keys(topic, copy, chunk):
+                raise _HasErasedKeys
             end = max(chunk.high_watermark, chunk.replicated_end)
             target = end if target is None else max(target, chunk.high_watermark if compacts(topic.settings) else 0)
             copy.log_start = chunk.start_offset
@@ -456,6 +466,19 @@ def _lacks_tombstones(copy: SavedPartition, chunk: FetchedBatches, grace: int) -
         return True
     in_time = 0 <= now_ms() - copy.read_at < grace // 2
     return chunk.tombstones > copy.tombstones and not in_time
+
+
+def _finished_compaction(topic: messages.Topic, number: int) -> str:
+    """Returns the id of a topic's last forced compaction, if a partition's leader has finished it."""
+    forced = [erasure for erasure in topic.erasures if erasure.is_compaction]
+    return "" if topic.partitions[number].leader in (None, *topic.erasing) else last_erasure_id(forced)
+
+
+def _has_erased_keys(topic: messages.Topic, copy: SavedPartition, chunk: FetchedBatches) -> bool:
+    """Returns whether a forced compaction has removed records, or their tombstones have gone, since a copy began."""
+    end = max((rule.end for rule in rules_for(topic.erasures, copy.partition) if rule.is_compaction), default=0)
+    is_older = _finished_compaction(topic, copy.partition) not in ("", copy.compacted)
+    return end > 0 and (is_older or copy.tombstones_at_start < min(end, chunk.tombstones))
 
 
 def next_folder(folder: str) -> str:

@@ -30,7 +30,7 @@ from zbroker.backup.app_logs import app_of, is_registry
 from zbroker.backup.app_restore import AppRestore
 from zbroker.backup.backup_folder import BackupFolder
 from zbroker.backup.cut_restore import abort_open, is_omitted, note_cuts
-from zbroker.backup.erased_files import without_erased
+from zbroker.backup.erased_files import restore_erasures, without_erased
 from zbroker.backup.holes import describe_holes
 from zbroker.backup.manifest import Manifest, SavedFile, SavedOffset, SavedPartition, SavedTopic
 from zbroker.backup.parallel import run_parallel
@@ -39,7 +39,6 @@ from zbroker.backup.service_stops import restore_stops
 from zbroker.backup.topic_choice import NAMED_MAX, choose_topics, join_names, note_earlier_topics
 from zbroker.backup.users import users_to_restore
 from zbroker.base.units import parse_size
-from zbroker.client.admin import erase_operations
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.errors import (
     BackupError,
@@ -52,7 +51,6 @@ from zbroker.errors import (
 )
 from zbroker.protocol import messages
 from zbroker.protocol.batch import COMPACTED, HEADER_SIZE, encode_batch, iter_batches, stamp
-from zbroker.protocol.erasures import carried_over
 from zbroker.protocol.features import ERASE_LEVEL
 from zbroker.protocol.markers import is_blank
 from zbroker.protocol.packs import SMALL_BYTES
@@ -456,7 +454,7 @@ class _RestoreJob:
         size = min(PIECE, self._client.frame_max())
         jobs = []
         for saved in (plan.saved for plan in plans):
-            self._restore_erasures(saved, made[saved.topic_id])
+            restore_erasures(self._client, saved, made[saved.topic_id])
             for copy in saved.partitions:
                 pieces = without_erased(saved, copy.partition, apps.batches(saved, copy, size, ids))
                 jobs.append(partial(self._restore_partition, made[saved.topic_id], copy, pieces))
@@ -465,20 +463,6 @@ class _RestoreJob:
             for part in _split_offsets(offsets, made):
                 self._client.commit(group, part)
         queues.fill(made)
-
-    def _restore_erasures(self, saved: SavedTopic, topic: messages.Topic) -> None:
-        """Gives an empty topic the saved erasures, so that their names stay used, and archives still follow them."""
-        known = {erasure.id for erasure in topic.erasures}
-        missing = [erasure for erasure in saved.erasures if not (erasure.id in known or erasure.is_compaction)]
-        if missing and any(self._client.restore(topic, copy.partition, b"", 0) for copy in saved.partitions):
-            raise InvalidRequest(
-                f"records of {topic.name} were erased in the backup after its restore began; delete the topic and "
-                "restore it again"
-            )
-        for erasure in missing:
-            self._client._run(
-                erase_operations.commit(topic, carried_over(erasure, saved.topic_id)), timeout_each_step=True
-            )
 
     def _open_all(
         self, plans: list[_Plan], made: dict[str, messages.Topic], users: list[messages.User], notes: list[str]

@@ -60,7 +60,7 @@ def check(name: str, selection: Selection) -> Operation[messages.Topic]:
     _, topic = yield from find_topic(name, "manage")
     if not is_made(topic, selection):
         yield from _validate(topic, selection)
-        if selection.once is not None and (yield from _has_loaded(topic, selection.once)):
+        if selection.once is not None and (yield from _has_loaded(topic, selection.once, reads_labels=False)):
             return (yield from _find_made(topic, selection))
     return topic
 
@@ -135,7 +135,7 @@ def _validate(topic: messages.Topic, selection: Selection) -> Operation[None]:
 # Loads ---
 
 
-def _has_loaded(topic: messages.Topic, name: str) -> Operation[bool]:
+def _has_loaded(topic: messages.Topic, name: str, *, reads_labels: bool = True) -> Operation[bool]:
     """Returns whether `produce --once` would leave out rows of an input, by its checkpoint or by its labels."""
     group = group_of(topic.name, name)
     numbers = list(range(len(topic.partitions)))
@@ -144,6 +144,8 @@ def _has_loaded(topic: messages.Topic, name: str) -> Operation[bool]:
     reply = yield from ask(request, messages.FetchOffsetsReply, GroupCoordinator(group))
     if any(loaded_rows(one.metadata) for one in reply.offsets):
         return True
+    if not reads_labels:
+        return False
     offsets = offsets_below((yield from list_ends(topic)))
     if not any(one.offset >= 0 for one in reply.offsets) and all(one.topic != topic.name for one in reply.expired):
         if not (ancestors := ancestors_of(topic)):
