@@ -465,8 +465,9 @@ def test_ctrl_c_ends_it_though_nobody_answers(source: NodeProcess, saved: Path, 
     assert len(told.splitlines()) == 1
 
 
-def test_a_full_disk_leaves_the_last_state(source: NodeProcess, target: NodeProcess, saved: Path) -> None:
+def test_a_full_disk_leaves_the_last_state(source: NodeProcess, target: NodeProcess, saved: Path, monkeypatch) -> None:
     resource = pytest.importorskip("resource")
+    monkeypatch.setenv("PYTHONDONTWRITEBYTECODE", "1")  # Python would keep a file that the limit has cut short
     create(source, "sales")
     send(source, "sales", 100)
     backup(source.servers, saved)
