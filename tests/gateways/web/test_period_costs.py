@@ -82,8 +82,8 @@ def test_a_query(servers, cheaply):
         sql = f"select _offset from {TOPIC} order by 1"
         return zbroker.query(sql, servers=servers, start=PERIOD["from_"], until=PERIOD["until"]).fetchall()
 
-    # A query also reads a sample of the newest records, for their fields.
-    assert cheaply(read, PIECE_BYTES) == [(offset,) for offset in WANTED]
+    # A query converts a whole piece at a time, and also reads a sample of the newest records, for their fields.
+    assert cheaply(read, 2 * PIECE_BYTES) == [(offset,) for offset in WANTED]
 
 
 def test_pages(caller, cheaply):

@@ -298,12 +298,14 @@ class PartitionFiles:
             step = self._folder.records_max
             for records in reader.pieces(offsets.stop):
                 for at in range(0, len(records), step):
-                    for piece in maker.pieces(records[at : at + step], max(first, reader.damage_end)):
+                    # A wrong clock makes the span of any piece overlap the period, so the records' own times decide.
+                    some = records[at : at + step]
+                    is_over = not any(record.timestamp in period for record in some[len(some) // 2 :])
+                    for piece in maker.pieces(some, max(first, reader.damage_end)):
                         yield piece
                         first = piece.summary.offsets.stop
                         weight += piece.summary.weight
                     self._on_progress(first)
-                    is_over = not period.overlaps(piece.summary.oldest, piece.summary.newest)
                     is_due = weight >= self._folder.records_min and time.monotonic() > deadline
                     if first > new_from and (weight >= step or is_over or is_due):
                         return
