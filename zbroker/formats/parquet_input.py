@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -24,6 +25,7 @@ from zbroker.formats.parquet_query_rows import (
     query_columns,
     restored_fields,
     restored_value,
+    sent_columns,
     users_headers,
 )
 from zbroker.formats.record_json import VALUE
@@ -80,6 +82,7 @@ class ParquetReader:
         spelt = self._spelt | {f"value.{name}": name for name in reserved}
         self._fields = {column: spelt.get(column, column) for column in self._columns if column not in self._own}
         """The field that each column becomes."""
+        self._sent = {spelt.get(column, column) for column in sent_columns(file.stored_schema)}
         declared = schema_fields(options.schema)
         self._never_null = frozenset(name for name, field in declared.items() if not field.takes_null)
 
@@ -139,7 +142,7 @@ class ParquetReader:
         objects = objects or [{} for _ in numbers]
         if self._queried:
             raws, misfits = (cells.get(name, [None] * len(numbers)) for name in ("_raw", "_misfits"))
-            objects = list(map(restored_fields, objects, raws, misfits))
+            objects = list(map(partial(restored_fields, self._sent), objects, raws, misfits))
         lines = _encoder.encode_lines(objects)
         rows = Rows(numbers, lines.split(b"\n")[:-1])
         rows.keys = self._keys(cells, rows)

@@ -20,6 +20,8 @@ from zbroker.formats.values import UNREADABLE, plain_text
 _ALWAYS_THERE = ("_headers", "_misfits", "_tombstone", "_generation", "_raw_key", "_raw")
 QUERY_COLUMNS = (*OWN_COLUMNS, VALUE, *_ALWAYS_THERE)
 """The columns that are no fields. A field with such a name has the prefix `value.`."""
+SENT_COLUMNS = "zbroker.sent_columns"
+"""The key in the footer for a JSON list of the columns in which a text may stand for a number or a boolean."""
 _ZBROKER_HEADERS = ("zbroker.", "zbroker-")
 
 
@@ -41,13 +43,22 @@ def query_columns(schema: Any) -> set[str]:
     return own & types.keys()
 
 
-def restored_fields(cells: dict[str, Any], raw: bytes | None, misfits: str | None) -> dict[str, Any]:
-    """Returns a row's fields as its record had them, as far as the query has left them unchanged."""
+def sent_columns(schema: Any) -> set[str]:
+    """Returns the columns that a file's footer lists under `SENT_COLUMNS`."""
+    return msgspec.json.decode((schema.metadata or {}).get(SENT_COLUMNS.encode(), b"[]"), type=set[str])
+
+
+def restored_fields(sent: set[str], cells: dict[str, Any], raw: bytes | None, misfits: str | None) -> dict[str, Any]:
+    """Returns a row's fields as its record had them, as far as the query has left them unchanged.
+
+    Args:
+        sent: the fields of `sent_columns`.
+    """
     written = raw_object_of(raw) if raw else None
     fields = {}
     for name, cell in cells.items():
         original = None if written is None else written.get(name)
-        if original is not None and _is_unchanged(cell, original):
+        if original is not None and _is_unchanged(cell, original, is_sent=name in sent):
             fields[name] = original
         elif cell is not None:
             was_string = original is not None and bytes(original).startswith(b'"')
@@ -87,9 +98,11 @@ def users_headers(cell: list[dict[str, Any]] | None) -> tuple[tuple[str, bytes],
     return tuple((one["name"], one["value"]) for one in cell or () if not one["name"].startswith(_ZBROKER_HEADERS))
 
 
-def _is_unchanged(cell: Any, original: msgspec.Raw) -> bool:
+def _is_unchanged(cell: Any, original: msgspec.Raw, *, is_sent: bool) -> bool:
     try:
         value = msgspec.json.decode(original)
+        if isinstance(cell, str) and not isinstance(value, str) and (is_sent or isinstance(value, dict | list)):
+            cell = msgspec.json.decode(cell)
     except UNREADABLE:
         return False
     return bool(value == cell) and isinstance(value, bool) == isinstance(cell, bool)

@@ -210,7 +210,11 @@ def test_all_columns_of_a_query_give_the_records_again(copy_by):
 
 @pytest.mark.parametrize(
     ("columns", "changed"),
-    [("* exclude (s) replace (n + 1 as n), 7 as m", {"n": 21, "m": 7}), ("* exclude (_raw, _offset, s)", {})],
+    [
+        ("* exclude (s) replace (n + 1 as n), 7 as m", {"n": 21, "m": 7}),
+        ("* exclude (s) replace (n::varchar as n)", {"n": "20"}),
+        ("* exclude (_raw, _offset, s)", {}),
+    ],
 )
 def test_a_querys_changes_count(copy_by, columns, changed):
     (record,) = copy_by(f"select {columns} from {{t}} where _offset = 0")

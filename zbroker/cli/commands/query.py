@@ -150,7 +150,7 @@ def query(
             result = session.run(client, sql, is_fetched_now=True, keeps_variants=as_json)
         show_progress("running the query", 0, None)
         if parquet is not None:
-            write = partial(query_output.write_parquet, result, parquet, session.part_bytes)
+            write = partial(query_output.write_parquet, result, parquet, session.sent_columns, session.part_bytes)
         elif plot is not None:
             note = partial(terminal.print_error, kind="note")
             write = partial(query_plot.write_plot, result, plot, parse_zone(time_zone or "local"), note)

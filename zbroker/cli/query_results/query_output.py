@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import json
 import os
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -17,9 +18,10 @@ import duckdb
 from zbroker.base.text import escape_text
 from zbroker.cli import terminal
 from zbroker.data.queries.json_rows import json_row, with_quoted_nan
-from zbroker.data.queries.statement import identifier
+from zbroker.data.queries.statement import identifier, literal
 from zbroker.formats.csv_output import text_cell
 from zbroker.formats.escapes import escape_json
+from zbroker.formats.parquet_query_rows import SENT_COLUMNS
 
 ROWS_AT_ONCE = 2048
 GROUP_ROWS = 122_880
@@ -73,11 +75,17 @@ def write_json(result: duckdb.DuckDBPyRelation, before_output: Callable[[], None
         terminal.write(b"".join(escape_json(with_quoted_nan(line).encode()) + b"\n" for (line,) in rows), [])
 
 
-def write_parquet(result: duckdb.DuckDBPyRelation, path: Path, part_bytes: int = 0) -> None:
-    """Writes a file, which replaces an older file only when it is whole."""
+def write_parquet(result: duckdb.DuckDBPyRelation, path: Path, sent_columns: list[str], part_bytes: int = 0) -> None:
+    """Writes a file, which replaces an older file only when it is whole.
+
+    Args:
+        sent_columns: named in the file, so that a load can tell a number among texts from one that was cast to text.
+    """
     size = _rows_at_once(result, part_bytes, GROUP_ROWS)
+    footer = f"{{{literal(SENT_COLUMNS)}: {literal(json.dumps(sent_columns))}}}"
     with replacing(path) as unfinished:
-        result.write_parquet(str(unfinished), compression="zstd", row_group_size=size)
+        options = f"format parquet, compression zstd, row_group_size {size}, kv_metadata {footer}"
+        result.query("zb__output", f"copy zb__output to {literal(str(unfinished))} ({options})")
 
 
 @contextlib.contextmanager

@@ -185,6 +185,11 @@ class QuerySession:
                 self._note(note)
             return result if keeps_variants else binder.for_python()
 
+    @property
+    def sent_columns(self) -> list[str]:
+        """The last result's columns in which a text may stand for a value of another kind."""
+        return self._binder.sent_columns if self._binder else []
+
     def find_basis(self) -> basis.Basis:
         """Returns what the answer rests on. This takes another scan of the period's timestamps."""
         topics = []

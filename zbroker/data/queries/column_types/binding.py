@@ -22,6 +22,7 @@ from zbroker.data.queries.pasted import without_semicolon
 from zbroker.data.queries.scope import Scope
 from zbroker.data.queries.sent_values import results
 from zbroker.data.queries.sent_values.arithmetic import FACTOR_PLACES
+from zbroker.data.queries.sent_values.parts import SENT
 from zbroker.data.queries.sent_values.rewriter import Rewriter
 from zbroker.data.queries.sent_values.scopes import Query, Rewriting, Table, Unsupported
 from zbroker.data.queries.sent_values.syntax import Syntax
@@ -163,6 +164,11 @@ class Binder:
         is_lazy = result is self._result.relation
         is_rewritten = self._state.is_changed and self._query.columns
         return results.without_text(self._result, next(self._tables)) if is_lazy and is_rewritten else result
+
+    @property
+    def sent_columns(self) -> list[str]:
+        """The result's columns that have values as they were sent, whatever their kinds."""
+        return [name for name, kind in zip(self._result.columns, self._result.types, strict=True) if str(kind) == SENT]
 
     def count_left_out(self, topic: str, scope: Scope) -> Counter[str]:
         """Returns by field how many values in a scope the query leaves out."""
