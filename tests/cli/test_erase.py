@@ -50,6 +50,11 @@ def _keep_the_log(monkeypatch):
     monkeypatch.setattr(command, "stop_client_log", lambda: None)
 
 
+@pytest.fixture(autouse=True)
+def _without_gateways(monkeypatch):
+    monkeypatch.setattr(erase_operations, "ANNOUNCING_S", 0)
+
+
 def table(keys, days, kwh):
     return "time,key,kwh\n" + "".join(f"2026-03-{day:02}T00:00Z,{key},{kwh}\n" for day in days for key in keys)
 
@@ -360,9 +365,9 @@ def test_an_erasure_is_killed_before_each_of_its_requests(admin, monkeypatch, cl
         topic = filled(admin, cleanup=cleanup)
         with killed_before(monkeypatch, BaseAdmin, "_submit", call) as kills:
             topic.erase(*selection, "--once", "week.csv")
-        for _ in range(2):
-            topic.erase(*selection, "--once", "week.csv")
-            topic.load(RIGHT, *READING, name="week.csv")
+        topic.erase(*selection, "--once", "week.csv")
+        topic.load(RIGHT, *READING, name="week.csv")
+        topic.erase(*selection, "--once", "week.csv")
         if cleanup == "delete":
             assert readings(topic) == CORRECTED
         else:
