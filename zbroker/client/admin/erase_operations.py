@@ -115,14 +115,15 @@ def commit(topic: messages.Topic, erasure: messages.Erasure) -> Operation[None]:
     )
 
 
-def compact_topic(name: str) -> Operation[None]:
+def compact_topic(name: str, erasure_id: str = "") -> Operation[None]:
     """Has a compacted topic compacted up to its present ends. Needs the rights `read` and `write`.
 
-    Each call stays in the topic's metadata, so call it only after an erasure.
+    Each call stays in the topic's metadata, so call it only after an erasure. A repeated id changes nothing.
     """
     _, topic = yield from find_topic(name, "write")
     ends = tuple((end.offset, end.leader_epoch) for end in (yield from list_ends(topic)))
-    request = messages.CompactTopic(name=name, topic_id=topic.topic_id, erasure_id=new_request_id(), ends=ends)
+    erasure_id = erasure_id or new_request_id()
+    request = messages.CompactTopic(name=name, topic_id=topic.topic_id, erasure_id=erasure_id, ends=ends)
     yield from ask(request, messages.CompactTopicReply)
 
 

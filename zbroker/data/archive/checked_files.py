@@ -93,10 +93,14 @@ class _ArchivedFile:
         self._name = name
         self._path = folder.store.full_path(folder.path(name))
         self._is_verified = False
+        self._find_size()  # a missing file fails the query before DuckDB has begun
 
     @property
     def size(self) -> int:
         """The present size, since a bridge may have removed erased rows."""
+        return self._find_size()
+
+    def _find_size(self) -> int:
         try:
             return os.stat(self._path).st_size
         except OSError as error:

@@ -13,8 +13,8 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 import duckdb
 import pyarrow as pa
 
-from zbroker.client.admin import operations
 from zbroker.client.admin.batch_client import BatchClient
+from zbroker.client.admin.erase_operations import compact_topic
 from zbroker.client.admin.log_ends import list_ends
 from zbroker.client.admin.partition_history import PartitionHistory, find_topic, run_operation
 from zbroker.client.periods import EARLIEST, LATEST, Period
@@ -208,10 +208,8 @@ class Output:
 
     def compact(self, erasure_id: str) -> None:
         """Has the nodes remove the earlier versions of all rows that are written. See `views.erasures`."""
-        ends = tuple((end.offset, end.leader_epoch) for end in self.wait_for_readers())
-        topic = self.topic
-        request = messages.CompactTopic(name=topic.name, topic_id=topic.topic_id, erasure_id=erasure_id, ends=ends)
-        run_operation(self._client, lambda: operations.ask(request, messages.CompactTopicReply))
+        self.wait_for_readers()
+        run_operation(self._client, lambda: compact_topic(self.topic.name, erasure_id))
 
     def end_offsets(self) -> list[int]:
         """Returns where each partition of the topic ends."""
