@@ -37,6 +37,16 @@ def has_windows(*nodes: Node) -> bool:
     return any((isinstance(node, Step) and node.is_window) or has_windows(*_inputs(node)) for node in nodes)
 
 
+def has_open_pairs(*nodes: Node) -> bool:
+    """Returns whether some streams have pairs of a left or as-of join, which the join may withdraw."""
+    return any(isinstance(one, Step) and one.may_correct_pairs for node in nodes for one in origins_of(node))
+
+
+def has_named_results(*nodes: Node) -> bool:
+    """Returns whether some streams may have results that are withdrawn by their names (`operators.corrections`)."""
+    return has_windows(*nodes) or has_open_pairs(*nodes)
+
+
 def lateness_of(*nodes: Node) -> int:
     """Returns by how many ms the corrections in some streams may be behind their watermarks; 0 if there are none."""
     return max(map(_lateness, nodes), default=0)

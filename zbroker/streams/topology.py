@@ -128,6 +128,11 @@ class Step(msgspec.Struct, frozen=True, eq=False):
         return self.is_window and self.takes_withdrawals
 
     @property
+    def may_correct_pairs(self) -> bool:
+        """Whether the step is a left or as-of join of streams, whose pairs a later record can make wrong."""
+        return self.is_join and self.timed and not self.is_inner_join
+
+    @property
     def keeps_records(self) -> bool:
         """Whether records that pass the step change its state. A join with a table only delays some records."""
         return self.state not in ("", "rows", "table join")

@@ -36,7 +36,7 @@ class Aggregation(KeyedOperator):
 
     def _open_members(self, late: str | None = None) -> Members:
         log = ResultLog(self.context, self.prefix + b"M", self.plan.members_budget, late)
-        return Members(self.context, log, self._aggregates, self._sets, self._touch)
+        return Members(self.context, log, self._aggregates, self._sets, self._touch, sorts=self.plan.follows_window)
 
     def is_behind(self, until: int) -> bool:
         return super().is_behind(until) or self._sets.has_garbage

@@ -8,16 +8,20 @@ key in the store               value
 ============================== ===============================================================
 `v` length of key, key, -time  a version's packed value
 `t` time, serial               a waiting left record: key, time, origin
-`e` key                        the time of the newest left record that was emitted
+`e` key                        the time of the newest left record that was emitted; with a
+                               history, also that of the newest whose pair is final
 `x` time, key                  True: a version was replaced, or got too old, `ttl` ago
 `y` time, key                  True: the key's `e` is to be looked at, for `ttl`
 `f`                            the newest time of the `e` keys and null versions `ttl` deleted
 `w`                            the first `e` key that may lack a `y` key; empty if there is none
 `l` …                          `Rows` by serial: `Origin.result` and origin of each left record
 `c` …                          `Rows` by `Origin.result`: the versions that may be corrected
+`P` …                          the `PairedRecords`, which are the join's history
+`h`                            as in `row_history`
 ============================== ===============================================================
 
-There are rows only where an input has corrections. Left records are then paired again when their version changes.
+Left records are paired again when their version changes, if the join has a history or an input has corrections. There
+are rows only in the latter case.
 """
 
 from __future__ import annotations
@@ -25,17 +29,23 @@ from __future__ import annotations
 import msgspec
 
 from zbroker.streams.codec import new_packer, unpack
-from zbroker.streams.events import END_OF_TIME, NO_TIME, Events, apply, decode_origin
+from zbroker.streams.events import END_OF_TIME, NO_TIME, Events, Origin, apply, decode_origin
 from zbroker.streams.operators.base import Context, KeyedOperator, Links, StepPlan, require_keys
 from zbroker.streams.operators.corrections import Rows, append_withdrawal
+from zbroker.streams.operators.history import BEYOND_HISTORY
 from zbroker.streams.operators.join import LEFT, Pair
+from zbroker.streams.operators.key_clocks import is_unset
+from zbroker.streams.operators.paired_records import LeftRecord, PairedRecords
+from zbroker.streams.operators.row_history import note_history
 from zbroker.streams.state_store import Series, TimeIndex
 
 _PACKED_NONE = new_packer()(None)
 _VERSION_IS_LATE = (
     "is not after that of records which the as-of join has paired already; it holds from now on, and "
-    "a run with --afresh corrects the earlier results; send such records sooner, or raise the join's grace="
+    "a run with --afresh corrects the earlier results, which this pipeline cannot take back; send such records "
+    "sooner, or raise the join's grace="
 )
+_BEYOND_TTL = "is older than the as-of join's ttl=, so it corrects no earlier results; raise ttl="
 _TIMES_ARE_OLD = (
     "this pipeline began before 0.5.0, so its as-of join treats a window's result as 1 ms earlier than the same join "
     "does without a window after it; if the other stream changes exactly at the ends of windows, run the app "
@@ -57,6 +67,8 @@ class AsOfJoin(KeyedOperator):
         self._lefts = Rows(self.store, prefix + b"l")
         self._named_versions = Rows(self.store, prefix + b"c")
         self._paired_keys = TimeIndex(self.store, prefix + b"y")
+        self._has_history = self.plan.rule == "history"
+        self._paired = PairedRecords(self.store, prefix + b"P", self.plan.budget)
         self._unindexed = b""
         if self._ttl is not None and self.plan.lacks_expiry_index:
             self._unindexed = self.store.get(prefix + b"w")
@@ -65,15 +77,25 @@ class AsOfJoin(KeyedOperator):
 
     def is_behind(self, until: int) -> bool:
         expires = min(self._lefts.expiry.earliest, self._named_versions.expiry.earliest, self._paired_keys.earliest)
-        return super().is_behind(until) or expires + self.lateness <= self.watermark or bool(self._unindexed)
+        has_work = expires + self.lateness <= self.watermark or bool(self._unindexed) or self._paired.has_work
+        return super().is_behind(until) or has_work
+
+    @property
+    def takes_any_since(self) -> int | None:
+        if not self._has_history:
+            return None
+        return max(self._paired.history.horizon, NO_TIME if self._ttl is None else self.watermark - self._expiry_of(0))
 
     def process(self, events: Events, side: int) -> None:
         require_keys(events)
         if self.plan.follows_window and self.plan.has_early_results:
             self.context.warn(_TIMES_ARE_OLD)
         packed = apply(new_packer(), events.values, events.origins)
-        late = self._hold(events, packed) if side == LEFT else self._keep(events, packed)
-        self.context.report_late(events.take(late), self._late, None if side == LEFT else _VERSION_IS_LATE)
+        if side == LEFT:
+            self.context.report_late(events.take(self._hold(events, packed)), self._late)
+            return
+        for why, late in self._keep(events, packed).items():
+            self.context.report_late(events.take(late), self._late, why)
 
     def _hold(self, events: Events, packed: list[bytes]) -> list[int]:
         """Stores left records. Returns those that are from the future, or older than the versions that are kept."""
@@ -100,27 +122,55 @@ class AsOfJoin(KeyedOperator):
         """The watermark from which `ttl` makes left records of a time late."""
         return time + (self._ttl or 0) + self.grace + 1
 
-    def _keep(self, events: Events, packed: list[bytes]) -> list[int]:
-        """Stores versions. Returns those that results have been given without; they count for all later ones."""
-        store, late = self.store, []
+    def _keep(self, events: Events, packed: list[bytes]) -> dict[str, list[int]]:
+        """Stores versions. Returns by the cause those that final results lack; they count for all later results."""
+        store = self.store
+        late: dict[str, list[int]] = {}
         self._tally.on_right(events.keys[0], self.watermark)
         forgotten = store.get(self.prefix + b"f") or NO_TIME
         store.load(self.prefix + b"e" + key for key in events.keys)
         store.load(self._versions.key(key, -time) for key, time in zip(events.keys, events.times, strict=True))
         for index, (key, time) in enumerate(zip(events.keys, events.times, strict=True)):
+            emitted, final = self._emitted(key) or (forgotten, forgotten)
+            is_outdating = time <= emitted and not (self._has_history and self._holds(key, time, packed[index]))
             self._versions.put(key, -time, packed[index])
             if self._ttl is not None:
                 store.put(self.expiry.key(self._expiry_of(time), key), True)
             if self.lateness and (name := events.origins[index].result):
                 self._named_versions.append(key, time, name, packed[index], time + self.grace + 1)
-            emitted = store.values[self.prefix + b"e" + key]
-            if time > (forgotten if emitted is None else emitted):
-                continue
-            if self.lateness:
-                self._pair_again(key, time)
-            if not self.lateness or time + self.grace + self.lateness < self.watermark:
-                late.append(index)
+            if is_outdating and (why := self._correct(key, time, emitted, final)):
+                late.setdefault(why, []).append(index)
         return late
+
+    def _emitted(self, key: bytes) -> tuple[int, int] | None:
+        """Returns the times of a key's newest pair, and of its newest pair that is final. `e` must be loaded."""
+        stored = self.store.values[self.prefix + b"e" + key]
+        if stored is None:
+            return None
+        return (stored, stored) if type(stored) is int else (stored[0], stored[1])
+
+    def _holds(self, key: bytes, time: int, packed: bytes) -> bool:
+        """Returns whether a new version would change no pair, as when a file is loaded again."""
+        for negated, held in self._versions.between(key, -time, END_OF_TIME, 1):
+            return bool(held == packed and (self._before is None or -negated == time))
+        return False
+
+    def _correct(self, key: bytes, time: int, emitted: int, final: int) -> str | None:
+        """Has the pairs corrected that a version has outdated. Returns the cause if some of them stay wrong."""
+        if self.lateness:
+            self._pair_again(key, time)
+            return _VERSION_IS_LATE if time + self.grace + self.lateness < self.watermark else None
+        if not self._has_history:
+            return _VERSION_IS_LATE
+        if self._ttl is not None and self._expiry_of(time) <= self.watermark:
+            return _BEYOND_TTL  # the version that has replaced it may be gone
+        self._paired.outdate(key, time, min(emitted + 1, self._end_of(key, time)))
+        return BEYOND_HISTORY if time <= final or self._paired.history.may_have_dropped(time, key) else None
+
+    def _end_of(self, key: bytes, since: int) -> int:
+        """Returns the time of a key's first version after a time."""
+        later = self._versions.between(key, -END_OF_TIME, -since)
+        return -later[-1][0] if later else END_OF_TIME
 
     def withdraw(self, events: Events, side: int) -> None:
         for key, time, origin in zip(events.keys, events.times, events.origins, strict=True):
@@ -139,8 +189,7 @@ class AsOfJoin(KeyedOperator):
 
     def _pair_again(self, key: bytes, since: int) -> None:
         """Has the left records wait again for which the version of a time holds, or has held."""
-        later = self._versions.between(key, -END_OF_TIME, -since)
-        for time, serial, [(_, encoded)] in self._lefts.between(key, since, -later[-1][0] if later else END_OF_TIME):
+        for time, serial, [(_, encoded)] in self._lefts.between(key, since, self._end_of(key, since)):
             self.store.put(self._take_back(key, time, serial, encoded), [key, time, encoded])
 
     def _take_back(self, key: bytes, time: int, serial: bytes, encoded: bytes) -> bytes:
@@ -154,13 +203,64 @@ class AsOfJoin(KeyedOperator):
         return waiting
 
     def advance(self, until: int, limit: int) -> int:
-        store, due = self.store, self.index.take_due(until, limit)
-        waiting = [store.values[stored] for stored in due]
-        store.values.update(dict.fromkeys(due))
-        store.load(self.prefix + b"e" + key for key, _, _ in waiting)
+        outdated = self._paired.take_outdated(limit)
+        self._replace_pairs(outdated)
+        due = self.index.take_due(until, limit - len(outdated))
+        waiting = []
+        for stored in due:
+            key, time, encoded = self.store.values[stored]
+            waiting.append(LeftRecord(key, time, stored[-8:], encoded))
+        self.store.values.update(dict.fromkeys(due))
+        self._give_pairs(waiting)
+        done = len(outdated) + len(due)
+        done += self._paired.save(limit - done)
+        note_history(self.store, self.prefix, has_history=self._has_history)
+        done += self._clean_up(limit - done)
+        for rows in (self._lefts, self._named_versions):
+            done += len(rows.expire(self.watermark - self.lateness, limit - done))
+        done += self._index_former_keys(limit - done)
+        return done + self._forget_keys(limit - done)
+
+    def _give_pairs(self, records: list[LeftRecord]) -> None:
+        """Emits the first pairs of left records, and keeps those records whose pairs may be corrected."""
+        self.store.load(self.prefix + b"e" + record.key for record in records)
+        origins = [decode_origin(record.encoded) for record in records]
+        newest = {record.key: record.time for record in records}
+        finals = newest
+        if self._has_history:
+            finals, kept = {}, []
+            for index, record in enumerate(records):
+                # A later window must refuse the time of an unset clock, and would not refuse a named pair.
+                if is_unset(record.time, max(self.watermark, origins[index].watermark)):
+                    finals[record.key] = record.time
+                else:
+                    origins[index] = msgspec.structs.replace(origins[index], result=record.serial + self.plan.place)
+                    kept.append(record)
+            self._paired.add(kept)
+        for key, time in newest.items():
+            self._note_emitted(key, time, finals.get(key, NO_TIME))
+        self._emit_pairs(records, origins)
+
+    def _note_emitted(self, key: bytes, time: int, final: int) -> None:
+        if former := self._emitted(key):
+            time, final = max(time, former[0]), max(final, former[1])
+        elif self._ttl is not None:
+            self.store.put(self._paired_keys.key(self._expiry_of(time), key), True)
+        self.store.values[self.prefix + b"e" + key] = time if time == final else [time, final]
+
+    def _replace_pairs(self, records: list[LeftRecord]) -> None:
+        """Withdraws the pairs of left records, and emits them again with the versions that hold now."""
+        withdrawals, origins = Events(), []
+        for key, time, serial, encoded in records:
+            origin = msgspec.structs.replace(decode_origin(encoded), result=serial + self.plan.place, corrects=True)
+            append_withdrawal(withdrawals, key, time, origin.result, origin.ends_window)
+            origins.append(origin)
+        self.emit(withdrawals)
+        self._emit_pairs(records, origins)
+
+    def _emit_pairs(self, records: list[LeftRecord], origins: list[Origin]) -> None:
         results, watermarks = Events(isolated=True), []
-        for (key, time, encoded), version in zip(waiting, self._find_versions(waiting), strict=True):
-            origin = decode_origin(encoded)
+        for (key, time, _, _), origin, version in zip(records, origins, self._find_versions(records), strict=True):
             if self.context.admit(origin, None):
                 left, right = apply(unpack, [origin.value, version], [origin, origin])
                 results.append(key, Pair(left, right), time, origin)
@@ -169,17 +269,8 @@ class AsOfJoin(KeyedOperator):
                 else:
                     self._tally.has_matched = True
                 watermarks.append(origin.watermark)
-                emitted = store.values[self.prefix + b"e" + key]
-                store.values[self.prefix + b"e" + key] = max(time, emitted or 0)
-                if emitted is None and self._ttl is not None:
-                    store.put(self._paired_keys.key(self._expiry_of(time), key), True)
         results.watermarks = watermarks  # a window behind the join finds the same records late as without it
         self.emit(results)
-        done = len(due) + self._clean_up(limit - len(due))
-        for rows in (self._lefts, self._named_versions):
-            done += len(rows.expire(self.watermark - self.lateness, limit - done))
-        done += self._index_former_keys(limit - done)
-        return done + self._forget_keys(limit - done)
 
     def _index_former_keys(self, limit: int) -> int:
         """Gives up to so many `e` keys of an earlier version their `y` keys. Returns how many."""
@@ -187,8 +278,9 @@ class AsOfJoin(KeyedOperator):
             return 0
         found = self.store.committed_keys(self._unindexed, self.prefix + b"f", limit + 1)
         for stored in found[:limit]:
-            if (emitted := self.store.values[stored]) is not None:
-                self.store.put(self._paired_keys.key(self._expiry_of(emitted), stored[len(self.prefix) + 1 :]), True)
+            key = stored[len(self.prefix) + 1 :]
+            if times := self._emitted(key):
+                self.store.put(self._paired_keys.key(self._expiry_of(times[0]), key), True)
         self._unindexed = found[limit] if len(found) > limit else b""
         self.store.put(self.prefix + b"w", self._unindexed)
         return len(found[:limit])
@@ -201,8 +293,9 @@ class AsOfJoin(KeyedOperator):
         keys = [self._paired_keys.split(stored)[1] for stored in due]
         store.load(self.prefix + b"e" + key for key in keys)
         for key in keys:
-            if (emitted := store.values[self.prefix + b"e" + key]) is None:
+            if (times := self._emitted(key)) is None:
                 continue
+            emitted = times[0]
             if self._expiry_of(emitted) > until:
                 store.put(self._paired_keys.key(self._expiry_of(emitted), key), True)
             else:
@@ -210,11 +303,11 @@ class AsOfJoin(KeyedOperator):
                 store.put(self.prefix + b"f", max(emitted, store.get(self.prefix + b"f") or 0))
         return len(due)
 
-    def _find_versions(self, waiting: list[tuple[bytes, int, bytes]]) -> list[bytes]:
+    def _find_versions(self, waiting: list[LeftRecord]) -> list[bytes]:
         """The packed right value for each record. They are in the order of time, so most share the next one's."""
         known: dict[bytes, tuple[int, bytes]] = {}
         found, nothing = [], (NO_TIME, _PACKED_NONE)
-        for key, time, _ in reversed(waiting):
+        for key, time, _, _ in reversed(waiting):
             if key not in known or known[key][0] > time:
                 newest = self._versions.between(key, -time, END_OF_TIME, 1)
                 known[key] = (-newest[0][0], newest[0][1]) if newest else nothing

@@ -131,6 +131,7 @@ class StepPlan(msgspec.Struct, frozen=True, kw_only=True):
         name: the step's name in the ids of its rows (`row_ids`).
         place: 8 bytes that differ for all operators and tasks of a pipeline, for the names of results.
         follows_window: whether a window comes before, in this stage or an earlier one.
+        gets_results: whether it may get results that are withdrawn later: of a window, or of a left or as-of join.
         is_shown: whether its results reach a topic one by one, so that a withdrawal alone would have no effect.
         may_cut: whether the records that come here have changed no state yet, so that they can be put back.
         null_key: the key for a null. Records without a key stay spread over the tasks, unless a later step groups them.
@@ -157,6 +158,7 @@ class StepPlan(msgspec.Struct, frozen=True, kw_only=True):
     name: bytes = b""
     place: bytes = b""
     follows_window: bool = False
+    gets_results: bool = False
     is_shown: bool = False
     may_cut: bool = False
     null_key: bytes | None = None

@@ -1,4 +1,4 @@
-"""How a window's corrected result takes the place of the earlier result in all later steps.
+"""How the corrected result of a window or a join takes the place of the earlier result in all later steps.
 
 A result that may be corrected has a name, `Origin.result`, which all that is made of it keeps. Before its correction
 comes a *withdrawal*: an event with the same name, key and time, and without a value. No function of the application

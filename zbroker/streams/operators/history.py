@@ -19,7 +19,8 @@ key in the store   value
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Container
+from collections.abc import Callable, Collection, Container, Iterator
+from heapq import merge
 from itertools import islice
 from typing import NamedTuple
 
@@ -129,6 +130,10 @@ class History:
                 if low <= name < high and value is not None and key_of(name) in keys:
                     found[name] = value
         return sorted(found.items())
+
+    def committed(self, low: bytes, high: bytes) -> Iterator[Entry]:
+        """Yields the committed entries from one name to before another, in order. It reads no further than needed."""
+        return merge(self._edges.committed(low, high), self._recent.committed(low, high))
 
     # Limits ---
 

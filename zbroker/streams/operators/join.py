@@ -1,7 +1,7 @@
 """The join of two streams, by key and within a time.
 
-A join of streams stores every record until no record that is on time can match it any more. An inner join then keeps
-the record in its history (`row_history`).
+A join of streams stores every record until no record that is on time can match it any more. It then keeps the
+record in its history (`row_history`), unless it is a left join whose later steps could not take "no match" back.
 
 ============================================= ================================================================
 key in the store                              value
@@ -9,7 +9,7 @@ key in the store                              value
 `r` side, length of key, key, time, serial    the record's packed value
 `x` time, the record's key                    the record expires at this time (`row_history`)
 `t` time, the record's key                    the origin of a left record without a match, to be emitted then
-`m` the record's key                          True: this left record was emitted without a match
+`m` the record's key                          this left record was emitted without a match: `FINAL` or `NAMED`
 `c` the record's key                          `Origin.result` of a record that may be corrected
 `b` the record's key                          `Origin.stamp` of a record that has one
 `e` key                                       for each side, the time of the last record that left the budget
@@ -33,6 +33,8 @@ from zbroker.streams.operators.row_history import Entry, RowHistoryOperator, is_
 from zbroker.streams.state_store import time_at, time_bytes
 
 LEFT, RIGHT = 0, 1
+FINAL, NAMED = True, 2
+"""How a pair without a match was emitted. A join with a history names it, so that a late match can withdraw it."""
 
 
 class Pair(msgspec.Struct):
@@ -163,7 +165,8 @@ class StreamJoin(RowHistoryOperator):
         """Returns the time, `Origin.result` and `Origin.ends_window` of the pair of one or two stored records."""
         time = max(map(_time_of, records))
         serials = [stored[-8:] for stored in sorted(records)]
-        name = b"".join(serials) + self.plan.place if self.lateness else b""
+        may_change = self.lateness or (self.has_history and len(records) == 1)
+        name = b"".join(serials) + self.plan.place if may_change else b""
         return time, name, all(stored[-8] for stored in records if _time_of(stored) == time)
 
     def _stamp_of(self, records: tuple[bytes, ...]) -> int | None:
@@ -228,10 +231,11 @@ class StreamJoin(RowHistoryOperator):
     def _mark_matched(self, key: bytes, stored: bytes) -> bool:
         """Notes that a left record has a match. False if it is too late: "no match" is final (KAFKA-10847).
 
-        Where the pairs may be corrected, "no match" is withdrawn.
+        Where the pairs may be corrected, "no match" is withdrawn. Later steps keep nothing for the rows of edges.
         """
-        if self.store.get(self.prefix + b"m" + stored):
-            if not self.lateness:
+        if emitted := self.store.get(self.prefix + b"m" + stored):
+            is_in_history = self.has_history and _time_of(stored) + self._lifetime > self._totals.horizon
+            if not (self.lateness or (emitted == NAMED and is_in_history)):
                 return False
             self.store.put(self.prefix + b"m" + stored, None)
             self._withdraw_pair(key, (stored,))
@@ -302,11 +306,11 @@ class StreamJoin(RowHistoryOperator):
         key, time, packed = self._key_of(stored), _time_of(stored), self.store.get(stored)
         topic, partition, offset, headers = place
         origin = Origin(topic, partition, offset, time, key, packed, tuple(map(tuple, headers)), packed=True)
-        if self.plan.follows_window:
+        if self.plan.follows_window or self.has_history:
             _, name, ends_window = self._describe((stored,))
-            stamp = self._stamp_of((stored,))
+            stamp = self._stamp_of((stored,)) if self.plan.follows_window else None
             origin = msgspec.structs.replace(origin, result=name, ends_window=ends_window, stamp=stamp)
-        self.store.insert(self.prefix + b"m" + stored, True)
+        self.store.insert(self.prefix + b"m" + stored, NAMED if self.has_history else FINAL)
         if self.context.admit(origin, None):
             results.append(key, Pair(unpack(packed), None), time, origin)
 

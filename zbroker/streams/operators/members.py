@@ -39,6 +39,7 @@ class Members:
 
     Args:
         touch: is told of all accumulators that have changed.
+        sorts: whether a member that is out of order has `fold` computed again. Pairs of joins seldom are in order.
     """
 
     def __init__(
@@ -48,8 +49,11 @@ class Members:
         aggregates: Aggregates,
         sets: DistinctSets,
         touch: Callable[[list[Accumulators]], None],
+        *,
+        sorts: bool,
     ) -> None:
         self.log = log
+        self._sorts = sorts
         self._context = context
         self._values = context.store.values
         self._aggregates = aggregates
@@ -116,7 +120,7 @@ class Members:
             tally[COUNT] += 1
             if events.times[index] >= tally[NEWEST]:
                 tally[NEWEST] = events.times[index]
-            elif self._folds:
+            elif self._folds and self._sorts:
                 self._stale[stored].update(self._folds)
             targets.append(kept)
             added.append(index)

@@ -61,6 +61,11 @@ def had_history(store: StateStore, prefix: bytes) -> bool:
     return _stored_totals(store, prefix).floor is not None
 
 
+def note_history(store: StateStore, prefix: bytes, *, has_history: bool) -> None:
+    """Stores the answer for `had_history`, for a step that is no `RowHistoryOperator`."""
+    store.put(prefix + b"h", list(msgspec.structs.astuple(_Totals(floor=NO_TIME))) if has_history else None)
+
+
 def is_impossible(time: int, watermark: int) -> bool:
     """Returns whether an event is from the future or from an unset clock, given its entry of `Events.watermarks`."""
     return watermark == END_OF_TIME or is_unset(time, watermark)

@@ -108,7 +108,7 @@ class TimeWindowAggregation(WindowAggregation):
             self.gate = KeyGate(context, prefix + b"G", self.lateness, interval, is_merged=self.plan.is_merged)
         if not self.closed.are_kept and (self.lateness or not self._has_shared_clock):
             self.closed.keep_after(self.watermark)
-        self._fills_panes &= not (self.plan.follows_window and self.closed.are_kept)
+        self._fills_panes &= not (self.plan.gets_results and self.closed.are_kept)
 
     @property
     def takes_any_since(self) -> int | None:
@@ -120,7 +120,7 @@ class TimeWindowAggregation(WindowAggregation):
 
     def process(self, events: Events, _side: int) -> None:
         require_keys(events)
-        if self.plan.follows_window:
+        if self.plan.gets_results:
             events, named = split_by_names(events)
             if named.values:
                 self._take_members(named)
@@ -135,8 +135,7 @@ class TimeWindowAggregation(WindowAggregation):
 
     def _process(self, events: Events, *, are_partial: bool) -> None:
         times = sorted(events.times)  # faster than `min` and `max`, since most times are in order
-        if self._pace is not None and not self.plan.follows_window:
-            self._pace.watch(events, times[0], times[-1])
+        self._watch(events, times)
         limits = self.gate.limits(events, times[0], self.watermark, self.plan.lag)
         keys, indexes, panes, refused, gone = self._route(events, times, limits, fills_panes=self._fills_panes)
         self._report_late(events, refused, self.gate.why)
@@ -151,9 +150,13 @@ class TimeWindowAggregation(WindowAggregation):
             begun = {key: (first[key], pane) for key, pane in panes.items()}
             self._panes.begin(self.index, self.grace, begun, events, columns)
         targets = self._add(keys, columns, events.origins)
-        if self.plan.follows_window:
+        if self.plan.gets_results:
             self.members.add_to_bases(targets, columns, events.origins)
         self._note_changes(keys)
+
+    def _watch(self, events: Events, times: list[int]) -> None:
+        if self._pace is not None and not self.plan.follows_window:
+            self._pace.watch(events, times[0], times[-1])
 
     def _note_changes(self, keys: list[bytes]) -> None:
         if self._changes:
@@ -167,10 +170,12 @@ class TimeWindowAggregation(WindowAggregation):
         self.context.report_late(events.take(indexes), self._late, why)
 
     def _take_members(self, events: Events) -> None:
-        """Adds results of earlier windows. They pass no gate, since their own windows have decided what is late."""
+        """Adds results of earlier windows or joins. They pass no gate, since those steps have decided what is late."""
         events, names = self.members.log.admit(events, log_names(events, events.keys))
         if names:
-            routed = self._route(events, sorted(events.times))
+            times = sorted(events.times)
+            self._watch(events, times)
+            routed = self._route(events, times)
             self._report_late(events, routed.gone, BEYOND_HISTORY if self.closed.are_kept else None)
             self.members.add(events, names, routed.keys, routed.indexes)
             self._note_changes(routed.keys)
@@ -338,7 +343,7 @@ class TimeWindowAggregation(WindowAggregation):
             self._append_withdrawal(withdrawals, key, start, end)
             self._withdrawn.add(self._name(key, start))
         self.emit(withdrawals)
-        return super()._results_of(list(self._shown(windows)) if self.plan.follows_window else windows)
+        return super()._results_of(list(self._shown(windows)) if self.plan.gets_results else windows)
 
     def _shown(self, windows: list[Window]) -> Iterator[Window]:
         """Yields the windows that have input left, and those whose empty result has to replace a row in the topic."""

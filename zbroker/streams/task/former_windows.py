@@ -75,7 +75,9 @@ def former_rules(stage: Stage, progress: Progress, store: StateStore) -> dict[by
         had_default_lateness, _ = store.get(prefix + b"Ls") or (False, None)
         rules[prefix] = "history" if had_default_lateness else clock
     for planned in stage.steps:
-        if planned.step.is_inner_join or (planned.step.is_window and not planned.step.is_time_window):
+        if (planned.step.is_join and planned.step.timed) or (
+            planned.step.is_window and not planned.step.is_time_window
+        ):
             rules[planned.prefix] = "history" if had_history(store, planned.prefix) else "shared"
     return rules
 

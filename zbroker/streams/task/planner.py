@@ -20,6 +20,8 @@ from zbroker.streams.topology import Node, Stage, Step
 
 RESULTS_KEPT = 100_000
 """Around `.key()`, version 0.13.0 kept so many results of any bounded size, and the default budget keeps no fewer."""
+PAIRS_KEPT = 10_000
+"""The steps behind a join keep at least so many pairs, so that a tiny budget does not end before the join's own."""
 
 
 class StagePlan(msgspec.Struct, frozen=True):
@@ -60,6 +62,12 @@ def plan_stage(
         entries = RESULTS_KEPT if is_bounded and not has_one_stage and settings.history_bytes >= HISTORY else 0
         return Budget(settings.history_bytes, keys_kept, max(1, lineage.reach_before(*nodes)), entries)
 
+    def members_budget(*nodes: Node, is_bounded: bool = False) -> Budget:
+        own = budget(*nodes, is_bounded=is_bounded)
+        if lineage.has_open_pairs(*nodes) and not lineage.lateness_of(*nodes):
+            return own._replace(entries=max(own.entries, PAIRS_KEPT))
+        return own
+
     steps: list[StepPlan] = []
     for index, planned in reversed(list(enumerate(stage.steps))):
         step = planned.step
@@ -72,7 +80,8 @@ def plan_stage(
         plan = StepPlan(
             name=step_name(stage, planned.prefix),
             place=_place(stage, task, planned.prefix),
-            follows_window=follows_window,
+            follows_window=follows_window or (step.is_running and lineage.has_open_pairs(*step.inputs)),
+            gets_results=lineage.has_named_results(*step.inputs),
             is_shown=lineage.shows_results(stage, planned.target, planned.side),
             may_cut=step.follows_no_state,
             null_key=NULL_KEY if stage.pipeline.table or any(one.state for one in later) else None,
@@ -86,7 +95,7 @@ def plan_stage(
             lag=lags[index] + held_back,
             lateness=lineage.own_lateness(step),
             budget=budget(step, is_bounded=step.is_bounded),
-            members_budget=budget(*step.inputs, is_bounded=step.is_bounded),
+            members_budget=members_budget(*step.inputs, is_bounded=step.is_bounded),
             names_results=any(one.keeps_records for one in later),
             replaces_updates=replaces_updates,
             table=table_version if repeats_rows or update_rules.writes_table(stage, planned) else "",
@@ -100,7 +109,7 @@ def plan_stage(
         steps.insert(0, plan)
     last = lineage.last_steps(stage)
     place = _place(stage, task, routes.PREFIX)
-    routes_plan = StepPlan(place=place, lateness=lineage.lateness_of(*last), members_budget=budget(*last))
+    routes_plan = StepPlan(place=place, lateness=lineage.lateness_of(*last), members_budget=members_budget(*last))
     return StagePlan(
         steps=tuple(steps),
         routes=routes_plan if _needs_routes(stage) else None,

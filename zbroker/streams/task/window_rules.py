@@ -10,7 +10,8 @@ shared    the watermark has passed its window                with any other limi
 
 Windows have a *limit* if the program sets `allowed_lateness`, or if their results cannot be taken back. A topic for
 late records is a limit too, unless the app sets `history`. The windows that lead to one aggregate have the same limits.
-Sessions and joins have a history of their own (`operators.row_history`), and with any limit the rule `shared`.
+Sessions and joins have a history of their own (`operators.row_history`), and with any limit the rule `shared`. A left
+or as-of join also has a limit unless all later steps can take its pairs back.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ def choose(
 
 def _rule(stage: Stage, index: int, settings: TaskSettings, former: Rule, warn: Callable[[str], None]) -> Rule:
     is_time_window = stage.steps[index].step.is_time_window
-    if settings.clock == "shared" or not (is_time_window or _can_keep_rows(stage, index)):
+    if settings.clock == "shared" or not (is_time_window or _can_keep_rows(stage, index, settings, former)):
         return "shared"
     windows = [step for step in _chain(stage, index) if step.is_window]
     limiting = windows if is_time_window else [planned.step for _, planned in later_steps(stage, index)]
@@ -69,15 +70,29 @@ def _rule(stage: Stage, index: int, settings: TaskSettings, former: Rule, warn: 
     return wanted if limited == "key" else "history"
 
 
-def _can_keep_rows(stage: Stage, index: int) -> bool:
+def _can_keep_rows(stage: Stage, index: int, settings: TaskSettings, former: Rule) -> bool:
     """Returns whether the program lets a join or a session window keep rows that the watermark has passed."""
     steps = [planned.step for _, planned in later_steps(stage, index)]
     if lateness_of(*steps[0].inputs):
         return False
     if steps[0].is_window:
         return can_take_back(stage, index) and not any(step.sets_lateness for step in steps)
+    keepers = [(later, one) for later, one in later_steps(stage, stage.steps[index].target) if one.step.keeps_records]
+
+    def has_history(later: Stage, planned: PlannedStep) -> bool:
+        return _rule(later, later.steps.index(planned), settings, former, lambda _: None) == "history"
+
+    if steps[0].may_correct_pairs:
+        return bool(keepers) and all(
+            one.step.takes_withdrawals and (one.step.is_running or has_history(later, one)) for later, one in keepers
+        )
     # These steps do nothing that an older record would have to undo, or can undo it.
-    return all(step.is_window or step.takes_withdrawals or step.is_inner_join for step in steps if step.keeps_records)
+    return all(
+        has_history(later, one)
+        if one.step.may_correct_pairs
+        else one.step.is_window or one.step.takes_withdrawals or one.step.is_inner_join
+        for later, one in keepers
+    )
 
 
 def last_with_state(stage: Stage, index: int) -> PlannedStep:
