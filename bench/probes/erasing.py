@@ -15,20 +15,38 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from zbroker import Consumer, Producer
+from zbroker.client.admin.batch_client import BatchClient
+from zbroker.protocol.batch import encode_batch, stamp
 from zbroker.testing.nodes import ClusterProcesses, wait_for
 
 TOPIC = "readings"
 KEYS = 11
+CHUNK_RECORDS = 5000
 START_MS = 1_700_000_000_000
 PATIENCE_S = 900
 
 
-def load(servers: str, records: int) -> None:
-    """Writes the readings one to a batch, as devices do."""
-    with Producer(servers, batch_bytes=1, linger_ms=0) as producer:
-        for number in range(records):
-            value = b'{"kw":%.1f,"volts":%d,"state":"ok"}' % (number * 37 % 1000 / 10, 228 + number % 5)
-            producer.send(TOPIC, value, key=b"inv%02d" % (number % KEYS), timestamp=START_MS + number // KEYS * 1000)
+def load(servers: str, records: int) -> str:
+    """Restores the readings one to a batch, as devices write them, and returns the topic's id."""
+    with BatchClient(servers, timeout=PATIENCE_S) as client:
+        topic = client.begin_restore(TOPIC, {"retention": "forever", "segment_size": "16MiB"}, "1" * 32)
+        for first in range(0, records, CHUNK_RECORDS):
+            client.restore(topic, 0, b"".join(map(reading, range(first, min(first + CHUNK_RECORDS, records)))), first)
+        client.end_restore(topic, {"retention": "forever"})
+        return topic.topic_id
+
+
+def reading(number: int) -> bytearray:
+    """Returns the batch at an offset."""
+    device, sequence = number % KEYS, number // KEYS
+    value = b'{"kw":%.1f,"volts":%d,"state":"ok"}' % (number * 37 % 1000 / 10, 228 + number % 5)
+    at = START_MS + sequence * 1000
+    batch = encode_batch(
+        [(0, b"inv%02d" % device, value, ())], base_timestamp=at, max_timestamp=at, producer_id=2**52 + device,
+        producer_epoch=0, base_sequence=sequence,
+    )  # fmt: skip
+    stamp(batch, base_offset=number, append_time=at + number * 37 % 20, run_time=0, leader_epoch=0)
+    return batch
 
 
 def read_all(servers: str) -> tuple[int, float]:
@@ -43,17 +61,15 @@ def read_all(servers: str) -> tuple[int, float]:
 
 
 def settled_size(folders: list[Path]) -> float:
-    """Waits until every sealed segment is packed, and returns the MB of the topic's largest replica."""
+    """Waits until every sealed segment is packed, and returns the MB of the largest replica's packs."""
     wait_for(lambda: all(len(list(each.glob("*.log"))) == 1 for each in folders), PATIENCE_S, "packed segments")
-    return max(sum(file.stat().st_size for file in each.iterdir()) for each in folders) / 1e6
+    return max(sum(file.stat().st_size for file in each.glob("*.pack")) for each in folders) / 1e6
 
 
 def measure(cluster: ClusterProcesses, servers: str, records: int) -> None:
     """Prints the figures."""
-    cluster.admin.create_topic(TOPIC, 1, retention="forever", segment_size="16MiB")
-    topic_id = cluster.admin.describe_topic(TOPIC).topic_id
+    topic_id = load(servers, records)
     folders = [node.data / "topics" / topic_id / "0" for node in cluster.nodes.values()]
-    load(servers, records)
     print(f"before: {settled_size(folders):.1f} MB, {{:,}} records read in {{:.2f}} s".format(*read_all(servers)))
     slowest, writes = 0.0, 0
     with Producer(servers, linger_ms=0) as device:

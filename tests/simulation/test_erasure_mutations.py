@@ -95,7 +95,7 @@ def compact_erased_records(patch):
 MISTAKES = [
     (serve_what_is_stored, "calm", 3, 0),
     (erase_beyond_the_end, "calm", 3, 0),
-    (keep_the_journal, "calm", 3, 0),
+    (keep_the_journal, "calm", 3, 2),
     (compact_erased_records, "calm", 3, 0),
     (swap_together, "erasing-cards", 3, 0),
     (swap_at_once, "erasing-cards", 3, 0),
