@@ -51,6 +51,17 @@ def test_a_small_file_is_replaced_more_often_than_there_are_spares(files):
         assert files.read("metadata/vote-state", 0, 99) == b"x" * size
 
 
+def test_a_segment_with_erased_records_does_not_become_a_spare(files, tmp_path):
+    files.write("metadata/vote-state", 0, [b"x"])  # a spare is lent, so the next replaced file could take its place
+    old, new = (file_names.name(0, suffix) for suffix in (file_names.LOG, file_names.REWRITTEN))
+    with pytest.raises(OSError, match="No space"):
+        files.write(new, 0, [b"nil"])
+    (tmp_path / old).write_bytes(b"Quillfeather")
+    (tmp_path / new).write_bytes(b"nil")
+    files.rename(new, old)
+    assert [path for path in tmp_path.rglob("*") if path.is_file() and b"Quillfeather" in path.read_bytes()] == []
+
+
 def test_the_metadata_log_grows_and_records_do_not(files):
     for number in range(100):
         files.write("metadata/0.log", number * 5000, [b"x" * 5000])

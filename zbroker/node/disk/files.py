@@ -34,7 +34,9 @@ other half is left for small files."""
 _PACKED = file_names.PACK + file_names.TEMPORARY
 """Files that packing writes. They take the reserve for packing, and then as much as compaction may."""
 _TIME_MAP = file_names.TIMES + file_names.TEMPORARY
-_WITHOUT_SPARES = (_COMPACTED, _PACKED, file_names.UNPACKING, _TIME_MAP, file_names.INDEX + file_names.TEMPORARY)
+_WITHOUT_SPARES = (
+    _COMPACTED, _PACKED, file_names.UNPACKING, file_names.REWRITTEN, _TIME_MAP, file_names.INDEX + file_names.TEMPORARY,
+)  # fmt: skip
 _WITHOUT_RESERVE = (f"{cut_off.FOLDER}/", frames.PATH)
 _READ, _WRITE = os.O_RDONLY, os.O_RDWR | os.O_CREAT
 
@@ -323,7 +325,7 @@ def _may_use_reserve(path: str) -> bool:
     """Whether a write to this file may use the disk reserve: not new records, cut tails, time maps or the probe."""
     if path.endswith(file_names.LOG) and not path.startswith(_IN_METADATA):
         return False
-    if path.endswith((file_names.PROBE, file_names.UNPACKING, _TIME_MAP)):
+    if path.endswith((file_names.PROBE, file_names.UNPACKING, file_names.REWRITTEN, _TIME_MAP)):
         return False
     return not path.startswith(_WITHOUT_RESERVE) and f"{file_names.KEPT_TAIL}/" not in path
 
