@@ -60,17 +60,26 @@ def read_all(servers: str) -> tuple[int, float]:
     return count, min(seconds)
 
 
-def settled_size(folders: list[Path]) -> float:
-    """Waits until every sealed segment is packed, and returns the MB of the largest replica's packs."""
+def settled_sizes(folders: list[Path]) -> dict[str, int]:
+    """Waits until every sealed segment is packed, and returns the size of each segment of one replica."""
     wait_for(lambda: all(len(list(each.glob("*.log"))) == 1 for each in folders), PATIENCE_S, "packed segments")
-    return max(sum(file.stat().st_size for file in each.glob("*.pack")) for each in folders) / 1e6
+    return {file.name: file.stat().st_size for file in folders[0].iterdir() if file.suffix in (".log", ".pack")}
+
+
+def report(when: str, servers: str, sizes: dict[str, int], first_packs: list[str]) -> None:
+    """Prints the sizes and the speed of reading. An erasure also has the active segment sealed and packed."""
+    count, seconds = read_all(servers)
+    total, packed = sum(sizes.values()) / 1e6, sum(sizes[name] for name in first_packs) / 1e6
+    print(f"{when}: {total:.2f} MB, {packed:.2f} MB in the first packs; {count:,} records read in {seconds:.2f} s")
 
 
 def measure(cluster: ClusterProcesses, servers: str, records: int) -> None:
     """Prints the figures."""
     topic_id = load(servers, records)
     folders = [node.data / "topics" / topic_id / "0" for node in cluster.nodes.values()]
-    print(f"before: {settled_size(folders):.1f} MB, {{:,}} records read in {{:.2f}} s".format(*read_all(servers)))
+    sizes = settled_sizes(folders)
+    first_packs = [name for name in sizes if name.endswith(".pack")]
+    report("before", servers, sizes, first_packs)
     slowest, writes = 0.0, 0
     with Producer(servers, linger_ms=0) as device:
         device.send(TOPIC, b"{}", key=b"live").result(60)
@@ -83,7 +92,7 @@ def measure(cluster: ClusterProcesses, servers: str, records: int) -> None:
             slowest, writes = max(slowest, time.monotonic() - sent), writes + 1
             time.sleep(0.02)
     print(f"finished in {time.monotonic() - began:.0f} s; slowest of {writes:,} writes: {slowest * 1000:.0f} ms")
-    print(f"after: {settled_size(folders):.1f} MB, {{:,}} records read in {{:.2f}} s".format(*read_all(servers)))
+    report("after", servers, settled_sizes(folders), first_packs)
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
