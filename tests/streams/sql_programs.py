@@ -122,6 +122,10 @@ class Program:
         query = f"select key, {columns} from INPUT group by key"
         self._add(f"total {list(aggregates)}", self._stream.aggregate(**aggregates), query)
 
+    def route(self, key, value):
+        """Returns a record's topic, and its value there."""
+        return self.topics[DEVICES.index(key) % len(self.topics)], value and {"n": 1, "v": value}
+
     def expected(self, records):
         """Returns DuckDB's rows over records, by key and start."""
         return dict(self.sql_rows(records))
@@ -164,8 +168,7 @@ def random_records(rng, *, ordered=False, count=150, minutes=90):
 def play(test, program, records, rng):
     """Sends records, with pauses, crashes and ends of the input in between. The value None is a tombstone."""
     for key, time, value in records:
-        topic = program.topics[DEVICES.index(key) % len(program.topics)]
-        test.send(topic, value and {"n": 1, "v": value}, key, timestamp=time, run=rng.random() < 0.2)
+        test.send(*program.route(key, value), key, timestamp=time, run=rng.random() < 0.2)
         chance = rng.random()
         if chance < 0.03:
             for _ in range(rng.randrange(40)):
