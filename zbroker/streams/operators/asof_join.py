@@ -209,7 +209,7 @@ class AsOfJoin(KeyedOperator):
         waiting = []
         for stored in due:
             key, time, encoded = self.store.values[stored]
-            waiting.append(LeftRecord(key, time, stored[-8:], encoded))
+            waiting.append((key, time, stored[-8:], encoded))
         self.store.values.update(dict.fromkeys(due))
         self._give_pairs(waiting)
         done = len(outdated) + len(due)
@@ -223,18 +223,19 @@ class AsOfJoin(KeyedOperator):
 
     def _give_pairs(self, records: list[LeftRecord]) -> None:
         """Emits the first pairs of left records, and keeps those records whose pairs may be corrected."""
-        self.store.load(self.prefix + b"e" + record.key for record in records)
-        origins = [decode_origin(record.encoded) for record in records]
-        newest = {record.key: record.time for record in records}
+        origins = [decode_origin(encoded) for _, _, _, encoded in records]
+        newest = {key: time for key, time, _, _ in records}
+        self.store.load(self.prefix + b"e" + key for key in newest)
         finals = newest
         if self._has_history:
             finals, kept = {}, []
             for index, record in enumerate(records):
+                key, time, serial, _ = record
                 # A later window must refuse the time of an unset clock, and would not refuse a named pair.
-                if is_unset(record.time, max(self.watermark, origins[index].watermark)):
-                    finals[record.key] = record.time
+                if is_unset(time, max(self.watermark, origins[index].watermark)):
+                    finals[key] = time
                 else:
-                    origins[index] = msgspec.structs.replace(origins[index], result=record.serial + self.plan.place)
+                    origins[index] = msgspec.structs.replace(origins[index], result=serial + self.plan.place)
                     kept.append(record)
             self._paired.add(kept)
         for key, time in newest.items():
@@ -259,17 +260,19 @@ class AsOfJoin(KeyedOperator):
         self._emit_pairs(records, origins)
 
     def _emit_pairs(self, records: list[LeftRecord], origins: list[Origin]) -> None:
-        results, watermarks = Events(isolated=True), []
+        results = Events(isolated=True)
         for (key, time, _, _), origin, version in zip(records, origins, self._find_versions(records), strict=True):
             if self.context.admit(origin, None):
-                left, right = apply(unpack, [origin.value, version], [origin, origin])
-                results.append(key, Pair(left, right), time, origin)
-                if right is None:
+                results.append(key, version, time, origin)
+                if version == _PACKED_NONE:
                     self._tally.on_left(key)
                 else:
                     self._tally.has_matched = True
-                watermarks.append(origin.watermark)
-        results.watermarks = watermarks  # a window behind the join finds the same records late as without it
+        origins = results.origins
+        lefts = apply(unpack, [origin.value for origin in origins], origins)
+        results.values = list(map(Pair, lefts, apply(unpack, results.values, origins)))
+        # A window behind the join finds the same records late as without it.
+        results.watermarks = [origin.watermark for origin in origins]
         self.emit(results)
 
     def _index_former_keys(self, limit: int) -> int:

@@ -12,20 +12,12 @@ key in the store   value
 
 from __future__ import annotations
 
-from typing import NamedTuple
-
 from zbroker.streams.operators.base import FLUSH
 from zbroker.streams.operators.history import Budget, History, entry_name, key_of
 from zbroker.streams.state_store import StateStore, time_at, time_bytes
 
-
-class LeftRecord(NamedTuple):
-    """A left record. `encoded` is its origin, which has its value."""
-
-    key: bytes
-    time: int
-    serial: bytes
-    encoded: bytes
+LeftRecord = tuple[bytes, int, bytes, bytes]
+"""Key, time, serial number, and the encoded origin, which has the value."""
 
 
 class PairedRecords:
@@ -66,7 +58,7 @@ class PairedRecords:
                 if len(found) >= limit:
                     self._next = name
                     return found
-                found.append(LeftRecord(key, time, name[-12:-4], encoded))
+                found.append((key, time, name[-12:-4], encoded))
         self._outdated = {}
         return found
 
