@@ -8,6 +8,7 @@ from click.testing import CliRunner
 from zbroker.base import path_probe
 from zbroker.cli.commands import node
 from zbroker.cli.root import cli
+from zbroker.cli.terminal import print_error
 from zbroker.errors import ConfigError
 from zbroker.node import config
 from zbroker.node.config.services import read_dev_services, read_env_file
@@ -66,6 +67,8 @@ def test_an_entry_is_one_of_all_nodes_and_runs_in_the_folder_of_its_file(tmp_pat
         (["command: []"], 0, "no command"),
         (["command: a", "env: {ZBROKER_KEY: k}"], 1, "the service's 'key'"),
         (["command: a", "restart: always"], 1, "unknown key"),
+        (["zbroker: app run a.py --afresh --yes"], 0, "once by hand"),
+        (["command: python3 -m zbroker app run --yes --afresh a.py"], 0, "once by hand"),
         (["zbroker: console"], 0, "a link that signs in"),
         (["zbroker: bridge sub:tcp://hall:1 topic:a"], 0, "store twice"),
     ],
@@ -246,3 +249,17 @@ def test_dev_shows_each_warning_about_its_services_once(tmp_path, capsys):
     services.write_text("services:\n  one:\n    command: sh missing.sh\n")
     node._check_services(node.write_configs(tmp_path / "data", 2, 5550, services=services))
     assert capsys.readouterr().err.count("missing.sh does not exist") == 1
+
+
+def test_only_a_scheduled_service_may_compute_an_app_afresh(tmp_path):
+    (tmp_path / "a.py").touch()
+    entry = "zbroker: app run a.py --afresh --yes --until-end"
+    assert "found --afresh" in str(check(tmp_path, entry).output)
+    assert check(tmp_path, entry, "nodes: all", "schedule: '@daily'").exit_code == 0
+
+
+@pytest.mark.parametrize("service", ["", "totals"])
+def test_advice_to_run_afresh_tells_a_service_to_do_it_by_hand(service, monkeypatch, capsys):
+    monkeypatch.setenv("ZBROKER_SERVICE", service)
+    print_error("run the app with --afresh")
+    assert ("Never add --afresh to this service" in capsys.readouterr().err) == bool(service)

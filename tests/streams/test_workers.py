@@ -202,7 +202,7 @@ def test_a_worker_that_is_stuck_in_a_function_gives_its_task_up_and_can_be_stopp
 def test_an_app_that_does_not_fit_the_cluster_does_not_start(
     deployment: Deployment, caplog: pytest.LogCaptureFixture
 ) -> None:
-    with pytest.raises(UnknownTopic, match="do not exist: in, late, out; run `zbroker topic create in`"):
+    with pytest.raises(UnknownTopic, match=r"exist: in, late, out; start any view .* run `zbroker topic create in`"):
         window_counter(tumbling("1m")).run()
     deployment.create("in", "out", "late")
     with window_counter(tumbling("1m"), commit_interval="100ms", idle="1d").started():

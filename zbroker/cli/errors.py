@@ -19,7 +19,9 @@ OVERRIDABLE = ("--servers", "--key", "--timeout")
 """Options that an alias or a wrapper script sets, and that its caller may set again."""
 
 ADVICE: dict[type[ZBrokerError], str] = {
-    errors.UnknownTopic: "list topics with `zbroker topic list`, or create one with `zbroker topic create`",
+    errors.UnknownTopic: (
+        "list topics with `zbroker topic list`, or create one with `zbroker topic create`, unless a view will create it"
+    ),
     errors.UnknownPartition: "see the topic's partitions with `zbroker topic describe`",
     errors.UnknownGroup: "list groups with `zbroker group list`",
     errors.TopicExists: "choose another name, or use --if-not-exists",

@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
+from zbroker.base.service_reports import NAME_VARIABLE
 from zbroker.base.signals import handling_signals, not_handled
 from zbroker.base.system.readiness import wait_until_ready
 from zbroker.base.system.signals import STOP_SIGNALS, signal_main_thread
@@ -44,6 +45,7 @@ ShowProgress = Callable[[str, int, int | None], None]
 """Updates a progress bar: its text, how much is done, and of how much, if that is known."""
 
 STDOUT = "standard output"
+AFRESH_BY_HAND = "Never add --afresh to this service: stop the service, and do that run once by hand"
 
 REPEAT_DELAY_S = 0.1
 """Seconds after which a signal that Python has swallowed is sent again."""
@@ -54,6 +56,8 @@ REPEAT_DELAY_S = 0.1
 
 def print_error(message: str, kind: str = "error") -> None:
     """Writes an error or a warning as one line to standard error."""
+    if "--afresh" in message and os.environ.get(NAME_VARIABLE):  # its owner would add the option to the service
+        message = f"{message.rstrip('.')}. {AFRESH_BY_HAND}"
     print_stderr(f"zbroker: {kind}: {escape_text(message)}")
 
 

@@ -12,7 +12,8 @@ offset type   field                meaning
 4      u8     version              1
 5      u8     reserved             0
 6      u16    attributes           bits 0-2 compression (0 none, 1 lz4, 2 zstd), bit 3 pack, bit 4 control,
-                                   bit 8 a marker's outcome, bit 9 loaded; bits 0-7 are critical, 8-15 may be ignored
+                                   bit 8 a marker's outcome, bit 9 loaded, bit 10 erasing; bits 0-7 are critical,
+                                   8-15 may be ignored
 8      u32    span                 offsets that the batch spans, at least 1
 12     u32    payload_length       bytes that follow the header
 16     u32    uncompressed_length  bytes of the payload once decompressed

@@ -1,4 +1,4 @@
-"""Tells loaded history from live records. Pure.
+"""Tells loaded history, and the tombstones of an erasure, from live records. Pure.
 
 A device's late upload is as old as a row of last year's file, so only the writer knows which is which. `zbroker
 produce` says it with an attribute of the batch. A header on each record would make a load a sixth larger.
@@ -6,11 +6,17 @@ produce` says it with an attribute of the batch. A header on each record would m
 
 from __future__ import annotations
 
-from zbroker.protocol.batch import BatchHeader
+from msgspec.structs import replace
+
+from zbroker.protocol.batch import BatchHeader, Buffer, read_header
 
 LOADED = 0x0200
 """Attribute of a batch that was loaded from a file, and has old rows. Readers may ignore it."""
+ERASING = 0x0400
+"""Attribute of a batch with the tombstones of an erasure. Readers may ignore it."""
 AGE_MS = 3_600_000
+_MARKS_AT = 7
+"""The byte of a batch that has both attributes."""
 
 
 def attributes_of_load(oldest: int, now: int) -> int:
@@ -29,3 +35,11 @@ def is_loaded_history(header: BatchHeader, own_time: int) -> bool:
             `max_timestamp`, the result says whether all its records are history.
     """
     return bool(header.attributes & LOADED) and header.append_time - own_time > AGE_MS
+
+
+def is_sign_of_life(batch: Buffer, now: int) -> bool:
+    """Returns whether a producer's valid batch has a record that is neither loaded history nor part of an erasure."""
+    if not batch[_MARKS_AT]:  # a node asks this for every batch
+        return True
+    header = replace(read_header(batch), append_time=now)
+    return not (header.attributes & ERASING or is_loaded_history(header, header.max_timestamp))

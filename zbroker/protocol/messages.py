@@ -1626,7 +1626,7 @@ class Client(msgspec.Struct, omit_defaults=True, kw_only=True):
     address: Annotated[str, Meta(description="the IP address that it connects from")] = ""
     name: Annotated[str, Meta(description="the `client_id` of its `hello`, or else the `software`")] = ""
     connections: Annotated[int, Meta(description="how many are open")] = 0
-    wrote_ago: Annotated[int | None, Meta(description="ms since the node last took a batch of it")] = None
+    wrote_ago: Annotated[int | None, Meta(description="ms since the node last took a live batch of it")] = None
     topic: Annotated[str, Meta(description="the topic of that batch")] = ""
     writes: Annotated[list[ClientWrites], Meta(description="for each topic")] = []
     missing_topics: Annotated[list[str], Meta(description="it has asked for them in the last 5 minutes, in vain")] = []

@@ -22,11 +22,12 @@ class _Pace(msgspec.Struct, frozen=True):
 
 
 class NoteSummary(msgspec.Struct, frozen=True):
-    """The fields of a view's note that nodes and consoles act on. `Note` in the views' package describes them."""
+    """The fields of a view's note that other parts act on. `Note` in the views' package describes them."""
 
     definition: _Pace = _Pace()
     turn: int = 0
     worker: str = ""
+    is_numbered: bool = False
 
 
 def summarize_notes(metadata: Iterable[str]) -> NoteSummary:

@@ -34,6 +34,7 @@ from support.view_checks import (
 )
 
 from zbroker import Consumer
+from zbroker.streams import App
 from zbroker.testing.nodes import ClusterProcesses, running_node, wait_for
 
 pytestmark = pytest.mark.timeout(600)
@@ -430,13 +431,12 @@ def test_a_silence_outlasts_the_retention_and_its_alarm_clears(one_node, sent, w
         [record] = wait_for(lambda: alarms.poll(1.0, 1), PATIENCE, "an alarm")
         return record.key.decode(), next(iter(record.value))
 
-    [program] = [block.text for block in blocks("device-views") if block.option("file") == "quiet.py"]
-    names = {}
-    exec(program.replace('App("quiet")', f'App("quiet", state_dir={str(tmp_path)!r})'), names)
+    app = App("quiet", state_dir=str(tmp_path))
+    app.stream("silence").alarm("silent", above=0).to("alarms")
     sent.send("beacons", "gone", {"n": 1}, now() - 20 * DAY)
     expect_silent("gone")
     with (
-        names["app"].started(one_node.servers),
+        app.started(one_node.servers),
         Consumer(one_node.servers, "alarms", start="earliest", deserializer="json") as alarms,
     ):
         assert next_alarm() == ("gone", "alarm")

@@ -1,7 +1,11 @@
 """What nodes remember of their clients, and how the console joins it. No node is needed."""
 
+import pytest
+
 from zbroker.core.broker.client_activity import MISS_KEPT_MS, MISSES_MAX, WRITES_MAX, ClientActivity
 from zbroker.operations.console.users import describe_clients
+from zbroker.protocol.batch import encode_batch
+from zbroker.protocol.loaded_history import AGE_MS, ERASING, LOADED, is_sign_of_life
 from zbroker.protocol.messages import Client, ClientWrites, Hello, Produce, Slowed, StatusReply, User
 from zbroker.shared.security.rights import ADMIN
 
@@ -30,6 +34,24 @@ def test_a_clients_records_are_counted_for_each_topic_also_across_its_connection
         activity.on_write(route, topic, records, now)
         (found,) = activity.describe(ADMIN, 10, with_writes=True)
     assert (found.topic, found.wrote_ago, found.writes) == ("a", 8, [ClientWrites("b", 1, 9), ClientWrites("a", 7, 8)])
+
+
+@pytest.mark.parametrize(
+    ("attributes", "age", "wrote_ago"),
+    [(0, 2 * AGE_MS, 1), (LOADED, 0, 1), (LOADED, 2 * AGE_MS, 9), (ERASING, 0, 9)],
+)
+def test_loaded_history_and_erasures_count_as_records_but_end_no_silence(attributes, age, wrote_ago):
+    now = 10 * AGE_MS
+    batch = encode_batch(
+        [(0, b"k", None, ())], base_timestamp=now - age, max_timestamp=now - age, attributes=attributes
+    )
+    activity = ClientActivity(lambda: {b"oven": "10.0.0.7"})
+    activity.on_first_request(b"oven", "oven", Produce())
+    activity.on_write(b"oven", "ovens", 1, 1)
+    activity.describe(ADMIN, 2)
+    activity.on_write(b"oven", "ovens", 1, 9, is_sign_of_life(batch, now))
+    (found,) = activity.describe(ADMIN, 10, with_writes=True)
+    assert (found.wrote_ago, found.writes) == (wrote_ago, [ClientWrites("ovens", 2, 1)])
 
 
 def test_a_connection_with_ever_new_topics_takes_bounded_memory_although_nobody_asks():

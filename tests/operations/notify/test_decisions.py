@@ -670,6 +670,29 @@ def test_a_copy_without_the_options_leaves_their_problems_to_the_others_also_aft
     assert set(site.titles[2:]) == {"unavailable", "resolved: unavailable"}
 
 
+def test_a_silent_key_that_is_retired_is_not_called_resolved(site, detector):
+    detector.on_record(b"oven", 0)
+    site.run(20 * MINUTE, writing(detector))
+    detector.on_tombstone(b"oven")
+    site.run(20 * MINUTE, writing(detector))
+    assert site.titles == ["silent readings", "no longer watched: silent readings"]
+
+
+def test_loaded_history_counts_at_its_own_time():
+    detector = SilenceDetector("readings", DAY * 1000)
+    name = ProblemId("silent", "readings", "logger")
+    detector.on_record(b"logger", 0)
+    assert not is_silent_at(detector, 0)
+    assert is_silent_at(detector, 2 * DAY)
+    for key in b"logger", b"sold":
+        detector.on_loaded_record(key, DAY, 1)
+    assert [*detector.observe(3 * DAY, is_readable=True).problems] == [name]
+    detector.on_loaded_record(b"logger", 2 * HOUR, 2)
+    back = detector.observe(3 * DAY, is_readable=True)
+    assert (back.problems, back.covers(name)) == ({}, True)
+    assert is_silent_at(detector, 4 * DAY - 2 * HOUR)
+
+
 def test_a_tombstone_retires_a_key(site, detector):
     detector.on_record(b"oven", 0)
     detector.on_tombstone(b"oven")

@@ -15,6 +15,7 @@ from support.patience import PATIENCE
 from support.void import discard_results
 
 from zbroker import Admin, KeyValueTable, Producer
+from zbroker.client.producer.producer import LoadingProducer
 from zbroker.errors import GroupNotEmpty
 from zbroker.operations.notify.shared_ledger import ledger_topic
 from zbroker.shared.security.keys import cluster_key
@@ -427,18 +428,22 @@ def test_a_missing_topic_a_silent_key_and_its_return_are_told(node, admin, send,
     wait_for(lambda: "alrams hall: fire" in bodies(webhook), PATIENCE, "the first record of a new topic")
 
 
-def test_an_erased_key_is_no_longer_watched_but_a_key_with_an_erased_period_is(node, admin, send, stack, start):
+@pytest.mark.parametrize("settings", [{}, {"cleanup": "compact", "timestamp": "append"}], ids=["plain", "compact"])
+def test_only_erasing_a_whole_key_ends_its_silence_and_not_as_resolved(settings, key, node, admin, send, stack, start):
     webhook = stack.enter_context(Webhook())
-    admin.create_topic("meters")
-    for key in b"smith", b"jones":
-        send("meters", key, b"220")
+    admin.create_topic("meters", **settings)
+    for name in b"smith", b"jones":
+        send("meters", name, b"220")
     start(node.servers, webhook.url, "--silent", "meters=2s", "--after", "1s")
     wait_for(lambda: all(f"{key} has not" in str(bodies(webhook)) for key in ("smith", "jones")), PATIENCE, "both")
     told = len(webhook.messages)
-    admin.erase_records("meters", keys=["jones"], since=0)
+    if not settings:  # a compacted topic refuses a period
+        admin.erase_records("meters", keys=["jones"], since=0)
+    with LoadingProducer(node.servers, key=key) as loader:
+        loader.send("meters", b"219", b"jones", timestamp=1_700_000_000_000).result()
     admin.erase_records("meters", keys=["smith"])
     wait_for(lambda: len(webhook.messages) > told, PATIENCE, "the end of a problem")
-    assert titles(webhook)[told] == "resolved: silent meters"
+    assert titles(webhook)[told] == "no longer watched: silent meters"
     assert "smith" in webhook.messages[told].body
     assert "jones" not in webhook.messages[told].body
 

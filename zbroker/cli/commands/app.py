@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from zbroker.base.service_reports import NAME_VARIABLE
 from zbroker.base.system.terminal import wait_for_input
 from zbroker.base.text import command_line
 from zbroker.cli.errors import CommandGroup, advising_to_wait
@@ -119,7 +120,8 @@ def run(
     the app goes on live. An interrupted backfill continues at the next start.
 
     Use --afresh after an edit, to compute all results again. It lists what it will discard, and asks first. It refuses
-    if a worker runs, processed input has expired, or an output may have records of another program.
+    if a worker runs, processed input has expired, or an output may have records of another program. Run it
+    by hand: a service without a schedule must not have it.
     """
     check_exclusive(afresh=afresh, check=check)
     check_exclusive(
@@ -214,7 +216,8 @@ def _saying_if_nothing_is_new(program: App, servers: str | None) -> Iterator[Non
             if after == (0, 0):
                 print_info(f"app {program.name} has found no records to process")
             elif after is not None and after == before:
-                print_info(f"app {program.name} has found nothing new; to compute its results again, add --afresh")
+                advice = "" if os.environ.get(NAME_VARIABLE) else "; to compute its results again, add --afresh"
+                print_info(f"app {program.name} has found nothing new{advice}")
 
 
 def _work_done(admin: AppAdmin, program: App) -> tuple[int, int] | None:

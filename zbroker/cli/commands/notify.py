@@ -1,4 +1,4 @@
-"""`zbroker notify`: tells people about findings, silent devices and alarm records."""
+"""`zbroker notify`: tells people about findings, the rows of views, silent devices and alarm records."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def _read_heartbeat(text: str) -> str:
 @click.command(
     epilog=epilog(
         "zbroker notify --test 'mailtos://plant:PASSWORD@example.org?to=ada@example.org'",
-        "zbroker notify ntfys://ntfy.example.org/plant --silent readings=10m",
+        "zbroker notify ntfys://ntfy.example.org/plant --view weak --silent readings=10m",
         "zbroker notify json://office:8080/hook --topic alarms --group notify",
     )
 )
@@ -88,6 +88,14 @@ def _read_heartbeat(text: str) -> str:
     metavar="DURATION",
     type=_not_a_url(_read_remind),
     help="Repeat each open problem at this interval.",
+)
+@click.option(
+    "--view",
+    "views",
+    metavar="VIEW",
+    type=_not_a_url(_read_topic),
+    multiple=True,
+    help="Report each row of this view as a problem, until the row is gone. May be repeated.",
 )
 @click.option(
     "--silent",
@@ -122,6 +130,7 @@ def notify(
     urls: tuple[str, ...],
     after: float,
     remind: float | None,
+    views: tuple[str, ...],
     silent: tuple[tuple[str, int], ...],
     topics: tuple[str, ...],
     group: str | None,
@@ -140,7 +149,7 @@ def notify(
     ZBROKER_NOTIFY, which keeps passwords out of the process list. The command never prints a URL, only its number
     and its scheme.
     """
-    destinations = check_options(urls, silent, topics, group, heartbeat, test=test, allows_flaws=not test)
+    destinations = check_options(urls, silent, topics, group, heartbeat, views=views, test=test, allows_flaws=not test)
     if test:
         if heartbeat:
             print_error("--test does not call the heartbeat's URL, since that would report all as well", kind="warning")
@@ -152,9 +161,8 @@ def notify(
     from zbroker.operations.notify.run import Notifier
 
     log_to_stderr()
-    settings = NotifySettings(
-        servers, timeout, after, dict(silent), tuple(dict.fromkeys(topics)), group, heartbeat, remind
-    )
+    topics, views = tuple(dict.fromkeys(topics)), tuple(dict.fromkeys(views))
+    settings = NotifySettings(servers, timeout, after, dict(silent), topics, group, heartbeat, remind, views)
     warn = partial(print_error, kind="warning")
     for destination in destinations:
         if destination.flaw:
@@ -172,6 +180,7 @@ def check_options(
     heartbeat: str | None,
     *,
     test: bool,
+    views: Sequence[str] = (),
     allows_flaws: bool = False,
 ) -> list[Destination]:
     """Returns the destinations, if the options fit together. Nothing is sent.
@@ -187,7 +196,7 @@ def check_options(
     for destination in destinations:
         if destination.flaw and not allows_flaws:
             raise click.UsageError(destination.flaw)
-    is_heartbeat_only = heartbeat and not (test or silent or topics)
+    is_heartbeat_only = heartbeat and not (test or silent or topics or views)
     if not destinations and not is_heartbeat_only:
         raise click.UsageError(f"name a URL, such as ntfys://ntfy.example.org/plant, or set {URLS_VARIABLE}")
     return destinations

@@ -255,6 +255,7 @@ def _check_notify(options: Mapping[str, Any]) -> None:
         options["topics"],
         options["group"],
         options["heartbeat"],
+        views=options["views"],
         test=options["test"],
     )
 

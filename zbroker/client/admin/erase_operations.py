@@ -23,6 +23,7 @@ from zbroker.errors import InvalidRequest, NotReady, TopicChanged, UnknownTopic,
 from zbroker.protocol import messages
 from zbroker.protocol.batch import HEADER_SIZE, encode_batch
 from zbroker.protocol.erasures import make_erasure, once_digest
+from zbroker.protocol.loaded_history import ERASING
 from zbroker.shared.mqtt.routes import refused_topic
 from zbroker.shared.topics import is_error_topic
 
@@ -204,6 +205,7 @@ def _write_tombstones(
             batch = encode_batch(
                 [(0, key, None, ()) for key in some], base_timestamp=now, max_timestamp=now,
                 producer_id=producer.producer_id, producer_epoch=producer.producer_epoch, base_sequence=sequence,
+                attributes=ERASING,
             )  # fmt: skip
             request = messages.Produce(
                 topic.name, topic.topic_id, number, transaction=transaction, adds=bool(transaction)

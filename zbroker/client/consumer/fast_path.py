@@ -13,6 +13,7 @@ from zbroker.client.consumer.prefetch_buffer import CompletedFetch
 from zbroker.client.consumer.subscription import SubscriptionState
 from zbroker.client.records import Record
 from zbroker.errors import ZBrokerError
+from zbroker.protocol.batch import COMPRESSION_MASK
 
 
 def collect_only_batch(
@@ -20,7 +21,7 @@ def collect_only_batch(
 ) -> list[Record] | None:
     """The records of a batch, if all of it fits. If this returns None, nothing has changed."""
     part = fetch.batch
-    if part is None or part.header.span >= max_records:
+    if part is None or part.header.span >= max_records or part.header.attributes > COMPRESSION_MASK:
         return None
     try:
         records = decode_batch(fetch, part)

@@ -21,6 +21,7 @@ from zbroker.client.consumer.subscription import BatchInHand, SubscriptionState
 from zbroker.client.records import Record, TopicPartition
 from zbroker.client.serializers import Deserializer, deserializer
 from zbroker.errors import Diverged, OffsetOutOfRange, SerializationError, ZBrokerError, clone_error
+from zbroker.protocol.batch import BatchHeader
 from zbroker.protocol.chunks import Batch
 from zbroker.protocol.messages import TopicSchema
 from zbroker.shared.schemas.encodings import check_encoding, contradicts
@@ -57,6 +58,8 @@ class FetchCollector:
         """Partitions whose error was raised; the next call has them fetched again."""
         self.last_error: CompletedFetch | None = None
         """The error that the present call has taken out of the buffer."""
+        self.on_batch: Callable[[TopicPartition, BatchHeader], None] | None = None
+        """Gets the header of each batch with attributes before its records are handed out, and maybe more than once."""
         self._subscription = subscription
         self._buffer = buffer
         self._make_room = make_room
@@ -235,6 +238,8 @@ class FetchCollector:
             InvalidRecord, SerializationError, …: details give the offsets `first` to `next` to step over.
         """
         first = batch.first_offset
+        if self.on_batch is not None and batch.header.attributes:
+            self.on_batch(fetch.tp, batch.header)
         period = fetch.period
         if period and batch.run is None and not period.needs(Batch(batch.data, batch.byte_offset, batch.header)):
             return []

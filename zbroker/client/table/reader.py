@@ -107,7 +107,10 @@ class TableReader:
         try:
             _, topic = yield from find_topic(name, right)
         except UnknownTopic:
-            raise UnknownTopic(f"there is no topic {name!r}; create it with {create(name)}", topic=name) from None
+            unless = ", unless a view will create it" if right == "read" else ""
+            raise UnknownTopic(
+                f"there is no topic {name!r}; create it with {create(name)}{unless}", topic=name
+            ) from None
         cleanup, partitions = topic.settings.get("cleanup"), len(topic.partitions)
         if (cleanup, partitions) != ("compact", 1):
             raise InvalidRequest(

@@ -36,6 +36,8 @@ class _Identity(NamedTuple):
 class _Writes(msgspec.Struct, gc=False):
     last_at: int = 0
     records: int = 0
+    live_at: int | None = None
+    """Like `last_at`, without loaded history and erasures."""
 
 
 class ClientActivity:
@@ -71,8 +73,8 @@ class ClientActivity:
         name = (request.client_id or request.software) if isinstance(request, Hello) else ""
         self.known[client] = _Identity(user, addresses.get(client, ""), name[:NAME_MAX])
 
-    def on_write(self, client: bytes, topic: str, records: int, now: int) -> None:
-        """Notes that a connection's batch was taken."""
+    def on_write(self, client: bytes, topic: str, records: int, now: int, is_live: bool = True) -> None:
+        """Notes that a connection's batch was taken. Only a live batch ends the client's silence."""
         try:
             writes = self._unfiled[client, topic]
         except KeyError:
@@ -81,6 +83,8 @@ class ClientActivity:
             writes = self._unfiled[client, topic] = _Writes()
         writes.last_at = now
         writes.records += records
+        if is_live:
+            writes.live_at = now
 
     def on_missing_topics(self, client: bytes, topics: Iterable[str], now: int) -> None:
         """Notes that a connection has asked for topics that do not exist."""
@@ -115,6 +119,8 @@ class ClientActivity:
             own = self._writes[identity.user] = OrderedDict()
         if earlier := own.pop((identity, topic), None):
             writes.records += earlier.records
+            if writes.live_at is None:
+                writes.live_at = earlier.live_at
         else:
             self._count += 1
         own[identity, topic] = writes
@@ -141,10 +147,11 @@ class ClientActivity:
             for (identity, topic), writes in own.items():
                 if (one := found.get(identity)) is None:
                     one = found[identity] = _client(identity, 0)
-                one.wrote_ago = now - writes.last_at
-                one.topic = topic
+                if writes.live_at is not None and (one.wrote_ago is None or now - writes.live_at <= one.wrote_ago):
+                    one.wrote_ago = now - writes.live_at
+                    one.topic = topic
                 if with_writes:
-                    one.writes.append(ClientWrites(topic, writes.records, one.wrote_ago))
+                    one.writes.append(ClientWrites(topic, writes.records, now - writes.last_at))
         for (identity, topic), asked_at in self._misses.items() if with_writes else ():
             if identity in found and now < asked_at + MISS_KEPT_MS:
                 found[identity].missing_topics.append(topic)

@@ -71,6 +71,7 @@ class Note(msgspec.Struct, frozen=True, omit_defaults=True, tag_field="kind", ta
         restores: digests of the restored inputs' ids, so that each restore is logged only once.
         worker: whether the nodes should expect reports. A newer version may have further states.
         basis: with `--each`, the digest of what all rows rest on at these offsets. Empty while any period is due.
+        is_numbered: whether no column identifies a row.
     """
 
     definition: Definition
@@ -81,6 +82,7 @@ class Note(msgspec.Struct, frozen=True, omit_defaults=True, tag_field="kind", ta
     restores: tuple[str, ...] = ()
     worker: str = ""
     basis: str = ""
+    is_numbered: bool = False
 
 
 def digest_of(value: object) -> str:
@@ -95,10 +97,12 @@ def encode_note(
     restores: tuple[str, ...] = (),
     worker: WorkerState = "",
     basis: str = "",
+    *,
+    is_numbered: bool = False,
 ) -> str:
     """Returns a note as an offset's metadata."""
     shown = replace(definition, archive="")
-    note = Note(shown, definition.digest, turn, refreshed_at, restores=restores, worker=worker, basis=basis)
+    note = Note(shown, definition.digest, turn, refreshed_at, False, restores, worker, basis, is_numbered)
     text = msgspec.json.encode(note).decode()
     while len(text) > NOTE_MAX:
         sql = note.definition.sql

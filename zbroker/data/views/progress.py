@@ -63,6 +63,7 @@ class Progress:
         turn: that of this worker; None before it has taken the view over.
         refreshed_at: see `Note`.
         worker: see `Note`.
+        is_numbered: see `Note`.
         has_basis: whether the next note will have a basis.
     """
 
@@ -74,6 +75,7 @@ class Progress:
         self.turn: int | None = None
         self.refreshed_at = 0
         self.worker: WorkerState = ""
+        self.is_numbered = False
         self.has_basis = False
         self._client = client
         self._name = name
@@ -175,7 +177,10 @@ class Progress:
             metadata[self._name] = msgspec.json.encode(self.final_rows.updated(topics.split, max(ends))).decode()
         restores = tuple(_restored(topics.inputs))
         basis = topics.fetch_basis(places)
-        note = encode_note(self._definition, self.turn, self.refreshed_at, restores, self._noted_worker(), basis)
+        worker = self._noted_worker()
+        note = encode_note(
+            self._definition, self.turn, self.refreshed_at, restores, worker, basis, is_numbered=self.is_numbered
+        )
         metadata |= {feed.topic.name: note for feed in topics.inputs}
         offsets = [
             GroupOffset(

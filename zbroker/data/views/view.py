@@ -264,7 +264,9 @@ class View:
 
     def _bind(self) -> Rows:
         self._on_progress()
-        return self._runs.bind()
+        rows = self._runs.bind()
+        self.progress.is_numbered = rows.is_numbered
+        return rows
 
     def _check_split(self, rows: Rows) -> None:
         self._on_progress()

@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 import shlex
 from collections.abc import Mapping, Sequence
+from itertools import pairwise
 from pathlib import Path
 
 import msgspec
@@ -263,6 +264,11 @@ def _service(
     one_of = is_shared and "nodes" not in fields
     if is_zbroker:
         _check_zbroker(command, words, one_of=one_of)
+    if "schedule" not in fields and "--afresh" in words and ("app", "run") in pairwise(words):
+        command.fail(
+            "found --afresh, which would empty the app's output at each start, and send its old alarms again; remove "
+            "it. To compute the results again, stop the service, and run that command once by hand"
+        )
     schedule = ""
     if "schedule" in fields:
         schedule = fields["schedule"].parsed(check_schedule, 'a cron expression in quotes, such as "0 2 * * *"')

@@ -8,6 +8,7 @@ history   new events of the time line; with `first`, all of them
 groups    the consumer groups
 apps      the stream apps, or the one that is named
 view      the definition and the progress of the view that is named
+present   all rows of that view, unless it has too many
 flow      the parts that write, keep and read records, their arrows, and the boxes into which they fold
 queues    the queues, or the one that is named
 dead      that queue's dead jobs, whenever they change
@@ -51,6 +52,7 @@ from zbroker.operations.console.dead_jobs import DeadJobs
 from zbroker.operations.console.flow_reader import FlowReader
 from zbroker.operations.console.plot import PlotQuery
 from zbroker.operations.console.plot_reader import PlotReader
+from zbroker.operations.console.present_rows import follow_rows
 from zbroker.operations.console.query import Query, parse_positions
 from zbroker.operations.console.reading import TailReader, event_id, open_scans, read_page
 from zbroker.operations.console.users import describe_clients
@@ -120,6 +122,7 @@ class Feed:
             sources["apps"] = self._apps
         if self._wanted.page == "view":
             sources["view"] = self._one_view
+            sources["present"] = lambda: follow_rows(self._client, self._wanted.name, self._emit)
         if self._wanted.page == "clients":
             sources["clients"] = self._users_and_clients
         if self._wanted.page == "queues":

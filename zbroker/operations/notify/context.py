@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
 from zbroker.client.admin.batch_client import BatchClient
-from zbroker.operations.notify.problems import SILENT, UNREADABLE, ProblemId, watch_id
+from zbroker.operations.notify.problems import SILENT, UNREADABLE, VIEW_CODES, ProblemId, watch_id
 
 TICK_S = 0.25
 """How often the threads look for work."""
@@ -25,12 +25,14 @@ class NotifySettings:
     group: str | None
     heartbeat: str | None
     remind_s: float | None = None
+    views: tuple[str, ...] = ()
 
     @property
     def watches(self) -> list[ProblemId]:
-        """What `--silent` and `--topic` watch."""
+        """What `--silent`, `--topic` and `--view` watch."""
         watches = [watch_id(SILENT, topic) for topic in self.silent]
-        return watches + [watch_id(UNREADABLE, topic) for topic in (*self.silent, *self.topics)]
+        watches += [watch_id(code, view) for view in self.views for code in VIEW_CODES]
+        return watches + [watch_id(UNREADABLE, topic) for topic in (*self.silent, *self.topics, *self.views)]
 
     @property
     def probe_interval_s(self) -> float:

@@ -5,6 +5,7 @@ Keys and values never reach a title, which becomes a mail's header, and stay on 
 
 from __future__ import annotations
 
+import zlib
 from collections import deque
 from collections.abc import Iterable, Sequence
 from datetime import datetime
@@ -29,6 +30,7 @@ RECORDS_KEPT = 10_000
 """Different records that wait for one URL as text. Beyond that, only the first record of as many further keys does."""
 VALUE_BYTES_MAX = 500
 KEY_BYTES_MAX = 100
+PROBLEM_KEY_BYTES_MAX = 64
 LATE_S = 300
 """The age from which a record is listed with its time, so that it is not taken for a new alarm."""
 TIMES_MAX = 20
@@ -59,6 +61,16 @@ def show_bytes(data: bytes, size_max: int) -> str:
     text = escape_text(data[:size_max].decode("utf-8", "backslashreplace"))
     if len(data) > size_max:
         text += "..."
+    return text
+
+
+def key_text(key: bytes | None) -> str:
+    """Returns the key of a problem, for people. A checksum tells apart long keys that begin alike."""
+    if not key:
+        return ""
+    text = show_bytes(key, PROBLEM_KEY_BYTES_MAX)
+    if len(key) > PROBLEM_KEY_BYTES_MAX:
+        text += f"{zlib.crc32(key):08x}"
     return text
 
 

@@ -21,7 +21,7 @@ class ProblemId(NamedTuple):
     Attributes:
         code: a finding's code, or one of the codes below.
         subject: the finding's subject, a topic, a node, or a URL's id.
-        key: for `SILENT`, the records' key as text.
+        key: for `SILENT` and `ALARM`, the records' key as text.
     """
 
     code: str
@@ -32,6 +32,11 @@ class ProblemId(NamedTuple):
 SILENT = "silent"
 WHOLE_TOPIC = "\0"
 """The key of a silent topic that has no known key. No real key has this text."""
+ALARM = "alarm"
+"""A row of a view."""
+NOT_CURRENT = "not_current"
+TOO_MANY_ROWS = "too_many_rows"
+VIEW_CODES = (ALARM, NOT_CURRENT, TOO_MANY_ROWS)
 UNREADABLE = "unreadable"
 UNREACHABLE = "unreachable"
 UNDELIVERED = "undelivered"
@@ -39,7 +44,7 @@ BAD_URL = "bad_url"
 SERVICE_WAITING = "service_waiting"
 URL_CODES = (UNDELIVERED, BAD_URL)
 """Problems whose subject is a URL's id."""
-WATCHED_CODES = (SILENT, UNREADABLE, *URL_CODES)
+WATCHED_CODES = (SILENT, UNREADABLE, *VIEW_CODES, *URL_CODES)
 """Problems that only a copy with the option or the URL can see."""
 LOCAL_CODES = (UNREACHABLE, UNDELIVERED, UNREADABLE)
 """Problems that a copy may have while another copy does not."""
@@ -93,10 +98,12 @@ class Observation(NamedTuple):
 
     Attributes:
         covers: whether a problem would be among `problems` if it existed. Nothing is known about the others.
+        retired: those of the covered problems that are absent only because their subject is no longer watched.
     """
 
     problems: Mapping[ProblemId, Problem]
     covers: Callable[[ProblemId], bool]
+    retired: frozenset[ProblemId] = frozenset()
 
     @property
     def is_well(self) -> bool:
@@ -108,7 +115,8 @@ def combine(observations: Iterable[Observation]) -> Observation:
     """Returns one observation with everything that several observations know."""
     parts = list(observations)
     problems = {name: problem for part in parts for name, problem in part.problems.items()}
-    return Observation(problems, lambda name: any(part.covers(name) for part in parts))
+    retired = frozenset[ProblemId]().union(*(part.retired for part in parts))
+    return Observation(problems, lambda name: any(part.covers(name) for part in parts), retired)
 
 
 def observe_outage(reason: str) -> Observation:

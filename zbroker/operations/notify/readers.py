@@ -12,6 +12,7 @@ from typing import Any
 
 from zbroker.client.consumer.consumer import MAX_RECORDS, Consumer
 from zbroker.client.consumer.erasure_watch import ErasureWatch
+from zbroker.client.consumer.loaded_batches import LoadedBatches
 from zbroker.client.consumer.skipping import poll_skipping
 from zbroker.client.lasting_warning import LastingWarning, RecurringWarning, grace_for
 from zbroker.client.part_names import NOTIFY
@@ -103,6 +104,7 @@ class SilenceReader(TopicReader):
         """Whether a pause has ended since the last observation."""
         self._has_resumed = False
         self._erasures = ErasureWatch()
+        self._loaded = LoadedBatches()
         self._newest: dict[bytes, tuple[int, int]] = {}
         """The partition and the offset of each watched key's newest record."""
         self._save_at = -inf
@@ -127,6 +129,7 @@ class SilenceReader(TopicReader):
         }
         ends = self._context.admin.offsets(topic, isolation="committed")
         with Consumer(settings.servers, topic, start=self._history_starts(topic, ends), **options) as consumer:
+            self._loaded.follow(consumer)
             try:
                 self._follow(consumer, topic, ends)
             finally:
@@ -216,10 +219,13 @@ class SilenceReader(TopicReader):
                 continue
             if key and record.value is not None and (key in self._newest or len(self._newest) < KEYS_MAX):
                 self._newest[key] = record.partition, record.offset
+            age_ms = self._loaded.age_ms(record)
             if record.value is None:
                 self._newest.pop(key or b"", None)
                 self._detector.on_tombstone(key)
             elif is_old:
                 self._detector.on_old_record(key, now - record.timestamp / 1000, record.timestamp)
+            elif age_ms is not None:
+                self._detector.on_loaded_record(key, age_ms / 1000, record.timestamp)
             else:
                 self._detector.on_record(key, record.timestamp)

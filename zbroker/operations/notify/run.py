@@ -10,7 +10,7 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from time import monotonic
 
-from zbroker.base.service_reports import REPORTS_VARIABLE, Wait, encode_report
+from zbroker.base.service_reports import NAME_VARIABLE, REPORTS_VARIABLE, Wait, encode_report
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.causes import needs_services
 from zbroker.client.lasting_warning import LastingWarning, grace_for
@@ -34,6 +34,7 @@ from zbroker.operations.notify.problems import (
 )
 from zbroker.operations.notify.readers import SilenceReader, TopicReader
 from zbroker.operations.notify.sender import Sender
+from zbroker.operations.notify.view_reader import ViewReader
 from zbroker.operations.notify.witnesses import RECOVERED_STATES, Witnesses
 
 STOP_TIMEOUT_S = 10.0
@@ -54,6 +55,10 @@ class Notifier:
         self._senders = [Sender(context, destination, url_ids) for destination in destinations]
         self._silence_readers = [SilenceReader(context, topic) for topic in settings.silent]
         self._readers: list[TopicReader] = list(self._silence_readers)
+        # A service that ended would report nothing else either.
+        may_end = not os.environ.get(NAME_VARIABLE)
+        self._view_readers = [ViewReader(context, view, may_end=may_end) for view in settings.views]
+        self._cluster: ClusterDescription | None = None
         self._groups = None
         if settings.group:
             self._groups = AlarmGroups(context, settings.group, self._senders)
@@ -71,11 +76,11 @@ class Notifier:
 
         Raises:
             Forbidden: the key is no administrator's, and the options need one.
+            InvalidRequest: a view has numbered rows.
         """
         stopping = self._context.stopping
-        jobs = [
-            part.run for part in (*self._senders, *self._readers, self._groups, self._heartbeat) if part is not None
-        ]
+        parts = (*self._senders, *self._readers, *self._view_readers, self._groups, self._heartbeat)
+        jobs = [part.run for part in parts if part is not None]
         threads = [threading.Thread(target=self._run_job, args=(job,), daemon=True) for job in jobs]
         for thread in threads:
             thread.start()
@@ -103,8 +108,9 @@ class Notifier:
     def _probe(self) -> None:
         parts = [self._observe_cluster(), *self._flaws]
         with_leaders: set[str] = set()
-        if self._context.cluster_id is not None:
+        if self._context.cluster_id is not None and self._cluster is not None:
             parts += self._observe_topics(with_leaders)
+            parts += [reader.observe(monotonic(), self._cluster) for reader in self._view_readers]
         now = monotonic()
         parts += [reader.observe(now, has_leaders=reader.topics[0] in with_leaders) for reader in self._silence_readers]
         observation = combine(parts)
@@ -142,7 +148,7 @@ class Notifier:
     def _observe_cluster(self) -> Observation:
         context = self._context
         try:
-            cluster = self._describe_cluster()
+            self._cluster = cluster = self._describe_cluster()
         except ZBrokerError as error:
             context.cluster_id = None
             self._outage_warning.note(f"no node answers: {error}", monotonic(), grace_s=grace_for(error))
@@ -197,7 +203,7 @@ class Notifier:
         advice = "pass such a key with --key, or run `zbroker user allow NAME --admin`"
         if self._heartbeat:
             raise Forbidden(f"--heartbeat requires an administrator's key, since other users get no findings: {advice}")
-        if not self._readers:
+        if not (self._readers or self._view_readers):
             raise Forbidden(f"findings require an administrator's key: {advice}")
         self._context.warn(f"findings are not reported, since they require an administrator's key: {advice}")
 

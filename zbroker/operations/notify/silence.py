@@ -1,7 +1,8 @@
 """Decides which keys of a topic have stopped writing. Pure.
 
 Silence is measured on a clock that runs only while the topic can be read, so an outage of the cluster silences no key.
-Timestamps count only for records from before the start, and a wrong clock costs at most half of the limit.
+Timestamps count only for loaded history, and for records from before the start. A wrong clock costs at most half of the
+limit.
 
 Timestamps cannot tell a dead device from a plant that was switched off. So the silence that one run has counted is
 saved, and the next run continues from there. The keys are saved too, because their records may expire in between.
@@ -13,19 +14,17 @@ record that is known to be recent therefore shows that a key is not silent.
 from __future__ import annotations
 
 import re
-import zlib
 from math import inf
 from typing import NamedTuple
 
 from zbroker.base.units import format_duration
 from zbroker.formats.fields import FieldReader, as_number, time_in
 from zbroker.formats.values import MESSAGEPACK_MAPS
-from zbroker.operations.notify.messages import show_bytes
+from zbroker.operations.notify.messages import key_text
 from zbroker.operations.notify.problems import SILENT, WHOLE_TOPIC, Observation, Problem, ProblemId
 
 KEYS_MAX = 10_000
 """The most keys of a topic that are watched. A topic with more probably has a new key for each record."""
-KEY_BYTES_MAX = 64
 START_GRACE_S = 900.0
 """The time that devices get to start with the plant, however long their saved silence is."""
 SAVE_EVERY_S = 300.0
@@ -73,7 +72,7 @@ class KeyOrder:
 
     def admit(self, key: bytes | None, partition: int, timestamp: int, *, is_old: bool) -> bool:
         """Takes a record, and returns False if another partition has had a later record of its key."""
-        text = _key_text(key)
+        text = key_text(key)
         time = timestamp if is_old else inf
         latest_partition, latest_time = self._latest.get(text, (partition, time))
         if partition != latest_partition and time < latest_time:
@@ -127,7 +126,7 @@ class SilenceDetector:
 
         After an error, the reader gives the old records again. So a known key gets no new time from them.
         """
-        text = _key_text(key)
+        text = key_text(key)
         written_at = self._clock_s - max(age_s, 0.0)
         if text not in self._written_at:
             self._note(text, max(written_at, self._clock_s - self.limit_ms / 2000), timestamp)
@@ -139,14 +138,23 @@ class SilenceDetector:
 
     def on_record(self, key: bytes | None, timestamp: int) -> None:
         """Takes a new record."""
-        text = _key_text(key)
+        text = key_text(key)
         self._note(text, self._clock_s, timestamp)
         if text in self._written_at:
             self._alive.add(text)
 
+    def on_loaded_record(self, key: bytes | None, age_s: float, timestamp: int) -> None:
+        """Takes a new record that is loaded history. It shows only that its key has written at the record's time."""
+        text = key_text(key)
+        written_at = self._clock_s - age_s
+        if age_s < self.limit_ms / 1000 and written_at > self._written_at.get(text, -inf) and text not in self._deleted:
+            self._note(text, written_at, timestamp)
+            if text in self._written_at:
+                self._alive.add(text)
+
     def on_tombstone(self, key: bytes | None) -> None:
         """Stops watching a key until it writes again."""
-        text = _key_text(key)
+        text = key_text(key)
         self._written_at.pop(text, None)
         self._timestamps.pop(text, None)
         self._alive.discard(text)
@@ -172,7 +180,8 @@ class SilenceDetector:
             known.add(WHOLE_TOPIC)
         elif oldest >= 0:
             problems[ProblemId(SILENT, self.topic, WHOLE_TOPIC)] = self._describe(WHOLE_TOPIC)
-        return Observation(problems, lambda name: name[:2] == (SILENT, self.topic) and name.key in known)
+        retired = frozenset(ProblemId(SILENT, self.topic, key) for key in self._deleted)
+        return Observation(problems, lambda name: name[:2] == (SILENT, self.topic) and name.key in known, retired)
 
     def _advance_clock(self, now: float) -> None:
         elapsed_s = now - self._readable_at
@@ -199,13 +208,3 @@ class SilenceDetector:
         elif key == WHOLE_TOPIC:
             sentence = f"{self.topic} has had no record at all for {limit}"
         return Problem(sentence, unhealthy=False, age_s=self.limit_ms / 1000)
-
-
-def _key_text(key: bytes | None) -> str:
-    """Returns a key for people. A checksum tells apart long keys that begin alike."""
-    if not key:
-        return ""
-    text = show_bytes(key, KEY_BYTES_MAX)
-    if len(key) > KEY_BYTES_MAX:
-        text += f"{zlib.crc32(key):08x}"
-    return text

@@ -93,6 +93,7 @@ class _Episode:
         wait_s: for how long in all it has to be present before it is told.
         hold_s: for how long without a break it has to be absent before its end is told.
         is_present: at the last observation; None if that did not cover it.
+        is_retired: whether it was last absent only because its subject is no longer watched.
         since: when it began, for people; empty if that is not known.
         told_at: when this copy last told it, or learned that it was told.
         consequences: the problems that it explained when it was last present.
@@ -113,6 +114,7 @@ class _Episode:
     absent_s: float = 0.0
     has_lasted: bool = False
     is_over: bool = False
+    is_retired: bool = False
     since: str = ""
     told_at: float = 0.0
     told_before_start: int | None = None
@@ -224,6 +226,7 @@ class ProblemTracker:
                 continue
             if observation.covers(name):
                 episode.on_absent(elapsed_s)
+                episode.is_retired = name in observation.retired
             else:
                 episode.is_present = None
             if episode.is_over and not episode.has_lasted:
@@ -252,6 +255,8 @@ class ProblemTracker:
         if episode.is_over:
             if episode.is_present is None:
                 return None  # it may have returned unseen
+            if episode.is_retired:
+                return News("unwatched", *facts)
             return News("ended" if is_told else "missed", *facts)
         if episode.is_present is False or not episode.has_lasted:
             return None

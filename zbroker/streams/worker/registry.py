@@ -434,12 +434,12 @@ def check_topics(host: ClusterHost, pipelines: list[Pipeline]) -> dict[str, mess
     _check_rights(host, pipelines)
     used = {name for pipeline in pipelines for name in pipeline.topics}
     if missing := sorted(used - topics.keys() - table_topics(pipelines).keys()):
-        raise UnknownTopic(
-            f"app {app} uses topics that do not exist: {', '.join(missing)}; "
-            f"run `{command_line('topic create', missing[0])}`"
-            + (", and the same for the others" if len(missing) > 1 else ""),
-            topic=missing[0],
-        )
+        advice = f"run `{command_line('topic create', missing[0])}`"
+        if len(missing) > 1:
+            advice += ", and the same for the others"
+        if not all(any(name in pipeline.outputs for pipeline in pipelines) for name in missing):
+            advice = f"start any view that the app reads, which creates its own topic; otherwise {advice}"
+        raise UnknownTopic(f"app {app} uses topics that do not exist: {', '.join(missing)}; {advice}", topic=missing[0])
     for pipeline in pipelines:
         if pipeline.table and pipeline.output in topics:
             check_table(pipeline, topics[pipeline.output])

@@ -80,6 +80,7 @@ from zbroker.protocol import messages, peer_messages
 from zbroker.protocol.batch import TRANSACTIONAL
 from zbroker.protocol.features import level_of
 from zbroker.protocol.frames import Frame
+from zbroker.protocol.loaded_history import is_sign_of_life
 from zbroker.protocol.messages import DeleteRecords, Fetch, ListOffsets, Produce, RecoverQuorum, RestoreRecords
 from zbroker.shared.kafka.configs import unpacked_limit
 from zbroker.shared.topics import check_not_internal
@@ -509,7 +510,7 @@ class RequestHandler:
         finally:
             if not self._is_in_turn:  # it has waited for its user's rate
                 self._end_intakes()
-        self._clients.on_write(to.client, partition.topic, records, now)
+        self._clients.on_write(to.client, partition.topic, records, now, is_sign_of_life(batch, wall))
 
     def _find_intake(self, request: Produce, now: int, wall: int) -> Intake:
         """The intake for the first request of a turn that names a partition in this way."""
@@ -563,7 +564,7 @@ class RequestHandler:
             intake = Intake(partition, self._request_channel, wall + partition.now - came, attributes)
             records = produce(intake, batch, request.acks, deadline, to, has_keys, limit, request.any_sequence)
             intake.end()
-            self._clients.on_write(to.client, partition.topic, records, partition.now)
+            self._clients.on_write(to.client, partition.topic, records, partition.now, is_sign_of_life(batch, wall))
 
         if request.transaction:
             held = HeldBatch(len(batch), deadline, append, lambda error: self._refuse(to, error, partition.now))

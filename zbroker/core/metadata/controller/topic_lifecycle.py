@@ -184,5 +184,6 @@ def find_topic(state: ClusterState, name: str | None, topic_id: str | None) -> T
         if named is not None:
             return named
     raise UnknownTopic(
-        f"there is no topic {(name or '')[:260]!r}; topics are made by `zbroker topic create`, not by using them"
+        f"there is no topic {(name or '')[:260]!r}; topics are made by `zbroker topic create` or by their view, not by "
+        "using them"
     )

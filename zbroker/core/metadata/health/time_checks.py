@@ -53,8 +53,8 @@ def app_drops_late(facts: NodeFacts) -> Iterator[Problem]:
         yield Problem(
             app,
             f"the app {app} has dropped records as late, so its results lack them. {advice}. To keep such records in a "
-            'topic, write App(history="32MiB", late="TOPIC"). Only a run with --afresh has them counted. Even '
-            "then, this finding stays for up to 2 h after the last drop",
+            'topic, write App(history="32MiB", late="TOPIC"). Only one run by hand with --afresh has them '
+            "counted. Even then, this finding stays for up to 2 h after the last drop",
             command_line("app show", app),
         )
     if unnamed := facts.dropping_apps[NAMED_MAX:]:

@@ -1,5 +1,6 @@
-// One view: its SQL, its last refresh, and the rows that have changed last.
+// One view: its SQL, its last refresh, and its rows. Of a large view, it has the rows that have changed last.
 import { html, useMemo, useState } from "./preact.js";
+import { columnsOf } from "./columns.js";
 import { ago, exactTime, number } from "./format.js";
 import { Card, Empty, Figure, Heading, List, Problem, TopicLink } from "./parts.js";
 import { state, useFeed } from "./store.js";
@@ -40,20 +41,22 @@ function Definition({ name, view }) {
 export function ViewPage({ query: { name = "" } }) {
   const [view, setView] = useState();
   const [flow, setFlow] = useState();
+  const [present, setPresent] = useState();
   const [opened, open] = useState();
-  const records = useMemo(() => Object.assign(new Records(true), { view: setView, flow: setFlow }), []);
+  const records = useMemo(() => Object.assign(new Records(true), { view: setView, flow: setFlow, present: setPresent }), []);
   useFeed({ page: "view", name, records: true, live: true }, records);
-  const rows = presentRows(records.rows);
+  const rows = present ?? presentRows(records.rows);
+  const columns = useMemo(() => present && columnsOf(present, records.columns), [present]) ?? records.columns;
   return html`
     <${Heading} title=${name} above=${html`<a href=${flowAddress(`group:${name}`)}>Flow</a>`}><small>view</small><//>
     <${TroubleOf} flow=${flow} name=${name} />
     <${Problem} error=${state.problems.view} />
     ${view && state.cluster ? html`<${Definition} name=${name} view=${view} />` : !state.problems.view && html`<${Empty}>Asking the cluster…<//>`}
     ${view && html`
-      <${Card} title="Newest rows" aside=${html`<small>The rows that have changed last. The topic's page has all changes.</small>`}>
+      <${Card} title=${present ? "Rows" : "Newest rows"} aside=${html`<small>${present ? "All rows" : "The rows that have changed last"}. The topic's page has all changes.</small>`}>
         <${Problem} error=${state.problems.records} />
-        ${rows.length ? html`<${Rows} rows=${rows} columns=${records.columns} query=${{ name }} open=${open} />`
-          : !state.problems.records && html`<${Empty}>${records.done ? "Its latest changes leave no row to show." : "Reading…"}<//>`}
+        ${rows.length ? html`<${Rows} rows=${rows} columns=${columns} query=${{ name }} open=${open} />`
+          : !state.problems.records && html`<${Empty}>${present ? "The view has no rows." : records.done ? "Its latest changes leave no row to show." : "Reading…"}<//>`}
       <//>`}
     ${opened && html`<${RecordDialog} name=${name} row=${opened} onClose=${() => open()} />`}`;
 }

@@ -1,0 +1,97 @@
+"""The thread that reads a view for `--view`. Every copy of the command reads all rows."""
+
+from __future__ import annotations
+
+from math import inf
+from time import monotonic
+from typing import TYPE_CHECKING
+
+from zbroker.client.admin.operations import ask
+from zbroker.client.admin.partition_history import run_operation
+from zbroker.client.table.table import KeyValueTable
+from zbroker.errors import ClientClosed, Forbidden, InvalidRequest, UnknownTopic, ZBrokerError
+from zbroker.operations.notify.context import Context
+from zbroker.operations.notify.problems import Observation
+from zbroker.operations.notify.readers import PAUSE_S, RETRY_S
+from zbroker.operations.notify.view_rows import MISSING, NO_VIEW, NUMBERED, Look, observe_view, refusal_of
+from zbroker.protocol.messages import Metadata, MetadataReply
+from zbroker.protocol.view_notes import summarize_notes
+
+if TYPE_CHECKING:
+    from zbroker.client.records import ClusterDescription
+
+
+class ViewReader:
+    """Looks at one view as often as the cluster is probed.
+
+    Args:
+        may_end: whether numbered rows at the start end the command. Otherwise they are a problem.
+    """
+
+    def __init__(self, context: Context, view: str, *, may_end: bool) -> None:
+        self._context = context
+        self._view = view
+        self._may_end = may_end
+        self._last: tuple[float, Look] = (-inf, Look())
+        self._may_read_note = True
+
+    def observe(self, now: float, cluster: ClusterDescription) -> Observation:
+        """Returns the view's problems, unless the last look is too old. Any thread may call it."""
+        looked_at, look = self._last
+        if now - looked_at > self._context.settings.probe_interval_s + PAUSE_S:
+            return Observation({}, lambda _name: False)
+        return observe_view(self._view, look, cluster)
+
+    def run(self) -> None:
+        """Reads until the command stops. Raises `InvalidRequest` for numbered rows, if it may end the command."""
+        stopping = self._context.stopping
+        while not stopping.is_set():
+            try:
+                self._follow()
+            except UnknownTopic:
+                self._take(Look(refusal=MISSING))
+            except InvalidRequest:
+                self._take(Look(refusal=NO_VIEW))
+            except ZBrokerError as error:
+                if error.retriable or isinstance(error, ClientClosed):
+                    self._last = (-inf, Look())
+                else:
+                    self._take(Look(refusal=str(error)))
+            else:
+                if not stopping.is_set():
+                    raise InvalidRequest(f"--view {self._view}: {NUMBERED}")
+            stopping.wait(RETRY_S)
+
+    def _follow(self) -> None:
+        """Returns when the command stops, or has to end."""
+        settings = self._context.settings
+        with KeyValueTable(settings.servers, self._view, request_timeout=settings.timeout) as table:
+            while not self._context.stopping.is_set():
+                look = self._look(table)
+                if look.refusal == NUMBERED and self._may_end:
+                    return
+                self._may_end = False
+                self._take(look)
+                self._context.stopping.wait(settings.probe_interval_s)
+
+    def _look(self, table: KeyValueTable) -> Look:
+        # The state comes first: rows from before a view has caught up must not pass as current.
+        request = Metadata(topics=[], include_findings=True)
+        failing = run_operation(self._context.admin, lambda: ask(request, MetadataReply)).failing_views
+        rows = table.records()
+        refusal = refusal_of(rows, is_noted_as_numbered=self._is_noted_as_numbered())
+        return Look(rows, self._view not in failing, refusal)
+
+    def _is_noted_as_numbered(self) -> bool:
+        """Returns what the view's worker says, which also holds for a view without rows."""
+        if self._may_read_note:
+            try:
+                return summarize_notes(one.metadata for one in self._context.admin.committed(self._view)).is_numbered
+            except Forbidden:
+                self._may_read_note = False  # the nodes log each refusal
+        return False
+
+    def _take(self, look: Look) -> None:
+        if look.refusal and look.refusal != self._last[1].refusal:
+            self._context.warn(f"topic {self._view} cannot be read: {look.refusal}")
+        self._last = (monotonic(), look)
