@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 from collections import Counter
 
 import duckdb
@@ -14,6 +15,12 @@ from zbroker.streams.simulation import START
 MINUTE = 60_000
 DEVICES = ["a1", "a2", "a", "b1", "b2"]
 """The first letter is the site."""
+
+
+def untidy(row):
+    """Returns a row's `v` as a number or a text, or for some `v` a value that no calculation takes."""
+    return ["n/a", math.inf, 10**400, {}, str(row["v"]), row["v"], row["v"]][row["v"] % 7]
+
 
 # Each step reads and writes the fields `n` and `v`. The column `t` is the last moment that a row stands for.
 AGGREGATES = {
@@ -27,6 +34,11 @@ AGGREGATES = {
     "high": (streams.greatest("v"), "max(v)"),
     "best": (streams.top(2, by="v"), "max(v, 2)"),
     "kinds": (streams.distinct("v"), "count(distinct v)"),
+    "untidy": (streams.mean(untidy), "avg(v) filter (v % 7 > 3)"),
+    "untidy_high": (
+        streams.greatest(lambda row: untidy(row) if row["v"] % 7 < 4 else row["v"]),
+        "coalesce(to_json(max(v) filter (v % 7 > 3)), to_json(max('n/a') filter (v % 7 = 0)))",
+    ),
     "squares": (streams.fold(0, lambda kept, row: kept + row["v"] ** 2), "sum(v * v)"),
 }
 BY_TIME = {"oldest": (streams.first("v"), "arg_min(v, t)"), "newest": (streams.last("v"), "arg_max(v, t)")}

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from streams.sql_programs import AGGREGATES, KEYS, MINUTE, Program, comparable
+from streams.sql_programs import AGGREGATES, BY_TIME, KEYS, MINUTE, Program, comparable
 
 from zbroker import streams
 from zbroker.streams import App, session
@@ -27,6 +27,7 @@ class TableProgram(Program):
         self.steps = []
         self.topics = ["in"]
         self._rng = rng
+        self._of_rows = of_rows
         self._stream = self.app.table("in").rows() if of_rows else self.app.stream("in")
         is_running = of_rows
         for level in range(rng.randint(0, 2) if of_rows else rng.randint(1, 3)):
@@ -64,7 +65,8 @@ class TableProgram(Program):
         self._add("topic", self.app.stream(topic), "from INPUT")
 
     def _choices(self):
-        return OF_ROWS
+        has_own_times = self._of_rows and not any(step.startswith(("total", "topic")) for step in self.steps)
+        return OF_ROWS | BY_TIME if has_own_times else OF_ROWS
 
     def _sessions(self):
         windows = self._stream.window(session("2m"))

@@ -87,8 +87,9 @@ def test_a_blank_line_with_a_byte_order_mark_is_skipped():
 def test_a_number_as_text_is_named_with_its_field():
     app = App("app")
     app.stream("in").key("sensor").window(tumbling("1m")).aggregate(celsius=mean("celsius")).to("out")
-    with pytest.raises(AppFailed, match=r"mean\(celsius\) cannot take the str '81,5'"):
-        app.simulate().send("in", {"sensor": "oven", "celsius": "81,5"})
+    test = app.simulate()
+    test.send("in", {"sensor": "oven", "celsius": "81,5"})
+    assert ["mean(celsius) leaves out texts that are no numbers" in line for line in test.warnings] == [True]
 
 
 @pytest.mark.slow

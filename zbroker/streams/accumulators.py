@@ -11,6 +11,7 @@ import math
 import struct
 import sys
 from bisect import bisect_right
+from decimal import Decimal
 from fractions import Fraction
 from itertools import accumulate
 from typing import Any
@@ -67,6 +68,8 @@ def _add_other(kept: Any, item: Any) -> Any:
     if not _is_empty(kept):
         _check_shape(kept, item)
     item = widened(item)
+    if {type(kept), type(item)} == {Decimal, float}:  # Python refuses to add these
+        return Decimal(str(kept)) + Decimal(str(item))
     whole = kept + item
     if is_numpy(type(whole)) and whole.dtype.kind in "iu" and ((whole < kept) != (item < 0)).any():
         raise ValueError("the sum does not fit into 64 bits; convert the items to floats")
@@ -180,9 +183,8 @@ def deviation_of(kept: list[Any]) -> Any:
         return (kept[2] / (kept[0] - 1)) ** 0.5
     count, scale, first, second = kept
     # The root is taken of an integer with 128 more bits, so that no float overflows on the way.
-    return float(
-        Fraction(math.isqrt(((count * second - first * first) << 256) // (count * (count - 1))), 1 << (scale + 128))
-    )
+    root = Fraction(math.isqrt(((count * second - first * first) << 256) // (count * (count - 1))), 1 << (scale + 128))
+    return float(root) if root <= sys.float_info.max else math.inf
 
 
 # Histograms: [bits, count by bucket, least, greatest]. A bucket is a float without its last `bits` bits ---

@@ -1,22 +1,21 @@
 """The aggregates of `Stream.aggregate`: `count()`, `total("amount")`, and so on.
 
 Most take a *field*: the name of an attribute or of a dict's item, or a function of the value. Without a field they take
-the value itself. As in SQL, a field that is None is left out, and so is NaN.
+the value itself. As in SQL, a field that is None is left out, and so are NaN and values of another kind (`kinds`).
 """
 
 from __future__ import annotations
 
 import operator
-import re
 from collections.abc import Callable
+from decimal import Decimal
 from functools import partial
-from itertools import pairwise
 from typing import Any, Literal
 
 import msgspec
 
 from zbroker.errors import InvalidApp
-from zbroker.streams import accumulators, replacements
+from zbroker.streams import accumulators, kinds, replacements
 from zbroker.streams.codec import IMMUTABLE, identity, pack, snapshot, unpack
 from zbroker.streams.functions import FIELD
 from zbroker.streams.malformed import blame_record
@@ -26,7 +25,7 @@ FILL_IN = ".map(lambda row: {{{field!r}: None, **row}}) before the window or agg
 FILTER_OUT = ".filter(lambda row: {field!r} in row) before .key()"
 SMALL_SET_MAX = 100
 """A larger set of `distinct` has a key in the store for each member."""
-_NUMBER_OR_GAP = re.compile(r" *(?:[-+]?(?:\d+(?:[.,]\d*)?|\.\d+)(?:[eE][-+]\d+)?|nan|NaN)? *").fullmatch
+_PLAIN = (int, float)
 
 
 def _same(value: Any) -> Any:
@@ -39,6 +38,7 @@ class Aggregate(msgspec.Struct, frozen=True):
     Attributes:
         description: stands in the stage's fingerprint.
         get: the item that is added for a value. None: the number 1.
+        accept: returns an item as `add` takes it, or None to leave it out. It keeps finite numbers as they are.
         merge: combines two accumulators when a record joins two sessions.
         timed: whether items are added as (event time, item).
         ranks: whether items are added as (item, value).
@@ -46,7 +46,7 @@ class Aggregate(msgspec.Struct, frozen=True):
         of_all: the accumulator of a list of finite numbers, if that is quicker than to add each.
         is_sum, is_set, is_fold: whether this is `total` or `count`, `distinct`, and `fold`.
         of_updates: what the result is if each update counts as a record. Only `fold` and `last` are meant for that.
-        takes_each_update: whether a withdrawn item stays in the accumulator, and its correction is added.
+        takes_each_update: whether it is a `fold` that keeps a withdrawn item, and also gets the item's correction.
         replace: puts a correction in the place of an item (`replacements`).
     """
 
@@ -56,6 +56,7 @@ class Aggregate(msgspec.Struct, frozen=True):
     add: Callable[[Any, Any], Any]
     merge: Callable[[Any, Any], Any] | None
     result: Callable[[Any], Any] = _same
+    accept: Callable[[Any], Any] = _same
     timed: bool = False
     ranks: bool = False
     splits: bool = True
@@ -80,10 +81,19 @@ class Aggregate(msgspec.Struct, frozen=True):
         explained.__cause__ = error
         return blame_record(explained)
 
+    def omission(self, field: Any) -> str:
+        """Returns the warning for a field that `accept` leaves out. It is the same for all fields of a type."""
+        what = f"values of the type {type(field).__name__}"
+        if isinstance(field, int | float | Decimal):
+            what = "infinities, and numbers beyond the range of floats"
+        elif isinstance(field, str):
+            what = "texts that are no numbers, such as 'n/a' or '9,5'"
+        return f"{self.description} leaves out {what}, as it does None{self._advice(field)}"
+
     def _advice(self, field: Any) -> str:
         """Returns the way out for a field that the aggregate cannot take, or empty text if none is known."""
         if isinstance(field, str):
-            return "; if it is a number as text, convert it with a function, such as lambda row: float(row['x'])"
+            return "; to count them, convert them with a function"
         takes_arrays = self.description.startswith(("total(", "mean(", "stddev("))
         if takes_arrays and isinstance(field, list):
             return "; to work on a list item by item, declare its field as numpy.ndarray in the stream's type"
@@ -144,6 +154,7 @@ def total(field: Field = None) -> Aggregate:
         accumulators.add_to_sum,
         accumulators.merge_sums,
         accumulators.sum_of,
+        accept=kinds.as_number,
         of_all=accumulators.sum_all,
         is_sum=True,
         replace=replacements.in_sum,
@@ -159,6 +170,7 @@ def mean(field: Field = None) -> Aggregate:
         add=accumulators.add_to_mean,
         merge=accumulators.merge_means,
         result=lambda kept: accumulators.sum_of(kept[0]) / kept[1] if kept[1] else None,
+        accept=kinds.as_number,
         of_all=lambda items: [accumulators.sum_all(items), len(items)],
         replace=replacements.in_mean,
     )
@@ -173,6 +185,7 @@ def stddev(field: Field = None) -> Aggregate:
         accumulators.add_to_moments,
         accumulators.merge_moments,
         accumulators.deviation_of,
+        accept=kinds.as_number,
         replace=replacements.in_moments,
     )
 
@@ -196,25 +209,24 @@ def quantile(share: float, field: Field = None) -> Aggregate:
         accumulators.add_to_histogram,
         accumulators.merge_histograms,
         partial(accumulators.quantile_of, share),
+        accept=kinds.as_number,
     )
 
 
-def _check_order(one: str, other: str) -> None:
-    """Raises `ValueError` if two texts are numbers whose order is not that of the texts, or a number and a blank."""
-    if one == other or not (_NUMBER_OR_GAP(one) and _NUMBER_OR_GAP(other)):
-        return
-    low, high = (float(text.replace(",", ".").strip() or "nan") for text in sorted((one, other)))
-    if not low <= high and (low == low or high == high):
-        raise ValueError(f"as text, {min(one, other)!r} is less than {max(one, other)!r}")
-
-
 def _extreme(kind: str, field: Field, replaces: Callable[[Any, Any], bool], choose: Callable[..., Any]) -> Aggregate:
+    rank = partial(kinds.rank, 1 if choose is min else -1)
+    limit = kinds.FLOAT_MAX
+
     def add(kept: Any, item: Any) -> Any:
-        if kept is None or item is None or (type(kept) is float and kept != kept):  # earlier versions stored NaN
+        if type(item) in _PLAIN and type(kept) in _PLAIN and -limit <= kept <= limit:  # earlier versions stored any
+            return item if replaces(item, kept) else kept
+        if kept is None or item is None:
             return kept if item is None else item
-        if type(item) is str is type(kept):
-            _check_order(item, kept)
-        return item if replaces(item, kept) else kept
+        return item if replaces(rank(item), rank(kept)) else kept
+
+    def of_all(items: list[Any]) -> Any:
+        chosen = choose(items, default=None)
+        return choose(items, key=rank) if type(chosen) is bool else chosen
 
     return Aggregate(
         _describe(kind, field),
@@ -223,7 +235,8 @@ def _extreme(kind: str, field: Field, replaces: Callable[[Any, Any], bool], choo
         add,
         add,
         snapshot,
-        of_all=partial(choose, default=None),
+        accept=kinds.as_ranked,
+        of_all=of_all,
         replace=partial(replacements.in_extreme, add),
         of_updates="a matter of chance",
     )
@@ -231,7 +244,11 @@ def _extreme(kind: str, field: Field, replaces: Callable[[Any, Any], bool], choo
 
 def _by_time(kind: str, field: Field, replaces: Callable[[int, int], bool]) -> Aggregate:
     def add(kept: Any, item: Any) -> Any:
-        return item if kept is None or (item is not None and replaces(item[0], kept[0])) else kept
+        if kept is None or item is None:
+            return kept if item is None else item
+        if item[0] == kept[0] and len(kept) > 2:  # `present_rows` adds rows in any order, and numbers their arrivals
+            return item if item[2:] >= kept[2:] else kept
+        return item if replaces(item[0], kept[0]) else kept
 
     return Aggregate(
         _describe(kind, field),
@@ -249,14 +266,13 @@ def _by_time(kind: str, field: Field, replaces: Callable[[int, int], bool]) -> A
 def least(field: Field = None) -> Aggregate:
     """Finds the smallest value of a field.
 
-    Strings are compared as text. Strings that contain numbers cause an error if they sort differently as text and as
-    numbers. For example, `"10"` sorts before `"9.5"` as text.
+    As in queries, a text such as `"9.5"` ranks as its number, and other texts count only if there is no number.
     """
     return _extreme("least", field, operator.lt, min)
 
 
 def greatest(field: Field = None) -> Aggregate:
-    """Finds the largest value of a field. Numeric strings are treated as in `least`."""
+    """Finds the largest value of a field. Texts are treated as in `least`."""
     return _extreme("greatest", field, operator.gt, max)
 
 
@@ -273,7 +289,7 @@ def last(field: Field = None) -> Aggregate:
 def top(n: int, by: Field = None, *, ties: bool = False) -> Aggregate:
     """Lists the `n` record values with the largest `by` field, in descending order: `top(3, by="price")`.
 
-    Numeric strings are treated as in `least`.
+    Texts are treated as in `least`.
 
     Args:
         ties: also keep all values that tie with the last value in the list. The list can then be longer than `n`.
@@ -281,16 +297,19 @@ def top(n: int, by: Field = None, *, ties: bool = False) -> Aggregate:
     if not isinstance(n, int) or n < 1:
         raise InvalidApp(f"top: found {n!r}, expected a number of values first, as in top(3, by='price')")
 
+    def rank(item: list[Any]) -> tuple[Any, ...]:
+        return kinds.rank(-1, item[0])
+
     def merge(one: list[Any], other: list[Any]) -> list[Any]:
-        ranked = sorted(one + other, key=operator.itemgetter(0), reverse=True)
-        if ranked and type(ranked[0][0]) is str:
-            for higher, lower in pairwise(ranked):
-                _check_order(higher[0], lower[0])
-        return ranked[:n] + [item for item in ranked[n:] if ties and item[0] == ranked[n - 1][0]]
+        ranked = one + other
+        are_plain = all(type(by) in _PLAIN and abs(by) <= kinds.FLOAT_MAX for by, _ in ranked)
+        key = operator.itemgetter(0) if are_plain else rank
+        ranked.sort(key=key, reverse=True)
+        return ranked[:n] + [item for item in ranked[n:] if ties and key(item) == key(ranked[n - 1])]
 
     def add(kept: list[Any], item: Any) -> list[Any]:
-        is_out = len(kept) >= n and item[0] < kept[-1][0] and type(item[0]) is not str
-        return kept if is_out else merge(kept, [item])
+        is_out = len(kept) >= n and type(item[0]) in _PLAIN and type(kept[-1][0]) in _PLAIN and item[0] < kept[-1][0]
+        return kept if is_out and kept[-1][0] <= kinds.FLOAT_MAX else merge(kept, [item])
 
     return Aggregate(
         _describe(f"top{n}+ties" if ties else f"top{n}", by),
@@ -299,8 +318,9 @@ def top(n: int, by: Field = None, *, ties: bool = False) -> Aggregate:
         add=add,
         merge=merge,
         result=lambda kept: [snapshot(value) for _, value in kept],
+        accept=kinds.as_ranked,
         ranks=True,
-        replace=partial(replacements.in_ranking, add),
+        replace=partial(replacements.in_ranking, add, rank),
         of_updates="a matter of chance",
     )
 
@@ -325,6 +345,7 @@ def distinct(field: Field = None) -> Aggregate:
         add,
         operator.or_,
         lambda kept: kept[1] + len(kept[2]) if type(kept) is list else len(kept),
+        accept=kinds.as_member,
         splits=False,
         is_set=True,
         of_updates="a matter of chance",

@@ -93,13 +93,35 @@ def taker_of(stage: Stage, planned: StageInput) -> Step | None:
     return next_with_state(stage, planned.target) if planned.source and not planned.is_table else None
 
 
-def can_read_rows(stage: Stage, planned: StageInput) -> bool:
-    """Returns whether a topic's records reach a running aggregate, or a table, in which rows replace each other."""
+def can_read_rows(stage: Stage, planned: StageInput, *, keeps_former_last: bool = False) -> bool:
+    """Returns whether a topic's records reach a running aggregate, or a table, in which rows replace each other.
+
+    Args:
+        keeps_former_last: whether the state is from before 0.26, when `last` alone kept no rows.
+    """
     taker = taker_of(stage, planned)
     is_rows = planned.source is not None and planned.source.is_rows
     if taker is None:
         return is_rows and bool(stage.pipeline.table)
-    return taker.is_running and taker.takes_withdrawals and (is_rows or taker.needs_rows)
+    wants_rows = taker.needs_rows if keeps_former_last else taker.uses_rows
+    return taker.is_running and taker.takes_withdrawals and (is_rows or wants_rows)
+
+
+def clears_alarm(stage: Stage, planned: StageInput) -> bool:
+    """Returns whether a topic's records reach an alarm under their own keys, and no function gets its tombstones."""
+    if planned.source is None or planned.source.nullable:
+        return False
+    steps = (later.step for own, later in later_steps(stage, planned.target) if own is stage)
+    return next((step.is_alarm for step in steps if step.keeps_records or step.selects_key), False)
+
+
+def has_only_topics(node: Node, topics: Collection[str]) -> bool:
+    """Returns whether all records of a stream come from some topics, under their own keys and through no state."""
+    if isinstance(node, Repartition) or (isinstance(node, Step) and (node.keeps_records or node.selects_key)):
+        return False
+    if isinstance(node, Source):
+        return node.is_table or node.topic in topics
+    return all(has_only_topics(earlier, topics) for earlier in node.inputs)
 
 
 def is_aggregated(stage: Stage, planned: StageInput) -> bool:

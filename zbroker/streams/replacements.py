@@ -69,13 +69,13 @@ def in_timed(add: Add, kept: Any, old: Any, new: Any) -> Any:
     return UNKNOWN if are_same(kept, old) else add(kept, new)
 
 
-def in_ranking(add: Add, kept: list[Any], old: Any, new: Any) -> Any:
+def in_ranking(add: Add, rank: Callable[[Any], Any], kept: list[Any], old: Any, new: Any) -> Any:
     """Replaces an item of `top`. A ranked item that falls below the last place may make room for an unknown item."""
     place = next((place for place, item in enumerate(kept) if item[0] == old[0] and are_same(item, old)), None)
     if place is None:
-        if not kept or old[0] >= kept[-1][0]:  # a set in the item may have another order
+        if not kept or rank(old) >= rank(kept[-1]):  # a set in the item may have another order
             return UNKNOWN
         return kept if new is None else add(kept, new)
-    if new is None or new[0] < kept[-1][0]:
+    if new is None or rank(new) < rank(kept[-1]):
         return UNKNOWN
     return add(kept[:place] + kept[place + 1 :], new)

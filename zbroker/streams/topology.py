@@ -58,7 +58,7 @@ class Step(msgspec.Struct, frozen=True, eq=False):
         state: what the operator's state means, for the fingerprint; empty if it has none.
         state_name: the name for `App.state`. None: the state is not shown; empty: the pipeline's name.
         timed: whether the operator needs a watermark.
-        listens: whether it needs `KeyTiming.listened`, also without a watermark or behind `.key()`.
+        is_alarm: whether it is an alarm, which needs `KeyTiming.listened` also without a watermark or behind `.key()`.
         is_running: whether it is an aggregate without a window.
         late: the topic for late records.
         combine: makes an operator that does part of the work in front of a repartition topic.
@@ -74,8 +74,9 @@ class Step(msgspec.Struct, frozen=True, eq=False):
         is_bounded: whether its accumulators have a bounded size.
         takes_withdrawals: whether it is an aggregate in which a corrected result replaces the earlier result.
         sets_lateness: whether the program has given the window an `allowed_lateness`, even one of 0.
-        needs_rows: whether it has an aggregate that should use only each row's newest update.
-        takes_each_update: whether it is a running aggregate with `fold` or `last`, from which nothing is withdrawn.
+        uses_rows: whether it has an aggregate that uses only each row's newest update if it can: any but `fold`.
+        needs_rows: whether it has one that is otherwise wrong even if no row is ever withdrawn: not `last` either.
+        takes_each_update: whether it is a running aggregate with `fold` or `last`, which may keep a former version.
         adds_up: whether it has an aggregate such as a sum, which is wrong if it takes each update as a record.
         selects_key: whether it gives records new keys.
         has_key_parts: whether the keys that it selects or joins are from `.key()` with several fields.
@@ -88,7 +89,7 @@ class Step(msgspec.Struct, frozen=True, eq=False):
     state: str = ""
     state_name: str | None = None
     timed: bool = False
-    listens: bool = False
+    is_alarm: bool = False
     is_window: bool = False
     is_join: bool = False
     is_running: bool = False
@@ -106,6 +107,7 @@ class Step(msgspec.Struct, frozen=True, eq=False):
     is_bounded: bool = False
     takes_withdrawals: bool = False
     sets_lateness: bool = False
+    uses_rows: bool = False
     needs_rows: bool = False
     takes_each_update: bool = False
     adds_up: bool = False
@@ -140,7 +142,7 @@ class Step(msgspec.Struct, frozen=True, eq=False):
     @property
     def takes_rows(self) -> bool:
         """Whether the step is an aggregate in which an update replaces its row's earlier update."""
-        return self.needs_rows and self.takes_withdrawals
+        return self.uses_rows and self.takes_withdrawals
 
     @property
     def is_keyed(self) -> bool:
@@ -313,8 +315,8 @@ class Stage(msgspec.Struct, eq=False):
 
     @property
     def listens(self) -> bool:
-        """Whether a step has `Step.listens`."""
-        return any(planned.step.listens for planned in self.steps)
+        """Whether a step needs `KeyTiming.listened` even without a watermark."""
+        return any(planned.step.is_alarm for planned in self.steps)
 
     @property
     def fingerprint(self) -> str:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import json
 import math
 import random
 import statistics
+from decimal import Decimal
 from functools import partial, reduce
 
 import pytest
@@ -12,7 +14,6 @@ from streams.apps import commit_log, committed, values
 
 from zbroker.streams import (
     App,
-    AppFailed,
     InvalidApp,
     State,
     codec,
@@ -40,7 +41,7 @@ def result_of(items, *, live=False, rekey=False, **aggregates):
     (stream.key("k") if rekey else stream).window(tumbling("1m")).aggregate(**aggregates).to("out")
     test = app.simulate()
     for item in items:
-        test.send("in", '{"k": "k", "x": NaN}' if item != item else {"k": "k", "x": item}, "k", run=live)
+        test.send("in", json.dumps({"k": "k", "x": item}), "k", run=live)
     test.finish()
     (result,) = values(test)
     return {name: result[name] for name in aggregates}
@@ -60,14 +61,58 @@ def test_nan_is_left_out_as_none_is(place, rekey):
     assert (expected["mean"], expected["least"], expected["median"]) == (3, 1, 3)
 
 
+CALCULATING = {kind.__name__: kind("x") for kind in (total, mean, stddev)} | {"median": quantile(0.5, "x")}
+RANKING = {"least": least("x"), "greatest": greatest("x")}
+
+
 @pytest.mark.parametrize("rekey", [False, True])
-@pytest.mark.parametrize(
-    "kind", [total, mean, least, greatest, stddev, lambda x: quantile(0.5, x), lambda x: top(1, x)]
-)
-@pytest.mark.parametrize("texts", [("9.5", "100.2"), ("9,5", "100,2"), ("-1", "-2"), ("7", "")])
-def test_numbers_as_text_are_named(kind, texts, rekey):
-    with pytest.raises(AppFailed, match=r"\(x\) cannot take the str '.*number as text"):
-        result_of(texts, rekey=rekey, result=kind("x"))
+@pytest.mark.parametrize("place", [0, 2])
+@pytest.mark.parametrize("odd", ["unavailable", "", "9,5", [7], {"c": 7}, math.inf, -math.inf, 10**400], ids=type)
+def test_a_value_of_another_kind_affects_only_its_record(odd, place, rekey):
+    aggregates = CALCULATING | RANKING | ({} if rekey else {"top": top(2, "x")})
+    items = [1.5, 5]
+    expected = result_of(items, **aggregates)
+    items.insert(place, odd)
+    assert result_of(items, rekey=rekey, live=True, n=count(), **aggregates) == expected | {"n": 3}
+
+
+@pytest.mark.parametrize("rekey", [False, True])
+def test_a_number_as_text_counts_as_in_queries(rekey):
+    found = result_of(["9.5", "100.25", 20, "007", "n/a"], rekey=rekey, total=total("x"), **RANKING)
+    assert found == {"total": 129.75, "least": "007", "greatest": "100.25"}
+
+
+@pytest.mark.parametrize("rekey", [False, True])
+def test_a_bool_ranks_behind_numbers(rekey):
+    assert result_of([True, -3, -4], rekey=rekey, **RANKING) == {"least": -4, "greatest": -3}
+
+
+def test_a_text_within_a_tuple_affects_only_its_record():
+    best = top(1, by=lambda row: (row["x"], row["k"]))
+    assert result_of(["n/a", 2, None, 1], best=best) == {"best": [{"k": "k", "x": 2}]}
+
+
+def test_lists_and_objects_are_distinct_values():
+    assert result_of([[1], {"a": 1, "b": 2}, {"b": 2, "a": 1}, [1], 1], it=distinct("x")) == {"it": 3}
+
+
+def test_numbers_near_the_end_of_floats_stop_nothing():
+    assert result_of([10**308, 10**308, 1.5], it=total("x"), n=count()) == {"it": None, "n": 3}
+    assert result_of([1.7e308, -1.7e308], it=stddev("x")) == {"it": None}
+
+
+def test_decimals_and_floats_add_up_in_any_order():
+    for items in (["0.1", 0.2], [0.2, "0.1"]):
+        exact = total(lambda row: Decimal(row["x"]) if type(row["x"]) is str else row["x"])
+        assert Decimal(result_of(items, it=exact)["it"]) == Decimal("0.3")
+
+
+def test_a_list_in_a_sum_is_named_with_a_way_out():
+    app = App("app")
+    app.stream("in").aggregate(x=total()).to("out")
+    test = app.simulate()
+    test.send("in", [1, 5], "k")
+    assert "declare its field as numpy.ndarray" in test.warnings[0]
 
 
 @pytest.mark.parametrize("texts", [("0009", "0010"), ("2026-01-09", "2026-01-10"), ("1e10", "2000"), ("a10", "a9")])
@@ -180,14 +225,14 @@ def test_large_sets_are_merged_and_freed(windows, live, clock, monkeypatch):
     assert committed(test).counts.state_keys <= 5  # the count of sets, and the history's totals
 
 
-def test_text_among_numbers_fails_alone_in_hopping_windows():
+def test_text_among_numbers_is_left_out_in_hopping_windows():
     app = App("app", on_error="bad")
     app.stream("in").window(hopping("2s", "1s")).aggregate(peak=greatest("x")).to("out")
     test = app.simulate()
     for time, x in ((0, 1), (1000, "broken"), (1001, 2)):
         test.send("in", {"x": x}, "k", timestamp=START + time)
     test.finish()
-    assert ([result["peak"] for result in values(test)], values(test, "bad")) == ([1, 2, 2], [{"x": "broken"}])
+    assert ([result["peak"] for result in values(test)], values(test, "bad")) == ([1, 2, 2], [])
 
 
 def test_totals_through_topics_are_warned_of_in_any_order_of_the_pipelines():

@@ -321,10 +321,12 @@ def test_a_held_value_ends_by_a_reading_in_another_partition_while_the_app_catch
         assert periods(test) == []
 
 
-def test_with_the_shared_clock_another_keys_timestamp_raises_a_held_alarm():
+def test_with_the_shared_clock_another_keys_timestamp_raises_no_held_alarm():
     with simulate(hold=True, clock="shared") as test:
         send(test, [0], warm=[0])
         send(test, [10], key="fast")
+        assert periods(test) == []
+        go_to(test, 5.5)
         assert periods(test) == [(0,)]
 
 

@@ -10,7 +10,7 @@ import pytest
 from streams.apps import committed, counts, send_at, times, values
 from support.tools import missing
 
-from zbroker.streams import App, AppFailed, State, count, total, tumbling
+from zbroker.streams import App, AppFailed, State, count, tumbling
 
 
 async def above(value, limit):
@@ -80,9 +80,8 @@ def per_degree(reading):
         (lambda app: app.stream("in", time="at"), {"at": "noon"}, r"'noon'.*the record's time \(at\)"),
         (lambda app: app.stream("in").map(dict).key(str).map(per_degree), {"c": 1}, r"record is \{'c': 1\}"),
         (lambda app: app.stream("in"), b"\xff" * 9000, r"record is b'\\xff[\\xf]{190,200}…;"),
-        (lambda app: app.stream("in").key(len).aggregate(x=total()), [1, 5], r"declare its field as numpy.ndarray"),
     ],
-    ids=["type", "missing field", "function", "time", "behind key", "no text", "list"],
+    ids=["type", "missing field", "function", "time", "behind key", "no text"],
 )
 def test_an_error_names_field_value_and_cause(chain, value, said):
     app = App("app")

@@ -195,12 +195,12 @@ def test_lateness_can_be_added_while_an_hour_is_open():
 
 def test_a_corrected_result_that_fails_is_set_aside_alone():
     app = App("app", on_error="bad")
-    rows = minutes_of(app).map(lambda minute: {"n": "two" if minute["n"] == 2 else 1}).key(lambda _: "all")
+    rows = minutes_of(app).map(lambda minute: {"two" if minute["n"] == 2 else "n": 1}).key(lambda _: "all")
     hourly(rows).to("out")
     test = simulate(app)
     send_at(test, 0, MINUTE, 10 * MINUTE, 0)
     test.finish()
-    assert (results(test), values(test, "bad")) == ([("all", 0, 2)], [{"n": "two"}])
+    assert (results(test), values(test, "bad")) == ([("all", 0, 2)], [{"two": 1}])
 
 
 def with_state(minute, seen: State[int]):

@@ -23,7 +23,7 @@ def rooms(app, stream):
 CORRECTIONS = {
     "no key": (lambda _, stream: means(stream), lambda _, stream: means(stream.key("sensor")), 20.5),
     "behind a key": (
-        lambda _, stream: means(stream.key("sensor"), "sensor"),
+        lambda _, stream: stream.key("sensor").aggregate(celsius=mean(lambda row: row["sensor"] + 1)),
         lambda _, stream: means(stream.key("sensor")),
         20.5,
     ),

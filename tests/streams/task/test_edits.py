@@ -1,9 +1,10 @@
 """Edits of an app at each point between two requests, and what becomes of the records between its stages."""
 
+import numpy
 import pytest
 from streams.apps import counts, send_at, values, without_leader
 
-from zbroker.streams import App, AppFailed, count, hopping, last, least, session, tumbling
+from zbroker.streams import App, AppFailed, count, fold, hopping, least, session, total, tumbling
 from zbroker.streams.simulation import START
 from zbroker.streams.task.progress import FORMAT
 
@@ -134,7 +135,13 @@ def test_a_late_partial_aggregate_is_counted_and_not_written():
 
 
 def test_a_partial_aggregate_that_fails_is_named_by_its_records():
-    test = ovens().simulate()
+    def sums(**options):
+        app = App("app", **options)
+        shaped = total(lambda row: numpy.zeros(2) if row["celsius"] == "open" else row["celsius"])
+        app.stream("in").key("oven").window(tumbling("1m")).aggregate(sum=shaped).to("out")
+        return app
+
+    test = sums().simulate()
     send(test, "open")
     test.run()
     send(test, 181, 182)
@@ -142,7 +149,7 @@ def test_a_partial_aggregate_that_fails_is_named_by_its_records():
     with pytest.raises(AppFailed, match="offset 1: the aggregate of 2 records of this key") as stopped:
         test.run()
     assert "Partial" not in str(stopped.value)
-    restart_as(test, ovens(on_error="failed"))
+    restart_as(test, sums(on_error="failed"))
     (failed,) = test.read("failed")
     assert failed.value is None
     assert b"the aggregate of 2 records" in dict(failed.headers)["zbroker.error"]
@@ -185,10 +192,13 @@ def test_changes_that_come_back_report_what_has_changed_without_them():
 
 
 def test_changes_cannot_take_the_place_of_corrections_that_a_later_window_has():
+    def max_n(kept, row):
+        return max(kept, row["n"])
+
     def chain(*, changes):
         app = App("app")
         minutes = app.stream("in", str).window(tumbling("1m"), allowed_lateness="1h").aggregate(n=count())
-        (minutes.changes() if changes else minutes).window(tumbling("1d")).aggregate(n=last("n")).to("out")
+        (minutes.changes() if changes else minutes).window(tumbling("1d")).aggregate(n=fold(0, max_n)).to("out")
         return app
 
     with chain(changes=False).simulate() as test:

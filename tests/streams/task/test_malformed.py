@@ -62,9 +62,14 @@ def report(test):
     return part
 
 
-@pytest.mark.parametrize("steps", [alarm, held_alarm, minutes, by_hall])
+MALFORMED = ['{"ba', 7, {"bar": 1}, GOOD | {"at": "soon"}, {"at": START, "hall": "a"}]
+
+
 @pytest.mark.parametrize(
-    "bad", ['{"ba', 7, {"bar": 1}, GOOD | {"at": "soon"}, {"at": START, "hall": "a"}, GOOD | {"bar": "ERR"}], ids=str
+    ("steps", "bad"),
+    [(steps, bad) for steps in (alarm, held_alarm, minutes, by_hall) for bad in MALFORMED]
+    + [(steps, GOOD | {"bar": "ERR"}) for steps in (alarm, held_alarm)],
+    ids=lambda one: getattr(one, "__name__", str(one)),
 )
 def test_one_devices_malformed_record_stops_no_other_device(steps, bad):
     test = running(program(steps))

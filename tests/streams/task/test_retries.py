@@ -285,7 +285,7 @@ def test_an_earlier_versions_record_is_not_guessed_at(reason, monkeypatch):
         numbers.map(Typo(lambda value: value == 1).check).to("out")
         numbers.map(Typo(lambda value: value == 2).check).to("all")
     else:
-        numbers.map(str).key(len).aggregate(sum=total(lambda value: value)).to("out")
+        numbers.map(str).key(len).aggregate(sum=total(lambda value: value + 1)).to("out")
     test = app.simulate()
     as_earlier_version(test, monkeypatch, [1, 2])
     assert retry(test) == ({}, [(reason, 2)])

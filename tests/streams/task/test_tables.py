@@ -129,7 +129,7 @@ def test_records_that_are_no_rows_are_refused(build, message):
 
 
 @pytest.mark.parametrize("source", [counts, changes])
-def test_fold_and_last_get_every_update_beside_present_values(source):
+def test_fold_gets_every_update_beside_present_values(source):
     app = App("app")
     peak = fold(0, lambda peak, row: max(peak, row["n"]))
     source(app).key(everything).aggregate(now=greatest("n"), peak=peak, newest=last("n")).to_table("out")
@@ -161,13 +161,13 @@ def test_no_commit_sees_a_row_missing_between_two_updates():
     assert values(test) == [{"n": 3}] * 2
 
 
-def test_a_row_of_a_wrong_type_fails_alone():
+def test_a_row_of_another_kind_leaves_the_others_alone():
     app = App("app", on_error="bad")
     app.stream("in").aggregate(n=first()).key(everything).aggregate(n=greatest("n")).to_table("out")
     test = app.simulate()
     for key, value in {"a": 1, "b": [], "c": 3}.items():
         test.send("in", value, key, run=False)
-    assert (rows(test), values(test, "bad")) == ([("all", 3)], [{"n": []}])
+    assert (rows(test), values(test, "bad")) == ([("all", 3)], [])
 
 
 def test_an_update_of_the_leader_reads_and_writes_little_among_many_rows(monkeypatch):
@@ -232,7 +232,7 @@ def test_a_window_over_the_table_of_another_app_is_warned_of():
 def test_an_update_that_is_set_aside_withdraws_its_row():
     app = App("app", on_error="bad")
     parts = counts(app).flat_map(lambda row: [1 if row["n"] == 1 else "bad", 10])
-    parts.key(everything).aggregate(n=total()).to_table("out")
+    parts.key(everything).aggregate(n=total(int)).to_table("out")
     test = app.simulate()
     for _ in range(3):
         send(test, a=1)
@@ -314,7 +314,7 @@ def test_an_edit_between_running_totals_gives_the_rows_of_a_first_run(then):
 
 
 @pytest.mark.parametrize("source", [counts, lambda app: counts(app).aggregate(n=total("n"))])
-def test_fold_and_last_get_no_update_twice_after_an_edit(source):
+def test_fold_gets_no_update_twice_and_last_keeps_its_row_after_an_edit(source):
     def program(keep):
         app = App("app")
         kept = source(app).filter(keep).key(everything)
@@ -360,7 +360,7 @@ def test_a_table_has_one_pipeline():
 
 def test_a_printing_chain_follows_the_rules_of_its_app_and_writes_nothing(capsys):
     app = App("app", on_error="bad", late="late")
-    app.stream("in").window(tumbling("1s")).aggregate(n=total()).map(lambda row: row["n"]).print()
+    app.stream("in").window(tumbling("1s")).aggregate(n=total(int)).map(lambda row: row["n"]).print()
     test = app.simulate()
     send(test, a=1, b=[])
     test.advance("1m")

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import random
+
 import pytest
 from streams.apps import committed, send_at, values
 
@@ -74,6 +76,60 @@ def test_a_large_set_is_forgotten_with_its_key():
     assert committed(test).counts.state_keys == 2  # the setting, and the count of sets
 
 
+def active_customers():
+    app = App("app")
+    app.stream("in").aggregate(n=count(), ttl="30d").to_table("out")
+    return app.simulate()
+
+
+def order(test, customer, days_ago):
+    test.send("in", 1, customer, timestamp=test.now - days_ago * DAY)
+
+
+def table(test):
+    return {record.key: record.value["n"] for record in test.rows("out")}
+
+
+def test_ttl_counts_from_the_records_own_time():
+    test = active_customers()
+    for customer, days_ago in [("today", 0), ("old", 100), ("lately", 29)]:
+        order(test, customer, days_ago)
+    assert table(test) == {"today": 1, "lately": 1}
+    assert set(test.state("out")) == {"today", "lately"}
+    assert [record.value for record in test.read("out") if record.key == "old"] == [None]
+    test.crash()
+    test.advance("25h")
+    assert table(test) == {"today": 1}
+    order(test, "old", 0)
+    assert table(test) == {"today": 1, "old": 1}
+    test.advance("31d")
+    assert committed(test).counts.state_keys <= 2  # the settings of the table and of the `ttl`
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_an_upload_that_is_older_than_the_ttl_finds_its_own_state(kind):
+    test = counting(kind, "1m").simulate()
+    send_at(test, DAY, key="live")
+    test.read("out")
+    send_at(test, 0, 50_000, 100_000, 200_000)
+    assert [one["n"] for one in values(test)] == [1, 2, 3, 1]
+    assert set(test.state("out")) == {"live"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(10))
+def test_active_keys_do_not_depend_on_the_order_of_arrival(seed):
+    rng = random.Random(seed)
+    orders = [("a", 0)] + [(rng.choice("abcdef"), rng.randrange(120)) for _ in range(15)]
+    rng.shuffle(orders)
+    with active_customers() as test:
+        for customer, days_ago in orders:
+            order(test, customer, days_ago)
+            if rng.random() < 0.2:
+                test.crash()
+        assert set(table(test)) == {customer for customer, days_ago in orders if days_ago < 30}
+
+
 def test_an_aggregate_may_be_named_ttl():
     app = App("app")
     app.stream("in").aggregate(ttl=greatest()).to("out")
@@ -125,7 +181,11 @@ def test_a_record_that_fails_after_it_has_waited_is_set_aside_once(kind):
 
     app = App("app", on_error="bad")
     stream = app.stream("in").key("k")
-    (stream.aggregate(n=total("x"), ttl="30s") if kind == "aggregate" else stream.process(add, ttl="30s")).to("out")
+    (
+        stream.aggregate(n=total(lambda row: row["x"] + 0), ttl="30s")
+        if kind == "aggregate"
+        else stream.process(add, ttl="30s")
+    ).to("out")
     test = app.simulate(partitions=4)
     for number in range(12):
         test.send("in", {"k": 1, "x": "1" if number == 6 else 1}, timestamp=test.now + number * 10_000, run=False)

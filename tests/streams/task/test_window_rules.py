@@ -120,7 +120,6 @@ def rule_of(app):
         (lambda rows: rows.flat_map(list), "key", "shared"),
         (lambda rows: rows.window(HOURS, allowed_lateness="1h").aggregate(n=count()), "key", "shared"),
         (lambda rows: rows.key("n"), "shared", "shared"),
-        (lambda rows: rows.alarm("n", above=1), "shared", "shared"),
         (lambda rows: rows.window(session("1h")).aggregate(n=count()), "shared", "shared"),
     ],
 )
@@ -132,3 +131,11 @@ def test_a_clock_decides_only_if_a_result_cannot_be_taken_back(build, own_keys, 
     assert rule_of(app) == (behind_key if rekey else own_keys)
     app.stream("out").to("copy")
     assert rule_of(app) != "history"
+
+
+@pytest.mark.parametrize(("options", "rule"), [({}, "history"), ({"late": "late"}, "key")])
+def test_no_other_keys_clock_decides_what_an_alarm_gets(options, rule):
+    app = App("app", **options)
+    app.stream("in").window(HOURS).aggregate(n=count()).alarm("n", above=1).to("out")
+    app.stream("out").to("copy")
+    assert rule_of(app) == rule

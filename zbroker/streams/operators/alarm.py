@@ -7,6 +7,7 @@ runs both in a task.
 
 from __future__ import annotations
 
+import copy
 import math
 from collections.abc import Iterator
 from decimal import Decimal
@@ -61,11 +62,13 @@ class AlarmRule:
         sorts: whether timestamps give the order of a key's values. Those of a running total do not.
         patience: the longest wait for the rest of a backlog.
         allowed: a number that clears an alarm.
+        hold: whether a value holds until the next. None: the program leaves that to its topics.
     """
 
     def __init__(
-        self, field: Field, above: Any, below: Any, clear: Any, *, after: int, max_gap: int, hold: bool, sorts: bool
-    ) -> None:
+        self, field: Field, above: Any, below: Any, clear: Any, *, after: int, max_gap: int, hold: bool | None,
+        sorts: bool,
+    ) -> None:  # fmt: skip
         self._get = getter(field, _FILL_IN)
         self._name = _name_of(field)
         self._limits = _check_limits(above, below)
@@ -79,6 +82,12 @@ class AlarmRule:
 
     def __str__(self) -> str:
         return f"{' or '.join(map(self._text, self._limits))}, clear={self._clear}, max_gap={self.max_gap}"
+
+    def holding(self) -> AlarmRule:
+        """Returns the same rule for values that hold."""
+        rule = copy.copy(self)
+        rule.hold, rule.max_gap = True, math.inf
+        return rule
 
     def zone(self, number: float) -> Zone:
         """Returns all that matters of a number for the times of alarms."""

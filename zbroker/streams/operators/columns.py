@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import sys
 from collections.abc import Callable, Iterable, Sequence
 from decimal import Decimal
@@ -13,6 +14,7 @@ from zbroker.streams.aggregates import Aggregate
 from zbroker.streams.codec import IMMUTABLE
 from zbroker.streams.events import Events, EventsFailed, Origin, apply
 from zbroker.streams.functions import Function
+from zbroker.streams.kinds import SIZE_MAX
 
 Accumulators = list[Any]
 """One accumulator for each aggregate, and then the tally if there are `members`."""
@@ -40,20 +42,18 @@ class Aggregates:
         """The accumulators before the first record."""
         return [initial() for initial in self._initials]
 
-    def columns(self, events: Events) -> list[Column]:
-        """What the events add."""
+    def columns(self, events: Events, warn: Callable[[str], None]) -> list[Column]:
+        """Returns what the events add. `warn` is told of the values that an aggregate leaves out."""
         columns = []
         for aggregate, get in zip(self.all, self._getters, strict=True):
             if get is None:
                 columns.append(Column([1] * len(events), {int}, aggregate.add))
                 continue
-            items = get.read_field(events) or apply(get.call, get.arguments(events), events.origins)
+            items: Sequence[Any] = get.read_field(events) or apply(get.call, get.arguments(events), events.origins)
             kinds = set(map(type, items))
-            if not aggregate.is_fold and not kinds <= IMMUTABLE:
-                items = list(map(_plain, items))
+            if not aggregate.is_fold and not (kinds <= NUMBERS and are_moderate(items)):
+                items = _accepted(aggregate, items, kinds, events.origins, warn)
                 kinds = set(map(type, items))
-            elif not aggregate.is_fold and float in kinds:
-                items = [item if item == item else None for item in items]
             if aggregate.timed:
                 items = [None if item is None else [time, item] for time, item in zip(events.times, items, strict=True)]
             elif aggregate.ranks:
@@ -103,6 +103,30 @@ class Aggregates:
     def result(self, kept: Accumulators) -> dict[str, Any]:
         """Returns the results by name."""
         return {name: result(item) for (name, result), item in zip(self._results, kept, strict=False)}
+
+
+def are_moderate(numbers: Sequence[Any]) -> bool:
+    """Returns whether numbers, among which None may be, are finite and too small to make an aggregate fail."""
+    try:
+        return math.fabs(sum(map(abs, filter(None, numbers)))) < SIZE_MAX
+    except OverflowError:  # an integer beyond all floats
+        return False
+
+
+def _accepted(
+    aggregate: Aggregate, fields: Sequence[Any], kinds: set[type], origins: list[Origin], warn: Callable[[str], None]
+) -> Sequence[Any]:
+    """Returns fields as an aggregate takes them, with None for those that it leaves out."""
+    if not kinds <= IMMUTABLE:
+        fields = list(map(_plain, fields))
+    elif float in kinds:
+        fields = [field if field == field else None for field in fields]
+    items = apply(aggregate.accept, fields, origins)
+    omitted = {type(field): field for field, item in zip(fields, items, strict=True) if item is None}
+    for field in omitted.values():
+        if field is not None:
+            warn(aggregate.omission(field))
+    return items
 
 
 def _cannot_fail(targets: list[Accumulators], slot: int, items: Sequence[int]) -> bool:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections import defaultdict, deque
 from collections.abc import Sequence
 from functools import partial, reduce
@@ -13,13 +12,11 @@ from zbroker.streams.aggregates import Aggregate
 from zbroker.streams.codec import IMMUTABLE, as_partials, pack
 from zbroker.streams.events import Events, Origin
 from zbroker.streams.operators.base import Operator, StepPlan
-from zbroker.streams.operators.columns import NUMBERS, Aggregates, Column
+from zbroker.streams.operators.columns import NUMBERS, Aggregates, Column, are_moderate
 from zbroker.streams.windows import CalendarWindows, FixedWindows
 
 PARTIALS_MAX = 25_000
 """So many are passed on at once. The task ends a transaction by the size of the output that it sees."""
-SIZE_MAX = 1e300
-"""Numbers below this cannot make an aggregate fail."""
 
 
 class Combine(Operator):
@@ -46,7 +43,7 @@ class Combine(Operator):
         self._late: list[Events] = []
 
     def process(self, events: Events, _side: int) -> None:
-        columns = None if None in events.keys else self._aggregates.columns(events)
+        columns = None if None in events.keys else self._aggregates.columns(events, self.context.warn_for_pipeline)
         if columns is None or not all(map(_is_plain, self._aggregates.all, columns)):
             self._flush()
             self.emit(events)
@@ -102,9 +99,9 @@ def _is_plain(aggregate: Aggregate, column: Column) -> bool:
         return True
     try:
         if not aggregate.timed:
-            return column.kinds <= NUMBERS and math.fabs(sum(map(abs, filter(None, column.items)))) < SIZE_MAX
+            return column.kinds <= NUMBERS and are_moderate(column.items)
         return column.kinds <= IMMUTABLE and (str not in column.kinds or bool(pack(column.items)))
-    except (OverflowError, ValueError):  # an integer beyond all floats, or text that is no Unicode
+    except ValueError:  # text that is no Unicode
         return False
 
 

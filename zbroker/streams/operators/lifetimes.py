@@ -1,12 +1,15 @@
 """`ttl=`: forgets the state of a key that has had no record for a time.
 
-A record that comes after that time finds no state, whether or not the watermark has had it deleted yet. So a replay
-gives what the live run gave.
+A key expires `ttl` after the time of its newest record. A record that comes after that time finds no state, whether or
+not the watermark has had it deleted yet. So a replay gives what the live run gave.
+
+An old record's *moment*, the event time at which it is taken, is later than its own time. Its key may expire at once,
+but the state is only *hidden* until `ttl` after that moment. So the further records of an upload still find it.
 
 ================== ==========================================================================================
 key in the store   value
 ================== ==========================================================================================
-`l` key            the event time at the key's last record
+`l` key            the key's `Age`, or one time if its newest record was on time
 `y` time, key      True: the key is to be looked at `ttl` after this time
 `w`                [when `ttl=` was given to state that was there before, the first of its keys without `l`]
 ================== ==========================================================================================
@@ -14,10 +17,37 @@ key in the store   value
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any, NamedTuple
 
+from zbroker.streams.codec import unpack
 from zbroker.streams.events import NO_TIME
-from zbroker.streams.state_store import StateStore, TimeIndex
+from zbroker.streams.operators.key_clocks import is_unset
+from zbroker.streams.state_store import LocalStore, StateStore, TimeIndex
+
+
+class Age(NamedTuple):
+    """The time of a key's newest record, and the key's last moment. A hidden key is in the index at that moment."""
+
+    seen: int
+    heard: int
+    is_hidden: bool = False
+
+
+def _age(stored: Any, since: int) -> Age:
+    """Returns the age for a value of the store. No key is older than `since`."""
+    if type(stored) is list:
+        return Age(max(stored[0], since), max(stored[1], since), stored[2] and stored[1] >= since)
+    time = since if stored is None else max(stored, since)
+    return Age(time, time)
+
+
+def unexpired(local: LocalStore, prefix: bytes, entries: Iterable[tuple[bytes, Any]]) -> Iterator[tuple[bytes, Any]]:
+    """Yields those entries of an operator's committed state whose keys are not hidden."""
+    for key, value in entries:
+        stored = local.get_many([prefix + b"l" + key]).values()
+        if not any(_age(unpack(packed), NO_TIME).is_hidden for packed in stored):
+            yield key, value
 
 
 class Lifetimes:
@@ -44,21 +74,29 @@ class Lifetimes:
         """Loads the times of many keys at once, for calls of `renew` with one key each."""
         self._store.load(self._prefix + b"l" + key for key in keys)
 
-    def renew(self, keys: Sequence[bytes], times: Sequence[int]) -> list[int]:
+    def renew(self, keys: Sequence[bytes], times: Sequence[int], moments: Sequence[int]) -> list[int]:
         """Notes a record for each key. Returns the indexes of those before which the key's state has expired."""
         if self.ttl is None or not keys:
             return []
-        since, values, expired = self._begin(times[0]), self._store.values, []
+        since, values, expired = self._begin(moments[0]), self._store.values, []
         stamps = [self._prefix + b"l" + key for key in keys]
         self._store.load(stamps)
-        for index, (stamp, now) in enumerate(zip(stamps, times, strict=True)):
+        for index, (stamp, own, now) in enumerate(zip(stamps, times, moments, strict=True)):
             last = values[stamp]
-            if last is None:
-                self._store.insert(self._index.key(now, keys[index]), True)
-            seen = since if last is None else max(last, since)
-            if seen != NO_TIME and seen + self.ttl <= now:
+            if type(last) is int and since <= last <= now == own < last + self.ttl:  # the usual case
+                values[stamp] = now
+                continue
+            time = now if own > now or is_unset(own, now) else own
+            seen, heard, is_hidden = _age(last, since)
+            if is_hidden:
+                self._store.put(self._index.key(heard, keys[index]), None)
+            if seen != NO_TIME and (seen + self.ttl <= time or heard + self.ttl <= now):
                 expired.append(index)
-            values[stamp] = max(now, seen)
+                seen = time
+            seen, heard = max(time, seen), max(now, heard)
+            if last is None or is_hidden:
+                self._store.put(self._index.key(seen, keys[index]), True)
+            values[stamp] = seen if seen == heard else [seen, heard, False]
         return expired
 
     def doubts(self, keys: Sequence[bytes], times: Sequence[int], watermark: int) -> list[bool]:
@@ -67,16 +105,21 @@ class Lifetimes:
             return [False] * len(keys)
         since, values, ttl = self._begin(times[0]), self._store.values, self.ttl
         self.load(keys)
-        return [
-            watermark + ttl <= now or watermark < max(values[self._prefix + b"l" + key] or NO_TIME, since) + ttl <= now
-            for key, now in zip(keys, times, strict=True)
-        ]
+        ages = [values[self._prefix + b"l" + key] for key in keys]
+        seen = [max(NO_TIME if age is None else age if type(age) is int else age[0], since) for age in ages]
+        return [watermark + ttl <= now or watermark < last + ttl <= now for last, now in zip(seen, times, strict=True)]
 
-    def has_expired(self, key: bytes, now: int) -> bool:
-        """Whether a key's state is gone at a time."""
+    def has_expired(self, key: bytes, time: int, moment: int) -> bool:
+        """Returns whether a key's state is gone for a timer."""
         if self.ttl is None:
             return False
-        return max(self._store.get(self._prefix + b"l" + key) or NO_TIME, self._begin(now)) + self.ttl <= now
+        seen, heard, _ = _age(self._store.get(self._prefix + b"l" + key), self._begin(moment))
+        return seen + self.ttl <= min(time, moment) or heard + self.ttl <= moment
+
+    def is_outdated(self, key: bytes, watermark: int) -> bool:
+        """Returns whether a key's records were behind their moments, and the key has expired by a watermark."""
+        stored = None if self.ttl is None else self._store.get(self._prefix + b"l" + key)
+        return type(stored) is list and _age(stored, self._begin(watermark)).seen + (self.ttl or 0) <= watermark
 
     def is_behind(self, watermark: int) -> bool:
         """Whether `clean_up` has work."""
@@ -84,8 +127,15 @@ class Lifetimes:
             return False
         return self._unseen is not None or self._index.earliest + self.ttl <= watermark
 
-    def clean_up(self, watermark: int, limit: int, forget: Callable[[bytes, int], None] = lambda *_: None) -> int:
-        """Looks at up to so many keys, and returns at how many. `forget` gets each key that expires, and the time."""
+    def clean_up(
+        self, watermark: int, limit: int, on_expiry: Callable[[bytes, int], None] = lambda *_: None,
+        on_deletion: Callable[[Any], None] = lambda _: None,
+    ) -> int:  # fmt: skip
+        """Looks at up to so many keys, and returns at how many.
+
+        Args:
+            on_expiry: gets each key that expires, and the time. `on_deletion` gets its state, then or later.
+        """
         store, since = self._store, self._since
         if self.ttl is None or since is None:  # only a record tells the time: without `ttl`, the watermark stood still
             return 0
@@ -97,17 +147,25 @@ class Lifetimes:
         self.load(keys)
         expired = {}
         for key in keys:
-            seen = max(store.values[self._prefix + b"l" + key], since)
-            if seen + self.ttl > watermark:
-                store.put(self._index.key(seen, key), True)
+            age = _age(store.values[self._prefix + b"l" + key], since)
+            if age.seen + self.ttl > watermark:
+                store.put(self._index.key(age.seen, key), True)
+                if age.is_hidden:  # the program has got a longer `ttl`
+                    store.values[self._prefix + b"l" + key] = [age.seen, age.heard, False]
             else:
-                store.values[self._prefix + b"l" + key] = None
-                expired[self._prefix + b"k" + key] = key, seen + self.ttl
-        store.load(expired)
-        for stored, (key, time) in expired.items():
-            if store.values[stored] is not None:
-                forget(key, time)
-                store.values[stored] = None
+                expired[key] = age
+        store.load(self._prefix + b"k" + key for key in expired)
+        for key, (seen, heard, is_hidden) in expired.items():
+            state = store.values[self._prefix + b"k" + key]
+            if state is not None and not is_hidden:
+                on_expiry(key, seen + self.ttl)
+            if state is not None and heard + self.ttl > watermark:
+                store.values[self._prefix + b"l" + key] = [seen, heard, True]
+                store.put(self._index.key(heard, key), True)
+                continue
+            if state is not None:
+                on_deletion(state)
+            store.values[self._prefix + b"l" + key] = store.values[self._prefix + b"k" + key] = None
         return len(due)
 
     def _note_former_keys(self, first: bytes, since: int, limit: int) -> int:

@@ -104,7 +104,7 @@ class Members:
 
     def add(self, events: Events, names: list[bytes], keys: list[bytes], indexes: Sequence[int]) -> None:
         """Logs events under their names, and adds the event with each index to the accumulators under a key."""
-        columns = self._aggregates.columns(events)
+        columns = self._aggregates.columns(events, self._context.warn_for_pipeline)
         members = list(map(list, zip(*[column.items for column in columns], strict=True)))
         self.log.append(names, members, events.origins)
         values = self._values

@@ -99,9 +99,13 @@ class WaitingWindows:
     """The windows of one operator that are due, and that their keys are still filling.
 
     Such a window's row moves from `t` to `w`. Otherwise a slow clock would write a version for each reading.
+
+    Args:
+        patience: the ms by which a key's silence has to exceed `idle`.
     """
 
-    def __init__(self, context: Context, prefix: bytes) -> None:
+    def __init__(self, context: Context, prefix: bytes, patience: int) -> None:
+        self._patience = patience
         self._store = context.store
         self._timing = context.timing
         self._prefix = prefix
@@ -113,7 +117,7 @@ class WaitingWindows:
         return bool(self._by_key)
 
     def _list(self, window: bytes, time: int) -> None:
-        wake = self._timing.listened + self._timing.idle
+        wake = self._timing.listened + self._timing.idle + self._patience
         self._by_key.setdefault(window[KEY_AT:], _Wait(time, wake, {})).windows[window] = None
 
     @property

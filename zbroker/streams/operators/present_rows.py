@@ -9,6 +9,7 @@ counted.
 key in the store            value
 =========================== ==============================================================================
 `T` group, path             [accumulators, a leaf's encoded rows or None]
+`S`                         the number of the last update, by which `last` decides a tie
 `D` group, slot             how many distinct values the group's rows have
 `D` group, slot, identity   how many of its rows have a value
 =========================== ==============================================================================
@@ -25,7 +26,7 @@ from typing import Any
 import msgspec
 
 from zbroker.streams.codec import identity, new_packer, pack, unpack
-from zbroker.streams.events import Events, EventsFailed, Origin, apply
+from zbroker.streams.events import NO_TIME, Events, EventsFailed, Origin, apply
 from zbroker.streams.operators.columns import Accumulators, Aggregates, Column
 from zbroker.streams.operators.distinct_sets import DistinctSets
 from zbroker.streams.replacements import are_same
@@ -48,16 +49,18 @@ class _Changes(msgspec.Struct):
     Attributes:
         origin: the last event, which is blamed if the group's accumulators cannot be merged.
         trial: accumulators to which each event is added at once, so that an item of a wrong type fails its own event.
+        repeated: the added rows that come from an edit of the program. They keep their times.
     """
 
     origin: Origin
     trial: Accumulators
     withdrawn: set[bytes] = set()
     added: Rows = {}
+    repeated: set[bytes] = set()
 
 
 class PresentRows:
-    """The rows of one operator. They have no part in the aggregates that take each update, `fold` and `last`.
+    """The rows of one operator. They have no part in a `fold`, which takes each update.
 
     Attributes:
         exist: whether any group may have rows.
@@ -68,7 +71,9 @@ class PresentRows:
         self._store = store
         self._prefix = prefix
         self._aggregates = aggregates
-        self._slots = [slot for slot, one in enumerate(aggregates.all) if one.of_updates != "right"]
+        self._slots = [slot for slot, one in enumerate(aggregates.all) if not one.is_fold]
+        self._timed = [slot for slot in self._slots if aggregates.all[slot].timed]
+        self._lasts = [slot for slot in self._timed if aggregates.all[slot].of_updates == "right"]
         self._counted = [slot for slot in self._slots if aggregates.all[slot].is_set]
         self._merged = [slot for slot in self._slots if slot not in self._counted]
         self._changes: dict[bytes, _Changes] = {}
@@ -88,19 +93,32 @@ class PresentRows:
         for changes, origin in zip(self._changes_for(events), events.origins, strict=True):
             name = _hash(origin.row)
             changes.withdrawn.add(name)
-            changes.added.pop(name, None)
+            if changes.added.pop(name, None):
+                changes.repeated.discard(name)
 
     def add(self, events: Events, columns: list[Column]) -> list[Column]:
-        """Adds events to their rows. Returns the columns with only the items for `fold` and `last`."""
+        """Adds events to their rows. Returns the columns with only the items for `fold`."""
         groups = self._changes_for(events)
         own = self._only(self._slots, columns)
+        if self._lasts:
+            self._number(own, len(events))
         self._aggregates.add([changes.trial for changes in groups], own, events.origins)
         items = map(list, zip(*[column.items for column in own], strict=True))
         packed = apply(new_packer(), items, events.origins)
         for changes, origin, member in zip(groups, events.origins, packed, strict=True):
             changes.added.setdefault(_hash(origin.row), []).append(member)
             changes.origin = origin
+            if origin.repeats and self._timed:
+                changes.repeated.add(_hash(origin.row))
         return self._only([slot for slot in range(len(columns)) if slot not in self._slots], columns)
+
+    def _number(self, columns: list[Column], count: int) -> None:
+        """Gives the items of `last` the numbers of their arrivals."""
+        first = self._store.get(self._prefix + b"S") or 0
+        self._store.put(self._prefix + b"S", first + count)
+        for slot in self._lasts:
+            items = [item and [*item, number] for number, item in enumerate(columns[slot].items, first + 1)]
+            columns[slot] = columns[slot]._replace(items=items)
 
     def _only(self, slots: list[int], columns: list[Column]) -> list[Column]:
         """Returns columns that add nothing to any other slot."""
@@ -122,7 +140,7 @@ class PresentRows:
         return [self._changes[key] for key in events.keys]
 
     def _empty(self) -> Accumulators:
-        return [one.initial() if one.of_updates != "right" else None for one in self._aggregates.all]
+        return [None if one.is_fold else one.initial() for one in self._aggregates.all]
 
     # The tree ---
 
@@ -155,11 +173,23 @@ class PresentRows:
 
     def _changed_rows(self, rows: Rows, names: Iterable[bytes], changes: _Changes) -> Rows:
         for name in names:
-            if name in changes.withdrawn and name in rows:
-                self._count([rows.pop(name)], -1)
+            former = rows.pop(name) if name in changes.withdrawn and name in rows else []
+            self._count([former], -1)
             if name in changes.added:
-                rows[name] = rows.get(name, []) + changes.added[name]
+                members = changes.added[name]
+                if former and name in changes.repeated:
+                    members = [self._with_former_times(member, former[0]) for member in members]
+                rows[name] = rows.get(name, []) + members
         return rows
+
+    def _with_former_times(self, member: bytes, former: bytes) -> bytes:
+        """Returns a row's items with their former times and numbers. An unknown time is the earliest."""
+        items, before = unpack(member), unpack(former)
+        for slot in self._timed:
+            if items[slot] is not None:
+                time, _, *number = before[slot] or (NO_TIME, None)
+                items[slot] = [time, items[slot][1], *number]
+        return pack(items)
 
     def _leaf(self, rows: Rows, origin: Origin) -> list[Any] | None:
         """Returns the node for a few rows. Their order decides ties, so it must not be the order of arrival."""
@@ -208,9 +238,11 @@ class PresentRows:
         """Returns whether a group has any row."""
         return self.exist and self._store.get(self._root(key)) is not None
 
-    def had_only_rows(self, kept: Accumulators) -> bool:
+    def had_only_rows(self, kept: Accumulators, ignores_last: bool) -> bool:
         """Returns whether no other records have left a trace in a group's accumulators."""
-        return all(are_same(kept[slot], self._aggregates.all[slot].initial()) for slot in self._slots)
+        aggregates = self._aggregates.all
+        slots = [slot for slot in self._slots if not (ignores_last and slot in self._lasts)]
+        return all(are_same(kept[slot], aggregates[slot].initial()) for slot in slots)
 
     def on_top_of(self, key: bytes, kept: Accumulators, sets: DistinctSets) -> Accumulators | Exception:
         """Returns a group's accumulators with its rows, for a result; or the error with which merging has failed."""

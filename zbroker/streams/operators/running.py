@@ -26,7 +26,7 @@ from zbroker.streams.operators.corrections import append_withdrawal
 from zbroker.streams.operators.distinct_sets import DistinctSets
 from zbroker.streams.operators.former_members import FormerMembers
 from zbroker.streams.operators.history import Entry, key_of
-from zbroker.streams.operators.lifetimes import Lifetimes
+from zbroker.streams.operators.lifetimes import Lifetimes, unexpired
 from zbroker.streams.operators.members import is_empty, split_by_names
 from zbroker.streams.operators.present_rows import PresentRows
 from zbroker.streams.operators.result_log import log_names
@@ -92,26 +92,26 @@ class RunningAggregation(Aggregation):
         if any(map(attrgetter("row"), events.origins)):
             self._take_updates(events.where(attrgetter("is_update")))
             events = events.where(lambda origin: not origin.is_update)
-        if self.plan.follows_window and self._ttl is None:
+        if self.plan.gets_results and self._ttl is None:
             events, named = split_by_names(events)
             self._take_members(named)
-        elif self.plan.follows_window and any(origin.result for origin in events.origins):
+        elif self.plan.gets_results and any(origin.result for origin in events.origins):
             history = self.members.log.history  # if the program loses its `ttl`, these results cannot be withdrawn
             history.begin_after(max(history.horizon, *events.times))
         self._take(*self._waiting.enter(events))
 
     def _take_updates(self, events: Events) -> None:
         keys = self._load(events)
-        columns = self._rows.add(events, self._aggregates.columns(events))
+        columns = self._rows.add(events, self._aggregates.columns(events, self.context.warn_for_pipeline))
         origins = events.origins
         if any(map(attrgetter("repeats"), origins)):
-            # `fold` and `last` must not get an update twice.
+            # `fold` must not get an update twice.
             new = [at for at, one in enumerate(origins) if not (one.repeats and self._had_row(keys[at], one))]
             keys = [keys[at] for at in new]
             origins = [origins[at] for at in new]
             columns = [column._replace(items=[column.items[at] for at in new]) for column in columns]
         targets = self._add(keys, columns, origins)
-        if self.plan.follows_window:
+        if self.plan.gets_results:
             self.members.add_to_bases(targets, columns, origins)
         self._note_updates(events)
 
@@ -161,21 +161,21 @@ class RunningAggregation(Aggregation):
         self._changed.update(zip(events.keys, events.times, strict=True))
         if self._repeated:
             self._repeated.difference_update(events.keys)
-        if self.plan.follows_window:
+        if self.plan.gets_results:
             self._origins.update(zip(events.keys, events.origins, strict=True))
 
     def _take(self, events: Events, moments: list[int]) -> None:
         if not events.values:
             return
         keys = self._load(events)
-        expired = self._lifetimes.renew(events.keys, moments)
+        expired = self._lifetimes.renew(events.keys, events.times, moments)
         for number, (first, end) in enumerate(pairwise([0, *expired, len(events)])):
             if number:
                 self._start_anew(events.keys[first], keys[first])
             part = events.slice(first, end)
-            columns = self._aggregates.columns(part)
+            columns = self._aggregates.columns(part, self.context.warn_for_pipeline)
             targets = self._add(keys[first:end], columns, part.origins)
-            if self.plan.follows_window:
+            if self.plan.gets_results:
                 self.members.add_to_bases(targets, columns, part.origins)
             self._note_changes(part)
 
@@ -221,12 +221,13 @@ class RunningAggregation(Aggregation):
         # This reads the stored members of sets, to which `_settle` adds.
         with_rows = self._with_rows() if self._rows.exist else {}
         self._settle()
-        may_be_empty = self._shrunk or self.plan.follows_window
+        may_be_empty = self._shrunk or self.plan.gets_results
+        hides_outdated = self._ttl is not None and self.plan.replaces_updates  # the row would be withdrawn at once
         for key, time in self._changed.items():
             kept = self.store.values[self.prefix + b"k" + key]
             if may_be_empty and self._is_empty(key, kept):
                 self._end_group(key, time, kept)
-            else:
+            elif not (hides_outdated and self._lifetimes.is_outdated(key, self.watermark)):
                 self._append_result(self._results, self._origin(key, time), with_rows.get(key, kept), {})
         self._changed.clear()
         self._origins.clear()
@@ -234,7 +235,7 @@ class RunningAggregation(Aggregation):
         self._repeated.clear()
         self._emit_results()
         if not self._waiting.is_behind(until):  # records that still wait may renew their keys
-            done += self._lifetimes.clean_up(self.watermark, limit - done, self._on_expiry)
+            done += self._lifetimes.clean_up(self.watermark, limit - done, self._on_expiry, self._forget)
             self._emit_results()
         return done + self._sets.clean_up(limit - done)
 
@@ -265,7 +266,11 @@ class RunningAggregation(Aggregation):
         """Returns whether all that a key has got is withdrawn."""
         if len(kept) > len(self._aggregates.all):
             return is_empty(kept, self._aggregates) and not self._rows.has_rows(key)
-        return key in self._shrunk and not self._rows.has_rows(key) and self._rows.had_only_rows(kept)
+        return (
+            key in self._shrunk
+            and not self._rows.has_rows(key)
+            and self._rows.had_only_rows(kept, self.plan.keeps_former_last)
+        )
 
     def _end_group(self, key: bytes, time: int, kept: Accumulators) -> None:
         """Withdraws an empty group's row. `.to()` cannot withdraw, and gets the result of no input."""
@@ -281,7 +286,6 @@ class RunningAggregation(Aggregation):
             self.store.values[self.prefix + b"k" + key] = None
 
     def _on_expiry(self, key: bytes, time: int) -> None:
-        self._forget(self.store.values[self.prefix + b"k" + key])
         if self.plan.replaces_updates:
             self._withdraw_result(key, time)
 
@@ -293,7 +297,8 @@ class RunningAggregation(Aggregation):
         former = FormerMembers(store, prefix, self._aggregates)
         rows = PresentRows(store, prefix, self._aggregates)
         sets = DistinctSets(store, prefix)
-        for owner, kept in super().entries(local, prefix, key):
+        entries = super().entries(local, prefix, key)
+        for owner, kept in entries if self._ttl is None else unexpired(local, prefix, entries):
             whole = rows.on_top_of(owner, former.on_top_of(kept, owner, NO_TIME, END_OF_TIME), sets)
             if isinstance(whole, Exception):
                 raise whole

@@ -78,7 +78,7 @@ class SessionAggregation(RowHistoryOperator, WindowAggregation):
     def process(self, events: Events, _side: int) -> None:
         self._load(events)
         late = []
-        columns = [column.items for column in self._aggregates.columns(events)]
+        columns = [column.items for column in self._aggregates.columns(events, self.context.warn_for_pipeline)]
         rows = zip(events.keys, events.times, self._watermarks(events), *columns, strict=True)
         last_closed = self._totals.latest - self._lifetime if self.has_history else NO_TIME
         for index, (key, time, watermark, *items) in enumerate(rows):

@@ -53,7 +53,7 @@ from zbroker.streams.operators.pace import KEY_AT, WaitingWindows
 from zbroker.streams.operators.panes import Panes
 from zbroker.streams.operators.result_log import log_names
 from zbroker.streams.state_store import LocalStore, StateStore, TimeIndex, time_at, time_bytes
-from zbroker.streams.windows import CalendarWindows, FixedWindows, Pane, interval_of
+from zbroker.streams.windows import CalendarWindows, FixedWindows, Pane, interval_of, reach_of
 
 
 class Routed(NamedTuple):
@@ -97,7 +97,9 @@ class TimeWindowAggregation(WindowAggregation):
     def open(self, context: Context, prefix: bytes, links: Links) -> None:
         super().open(context, prefix, links)
         self._panes = Panes(self.store, prefix, self._windows, self._aggregates)
-        self._waiting = WaitingWindows(context, prefix)
+        # An alarm cannot take back what a part of a window has raised, so a slow clock gets the time to fill it.
+        patience = reach_of(self._windows) if self.plan.feeds_alarm else 0
+        self._waiting = WaitingWindows(context, prefix, patience)
         self.members = self._open_members(self._late)
         self.closed = ClosedWindows(self.store, prefix, self.plan.budget, self._weigh_sets if self._set_slots else None)
         self._has_shared_clock = self.plan.rule == "shared"
@@ -144,7 +146,8 @@ class TimeWindowAggregation(WindowAggregation):
             return
         if refused or gone or len(keys) > len(events):
             events = events.take(indexes)
-        columns = (self._aggregates.partial_columns if are_partial else self._aggregates.columns)(events)
+        warn = self.context.warn_for_pipeline
+        columns = self._aggregates.partial_columns(events) if are_partial else self._aggregates.columns(events, warn)
         if panes:
             first = dict(zip(reversed(keys), reversed(range(len(keys))), strict=True))
             begun = {key: (first[key], pane) for key, pane in panes.items()}

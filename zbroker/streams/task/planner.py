@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from hashlib import blake2b
 
 import msgspec
@@ -47,14 +47,19 @@ class StagePlan(msgspec.Struct, frozen=True):
 
 def plan_stage(
     stage: Stage, task: int, settings: TaskSettings, progress: Progress, former: Mapping[bytes, Rule], *,
-    keys_kept: int, table_version: str,
+    keys_kept: int, table_version: str, compacted: Collection[str] = (),
 ) -> StagePlan:  # fmt: skip
-    """Returns a task's plan. `former` has the rules of its last run, and `table_version` is from `edits`."""
+    """Returns a task's plan. `former` has the rules of its last run, and `table_version` is from `edits`.
+
+    Args:
+        compacted: the compacted topics among the stage's inputs.
+    """
     warnings: list[str] = []
     rules = window_rules.choose(stage, settings, former, warnings.append)
     time_rules = {planned.prefix: rules[planned.prefix] for planned in stage.steps if planned.step.is_time_window}
     added = added_grace(stage, progress.fingerprint) or {}
     counts_updates = progress.first_format < 6
+    is_before_0_26 = progress.may_count_versions
     has_one_stage = len(stage.pipeline.stages) == 1
     lags: dict[int, int] = defaultdict(int)
 
@@ -75,12 +80,14 @@ def plan_stage(
         follows_window = lineage.has_windows(*step.inputs)
         held_back = added.get(planned.prefix, 0)
         lead = int(follows_window and step.is_join and step.timed)  # the end of a window counts as the ms before it
-        replaces_updates = update_rules.replaces_updates(stage, planned, counts_updates, warnings.append)
+        replaces_updates = update_rules.replaces_updates(
+            stage, planned, counts_updates, warnings.append, keeps_former_last=is_before_0_26
+        )
         repeats_rows = replaces_updates and update_rules.repeats_rows(stage, planned)
         plan = StepPlan(
             name=step_name(stage, planned.prefix),
             place=_place(stage, task, planned.prefix),
-            follows_window=follows_window or (step.is_running and lineage.has_open_pairs(*step.inputs)),
+            follows_window=follows_window,
             gets_results=lineage.has_named_results(*step.inputs),
             is_shown=lineage.shows_results(stage, planned.target, planned.side),
             may_cut=step.follows_no_state,
@@ -100,6 +107,9 @@ def plan_stage(
             replaces_updates=replaces_updates,
             table=table_version if repeats_rows or update_rules.writes_table(stage, planned) else "",
             gets_rows=step.is_join and step.keeps_rows and update_rules.passes_rows(stage, planned),
+            reads_compacted=step.is_alarm and lineage.has_only_topics(step.inputs[0], compacted),
+            feeds_alarm=step.is_window and any(one.is_alarm for one in later),
+            keeps_former_last=is_before_0_26 and step.is_running and step.takes_each_update,
             refuses_repeats=update_rules.refuses_repeats(step),
             keeps_float_keys=progress.first_format < 2,
             has_early_results=progress.first_format < 3 and planned.feeds_window,
@@ -124,10 +134,12 @@ def plan_stage(
 
 def _timer_clock(stage: Stage, step: Step, clock: Clock | None) -> Clock | None:
     """Returns the clock of a step's timers, given the app's `clock`."""
+    if step.is_alarm:  # no other key may raise an alarm
+        return "key"
     # A later stage would find a timer's results late if they had the time of their key.
     if clock == "shared" or not step.has_timers or stage.sends_watermarks or lineage.has_windows(step):
         return "shared"
-    return "key" if step.listens else clock  # no other key may raise an alarm
+    return clock
 
 
 def _needs_routes(stage: Stage) -> bool:

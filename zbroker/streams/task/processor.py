@@ -141,15 +141,17 @@ class Processor:
         self.mixes_partitions |= bool(self.watermarks.backfilling)  # files in any order are like partitions
         self.timing = TaskKeyTiming(progress, self._streams, settings, tasks)
         former = former_rules(stage, progress, store)
+        compacted = {one.planned.topic for one in inputs if one.partition.topic.settings["cleanup"] != "delete"}
         self.plan = plan_stage(
-            stage, task, settings, progress, former, keys_kept=self.timing.keys_kept, table_version=table_version
-        )
+            stage, task, settings, progress, former, keys_kept=self.timing.keys_kept, table_version=table_version,
+            compacted=compacted,
+        )  # fmt: skip
         for sentence in self.plan.warnings:
             self.warn(sentence)
         for source in self._streams:
             reader = TableReader(
                 stage, source.planned, source.name, self, progress, counts_updates=self.plan.counts_updates,
-                is_compacted=source.partition.topic.settings["cleanup"] != "delete",
+                is_compacted=source.planned.topic in compacted,
             )  # fmt: skip
             source.convert = reader.convert if reader.is_needed else None
         self.tree = self._new_tree()

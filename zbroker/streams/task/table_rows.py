@@ -19,7 +19,7 @@ from zbroker.formats.row_versions import (
     row_in,
 )
 from zbroker.streams.events import Events, Origin
-from zbroker.streams.lineage import USE_VIEW, can_read_rows, hides_rows, is_aggregated, taker_of
+from zbroker.streams.lineage import USE_VIEW, can_read_rows, clears_alarm, hides_rows, is_aggregated, taker_of
 from zbroker.streams.operators.base import Context
 from zbroker.streams.operators.row_ids import total_name
 from zbroker.streams.task.clock_names import parse_clock_name
@@ -116,7 +116,7 @@ class TableReader:
         self._counts_updates = counts_updates
         self._stage = stage
         self._topic = planned.topic
-        self._takes_rows = can_read_rows(stage, planned)
+        self._takes_rows = can_read_rows(stage, planned, keeps_former_last=progress.may_count_versions)
         self._all_rows = self._takes_rows and planned.source is not None and planned.source.is_rows
         self._name = name.encode() + b" "
         if self._all_rows:  # these ids may reach a table's headers, and stay the same if a key changes its partition
@@ -125,13 +125,18 @@ class TableReader:
         self._progress = progress
         taker = taker_of(stage, planned)
         self._needs_rows = self._takes_rows or (taker is not None and taker.needs_rows)
+        self._may_warn = self._all_rows or (taker is not None and taker.needs_rows)
+        """`last` is right even if each update counts as a record."""
         self._counts_versions = is_compacted and is_aggregated(stage, planned)
         self._hides_rows = taker is not None and hides_rows(stage, planned.target)
-        self.is_needed = self._needs_rows or self._counts_versions or self._hides_rows
+        self._clears_alarms = is_compacted and clears_alarm(stage, planned)
+        self.is_needed = self._needs_rows or self._counts_versions or self._hides_rows or self._clears_alarms
 
     def convert(self, records: Events) -> Events:
         """Returns a batch's records, with those of a table as updates. Warns of updates that count as records."""
         topic, progress = self._topic, self._progress
+        if self._clears_alarms:
+            return _with_deletions(records, self._name)
         names = _header_names(records)
         are_results = bool(names & {TABLE_HEADER, UPDATE_HEADER})
         # Any program may delete keys from a table, so tombstones alone prove nothing.
@@ -146,7 +151,7 @@ class TableReader:
         are_deletions = topic in progress.read_as_rows and all(origin.value is None for origin in records.origins)
         are_rows = self._all_rows or TABLE_HEADER in names or are_deletions
         if are_rows and self._takes_rows and not self._counts_updates:
-            if topic in progress.read_as_records:
+            if topic in progress.read_as_records and self._may_warn:
                 self._context.warn(PLAIN_UPDATES.format(topic=topic))
             if topic not in progress.read_as_rows:
                 progress.read_as_rows += (topic,)
@@ -155,7 +160,7 @@ class TableReader:
             progress.read_as_records += (topic,)
         if TABLE_HEADER in names and self._takes_rows:
             self._context.warn(former_rule(self._stage))
-        elif are_results and topic not in self._stage.pipeline.updated_topics:
+        elif are_results and self._may_warn and topic not in self._stage.pipeline.updated_topics:
             self._context.warn((PLAIN_UPDATES if self._takes_rows else NO_ROWS).format(topic=topic))
         return records
 
@@ -167,6 +172,19 @@ def may_have_rows(records: Events) -> bool:
 
 def _header_names(records: Events) -> set[str]:
     return {name for origin in records.origins if origin.headers for name, _ in origin.headers}
+
+
+def _with_deletions(records: Events, reader: bytes) -> Events:
+    """Returns an input's records with its tombstones as withdrawals, which pass all functions."""
+    if not any(origin.value is None for origin in records.origins):
+        return records
+    origins = [
+        msgspec.structs.replace(origin, row=reader + key_row(origin.key), withdraws=True)
+        if origin.value is None and origin.key is not None
+        else origin
+        for origin in records.origins
+    ]
+    return msgspec.structs.replace(records, origins=origins)
 
 
 def _as_updates(records: Events, reader: bytes, *, all_rows: bool) -> Events:

@@ -43,7 +43,9 @@ def has_lasting_effect(stage: Stage, index: int) -> bool:
     return not (gets_rows_again and are_replaced)
 
 
-def replaces_updates(stage: Stage, planned: PlannedStep, counts_updates: bool, warn: Callable[[str], None]) -> bool:
+def replaces_updates(
+    stage: Stage, planned: PlannedStep, counts_updates: bool, warn: Callable[[str], None], *, keeps_former_last: bool
+) -> bool:
     """Returns whether each update of a step replaces the previous update, in a later aggregate or in the table."""
     step, taker = planned.step, next_with_state(stage, planned.target)
     if not step.updates or not (step.is_running or step.is_window):
@@ -51,6 +53,8 @@ def replaces_updates(stage: Stage, planned: PlannedStep, counts_updates: bool, w
     if taker is None:
         return bool(stage.pipeline.table)
     if not taker.takes_rows or (step.is_running and taker.is_window):
+        return False
+    if keeps_former_last and not taker.needs_rows:  # its state has no rows, so it cannot tell which are left
         return False
     if counts_updates and not taker.adds_up:  # earlier versions refused a sum of updates
         warn(former_rule(stage))

@@ -54,7 +54,7 @@ def _rule(stage: Stage, index: int, settings: TaskSettings, former: Rule, warn: 
     wanted: Rule = "history"
     if settings.history is None and any(step.late or stage.pipeline.late for step in limiting):
         # An app that begins with a topic for late records expects them there. Adding the topic must not lose records.
-        asks_for_keys = is_time_window and settings.clock == "key"
+        asks_for_keys = is_time_window and (settings.clock == "key" or _feeds_alarm(stage, index))
         wanted = "key" if asks_for_keys else former
         if wanted != "shared" and not asks_for_keys:
             warn(LATE_ADDED)
@@ -90,9 +90,13 @@ def _can_keep_rows(stage: Stage, index: int, settings: TaskSettings, former: Rul
     return all(
         has_history(later, one)
         if one.step.may_correct_pairs
-        else one.step.is_window or one.step.takes_withdrawals or one.step.is_inner_join
+        else one.step.is_window or one.step.takes_withdrawals or one.step.is_inner_join or one.step.is_alarm
         for later, one in keepers
     )
+
+
+def _feeds_alarm(stage: Stage, index: int) -> bool:
+    return any(planned.step.is_alarm for _, planned in later_steps(stage, index))
 
 
 def last_with_state(stage: Stage, index: int) -> PlannedStep:
@@ -110,7 +114,9 @@ def _chain(stage: Stage, index: int) -> Iterator[Step]:
 def can_follow_keys(stage: Stage, index: int) -> bool:
     """Returns whether a window's chain has only aggregates that take corrections, and keeps the records' own keys."""
     changes_keys = any(isinstance(node, Repartition) for node in nodes_of(last_with_state(stage, index).step))
-    return not (changes_keys or stage.repartitions) and all(step.takes_withdrawals for step in _chain(stage, index))
+    return not (changes_keys or stage.repartitions) and all(
+        step.takes_withdrawals or step.is_alarm for step in _chain(stage, index)
+    )
 
 
 def is_merged(stage: Stage, index: int) -> bool:
@@ -119,18 +125,22 @@ def is_merged(stage: Stage, index: int) -> bool:
 
 
 def can_take_back(stage: Stage, index: int) -> bool:
-    """Returns whether a window's corrected result replaces the earlier result in all later steps, and in the topic."""
-    if stage.pipeline.is_read_by_app:
-        return False
+    """Returns whether a window's corrected result replaces the earlier result in all later steps, and in the topic.
+
+    An alarm takes nothing back, but it sorts an old result in as it does an old reading. With a limit, another key's
+    clock would decide what the alarm gets.
+    """
     is_replaced = not stage.repartitions
     for later_stage, planned in later_steps(stage, stage.steps[index].target):
+        if planned.step.is_alarm:
+            return True
         if planned.step.takes_withdrawals:
             is_replaced = not later_stage.repartitions
         elif planned.step.keeps_records:
             return False
         elif not planned.step.keeps_rows:
             is_replaced = False
-    return is_replaced or bool(stage.pipeline.table)
+    return not stage.pipeline.is_read_by_app and (is_replaced or bool(stage.pipeline.table))
 
 
 def closes_by_capped_clock(stage: Stage, settings: TaskSettings, rules: Mapping[bytes, Rule]) -> bool:
@@ -143,6 +153,8 @@ def closes_by_capped_clock(stage: Stage, settings: TaskSettings, rules: Mapping[
         if any(planned.step.is_time_window and chosen[planned.prefix] == "shared" for planned in other.steps):
             return False
         for step in (planned.step for planned in other.steps):
+            if step.is_alarm and has_windows(step):
+                continue
             if step.timed and not (step.is_window or step.is_join or step.takes_withdrawals):
                 return False
     return True
