@@ -431,6 +431,7 @@ def test_a_silence_outlasts_the_retention_and_its_alarm_clears(one_node, sent, w
         [record] = wait_for(lambda: alarms.poll(1.0, 1), PATIENCE, "an alarm")
         return record.key.decode(), next(iter(record.value))
 
+    sent.admin.create_topic("alarms")
     app = App("quiet", state_dir=str(tmp_path))
     app.stream("silence").alarm("silent", above=0).to("alarms")
     sent.send("beacons", "gone", {"n": 1}, now() - 20 * DAY)

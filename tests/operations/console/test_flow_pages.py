@@ -168,3 +168,21 @@ def test_a_tall_plant_of_20_parts_fits_a_laptops_window(person, tmp_path):
         overflow = "one => [one.scrollWidth - one.clientWidth, one.scrollHeight - one.clientHeight]"
         assert [page.locator(one).evaluate(overflow) for one in (".picture", "html")] == [[0, 0], [0, 0]]
         page.goto("about:blank")  # before its console ends
+
+
+def test_a_views_page_shows_a_row_that_many_changes_of_other_rows_follow(person, console, servers, admin):
+    admin.create_topics(["inverters"], exist_ok=True)
+    with Producer(servers, serializer="json") as producer:
+        producer.send("inverters", {"kw": 0}, "dead").result()
+        sql = "select _key as inverter, min(kw) as kw from inverters group by all"
+        command = [sys.executable, "-m", "zbroker", "view", "run", "weak", sql, "--until-end", "--servers", servers]
+        subprocess.run(command, check=True, timeout=PATIENCE)
+        for kw in range(500):
+            producer.send("weak", {"inverter": "flickering", "kw": kw}, "flickering")
+        producer.flush()
+        person.page.goto(console.link().replace("/#", "/view?name=weak#"))
+        person.sees(re.compile(r"flickering\s*499.*dead\s*0", re.DOTALL), "[role=rowgroup]")
+        producer.send("weak", None, "flickering").result()
+        wait_for(lambda: person.page.locator("[role=rowgroup] .record").count() == 1, PATIENCE, "one row")
+    admin.delete_topic("weak")
+    admin.delete_topic("inverters")

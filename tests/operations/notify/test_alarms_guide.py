@@ -29,7 +29,7 @@ ROWS, SILENT, SERVICES = [one for one in examples(PAGE) if one.option("run by")]
 def node(tmp_path):
     process = NodeProcess(tmp_path)
     yield process
-    process.kill()
+    process.close()
 
 
 @contextlib.contextmanager

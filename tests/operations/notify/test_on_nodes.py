@@ -448,6 +448,38 @@ def test_only_erasing_a_whole_key_ends_its_silence_and_not_as_resolved(settings,
     assert "jones" not in webhook.messages[told].body
 
 
+def test_an_erasure_retires_a_key_that_is_known_only_from_the_saved_list(key, node, admin, stack, start):
+    webhook = stack.enter_context(Webhook())
+    admin.create_topic("meters")
+    topic = ledger_topic(admin.cluster().id)
+    admin.create_topic(topic, 1, cleanup="compact")
+    with KeyValueTable(node.servers, topic, key=key) as table:
+        table.put("silent.meters.2000", zlib.compress(b'[["smith",[0,0]]]'))
+    start(node.servers, webhook.url, "--silent", "meters=2s", "--after", "1s")
+    expect([webhook], "silent meters")
+    admin.erase_records("meters", keys=["smith"])
+    expect([webhook], "silent meters", "no longer watched: silent meters")
+
+
+def test_a_user_hears_of_a_view_that_is_missing_or_forbidden_and_then_of_its_rows(
+    tmp_path, key, node, admin, send, stack, start
+):
+    webhook = stack.enter_context(Webhook())
+    admin.add_user("ada", tmp_path / "ada.key", read="weak")
+    words = [webhook.url, "--view", "weak", "--view", "secret", "--after", "1s"]
+    copy = start(node.servers, *words, key=tmp_path / "ada.key")
+    wait_until_told(webhook, "cannot read topic weak: the view has not run yet", "cannot read topic secret")
+    admin.create_topic("readings")
+    for number in range(250):
+        send("readings", b"inv-%d" % number, b'{"kw": 0}')
+    sql = "select _key as inverter, max(kw) as kw from readings group by all"
+    view = ["view", "run", "weak", sql, "--until-end", "--servers", node.servers, "--key", str(key)]
+    subprocess.run([sys.executable, "-m", "zbroker", *view], check=True, timeout=PATIENCE)
+    wait_for(lambda: bodies(webhook).count("Problem: weak: inverter=inv-") == 250, PATIENCE, "all rows")
+    assert sum("inverter=" in message.body for message in webhook.messages) == 3
+    assert "topic create" not in bodies(webhook) + copy.said
+
+
 def test_a_saved_silence_is_continued_and_saved_again(key, node, admin, stack, start):
     webhook = stack.enter_context(Webhook())
     admin.create_topic("readings")

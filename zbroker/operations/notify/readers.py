@@ -191,6 +191,8 @@ class SilenceReader(TopicReader):
                 with self._mutex:
                     detector.resume(earlier)
                     silences = detector.silences()
+                for text in earlier.keys() & silences.keys():  # an erasure also retires a key without recent records
+                    self._newest.setdefault(text.encode(), (0, -1))
                 self._has_resumed = True
                 if silences != saved:
                     row.write(silences)
