@@ -48,6 +48,7 @@ from zbroker.core.log.damage import merge_ranges
 from zbroker.core.log.derived_state import (
     UNSAVED,
     SnapshotSource,
+    build_index,
     iter_headers,
     load_or_build_index,
     load_producer_snapshot,
@@ -290,6 +291,9 @@ class _Recovery:
             ):
                 durable_file.remove_caches(self.files, self.folder, row.base_offset)
                 row.size = segment.size
+                # The eraser passes over a segment that ends before an erasure's period.
+                index = build_index(self.files, self.folder, row.base_offset, row.size, row.size)
+                row.max_timestamp = index.max_timestamp
                 checkpoint.clean = False
 
     def _restore_erased(self) -> None:
