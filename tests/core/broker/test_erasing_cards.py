@@ -1,7 +1,12 @@
 """What keeps an erasure safe on cards that lose confirmed writes."""
 
+from itertools import pairwise
+
+import pytest
 from core.broker.test_erased_bytes import REST_MS, Disks
 from core.broker.test_erasures import erased_batches_keep_their_identity  # noqa: F401
+
+from zbroker.core.log.reader import LogReader
 
 
 def test_a_segment_whose_swap_a_card_has_lost_is_searched_by_its_true_times():
@@ -26,3 +31,50 @@ def test_a_segment_whose_swap_a_card_has_lost_is_searched_by_its_true_times():
     disks.finishes()
     assert disks.values()[-1] == b"bob at 70"
     assert disks.files_with(b"eve") == []
+
+
+def swaps_of(disks):
+    """Returns a list that gets the time and the node whenever a segment is replaced by compaction or an erasure."""
+    swaps = []
+    for machine in disks.cluster.up:
+
+        def note(kind, path, name=machine.name):
+            if kind == "rename" and path.startswith(disks.folder) and path.endswith((".log.tmp", ".erased.tmp")):
+                swaps.append((disks.cluster.now, name))
+
+        machine.disk.hook = note
+    return swaps
+
+
+def assert_in_turn(swaps):
+    assert {name for _, name in swaps} == {"n1", "n2", "n3"}
+    gaps = [later - at for (at, one), (later, other) in pairwise(swaps) if one != other]
+    assert min(gaps) >= REST_MS / 2000, swaps  # a turn's end is noticed up to a second late
+
+
+@pytest.mark.slow
+def test_replicas_of_a_compacted_topic_take_turns_although_the_roll_makes_a_compaction_due():
+    disks = Disks(rest_ms=REST_MS, cleanup="compact", segment_size="1MiB")
+    swaps = swaps_of(disks)
+    disks.erase(keys=[b"ann"])
+    disks.finishes()
+    assert_in_turn(swaps)
+    assert (disks.files_with(b"ann"), disks.values()) == ([], [b"bob at 59"])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("cleanup", ["delete", "compact"])
+def test_a_swap_that_misses_its_turn_waits_for_the_next(monkeypatch, cleanup):
+    disks = Disks(rest_ms=REST_MS, cleanup=cleanup, segment_size="1MiB")
+    swaps, stalled, block_range = swaps_of(disks), set(), LogReader.block_range
+
+    def end_with_the_others(reader, first, behind):
+        """Lets a read last until all replicas wait for one."""
+        stalled.add(reader)
+        return block_range(reader, first, behind) and len(stalled) == 3
+
+    monkeypatch.setattr(LogReader, "block_range", end_with_the_others)
+    disks.erase(keys=[b"ann"])
+    disks.finishes(60)
+    assert_in_turn(swaps)
+    assert disks.files_with(b"ann") == []

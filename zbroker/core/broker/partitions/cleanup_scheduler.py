@@ -7,7 +7,8 @@ still allow, but no more than it had noted. A record that was committed after th
 A disk must not stay full for want of that answer. So a full log does not wait while there is no controller. And no log
 waits while the metadata log is full, because the node needs the room to apply any answer.
 
-One log is compacted at a time, the dirtiest first, because a compaction takes memory for its keys.
+One log is compacted at a time, the dirtiest first, because a compaction takes memory for its keys. Only one that
+waits for its replica's turn in an erasure lets the next begin.
 """
 
 from __future__ import annotations
@@ -105,7 +106,10 @@ class CleanupScheduler:
 
     @property
     def _is_compacting(self) -> bool:
-        return self._compacting is not None and self._compacting.log.cleaner.is_running
+        if self._compacting is None:
+            return False
+        cleaner = self._compacting.log.cleaner
+        return cleaner.is_running and not cleaner.is_waiting_for_turn
 
     def _next_compaction(self, partitions: Iterable[Partition]) -> _Compaction | None:
         if self._is_compacting:

@@ -57,14 +57,13 @@ class Cleaner:
         state: what is on disk; `compacted_below` and `tombstones_removed_below` may be ahead of it.
         dedupe_buffer_bytes: most memory for the map from keys to offsets.
         forced_below: an erasure waits for a compaction of all below this offset; else 0.
-        may_force: it is this replica's turn for that compaction.
     """
 
     def __init__(self, log: LogView, reader: LogReader, checkpointer: Checkpointer) -> None:
         self._log, self._reader, self._checkpointer = log, reader, checkpointer
         self.dedupe_buffer_bytes = DEDUPE_BUFFER_BYTES
         self.forced_below = 0
-        self.may_force = False
+        self._is_held = False
         self._is_forced = False
         self.reset(CleanerState())
 
@@ -105,6 +104,17 @@ class Cleaner:
         self.forced_below = offset
         self._is_forced = False
 
+    def hold(self, *, is_held: bool) -> None:
+        """Sets whether the log waits for its turn in an erasure. Meanwhile no compaction and no swap begins."""
+        self._is_held = is_held
+        if self.is_waiting_for_turn:
+            self._reader.unblock()
+
+    @property
+    def is_waiting_for_turn(self) -> bool:
+        """Whether a new segment is complete, and only `hold` keeps it from its swap."""
+        return self._is_held and self._output is not None and not self._is_swapping
+
     def _reaches_forced_end(self, segments: list[Segment]) -> bool:
         return bool(segments) and 0 < self.forced_below <= segments[-1].end_offset
 
@@ -119,8 +129,10 @@ class Cleaner:
         settings = self._log.settings
         if not settings.compact or self.is_running or not self._may_proceed() or run_time < self._retry_at:
             return 0.0
+        if self._is_held:
+            return 0.0
         segments = self._cleanable_segments(committed)
-        if self.may_force and self._reaches_forced_end(segments):
+        if self._reaches_forced_end(segments):
             return 1.0
         total = sum(segment.size for segment in segments)
         new = sum(segment.size for segment in segments if segment.end_offset > self._mapped_to)
@@ -286,7 +298,7 @@ class Cleaner:
     @property
     def swap_range(self) -> tuple[int, int] | None:
         """The offsets of the new segment that waits to be put in place, None where none does."""
-        output = self._output
+        output = None if self._is_held else self._output
         return None if output is None or self.is_busy else (output.swap.new_segment.base_offset, output.end_offset)
 
     @property

@@ -159,6 +159,8 @@ class Eraser:
         ids = [rule.id for rule in self.rules]
         first = ids.index(erased.id) + 1 if erased.id in ids else 0
         self.pending = tuple(rule for rule in self.rules[first:] if rule.end)
+        if not self.pending:
+            self._cleaner.hold(is_held=False)
 
     def on_truncating(self, offset: int) -> None:
         """Ends the pass. Below an erasure's end, what the log copies next may have erased records again."""
@@ -189,7 +191,8 @@ class Eraser:
     def advance(self, given: Conditions, journal: JournalView) -> None:
         """Takes the next steps that are possible."""
         log = self._log
-        self.wants_rewrite = self._cleaner.may_force = False
+        self.wants_rewrite = False
+        self._wait_for_turn(given)
         if log.state != "open" or log.is_truncating or not self.pending:
             return
         if log.full:
@@ -205,6 +208,20 @@ class Eraser:
                 self.abort()  # the next one takes the later erasures too
         elif self._has_sealed(end, given.high_watermark) and self._has_cleaned(work, end, given):
             self._finish(work, end, given, journal)
+
+    def _wait_for_turn(self, given: Conditions) -> None:
+        """Keeps all swaps within this replica's turn, also those that slow reads or other requests have held up.
+
+        That includes ordinary compactions, which the roll makes due on all replicas at once. A full log needs them.
+        """
+        self._cleaner.hold(is_held=bool(self.pending) and not (given.has_turn or self._log.full))
+        if not given.has_turn:
+            self._withdraw_swap()
+
+    def _withdraw_swap(self) -> None:
+        if self.swap_end:
+            self.swap_end = 0
+            self._reader.unblock()
 
     def _begin_pass(self, given: Conditions) -> _Pass:
         log = self._log
@@ -264,10 +281,9 @@ class Eraser:
         if not work.has_forced_compaction:
             work.has_forced_compaction = True
             cleaner.force_below(end)
-        cleaner.may_force = given.has_turn
         if merge_ranges(self._log.damaged, 0, end):
             self.obstacle = "its log has damage"
-        elif cleaner.is_running:
+        elif cleaner.is_running and not cleaner.is_waiting_for_turn:
             self.progress += 1
         return not cleaner.forced_below
 
@@ -433,9 +449,7 @@ class Eraser:
                 self._rewrite = None
             elif self._waiting.pop(base, None) is None:
                 continue
-            if self.swap_end:
-                self.swap_end = 0
-                self._reader.unblock()
+            self._withdraw_swap()
             self._obsolete.append(base)
             self._packer.release(base)
         self._proceed()
