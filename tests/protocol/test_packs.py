@@ -23,7 +23,7 @@ from zbroker.protocol.batch import (
     stamped,
     validate_batch,
 )
-from zbroker.protocol.packs import PACK_BYTES_MAX, may_pack, read_columns, rebuild, without_packs
+from zbroker.protocol.packs import PACK_BYTES_MAX, may_pack, read_columns, read_timestamps, rebuild, without_packs
 from zbroker.protocol.runs import Pack, join_runs
 
 PLAIN = ["plain", "plain"]
@@ -63,6 +63,7 @@ def test_untidy_logs_come_back_in_pieces_of_any_size(seed):
 def test_a_pack_has_the_records_and_the_last_times_of_its_run(batches):
     pack, run = only_run(pack_of(batches)), only_run(b"".join(batches))
     assert pack.decode() == run.decode()
+    assert read_timestamps(pack.chunk, 0, pack.header) == run.decode().timestamps
     assert pack.batches() == run.batches()
     for field in ("base_offset", "span", "plain_size", "append_time", "run_time", "leader_epoch"):
         assert getattr(pack.header, field) == getattr(run.header, field)

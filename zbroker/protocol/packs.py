@@ -9,6 +9,7 @@ stored. docs/reference/protocol.md defines the layout.
 
 from __future__ import annotations
 
+import contextlib
 import struct
 import zlib
 from collections.abc import Iterable, Iterator, Sequence
@@ -278,6 +279,17 @@ def read_rows(chunk: Buffer, at: int, header: BatchHeader) -> list[PayloadRecord
         return list(filter(None, _decode_rows(_decompress(_read_payload(chunk, at, header).records))))
     except _FAILURES:
         return None
+
+
+def read_timestamps(chunk: Buffer, at: int, header: BatchHeader) -> list[int] | None:
+    """Returns the timestamps of `read_columns`. Batches of one record each need no decoding for that."""
+    with contextlib.suppress(*_FAILURES):
+        payload = _read_payload(chunk, at, header)
+        arrivals = list(accumulate(_numbers(payload.append_times)))
+        if len(arrivals) == header.span and not header.stamp_attributes and not any(_numbers(payload.durations)):
+            return list(_read_times(payload.base_timestamps, arrivals))
+    columns = read_columns(chunk, at, header)
+    return None if columns is None else columns[0]
 
 
 def without_packs(chunk: Buffer, start: int, size: int) -> Iterator[tuple[memoryview, int]]:

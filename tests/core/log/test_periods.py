@@ -5,10 +5,13 @@ import random
 
 import pytest
 from core.log.cleaner.keyed_log import COMPACT, Keyed
+from core.log.packs.packed_log import blocks_of, pack, packed_path
 from core.log.world import FOLDER, SMALL, World, fail_at
 from msgspec.structs import replace
 
 from zbroker.core.log import ReadDone, durable_file, time_map
+from zbroker.core.log.packs.file import UNPACKED_BLOCKS
+from zbroker.core.log.packs.view import PackedFiles
 from zbroker.core.log.verifier import verify_folder
 from zbroker.errors import DataDamaged
 from zbroker.protocol import batch as batches
@@ -270,6 +273,45 @@ def test_a_map_that_was_made_during_a_read_error_hides_nothing(simulated):
     assert read_step(simulated, 0, FIRST_HOUR).next_offset > 0
     del simulated.disk.read
     assert read_period(simulated, FIRST_HOUR)[:2] == (list(range(40, 80)), [])
+
+
+# Packed segments ---
+
+
+def test_a_packed_segment_is_mapped_without_rebuilding_its_batches(log):
+    for number in range(80):
+        write(log, START + HOUR + number)
+    log.checkpoint()
+    assert pack(log, 0) is None
+    UNPACKED_BLOCKS.cache_clear()
+    assert read_step(log, 0, FIRST_HOUR).next_offset == log.log.segments[0].end_offset
+    assert UNPACKED_BLOCKS.cache_info().misses == 0
+    log.close()
+    log.open()
+    request = time_map.MapTimes(
+        owner=FOLDER, lane="times", token=None, segment=log.log.segments[0], is_sealed=True, known=None,
+        part_size=1000, generation=0,
+    )  # fmt: skip
+    assert request._load(PackedFiles(log.files)).whole.end_position == log.log.segments[0].size
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_packed_segments_have_what_a_look_at_all_records_finds(log, seed):
+    rng = random.Random(seed)
+    for number in range(150):
+        times = [START + number * 60_000, *rng.sample([5, START, YEAR_2099], rng.choice([0] * 20 + [2]))]
+        write(log, *times, size=rng.choice([4] * 20 + [600]))
+        if number == 30:  # this map ends inside a later pack
+            read_period(log, FIRST_HOUR)
+    log.checkpoint()
+    assert pack(log, 0) is pack(log, 1) is None
+    if is_damaged := seed % 2:
+        content = bytearray(log.content(packed_path(0)))
+        content[blocks_of(log, 0)[-2].end.at - 1] ^= 1
+        log.write(packed_path(0), bytes(content))
+    for times in range(9), range(YEAR_2099, YEAR_2099 + 1), FIRST_HOUR, range(START + HOUR, START + 2 * HOUR):
+        found, damaged, _ = read_period(log, times)
+        assert (found, bool(damaged)) == (plainly(log, times), is_damaged)
 
 
 # Histories ---

@@ -14,20 +14,23 @@ from __future__ import annotations
 import contextlib
 import heapq
 from bisect import bisect_right
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from operator import attrgetter, sub
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
 from zbroker.core.log import durable_file, file_names
 from zbroker.core.log.files import Files
+from zbroker.core.log.packs.file import PackedFile
+from zbroker.core.log.packs.view import view_of
 from zbroker.core.log.segment import DamagedRange, ScanCursor, Segment, read_leniently, scan, valid_header_at
 from zbroker.core.log.storage import StorageRequest
-from zbroker.errors import ZBrokerError
-from zbroker.protocol.batch import APPEND_TIME, HEADER_SIZE, MAX_INT64, BatchHeader, payload_intact
+from zbroker.errors import CorruptBatch, InvalidBatch, ZBrokerError
+from zbroker.protocol.batch import APPEND_TIME, HEADER_SIZE, MAX_INT64, BatchHeader, iter_batches, payload_intact
 from zbroker.protocol.chunks import Batch
 from zbroker.protocol.markers import is_blank, plain_header
+from zbroker.protocol.packs import read_timestamps, rebuild
 
 MAGIC = b"ZBTM"
 SPANS_MAX = 6
@@ -38,6 +41,8 @@ SLICE_BYTES = 4 << 20
 """The work of one request: decoded bytes, or the equivalent in headers. It ends with the part that reaches this."""
 HEADER_COST = (512, 16 << 10)
 """The least and the most bytes that a batch counts as if only its header is read."""
+PACK_DISCOUNT = 8
+"""A pack counts as so many times less than its batches."""
 
 Span = tuple[int, int]
 """The oldest and the newest of some timestamps."""
@@ -85,6 +90,14 @@ class TimeMap(msgspec.Struct, frozen=True, array_like=True):
         return offset, size
 
 
+class _Found(NamedTuple):
+    """A batch or a pack at its position in the segment, with its bytes if they were read already."""
+
+    position: int
+    header: BatchHeader
+    data: bytes | None = None
+
+
 class MapTimes(StorageRequest):
     """Loads a segment's map unless it is `known`, and adds one slice of parts to it.
 
@@ -128,32 +141,56 @@ class MapTimes(StorageRequest):
 
     def _extend(self, files: Files, known: TimeMap) -> TimeMap:
         path, segment = self._path(file_names.LOG), self.segment
-        bounds = ScanCursor(known.whole.end_offset, limit=segment.end_offset)
         parts: list[Part] = []
         spans: list[Span] = []
-        last = (-1, 0)
+        last: _Found | None = None
         size = work = 0
-        for found in scan(files, path, known.whole.end_position, segment.size, bounds, payloads=False):
+        for found in self._scan(files, known.whole):
             if isinstance(found, DamagedRange):
                 spans.append(ANY_TIME)
                 continue
-            position, header = found
-            if (in_header := _spans_in_header(header)) is not None:
+            position, header, data = found
+            if data is not None and header.is_pack:
+                spans += _spans_in_pack(data, header)
+                work += header.uncompressed_size // PACK_DISCOUNT
+            elif (in_header := _spans_in_header(header)) is not None:
                 spans += in_header
                 work += min(max(header.size, HEADER_COST[0]), HEADER_COST[1])
             else:
-                spans += _spans_in_records(read_leniently(files, path, position, header.size), header)
+                spans += _spans_in_records(data or read_leniently(files, path, position, header.size), header)
                 work += max(header.uncompressed_size, 2 * HEADER_COST[0])
             size += header.uncompressed_size
-            if size >= self.part_size or position + header.size == segment.size:
-                parts.append(Part(header.next_offset, position + header.size, _joined(spans)))
-                spans, size, last = [], 0, (position, header.header_crc)
+            if size >= self.part_size or position + header.plain_size == segment.size:
+                parts.append(Part(header.next_offset, position + header.plain_size, _joined(spans)))
+                spans, size, last = [], 0, found
                 if work >= SLICE_BYTES:
                     break
-        if not parts:
+        if last is None:
             return known
+        position, header, data = last
+        if data is not None and header.is_pack:
+            with contextlib.suppress(CorruptBatch):  # a later request then ignores the map's file
+                *_, (at, header) = iter_batches(rebuild(data, 0, header))
+                position += at
         all_spans = _joined(span for part in (known.whole, *parts) for span in part.spans)
-        return TimeMap([*known.parts, *parts], msgspec.structs.replace(parts[-1], spans=all_spans), *last)
+        whole = msgspec.structs.replace(parts[-1], spans=all_spans)
+        return TimeMap([*known.parts, *parts], whole, position, header.header_crc)
+
+    def _scan(self, files: Files, known: Part) -> Iterator[_Found | DamagedRange]:
+        """Yields what follows a part. Packs are not rebuilt, up to the first block with damage or a read error."""
+        path, segment = self._path(file_names.LOG), self.segment
+        position, offset = known.end_position, known.end_offset
+        with contextlib.suppress(OSError, CorruptBatch, InvalidBatch):
+            for found in _iter_stored(view_of(files).packed(path), position):
+                end = found.position + found.header.plain_size
+                if found.position <= position < end <= segment.size:
+                    position, offset = end, found.header.next_offset
+                    yield found
+                elif end > position:
+                    break
+        bounds = ScanCursor(offset, limit=segment.end_offset)
+        for one in scan(files, path, position, segment.size, bounds, payloads=False):
+            yield one if isinstance(one, DamagedRange) else _Found(*one)
 
 
 class SaveTimeMap(StorageRequest):
@@ -181,6 +218,24 @@ def is_worth_extending(mapped_size: int, segment: Segment, part_size: int, *, is
 
 
 _decode = msgspec.msgpack.Decoder(TimeMap).decode
+
+
+def _iter_stored(packed: PackedFile | None, start: int) -> Iterator[_Found]:
+    """Yields the packs and batches of the intact blocks that reach beyond a position."""
+    if packed is None:
+        return
+    for block in packed.blocks(position=start):
+        position, body = block.start.position, packed.read_bodies([block])[0] or b""
+        for at, header in iter_batches(body):
+            yield _Found(position, header, body[at : at + header.size])
+            position += header.plain_size
+
+
+def _spans_in_pack(data: bytes, header: BatchHeader) -> list[Span]:
+    """Returns the spans of a pack's timestamps. A malformed pack may have any time."""
+    times = read_timestamps(data, 0, header)
+    spans = _cover(times, times) if times else (ANY_TIME,)
+    return [(min(oldest, MAX_INT64), min(newest, MAX_INT64)) for oldest, newest in spans]
 
 
 def _spans_in_header(header: BatchHeader) -> list[Span] | None:
