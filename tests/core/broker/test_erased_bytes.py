@@ -5,9 +5,11 @@ from core.broker.test_erasures import Meters, erased_batches_keep_their_identity
 
 from zbroker.core.broker.partitions import erase_scheduler
 from zbroker.core.broker.partitions.partition import partition_folder
+from zbroker.core.log import file_names
 from zbroker.core.log.packs.packer import PackTools
 from zbroker.core.log.packs.view import PackedFiles
 from zbroker.protocol import messages
+from zbroker.protocol.batch import encode_batch
 
 REST_MS = 2000
 
@@ -180,3 +182,33 @@ def test_a_writer_has_a_topic_compacted_and_its_wrong_ends_hold_up_no_erasure():
     disks.erase(keys=[b"ann"])
     disks.finishes()
     assert disks.files_with(b"ann") == []
+
+
+@pytest.mark.parametrize("has_finished", [False, True])
+def test_a_resend_after_an_erasure_and_a_fail_over_stays_a_duplicate(has_finished):
+    disks = Disks()
+    producer = disks.answer(messages.InitProducerId())
+
+    def send(sequence, key):
+        batch = encode_batch(
+            [(0, key, key, ())], base_timestamp=70, max_timestamp=70, producer_id=producer.producer_id,
+            producer_epoch=producer.producer_epoch, base_sequence=sequence,
+        )  # fmt: skip
+        return disks.answer(messages.Produce(topic="t", topic_id=disks.topic_id, timeout=2000), batch).base_offset
+
+    offset = send(0, b"ann")  # the producer misses this answer
+    disks.erase(keys=[b"ann"])
+    if has_finished:
+        disks.finishes()
+        for machine in disks.cluster.machines.values():  # so the state comes from the rewritten segments
+            machine.kill()
+            for name in machine.disk.list(disks.folder):
+                if name.endswith(file_names.PRODUCER_SNAPSHOT):
+                    machine.disk.remove(f"{disks.folder}/{name}")
+        disks.restart()
+    former = disks.leader
+    former.kill()
+    disks.another_leads(former)
+    disks.serves(disks.leader)
+    assert (send(0, b"ann"), send(1, b"bob")) == (offset, offset + 1)
+    assert disks.values() == [*disks.others, b"bob"]
