@@ -320,8 +320,11 @@ def test_a_queue_drops_its_cached_and_dead_jobs(node, topic):
 # Positions behind an erased record ---
 
 
-def test_a_saved_position_behind_an_erased_record_is_no_sign_of_a_lost_log(node, topic):
-    send(node, topic, "a", "b")
+@pytest.mark.parametrize("timestamp", [START, 0], ids=["right clock", "no clock"])
+def test_a_saved_position_behind_an_erased_record_is_no_sign_of_a_lost_log(node, topic, timestamp):
+    send(node, topic, "a")
+    with Producer(node.servers) as producer:
+        producer.send(topic, b"1", "b", timestamp=timestamp)
     last = PartitionHistory(node.admin, found := find_topic(node.admin, topic), 0).record_at(1)
     position = Position(found.topic_id, 2, digest_of(last), last.timestamp)
     assert verify(position, PartitionHistory(node.admin, found, 0)) is Verdict.SAME

@@ -150,8 +150,12 @@ def iter_key_checks(batch: Buffer, header: BatchHeader) -> Iterator[int]:
         ) from None
 
 
-def encode_remaining(header: BatchHeader, records: Sequence[RawRecord | None]) -> bytearray:
-    """Encodes a batch again with the remaining records, None in place of each removed one, and with the same stamp."""
+def encode_remaining(header: BatchHeader, records: Sequence[RawRecord | None], least_max: int = 0) -> bytearray:
+    """Encodes a batch again with the remaining records, None in place of each removed one, and with the same stamp.
+
+    Args:
+        least_max: the lowest `max_timestamp` that it may get.
+    """
     assert len(records) == header.span, (len(records), header.span)
     deltas = [row.timestamp_delta for row in records if row is not None]
     latest = max(header.base_timestamp + max(deltas, default=0), header.base_timestamp)
@@ -161,7 +165,7 @@ def encode_remaining(header: BatchHeader, records: Sequence[RawRecord | None]) -
         parts.append(_encode(piece)[len(array_head(len(piece))) :])
     batch = finish_batch(
         bytearray().join(parts), header.span, codec=header.compression,
-        base_timestamp=header.base_timestamp, max_timestamp=min(latest, header.max_timestamp),
+        base_timestamp=header.base_timestamp, max_timestamp=max(min(latest, header.max_timestamp), least_max),
         producer_id=header.producer_id, producer_epoch=header.producer_epoch, base_sequence=header.base_sequence,
         attributes=header.attributes & ~COMPRESSION_MASK,
     )  # fmt: skip

@@ -153,7 +153,8 @@ def erase_in_batch(batch: Buffer, header: BatchHeader, rules: Sequence[Rule]) ->
                 rows[at], has_changed = None, True
     if not has_changed:
         return None
-    new = compacted_batch.encode_remaining(header, rows)
+    # Without any record, a batch from a device whose clock says 0 would pass for a blank, which never had a record.
+    new = compacted_batch.encode_remaining(header, rows, least_max=0 if any(rows) else 1)
     stamp(
         new, base_offset=base, append_time=header.append_time, run_time=header.run_time, leader_epoch=epoch,
         stamp_attributes=header.stamp_attributes,
