@@ -169,10 +169,18 @@ def erased_in_pack(pack: Buffer, header: BatchHeader, rules: Sequence[Rule]) -> 
         return ()
     if (columns := read_columns(pack, 0, header)) is None:
         return range(header.base_offset, header.next_offset)
-    epoch, records = header.leader_epoch, list(enumerate(zip(columns[0], columns[1], strict=True), header.base_offset))
-    return sorted(
-        {at for rule in rules for at, (time, row) in records if row and rule.erases(at, epoch, time, row.key)}
-    )
+    times, rows, _ = columns
+    keys, oldest, newest = {row.key for row in rows if row}, min(times), max(times)
+    erased: set[int] = set()
+    for rule in rules:
+        # Every read waits for this while an erasure is pending, so each key is looked up only once.
+        if rule.may_reach(header.base_offset, oldest, newest) and (chosen := set(filter(rule.has_key, keys))):
+            erased.update(
+                at
+                for at, (time, row) in enumerate(zip(times, rows, strict=True), header.base_offset)
+                if row and row.key in chosen and rule.erases(at, header.leader_epoch, time, row.key)
+            )
+    return sorted(erased)
 
 
 def erase_in_pack(pack: Buffer, header: BatchHeader, rules: Sequence[Rule], *, packs: bool = True) -> Buffer | None:
