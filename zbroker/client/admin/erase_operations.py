@@ -30,7 +30,10 @@ from zbroker.shared.topics import is_error_topic
 LATE_TRIES = 15
 """How often an erasure is sent while running nodes lack it. The controller waits two seconds each time."""
 ANNOUNCING_S = 0.25
-"""The time that gateways get to hear of an erasure. They serve their cached records until then."""
+"""The time that gateways get to hear of an erasure. They serve their cached records until then.
+
+It is no guarantee. Nodes do not know who has a cache, so only a request for each use of a cache could give one.
+"""
 TOMBSTONES_BYTES = 32 << 10
 
 
