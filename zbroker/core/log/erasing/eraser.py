@@ -254,7 +254,7 @@ class Eraser:
         """Goes on with the segments below an offset. Returns whether none has an erased record."""
         segments = [each for each in self._log.segments if each.base_offset < end and each.size]
         if self._log.settings.compact:
-            return not segments or self._has_compacted(work, end, given)
+            return not segments or self._has_compacted(work, end)
         since = min((rule.since for rule in work.rules if not rule.is_compaction), default=_NO_END)
         # Of a segment that recovery could not read, the latest timestamp is not known.
         left = [each for each in segments if each.base_offset not in work.clean and not 0 <= each.max_timestamp < since]
@@ -276,7 +276,7 @@ class Eraser:
         if work.rules[-1].id != self.pending[-1].id:
             self._pass = self._begin_pass(given)
 
-    def _has_compacted(self, work: _Pass, end: int, given: Conditions) -> bool:
+    def _has_compacted(self, work: _Pass, end: int) -> bool:
         cleaner = self._cleaner
         if not work.has_forced_compaction:
             work.has_forced_compaction = True
