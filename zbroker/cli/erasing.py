@@ -194,7 +194,7 @@ def describe_replicas(topic: messages.Topic, nodes: Sequence[messages.Node]) -> 
     }
     parts = [text.format(_join(names)) for text, names in states.items() if names]
     if topic.erasing:
-        parts.append("`zbroker cluster status` shows erasure_pending until then")
+        parts.append("`zbroker cluster status` shows erasure_pending if that stalls")
     return "; ".join(parts)
 
 
