@@ -17,12 +17,13 @@ from zbroker.backup.transaction_watch import TransactionWatch
 from zbroker.cli import erasing, terminal
 from zbroker.cli.commands import produce as command
 from zbroker.cli.loading import file_loading, file_once
-from zbroker.client.admin import erase_operations, selected_records
+from zbroker.client.admin import erase_operations, operations, selected_records
 from zbroker.client.admin.admin import BaseAdmin
 from zbroker.client.admin.partition_history import find_topic
+from zbroker.client.records import TopicPartition
 from zbroker.errors import Forbidden, InvalidRequest, ProducerFenced, TopicChanged
 from zbroker.protocol import messages
-from zbroker.protocol.batch import encode_batch, iter_batches, stamp
+from zbroker.protocol.batch import HEADER_SIZE, encode_batch, finish_batch, iter_batches, stamp
 from zbroker.protocol.chunks import single_batches
 from zbroker.protocol.packs import make_pack
 from zbroker.shared.security.keys import cluster_key
@@ -210,6 +211,17 @@ def test_it_names_the_groups_that_have_read_the_topic(admin, topic):
     said = topic.erase(*WEEK)
     assert "may have copies: billing\n" in said
     assert "not reached: other backups, mirrors" in said
+
+
+def test_it_names_a_batch_that_cannot_be_decoded(admin):
+    topic = Topic(admin, partitions=1)
+    send(topic, "inv3", timestamp=MARCH + DAY)
+    data = bytearray(HEADER_SIZE) + b"\x91\xa4inv3"
+    batch = finish_batch(data, 1, codec=0, base_timestamp=MARCH, max_timestamp=MARCH)
+    place = TopicPartition(topic.name, 0)
+    admin._run(operations.ask(messages.Produce(topic.name), messages.ProduceReply, place, body=bytes(batch)))
+    assert "decode" not in topic.erase("--record-key", "inv3", "--from", "2026-03-02T00:00Z")
+    assert f"no reader can decode: {topic.name}/0 at offset 1." in topic.erase("--record-key", "inv3")
 
 
 def test_it_says_which_nodes_still_have_the_bytes():

@@ -54,6 +54,7 @@ def erase(admin: Admin, name: str, selection: Selection, *, yes: bool) -> None:
         confirm(lambda: f"erase {records} of topic {name} {_describe(selection)} for good?", yes=yes)
         set_aside = run(erase_operations.erase(topic, selection))
         print_info(f"erased {records} of {name}; later records stay, whatever their key and time")
+        _report_malformed(name, found)
         _report_set_aside(set_aside)
     try:
         for line in run(_describe_copies(topic)):
@@ -144,6 +145,16 @@ def _describe(selection: Selection) -> str:
 
 
 # Afterwards ---
+
+
+def _report_malformed(name: str, found: Tally) -> None:
+    if found.malformed:
+        places = _join(f"{name}/{partition} at offset {header.base_offset}" for partition, header in found.malformed)
+        print_error(
+            f"nothing is erased in batches that no reader can decode: {places}. They leave with the topic's "
+            "retention, or by `zbroker topic delete-records`, which also deletes all earlier records",
+            kind="warning",
+        )
 
 
 def _report_set_aside(set_aside: Sequence[SetAside]) -> None:

@@ -26,7 +26,7 @@ from zbroker.errors import (
     UnsupportedAttribute,
 )
 from zbroker.protocol import messages
-from zbroker.protocol.batch import PayloadRecord
+from zbroker.protocol.batch import BatchHeader, PayloadRecord
 from zbroker.protocol.chunks import Batch
 from zbroker.protocol.erasures import make_erasure
 from zbroker.protocol.packs import read_rows
@@ -92,6 +92,7 @@ class Tally:
         loads: the names of `produce --once` that the records have.
         origins: how many of the records were set aside from each topic.
         is_complete: False if some records could not be read.
+        malformed: the batches that may have selected records, and that nobody can decode; each with its partition.
     """
 
     def __init__(self, selection: Selection) -> None:
@@ -99,6 +100,7 @@ class Tally:
         self.loads: set[str] = set()
         self.origins: Counter[str] = Counter()
         self.is_complete = True
+        self.malformed: list[tuple[int, BatchHeader]] = []
         self.period = selection.period
         self._keys = frozenset(selection.keys)
 
@@ -122,6 +124,11 @@ class Tally:
                 self.loads.add(label[0].decode(errors="replace"))
             if origin := named.get(ORIGIN):
                 self.origins[origin.decode(errors="replace")] += count
+
+    def add_malformed(self, partition: int, header: BatchHeader) -> None:
+        """Notes a batch that cannot be decoded, unless it ends before the period."""
+        if header.visible_max_timestamp >= self.period.since:
+            self.malformed.append((partition, header))
 
 
 def list_ends(topic: messages.Topic) -> Operation[Ends]:
@@ -150,7 +157,9 @@ def tally(
 ) -> Operation[Tally]:
     """Counts the selected records among some offsets of each partition. `on_progress` gets numbers of offsets."""
     found = Tally(selection)
-    found.is_complete = yield from scan(topic, offsets, found.period, found.add, on_progress=on_progress)
+    found.is_complete = yield from scan(
+        topic, offsets, found.period, found.add, on_progress=on_progress, on_malformed=found.add_malformed
+    )
     return found
 
 
@@ -158,6 +167,7 @@ def scan(
     topic: messages.Topic, offsets: Sequence[range], period: Period,
     take: Callable[[int, list[int], list[PayloadRecord]], None], isolation: messages.Isolation = "committed",
     on_progress: Callable[[int], None] = _ignore, is_done: Callable[[], bool] = lambda: False,
+    on_malformed: Callable[[int, BatchHeader], None] = lambda *_: None,
 ) -> Operation[bool]:  # fmt: skip
     """Gives `take` a partition's number, timestamps and records, at least those of a period. It waits for nothing.
 
@@ -179,8 +189,9 @@ def scan(
                 offset = gap.offsets.stop if gap else wanted.stop
                 continue
             for decoded in _decode(batches, range(offset, wanted.stop), with_times=period != ALWAYS):
-                if decoded is None:
+                if isinstance(decoded, BatchHeader):
                     is_complete = False
+                    on_malformed(partition, decoded)
                 else:
                     take(partition, *decoded)
             if reply.next_offset > offset:
@@ -195,13 +206,13 @@ def scan(
 
 def _decode(
     batches: list[Batch], offsets: range, *, with_times: bool
-) -> Iterator[tuple[list[int], list[PayloadRecord]] | None]:
-    """Yields the timestamps and the records among some offsets, and None for each malformed batch."""
+) -> Iterator[tuple[list[int], list[PayloadRecord]] | BatchHeader]:
+    """Yields the timestamps and the records among some offsets, and the header of each malformed batch."""
     for part in join_runs(batches[0].chunk, ((one.at, one.header) for one in batches)) if batches else ():
         is_inside = offsets.start <= part.header.base_offset and part.header.next_offset <= offsets.stop
         if isinstance(part, Pack) and is_inside and not with_times:
             rows = read_rows(part.chunk, part.positions[0], part.header)
-            yield None if rows is None else ([], rows)
+            yield part.header if rows is None else ([], rows)
             continue
         if isinstance(part, Run) and (columns := part.decode()) is not None:
             if not is_inside:
@@ -214,6 +225,6 @@ def _decode(
             try:
                 _, rows = batch.records(offsets.start)
             except (InvalidRecord, UnsupportedAttribute):
-                yield None
+                yield batch.header
             else:
                 yield [batch.header.timestamp_of(row.timestamp_delta) for row in rows], rows
