@@ -5,6 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 from click.testing import CliRunner
+from simulation.erasure_invariants import stamp_checksum
 from simulation.scenario import Scenario
 
 from zbroker.cli.commands.log import show
@@ -12,7 +13,8 @@ from zbroker.core.log import cut_off, file_names, resent_batches, set_aside
 from zbroker.core.log.verifier import scan_segment
 from zbroker.core.metadata.health.node_checks import records_set_aside
 from zbroker.protocol.batch import decode_records, encode_batch
-from zbroker.protocol.messages import Produce
+from zbroker.protocol.erasures import make_erasure
+from zbroker.protocol.messages import EraseRecords, Produce
 
 
 def batch(letters, producer=7, epoch=0, sequence=0):
@@ -80,6 +82,19 @@ def test_resent_batches_move_to_cut_off_however_they_are_grouped(monkeypatch):
     assert crash.letters() == ""
     assert crash.late.disk.list(set_aside.FOLDER) == []
     assert "abcd" in crash.letters(cut_off.FOLDER)
+
+
+@pytest.mark.slow
+def test_a_resent_batch_that_was_erased_leaves_without_a_copy_in_cut_off(monkeypatch):
+    monkeypatch.setattr("zbroker.testing.simulator.disk_logs.batch_checksum", stamp_checksum)
+    crash = Crash(batch("ab"), batch("c", 8))
+    crash.resend(batch("ab"))
+    erasure = make_erasure("e", [(crash.end(), crash.state.epoch)], since=10, until=11)
+    crash.admin.call(EraseRecords(name="t", topic_id=crash.topic_id, erasure=erasure))
+    crash.start_late()
+    assert crash.letters() == "c"
+    crash.resend(batch("c", 8))
+    assert (crash.letters(), crash.letters(cut_off.FOLDER)) == ("", "")
 
 
 @pytest.mark.slow

@@ -33,6 +33,19 @@ def test_a_segment_whose_swap_a_card_has_lost_is_searched_by_its_true_times():
     assert disks.files_with(b"eve") == []
 
 
+def test_reads_stay_filtered_until_a_card_has_stored_the_last_swap():
+    disks = Disks(nodes=1, rest_ms=REST_MS)
+    times = {}
+
+    def note(kind, path):
+        times[kind, path.rpartition("/")[2].lstrip("0123456789")] = disks.cluster.now
+
+    disks.leader.disk.hook = note
+    disks.erase(keys=[b"ann"])
+    disks.finishes()
+    assert times["write", "erased.tmp"] - times["rename", ".erased.tmp"] >= REST_MS / 1000
+
+
 def swaps_of(disks):
     """Returns a list that gets the time and the node whenever a segment is replaced by compaction or an erasure."""
     swaps = []

@@ -1,9 +1,13 @@
 """What a cluster answers to an erasure, and what it serves afterwards."""
 
+from unittest import mock
+
 import pytest
 from simulation.erasure_invariants import stamp_checksum
 from simulation.scenario import Scenario
 
+from zbroker.core.log.log import Log
+from zbroker.core.log.read_requests import Read
 from zbroker.errors import InvalidRequest, NotReady, UnsupportedVersion
 from zbroker.protocol import messages
 from zbroker.protocol.batch import encode_batch
@@ -66,6 +70,22 @@ def test_a_leader_does_not_serve_a_reader_that_knows_a_later_erasure():
     meters.erase("e2", keys=[b"bob"])
     assert isinstance(meters.answer(messages.Fetch(topic="t", erasure="e1")), messages.FetchReply)
     assert isinstance(meters.answer(messages.Fetch(topic="t", erasure="e3")), NotReady)
+
+
+def test_a_read_that_is_under_way_when_the_erasure_arrives_is_not_served():
+    meters = Meters(nodes=1)
+    meters.write((b"ann", 10), (b"bob", 11))
+    request = meters.request(keys=[b"ann"])
+    log, held = meters.leader.broker.replica_manager.find(meters.topic_id, 0).log, []
+    submit = Log.submit
+    with mock.patch.object(Log, "submit", lambda *call: held.append(call) if type(call[1]) is Read else submit(*call)):
+        answers = meters.ask(meters.leader.name, messages.Fetch(topic="t"))
+        meters.cluster.run_until(lambda: held, 5)
+    meters.answer(request)
+    submit(log, held[0][1])
+    meters.cluster.run_until(lambda: answers, 5)
+    assert isinstance(answers[0], NotReady)
+    assert meters.values() == [b"bob at 11"]
 
 
 def test_the_answer_names_a_running_replica_that_has_not_heard_of_the_erasure():

@@ -24,13 +24,14 @@ pytestmark = pytest.mark.slow
 NEEDS: dict[str, list[type[Any]]] = {
     "known": [m.Hello, m.Status, m.Metadata, m.FindCoordinator, m.InitProducerId, m.ListGroups, m.ListTransactions],
     "read": [m.Fetch, m.ListOffsets, m.Stats, m.DescribeProducers],
-    "write": [m.Produce, m.ProduceIf, m.ReportOutcomes],
+    "write": [m.Produce, m.ProduceIf, m.ReportOutcomes, m.CompactTopic],
     "manage": [
         m.CreateTopic,
         m.AlterTopic,
         m.ValidateTopic,
         m.DeleteTopic,
         m.DeleteRecords,
+        m.EraseRecords,
         m.ReassignPartitions,
         m.RestoreRecords,
     ],
@@ -86,6 +87,8 @@ def ask(client: Any, kind: type[Any], name: str, topic_id: str | None = None) ->
         "before_offset": 1,
         "node": "node1",
     }
+    if kind in (m.EraseRecords, m.CompactTopic):
+        fields["topic_id"] = topic_id or ""
     request = kind(**{field: value for field, value in fields.items() if field in kind.__struct_fields__})
     return client.ask(request, *[batch(b"x")] * (kind in (m.Produce, m.RestoreRecords)))
 
