@@ -132,6 +132,15 @@ def test_a_rewritten_file_keeps_its_columns_nan_and_other_misfits(archive, topic
     assert b"secret" not in path.read_bytes()
 
 
+def test_a_misfit_beside_a_nan_is_still_found_after_a_rewrite(archive, topic):
+    tidy = {"x": 1.5, "s": "on"}
+    archive.send(tidy, tidy, b'{"x": "off", "s": NaN}', keys=[b"a", b"b", b"a"])
+    archive.catch_up()
+    erase(archive, ["b"])
+    archive.catch_up()
+    assert archive.query("select _offset from T where x = 'off'") == [(2,)]
+
+
 def test_a_file_that_is_decoded_again_hides_its_erased_rows(archive, admin, topic):
     archive.send(b"\x05", b"\x06", keys=[b"ada", b"bob"])
     archive.catch_up()

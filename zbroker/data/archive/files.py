@@ -85,7 +85,7 @@ class Footer(msgspec.Struct, frozen=True):
     Attributes:
         positions: how far the partition's files have got, up to this file, in each topic that has had this name. The
             last position is behind this file's last record.
-        misfits: by column, how many values of this file did not fit.
+        misfits: by column, how many values of this file did not fit, with those of rows that were erased since.
         generations: all of the partition's generations, up to this file. Empty in older files.
         removed: the start and the end of the offsets within which compaction had removed records. None in older files.
         arrival: when the leader got the file's first record, in ms. None in older files.

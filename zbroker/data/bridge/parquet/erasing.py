@@ -7,17 +7,12 @@ in one step by a draft that has been read back. Until then, readers hide its era
 from __future__ import annotations
 
 import contextlib
-from collections import Counter
 from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Any
 
-import msgspec
-import pyarrow as pa
-
 from zbroker.base.text import format_count
 from zbroker.data.archive import files
-from zbroker.data.archive.conversion import NO_COLUMN
 from zbroker.data.archive.erased_rows import ErasedRows, Hit, without_hits
 from zbroker.data.archive.file_writer import Spool
 from zbroker.data.archive.files import DataFile
@@ -68,9 +63,6 @@ def erase_files(job: BridgeRun, archive: TopicArchive, found: Sequence[DataFile]
 
 def _rewrite(job: BridgeRun, archive: TopicArchive, file: DataFile, hits: list[Hit], marks: Sequence[str]) -> int:
     """Returns how many rows have gone; 0 if another bridge was faster."""
-    layout = archive.newest_layout()
-    names = {column.field: column.name for column in layout.columns} if layout else {}
-    misfits: Counter[str] = Counter()
     kept = 0
     with contextlib.closing(Spool()) as spool:
         with archive.reading(file.name) as source:
@@ -83,17 +75,9 @@ def _rewrite(job: BridgeRun, archive: TopicArchive, file: DataFile, hits: list[H
                 if len(rows):
                     spool.add(rows)
                 kept += len(rows)
-                misfits.update(names.get(field, NO_COLUMN) for field in _misfit_fields(rows))
                 job.note_call_progress()
         # As plain JSON, the footer keeps what a later version has added.
         footer = files.decode(stored, dict[str, Any], archive.describe(file.name))
-        footer |= {"misfits": misfits, "erasures": list(dict.fromkeys([*footer.get("erasures", ()), *marks]))}
+        footer["erasures"] = list(dict.fromkeys([*footer.get("erasures", ()), *marks]))
         write = partial(spool.write_to, schema=schema, footer=files.encode(footer), on_progress=job.note_call_progress)
         return count - kept if archive.replace_file(file, stored, write) else 0
-
-
-def _misfit_fields(rows: pa.Table) -> Iterator[str]:
-    decode = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
-    for text in rows["_misfits"].drop_null().to_pylist():
-        with contextlib.suppress(msgspec.DecodeError, RecursionError):
-            yield from decode(text)
