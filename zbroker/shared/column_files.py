@@ -1,7 +1,7 @@
 """The names in the folder of Parquet files that SQL readers share, and the removal of what it must not keep.
 
     columns/topics/<topic id>/label                    the cluster's id and the topic's name
-    columns/topics/<topic id>/<recipe>/<partition>/<first>_<end>_<oldest>_<newest>_<erasure>_<token>.parquet
+    columns/topics/<topic id>/<recipe>/<partition>/<first>_<end>_<oldest>_<newest>[_<erasure>]_<token>.parquet
     columns/topics/<topic id>/<recipe>/snapshot/…      the newest values of a compacted topic's only partition
     columns/readers/<token>/                           one reader's lock, links and private files
 
@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from zbroker.base.system.locks import lock_file
-from zbroker.protocol.erasures import Rule, erasure_mark, last_erasure_id
+from zbroker.protocol.erasures import Rule, erasure_mark
 from zbroker.protocol.messages import Erasure
 
 FOLDER = "columns"
@@ -43,7 +43,7 @@ VIEW_CACHES = re.compile(rf"{VIEW_CACHE_PREFIX}\w+", re.ASCII)
 
 _STARTING_S = 600
 """A reader takes its lock within this time."""
-_NAME = re.compile(r"(\d+)_(\d+)_(-?\d+)_(-?\d+)_([0-9a-f]+)_([0-9a-f]+)\.parquet", re.ASCII)
+_NAME = re.compile(r"(\d+)_(\d+)_(-?\d+)_(-?\d+)(?:_([0-9a-f]+))?_([0-9a-f]+)\.parquet", re.ASCII)
 _NUMBER = re.compile(r"\d+", re.ASCII)
 _SNAPSHOTS = re.compile(f"{SNAPSHOT}|{RAW_SNAPSHOT}")
 
@@ -66,7 +66,7 @@ class FileName(NamedTuple):
     token: str
 
     def __str__(self) -> str:
-        return f"{'_'.join(map(str, self))}.parquet"
+        return f"{'_'.join(filter(None, map(str, self)))}.parquet"
 
 
 class TopicFolder(NamedTuple):
@@ -129,8 +129,7 @@ class ErasedFiles:
 
     def __init__(self, erasures: Sequence[Erasure], partition: int) -> None:
         self._rules = [Rule(erasure, partition) for erasure in erasures]
-        ids = ["", *(erasure.id for erasure in erasures)]
-        self._applied = {erasure_mark(one): count for count, one in enumerate(ids)}
+        self._applied = {"": 0} | {erasure_mark(one.id): count for count, one in enumerate(erasures, 1)}
 
     def includes(self, name: FileName) -> bool:
         """Returns whether a file may have an erased record, or may lack records because of an unknown erasure."""
@@ -141,8 +140,8 @@ class ErasedFiles:
 
 
 def mark_of(erasures: Sequence[Erasure]) -> str:
-    """Returns `FileName.erasure` for records that were fetched with a topic's metadata."""
-    return erasure_mark(last_erasure_id(erasures))
+    """Returns `FileName.erasure` for records that were fetched with a topic's metadata; empty without erasures."""
+    return erasure_mark(erasures[-1].id) if erasures else ""
 
 
 def list_files(folder: Path) -> list[FileName]:
@@ -151,7 +150,7 @@ def list_files(folder: Path) -> list[FileName]:
         found = filter(None, map(_NAME.fullmatch, os.listdir(folder)))
     except OSError:
         return []
-    return sorted(FileName(int(one[1]), int(one[2]), int(one[3]), int(one[4]), one[5], one[6]) for one in found)
+    return sorted(FileName(int(one[1]), int(one[2]), int(one[3]), int(one[4]), one[5] or "", one[6]) for one in found)
 
 
 def topic_folders(root: Path) -> list[TopicFolder]:

@@ -36,6 +36,16 @@ def test_any_query_removes_the_deleted_records_of_all_topics(state, servers, adm
     assert numbers(servers, f"{name}a") == [4, 5, 6, 7, 8]
 
 
+def test_files_with_the_names_of_0_27_lose_their_erased_records(state, servers, admin, topic):
+    record(servers, topic, 0, 3)
+    numbers(servers, topic)
+    [file] = state.files()
+    file.rename(file.with_name(f"0_3_{START}_{START + 2000}_0a1b2c3d.parquet"))
+    admin.erase_records(topic, since=0)
+    ask(servers, "select 1")
+    assert list(file.parent.iterdir()) == []
+
+
 def test_a_user_with_few_rights_cleans_without_a_refusal(state, tmp_path, monkeypatch):
     monkeypatch.setattr(Authorizer, "on_forbidden", refusal := mock.Mock())
     cluster_key(tmp_path / "admin.key").write()
