@@ -238,6 +238,25 @@ def test_a_querys_changes_count_beside_a_whole_value(copy_by, sql, value):
     assert [record.value for record in copy_by(f"select {sql}")] == [value]
 
 
+@pytest.mark.parametrize(
+    ("sql", "names", "rows"),
+    [
+        ('select n as "it\'s ""ü"" \\x" from {t}', ['it\'s "ü" \\x'], 6),
+        ("select n, n from {t} where false", ["n", "n_1"], 0),
+        ("show tables", ["name"], None),
+    ],
+)
+def test_any_result_is_written_under_any_name(topic, tmp_path, sql, names, rows):
+    path = tmp_path / "it's ü {a} [1]*.csv.gz"
+    with zbroker.Producer(topic.admin.address) as producer:
+        producer.send_many(topic.name, VALUES)
+    sql = sql.format(t=f'"{topic.name}"')
+    CommandLine()("query", sql, "--parquet", str(path), "--servers", topic.admin.address)
+    with path.open("rb") as file:
+        written = pq.read_table(file)
+    assert (written.column_names, len(written)) == (names, len(written) if rows is None else rows)
+
+
 def test_a_tombstones_row_gets_a_note_also_with_an_added_column(topic, file):
     add_part(file, _tombstone=[True], _raw_key=[b"k"], m=[7])
     assert "tombstones become objects" in load(topic, file)
