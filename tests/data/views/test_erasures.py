@@ -134,6 +134,38 @@ def test_a_field_that_only_erased_records_had_leaves_the_rows(site, days):
     assert site.rows() == [{"k": "a", "n": 5}]
 
 
+@pytest.mark.parametrize(("is_running", "options"), [(True, {}), (False, {"each": "day"})])
+def test_named_fields_that_only_erased_records_had_are_null(site, days, is_running, options):
+    site.send({"n": 1, "diagnosis": "flu", "body": {"kg": 70}}, key=NAME, at=FIRST)
+    select = "select _key as k, _timestamp::date as day, {} as ill, {} as kg from T group by all"
+    sql = select.format("max(T.diagnosis)", "avg(body.kg)")
+    running = site.start(sql, **options)
+    running.settle()
+    if not is_running:
+        running.worker.close()
+    erase(site, keys=[NAME])
+    running = running if is_running else site.start(sql, **options)
+    follow(site, running, select.format("null", "null"))
+    site.send({"diagnosis": "cold", "body": {"kg": 80}}, at=FIRST)
+    running.until(lambda: site.rows() == site.query(sql))
+
+
+def test_a_new_view_with_an_unknown_field_is_refused_after_an_erasure_too(site, days):
+    erase(site, keys=[NAME])
+    with pytest.raises(InvalidRequest, match="nn"):
+        site.refresh("select sum(nn) as n from T")
+
+
+def test_a_joined_table_that_an_erasure_has_emptied_leaves_the_rows(site, days):
+    site.create("U", cleanup="compact")
+    site.send({"owner": NAME}, to="U")
+    select = "select {} as owner, T._timestamp::date as day, sum(n)::int as n from T {} group by all"
+    running = site.start(select.format("coalesce(owner, '-')", "left join U using (_key)"), each="day")
+    running.settle()
+    erase(site, "U", keys=["a"])
+    follow(site, running, select.format("'-'", ""))
+
+
 @pytest.mark.parametrize("is_running", [True, False])
 @pytest.mark.parametrize(("sql", "options"), [(SUMS, {}), (DAILY, {"each": "day"})], ids=["whole", "each"])
 def test_a_view_has_no_rows_once_all_records_are_erased(site, days, sql, options, is_running):

@@ -28,6 +28,8 @@ _SOUGHT = re.compile(r'(?:[Cc]olumn|column named|Referenced table) "(.+?)"')
 class UnknownField(InvalidRequest):
     """A query names a column that none of the records has."""
 
+    name = ""
+
 
 def check_syntax(connection: duckdb.DuckDBPyConnection, sql: str) -> None:
     """Raises `InvalidRequest` if DuckDB cannot parse a query, or would misread what was pasted."""
@@ -86,7 +88,9 @@ def explaining_columns(
         if sought is None or sought[1].casefold() in spellings:
             raise InvalidRequest(message) from None
         similar = difflib.get_close_matches(sought[1].casefold(), spellings, 1)
-        raise UnknownField(message + "".join(f"; did you mean {spellings[name]}?" for name in similar)) from None
+        unknown = UnknownField(message + "".join(f"; did you mean {spellings[name]}?" for name in similar))
+        unknown.name = sought[1]
+        raise unknown from None
 
 
 def _shown_names(table: TopicTable) -> list[str]:

@@ -19,7 +19,7 @@ from zbroker.data.queries.column_types.other_values import OtherValues
 from zbroker.data.queries.column_types.topic_fields import Input
 from zbroker.data.queries.expressions import Expressions
 from zbroker.data.queries.left_out import AHEAD_MAX_MS, describe_far_ahead
-from zbroker.data.queries.names import check_syntax, explaining_columns, topics_by_path, unknown_topic
+from zbroker.data.queries.names import UnknownField, check_syntax, explaining_columns, topics_by_path, unknown_topic
 from zbroker.data.queries.scope import Rows, Scope
 from zbroker.data.queries.session import explaining_errors
 from zbroker.data.queries.sql_errors import may_lack_column
@@ -64,12 +64,14 @@ class LiveQuery:
         inputs: by topic, once `open` has succeeded.
         bound_sql: what DuckDB runs for the bound result; empty if it has to be bound anew for each run.
         mistake: why a new query is refused, although a running query would go on; empty if there is no such reason.
+        has_worked: whether the SQL has ever fitted its topics, so that a missing field is no typo.
     """
 
     def __init__(self, feeds: Feeds, sql: str, time_zone: str, archive: str, note: Callable[[str], None]) -> None:
         self.connection = feeds.cache.connect()
         self.inputs: dict[str, tuple[Feed, Reader]] = {}
         self.bound_sql = self.mistake = ""
+        self.has_worked = False
         self._other_values: list[tuple[OtherValues, Scope]] = []
         self._senders = OtherValueSenders(self.connection)
         self._feeds = feeds
@@ -217,7 +219,7 @@ class LiveQuery:
             self._result = None
             self._limited = list(limited)
             try:
-                self._result = self._bind(copies, period, has_notes=shape != self._shape)
+                self._result = self._bind_with_erased_fields(copies, period, has_notes=shape != self._shape)
             except InvalidRequest as error:
                 self._check_files(copies)
                 empty = [name for name, copy in copies.items() if not copy.table.layout.columns]
@@ -225,6 +227,7 @@ class LiveQuery:
                     raise InputIsEmpty(f"waiting for the first records of {', '.join(empty)}") from error
                 raise
             self._shape = shape
+            self.has_worked = True
         self._searched = {name: dict(copy.ends) for name, copy in copies.items()} if self.complete() == ALWAYS else {}
         self.limit(period)
         for name in limited:
@@ -237,7 +240,29 @@ class LiveQuery:
             self.limit(period)
         self._senders.search(self._other_values, {name: feed for name, (feed, _) in self.inputs.items()}, now_ms())
 
-    def _bind(self, copies: dict[str, TopicCopy], period: Period, *, has_notes: bool) -> duckdb.DuckDBPyRelation:
+    def _bind_with_erased_fields(
+        self, copies: dict[str, TopicCopy], period: Period, *, has_notes: bool
+    ) -> duckdb.DuckDBPyRelation:
+        """Binds with nulls for the fields that only erased records had. A failed view would keep their rows."""
+        nulls: dict[str, set[str]] = {name: set() for name in copies if self.inputs[name][0].topic.erasures}
+        has_columns = any(copy.table.layout.columns for copy in copies.values())
+        may_add = self.has_worked and has_columns and self.complete() == ALWAYS
+        first: InvalidRequest | None = None
+        while True:
+            try:
+                return self._bind(copies, period, nulls, has_notes=has_notes)
+            except InvalidRequest as error:
+                first = first or error
+                field = error.name if may_add and isinstance(error, UnknownField) else ""
+                # One topic at a time, or a name without its topic would be ambiguous.
+                lacking = next((fields for fields in nulls.values() if field and field not in fields), None)
+                if lacking is None:
+                    raise first from None
+                lacking.add(field)
+
+    def _bind(
+        self, copies: dict[str, TopicCopy], period: Period, nulls: Mapping[str, set[str]], *, has_notes: bool
+    ) -> duckdb.DuckDBPyRelation:
         expressions = Expressions(self.connection)
         self._shown = {}
         with explaining_errors():
@@ -247,6 +272,8 @@ class LiveQuery:
             }
             self.limit(period)
         tables = {name: rows.table for name, rows in self._rows.items()}
+        for name, fields in nulls.items():
+            tables[name].null_fields |= fields
         inputs = {
             name: Input(table, f"select * from {_view_name(number)}", ALWAYS)
             for number, (name, table) in enumerate(tables.items())

@@ -264,6 +264,7 @@ class View:
 
     def _bind(self) -> Rows:
         self._on_progress()
+        self.query.has_worked |= self.is_proven
         rows = self._runs.bind()
         self.progress.is_numbered = rows.is_numbered
         return rows
