@@ -93,6 +93,11 @@ def test_a_resent_batch_that_was_erased_leaves_without_a_copy_in_cut_off(monkeyp
     crash.admin.call(EraseRecords(name="t", topic_id=crash.topic_id, erasure=erasure))
     crash.start_late()
     assert crash.letters() == "c"
+    crash.late.kill()  # a file is copied once in each run
+    crash.another_leads(crash.late)
+    crash.takes()
+    crash.start_late()
+    crash.cluster.run(3)
     crash.resend(batch("c", 8))
     assert (crash.letters(), crash.letters(cut_off.FOLDER)) == ("", "")
 
