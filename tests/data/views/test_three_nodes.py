@@ -9,6 +9,7 @@ import shutil
 import psycopg
 import pytest
 from gateways.sql.ports import connect, running_port
+from support.archives import archived
 from support.patience import PATIENCE
 
 from zbroker import Admin
@@ -65,9 +66,9 @@ class Readers(contextlib.ExitStack):
         self.callback(self._running.worker.close)
         self._db = self.enter_context(connect(self.enter_context(running_port(self._folder, self._site.servers))))
 
-    def send(self, numbers):
+    def send(self, numbers, key="a"):
         with self._site.afresh() as site:
-            site.send(*({"n": n} for n in numbers))
+            site.send(*({"n": n} for n in numbers), key=key)
 
     def check(self, *parts):
         """The first answers of a query and of the port must be right. A view has to become so, and stay so."""
@@ -122,6 +123,32 @@ def test_an_unclean_election(cluster, site, readers, state):
     cluster.restart(leader, PATIENCE)
     cluster.wait_until_healed(PATIENCE)
     readers.check(range(6), range(100, 106))
+
+
+@pytest.mark.long
+def test_an_erasure_that_the_next_leader_has_missed(cluster, site, readers, archive):
+    def partition():
+        return site.admin.describe_topic(site.t).partitions[0]
+
+    readers.send(range(6, 9), key="b")
+    readers.send(range(9, 12))
+    readers.check(range(12))
+    archive.catch_up()
+    leader = partition().leader
+    [absent] = set(partition().replicas) - {leader}
+    cluster.stop(absent)
+    site.admin.erase_records(site.t, keys=["b"])
+    readers.send([100], key="b")
+    left = [*range(6), 9, 10, 11, 100]
+    readers.check(left)
+    cluster.restart(absent, PATIENCE)
+    cluster.wait_until_healed(PATIENCE)
+    cluster.stop(leader)
+    readers.check(left)
+    assert archive.numbers() == left
+    archive.catch_up()
+    assert archived(archive.folder) == left
+    cluster.start(PATIENCE).wait_until_healed(PATIENCE)
 
 
 def test_a_restore(site, readers, tmp_path):
