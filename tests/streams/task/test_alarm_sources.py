@@ -76,6 +76,22 @@ def test_the_end_of_a_run_raises_no_alarm_before_its_time():
         assert notices(test) == [("dead", "alarm")]
 
 
+def test_a_row_with_an_earlier_timestamp_is_the_next_value_too():
+    """A running total has the timestamp of its last record, which may have come late."""
+    with on_view() as test:
+        start = test.now
+        for key, ratio in (("brief", 0), ("long", 0), ("later", 1)):
+            test.send("in", {"ratio": ratio}, key)
+        test.advance("1m")
+        test.send("in", {"ratio": 1}, "brief", timestamp=start - 60 * MINUTE)
+        test.send("in", {"ratio": 0}, "later", timestamp=start - 60 * MINUTE)
+        test.advance("270s")
+        assert notices(test) == [("long", "alarm")]
+        test.send("in", {"ratio": 1}, "long", timestamp=start - 60 * MINUTE)
+        test.advance("1h")
+        assert notices(test) == [("long", "cleared"), ("later", "alarm")]
+
+
 def test_a_plain_topics_value_does_not_hold():
     with program().simulate() as test:
         test.send("in", {"ratio": 0}, "dead")

@@ -63,6 +63,7 @@ class AlarmRule:
         patience: the longest wait for the rest of a backlog.
         allowed: a number that clears an alarm.
         hold: whether a value holds until the next. None: the program leaves that to its topics.
+        is_last_present: whether a key's last record is its present value even if its timestamp is old.
     """
 
     def __init__(
@@ -77,6 +78,7 @@ class AlarmRule:
         self.max_gap = math.inf if hold else max_gap
         self.hold = hold
         self.sorts = sorts
+        self.is_last_present = False
         self.patience = max_gap
         self.allowed = min(self._limits.values()) if self._clear is None else self._clear
 
@@ -84,9 +86,9 @@ class AlarmRule:
         return f"{' or '.join(map(self._text, self._limits))}, clear={self._clear}, max_gap={self.max_gap}"
 
     def holding(self) -> AlarmRule:
-        """Returns the same rule for values that hold."""
+        """Returns the same rule for the values of a compacted topic."""
         rule = copy.copy(self)
-        rule.hold, rule.max_gap = True, math.inf
+        rule.hold, rule.max_gap, rule.is_last_present = True, math.inf, True
         return rule
 
     def zone(self, number: float) -> Zone:
