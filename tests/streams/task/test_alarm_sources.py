@@ -154,3 +154,24 @@ def test_a_fast_clock_drops_no_reading_of_a_session():
             test.advance("10s")
         test.advance("2m")
         assert notices(test) == [("busy", "alarm")]
+
+
+@pytest.mark.parametrize("after", ["0s", "2m"])
+@pytest.mark.parametrize("repeats", [False, True])
+def test_an_upload_that_corrects_several_windows_gives_one_alarm(after, repeats):
+    app = App("app")
+    means(app.stream("in")).alarm("c", above=0, after=after).to("out")
+    with app.simulate() as test:
+        start = test.now
+        for minute in range(10):
+            test.send("in", {"c": -5}, "hall")
+            test.advance("30s")
+            if repeats and minute:  # a further version of the newest result
+                test.send("in", {"c": -5}, "hall", timestamp=test.now - MINUTE)
+            test.advance("30s")
+        for minute in range(2, 6):
+            test.send("in", {"c": 50}, "hall", timestamp=start + minute * MINUTE)
+        for _ in range(4):
+            test.advance("1m")
+        found = [(next(iter(record.value)), record.value["since"] - start) for record in test.read("out")]
+        assert found == [("alarm", 3 * MINUTE), ("cleared", 3 * MINUTE)]

@@ -9,6 +9,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from operator import itemgetter
 from typing import Any
 
@@ -85,6 +86,25 @@ def with_readings(rule: AlarmRule, spans: Iterable[Span], readings: Sequence[Rea
     return sorted(parts, key=itemgetter(FIRST, LAST))
 
 
+def without_readings(spans: Iterable[Span], times: list[int]) -> Iterator[Span]:
+    """Yields what is left of spans without their readings at some ordered times."""
+    for span in spans:
+        indexes, time_at = range(span[COUNT]), partial(_time_at, span)
+        first = 0
+        for time in times[bisect_left(times, span[FIRST]) : bisect_right(times, span[LAST])]:
+            start, end = bisect_left(indexes, time, key=time_at), bisect_right(indexes, time, key=time_at)
+            if start < end:
+                if first < start:
+                    yield _part(span, first, start)
+                first = end
+        if first < span[COUNT]:
+            yield _part(span, first, span[COUNT])
+
+
+def _part(span: Span, first: int, end: int) -> Span:
+    return [_time_at(span, first), _time_at(span, end - 1), end - first, *span[WORST:]]
+
+
 def _split(span: Span, times: list[int]) -> Iterator[Span]:
     """Yields the parts of a span between some ordered times."""
     inside = times[bisect_left(times, span[FIRST]) : bisect_left(times, span[LAST])]
@@ -92,7 +112,7 @@ def _split(span: Span, times: list[int]) -> Iterator[Span]:
     ends = {bisect_right(indexes, time, key=lambda index: _time_at(span, index)) for time in inside}
     first = 0
     for end in [*sorted(ends), span[COUNT]]:
-        yield [_time_at(span, first), _time_at(span, end - 1), end - first, *span[WORST:]]
+        yield _part(span, first, end)
         first = end
 
 
