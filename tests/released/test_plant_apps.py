@@ -50,6 +50,10 @@ def test_state_goes_on(install, tmp_path, monkeypatch):
         test.send("halls", 24, "north")
         assert table("highest") == {"north": {"high": 24}}
 
+        for badge in ('"17"', '"18"'):
+            test.send("badges", badge, "gate")
+        assert table("people") == {"gate": {"n": 2}}
+
         assert (notices("weak"), notices("warm")) == ([], [("freezer", "alarm")])
         test.send("readings", -20, "fast", timestamp=test.now + 600_000, arrival=test.now)
         test.send("readings", -20, "freezer")

@@ -54,6 +54,14 @@ def as_ranked(item: Any) -> Any:
 
 
 def as_member(item: Any) -> Any:
+    """Returns one item for all that are spelt alike, such as 17 and "17". Python would also take True for 1."""
+    if isinstance(item, str):
+        number = _parsed(_NUMBER(item))
+        return number if number is not None and str(number) == item and not item.endswith(".0") else item
+    return ("true" if item else "false") if type(item) is bool else as_hashable(item)
+
+
+def as_hashable(item: Any) -> Any:
     """Returns an item as a set can hold it. A list or an object becomes its JSON text."""
     return msgspec.json.encode(item, order="sorted").decode() if type(item) in (list, dict) else item
 

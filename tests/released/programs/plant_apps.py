@@ -4,7 +4,7 @@ import pickle
 import sys
 from pathlib import Path
 
-from zbroker.streams import App, count, greatest, last, mean, simulation, tumbling
+from zbroker.streams import App, count, distinct, greatest, last, mean, simulation, tumbling
 
 DAY = 86_400_000
 
@@ -16,6 +16,7 @@ def simulate():
     app.stream("visits").aggregate(n=count()).key(lambda _: "all").aggregate(n=last("n")).to_table("latest")
     app.stream("visits").aggregate(n=count(), ttl="30d").to_table("active")
     app.stream("halls").aggregate(high=greatest()).to_table("highest")
+    app.stream("badges").aggregate(n=distinct()).to_table("people")
     app.stream("peers").alarm("ratio", below=0.8, after="5m").to("weak")
     means = app.stream("readings").window(tumbling("1m")).aggregate(celsius=mean())
     means.alarm("celsius", above=-15).to("warm")
@@ -39,6 +40,7 @@ def main(target):
         for visitor in ("ann", "ann", "bob"):
             test.send("visits", 1, visitor)
         test.send("halls", '"unavailable"', "north")
+        test.send("badges", '"17"', "gate")
         test.send("peers", {"ratio": 0}, "dead")
         test.send("readings", -5, "freezer")
         test.advance("117s")

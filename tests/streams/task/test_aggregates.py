@@ -92,6 +92,19 @@ def test_a_text_within_a_tuple_affects_only_its_record():
     assert result_of(["n/a", 2, None, 1], best=best) == {"best": [{"k": "k", "x": 2}]}
 
 
+@pytest.mark.parametrize("live", [False, True])
+@pytest.mark.parametrize(
+    ("items", "expected"),
+    [
+        ([17, "17", 17.0], 1), ([1.1, "1.1"], 1), ([True, "true"], 1), ([2**62 + 1, str(2**62 + 1), 2**62], 2),
+        ([17, "17.0"], 2), ([1.1, "1.10"], 2), ([7, "007"], 2), ([0, "-0"], 2), ([True, 1], 2),
+        ([*range(150), *map(str, range(200))], 200),
+    ],
+)  # fmt: skip
+def test_values_are_equal_as_in_queries(items, expected, live):
+    assert result_of(items, live=live and len(items) < 9, it=distinct("x")) == {"it": expected}
+
+
 def test_lists_and_objects_are_distinct_values():
     assert result_of([[1], {"a": 1, "b": 2}, {"b": 2, "a": 1}, [1], 1], it=distinct("x")) == {"it": 3}
 

@@ -5,9 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterable
 from itertools import repeat
 
+from msgspec.structs import replace
+
 from zbroker.streams.aggregates import Aggregate
 from zbroker.streams.codec import unpack
 from zbroker.streams.events import END_OF_TIME, Events, EventsFailed, Origin
+from zbroker.streams.kinds import as_hashable
 from zbroker.streams.operators.base import Context, KeyedOperator, Links, StepPlan
 from zbroker.streams.operators.blocks import ROW_BYTES
 from zbroker.streams.operators.columns import Accumulators, Aggregates, Column
@@ -24,6 +27,9 @@ class Aggregation(KeyedOperator):
 
     def __init__(self, aggregates: dict[str, Aggregate], plan: StepPlan) -> None:
         super().__init__(plan)
+        if plan.keeps_former_sets:
+            sets = {name: one for name, one in aggregates.items() if one.is_set}
+            aggregates = aggregates | {name: replace(one, accept=as_hashable) for name, one in sets.items()}
         self._aggregates = Aggregates(aggregates)
         self._set_slots = [slot for slot, aggregate in enumerate(aggregates.values()) if aggregate.is_set]
         self._unsettled: dict[int, Accumulators] = {}

@@ -152,6 +152,7 @@ class StepPlan(msgspec.Struct, frozen=True, kw_only=True):
         reads_compacted: whether it is an alarm whose values all come from compacted topics, under their own keys.
         feeds_alarm: whether it is a window whose results reach an alarm.
         keeps_former_last: state from before 0.26, in which `last` has a value that belongs to no row.
+        keeps_former_sets: state from before 0.26, in which `distinct` has 17 and "17" as two values.
         refuses_repeats: whether it gets no event with `Origin.repeats`.
         keeps_float_keys: state of format 1, in which 1.0 and 1 differ as parts of a key.
         has_early_results: state up to format 2, in which a result has an earlier time if a window follows.
@@ -183,6 +184,7 @@ class StepPlan(msgspec.Struct, frozen=True, kw_only=True):
     reads_compacted: bool = False
     feeds_alarm: bool = False
     keeps_former_last: bool = False
+    keeps_former_sets: bool = False
     refuses_repeats: bool = False
     keeps_float_keys: bool = False
     has_early_results: bool = False

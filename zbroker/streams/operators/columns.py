@@ -51,7 +51,8 @@ class Aggregates:
                 continue
             items: Sequence[Any] = get.read_field(events) or apply(get.call, get.arguments(events), events.origins)
             kinds = set(map(type, items))
-            if not aggregate.is_fold and not (kinds <= NUMBERS and are_moderate(items)):
+            are_plain = kinds <= NUMBERS and not (aggregate.is_set and bool in kinds)
+            if not aggregate.is_fold and not (are_plain and are_moderate(items)):
                 items = _accepted(aggregate, items, kinds, events.origins, warn)
                 kinds = set(map(type, items))
             if aggregate.timed:

@@ -110,6 +110,7 @@ def plan_stage(
             reads_compacted=step.is_alarm and lineage.has_only_topics(step.inputs[0], compacted),
             feeds_alarm=step.is_window and any(one.is_alarm for one in later),
             keeps_former_last=is_before_0_26 and step.is_running and step.takes_each_update,
+            keeps_former_sets=is_before_0_26,
             refuses_repeats=update_rules.refuses_repeats(step),
             keeps_float_keys=progress.first_format < 2,
             has_early_results=progress.first_format < 3 and planned.feeds_window,
