@@ -82,6 +82,21 @@ def test_a_match_beyond_the_history_is_late(how):
 
 
 @both
+def test_a_record_beyond_the_history_is_reported_for_the_finding(how):
+    test = by_match(how, history=500).simulate()
+    for minute in range(0, 300, 5):
+        send(test, "left", minute * MINUTE)
+    test.advance("1d")
+    send(test, "right", 295 * MINUTE, 7)
+    processors = [task.processor for task in test.manager.tasks.values()]
+    assert not any(processor.has_dropped_late for processor in processors)
+    send(test, "right", 0, 8)
+    (cause,) = [processor.late.take_dropped().cause() for processor in processors if processor.has_dropped_late]
+    assert cause.startswith("topic right, partition 0, offset 1, key 'k'")
+    assert "raise App(history=" in cause
+
+
+@both
 def test_pairs_from_before_the_history_are_not_withdrawn(how):
     test = by_match(how, clock="shared").simulate()
     send(test, "left", 10)
