@@ -10,6 +10,7 @@ from support.bridges import stored
 
 from zbroker import Admin, Producer
 from zbroker.formats.row_versions import newest_versions
+from zbroker.streams.admin import AppAdmin
 from zbroker.testing.nodes import running_node
 
 pytestmark = [pytest.mark.tools, pytest.mark.processes, pytest.mark.keyless(reason="about stored state")]
@@ -55,3 +56,9 @@ def test_no_pair_is_doubled_or_wrongly_withdrawn(install, tmp_path, caplog):
         send("places", "cellar", 5)
         assert run() == ({"n": 5, "paid": 2}, {"hall": 3, "store": 1, "cellar": 1})
         assert caplog.text.count("its history is full or began later") >= 3
+
+        with pytest.raises(AssertionError, match="has format 7, and this zbroker knows up to 6"):
+            install(LAST).python(tills.__file__, node.servers, tmp_path / "state")
+        with AppAdmin(node.servers) as apps:
+            apps.reset_app("tills")
+        install(LAST).python(tills.__file__, node.servers, tmp_path / "state")

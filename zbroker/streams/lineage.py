@@ -6,7 +6,18 @@ from collections.abc import Collection, Iterator
 
 from zbroker.errors import InvalidApp
 from zbroker.streams.aggregates import Aggregate
-from zbroker.streams.topology import SINK, Node, PlannedStep, Repartition, Source, Stage, StageInput, Step, has_updates
+from zbroker.streams.topology import (
+    SINK,
+    Node,
+    Pipeline,
+    PlannedStep,
+    Repartition,
+    Source,
+    Stage,
+    StageInput,
+    Step,
+    has_updates,
+)
 from zbroker.streams.windows import Windows, describe_windows, reach_of, splits
 
 USE_VIEW = "keep an SQL query up to date as a view, with `zbroker view run`"
@@ -45,6 +56,16 @@ def has_open_pairs(*nodes: Node) -> bool:
 def has_named_results(*nodes: Node) -> bool:
     """Returns whether some streams may have results that are withdrawn by their names (`operators.corrections`)."""
     return has_windows(*nodes) or has_open_pairs(*nodes)
+
+
+def has_new_state(pipeline: Pipeline) -> bool:
+    """Returns whether a pipeline may store what version 0.25 would misread."""
+    return any(
+        step.has_ttl
+        or (step.has_last and has_updates(step.inputs[0]))
+        or (step.takes_withdrawals and has_open_pairs(*step.inputs))
+        for step in (planned.step for stage in pipeline.stages for planned in stage.steps)
+    )
 
 
 def lateness_of(*nodes: Node) -> int:

@@ -77,6 +77,7 @@ class Step(msgspec.Struct, frozen=True, eq=False):
         uses_rows: whether it has an aggregate that uses only each row's newest update if it can: any but `fold`.
         needs_rows: whether it has one that is otherwise wrong even if no row is ever withdrawn: not `last` either.
         takes_each_update: whether it is a running aggregate with `fold` or `last`, which may keep a former version.
+        has_last, has_ttl: whether it has the aggregate `last`, and `ttl=`.
         adds_up: whether it has an aggregate such as a sum, which is wrong if it takes each update as a record.
         selects_key: whether it gives records new keys.
         has_key_parts: whether the keys that it selects or joins are from `.key()` with several fields.
@@ -110,6 +111,8 @@ class Step(msgspec.Struct, frozen=True, eq=False):
     uses_rows: bool = False
     needs_rows: bool = False
     takes_each_update: bool = False
+    has_last: bool = False
+    has_ttl: bool = False
     adds_up: bool = False
     selects_key: bool = False
     has_key_parts: bool = False

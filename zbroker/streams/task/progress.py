@@ -19,7 +19,9 @@ from zbroker.streams.task.rejected_keys import RejectedKeys, Unretried, Unretrie
 from zbroker.version import written_by
 
 FORMAT = 6
-"""The format of all that an app stores. A later one names the `software` that it needs, too."""
+"""The format of what an app stores. A later one names the `software` that it needs, too."""
+NEWEST_FORMAT = 7
+"""The format of the registration and the progress of a pipeline that 0.25 would misread. Others can go back to it."""
 
 HISTORY = 32 << 20
 """The default of `App(history=)`."""
@@ -375,9 +377,9 @@ class StateFormat(msgspec.Struct):
 
     def check(self, place: str) -> None:
         """Raises `AppFailed` if a newer version of zbroker wrote the state."""
-        if self.format > FORMAT:
+        if self.format > NEWEST_FORMAT:
             raise failure(
-                f"{place} has format {self.format}, and this zbroker knows up to {FORMAT}; "
+                f"{place} has format {self.format}, and this zbroker knows up to {NEWEST_FORMAT}; "
                 f"use {written_by(self.software)}"
             )
 

@@ -23,7 +23,7 @@ from zbroker.streams.lineage import USE_VIEW, can_read_rows, clears_alarm, hides
 from zbroker.streams.operators.base import Context
 from zbroker.streams.operators.row_ids import total_name
 from zbroker.streams.task.clock_names import parse_clock_name
-from zbroker.streams.task.progress import Progress, failure
+from zbroker.streams.task.progress import NEWEST_FORMAT, Progress, failure
 from zbroker.streams.task.row_headers import REPLACED_MAX, step_name
 from zbroker.streams.task.update_rules import former_rule
 from zbroker.streams.topology import Stage, StageInput
@@ -127,6 +127,7 @@ class TableReader:
         self._needs_rows = self._takes_rows or (taker is not None and taker.needs_rows)
         self._may_warn = self._all_rows or (taker is not None and taker.needs_rows)
         """`last` is right even if each update counts as a record."""
+        self._has_last = taker is not None and taker.has_last
         self._counts_versions = is_compacted and is_aggregated(stage, planned)
         self._hides_rows = taker is not None and hides_rows(stage, planned.target)
         self._clears_alarms = is_compacted and clears_alarm(stage, planned)
@@ -155,6 +156,8 @@ class TableReader:
                 self._context.warn(PLAIN_UPDATES.format(topic=topic))
             if topic not in progress.read_as_rows:
                 progress.read_as_rows += (topic,)
+            if self._has_last:  # only the records show that this is `last` over updates
+                progress.format = NEWEST_FORMAT
             return _as_updates(records, self._name, all_rows=self._all_rows)
         if topic not in progress.read_as_records:
             progress.read_as_records += (topic,)

@@ -24,6 +24,7 @@ from zbroker.errors import AppFailed, ZBrokerError
 from zbroker.protocol import messages
 from zbroker.shared.topics import app_errors
 from zbroker.streams.events import NO_TIME
+from zbroker.streams.lineage import has_new_state
 from zbroker.streams.operators.base import Halt
 from zbroker.streams.state_store import Changes, LocalStore, LocalStoreDamaged, StateStore
 from zbroker.streams.task.clock_names import input_name, parse_clock_name, sender_name
@@ -41,6 +42,7 @@ from zbroker.streams.task.processed_inputs import ProcessedInputs
 from zbroker.streams.task.processor import Processor
 from zbroker.streams.task.progress import (
     FORMAT,
+    NEWEST_FORMAT,
     NO_GOAL,
     Goal,
     InputClock,
@@ -289,7 +291,8 @@ class Task:
         progress = self._log.get(PROGRESS, Progress) or Progress(
             self.stage.fingerprint, first_format=FORMAT, may_count_versions=False
         )
-        progress.format = FORMAT  # earlier versions would misread what this one stores
+        # Earlier versions would misread what this one stores.
+        progress.format = max(progress.format, NEWEST_FORMAT if has_new_state(self.stage.pipeline) else FORMAT)
         progress.fingerprint = marked(progress.fingerprint)
         return progress
 

@@ -39,6 +39,7 @@ from zbroker.formats.row_versions import RESULTS, WINDOWS
 from zbroker.protocol import messages
 from zbroker.protocol.batch import DECODE_ERRORS, NO_PRODUCER, PayloadRecord, set_producer
 from zbroker.shared.topics import MIB, app_errors
+from zbroker.streams.lineage import has_new_state
 from zbroker.streams.tables import check_table, retention_warning, table_topics, topic_command
 from zbroker.streams.task.backfill import Ends, plan_backfill, present_ends
 from zbroker.streams.task.commit_log import encode_records
@@ -52,7 +53,7 @@ from zbroker.streams.task.edits import (
     outlines,
 )
 from zbroker.streams.task.partition import RemotePartition, describe
-from zbroker.streams.task.progress import FORMAT, StateFormat, marked
+from zbroker.streams.task.progress import FORMAT, NEWEST_FORMAT, StateFormat, marked
 from zbroker.streams.task.restored_inputs import carry_offsets, under_all_ids
 from zbroker.streams.task.scheduler import TOPIC_GONE, Scheduler
 from zbroker.streams.topology import Pipeline, commit_log_topic, internal_topic
@@ -118,7 +119,7 @@ def started(entry: PipelineEntry, pipeline: Pipeline) -> PipelineEntry:
     return msgspec.structs.replace(
         entry,
         stages={name: marked(fingerprint) for name, fingerprint in entry.stages.items()},
-        format=FORMAT,
+        format=max(entry.format, NEWEST_FORMAT if has_new_state(pipeline) else FORMAT),
         software=__version__,
         outlines=outlines(pipeline),
         is_temporary=pipeline.is_temporary,
