@@ -7,11 +7,33 @@ from core.broker.test_erased_bytes import REST_MS, Disks
 from core.broker.test_erasures import erased_batches_keep_their_identity  # noqa: F401
 
 from zbroker.core.log.reader import LogReader
+from zbroker.protocol import messages
+from zbroker.protocol.batch import encode_batch, read_header
+from zbroker.protocol.compression import LZ4
+from zbroker.protocol.erasures import Rule, erase_in_batch, make_erasure
 
 
-def test_a_segment_whose_swap_a_card_has_lost_is_searched_by_its_true_times():
+def batch_that_keeps_its_size():
+    """Returns a compressed batch that is just as long without its latest records."""
+    rule = Rule(make_erasure("e", [(100, 0)], since=100), 0)
+    for length in range(1, 30):
+        rows = [(delta, b"bob", b"x" * length, ()) for delta in (0, 0, 50)]
+        for count in range(2, 10):
+            batch = encode_batch(rows * count, base_timestamp=70, max_timestamp=120, codec=LZ4)
+            if len(erase_in_batch(batch, read_header(batch), [rule])) == len(batch):
+                return batch, 2 * count
+    raise AssertionError("each batch has changed its size")
+
+
+@pytest.mark.parametrize("keeps_size", [False, True])
+def test_a_segment_whose_swap_a_card_has_lost_is_searched_by_its_true_times(keeps_size):
     disks = Disks(nodes=1, rest_ms=REST_MS, segment_size="1MiB")
-    disks.write((b"bob", 70), (b"eve", 900))
+    if keeps_size:
+        batch, kept = batch_that_keeps_its_size()
+        disks.answer(messages.Produce(topic="t", topic_id=disks.topic_id, timeout=2000), batch)
+    else:
+        disks.write((b"bob", 70), (b"eve", 900))
+        kept = 1
     machine = disks.leader
     disk, path, old = machine.disk, f"{disks.folder}/{0:020d}.log", []
 
@@ -20,7 +42,7 @@ def test_a_segment_whose_swap_a_card_has_lost_is_searched_by_its_true_times():
             old.append(disk._file(path).copy())
 
     disk.hook = keep_old_file
-    disks.erase(since=800)
+    disks.erase(since=100)
     disks.cluster.run_until(lambda: old, 10)
     disks.cluster.run(0.5)
     machine.lose_power()
@@ -29,8 +51,10 @@ def test_a_segment_whose_swap_a_card_has_lost_is_searched_by_its_true_times():
     folder.flush()
     disks.restart()
     disks.finishes()
-    assert disks.values()[-1] == b"bob at 70"
+    assert len(disks.values()) == len(disks.rows) + kept
     assert disks.files_with(b"eve") == []
+    later = disks.write((b"bob", 110))
+    assert disks.answer(messages.ListOffsets(topic="t", at="time", timestamp=100)).offset == later
 
 
 def test_reads_stay_filtered_until_a_card_has_stored_the_last_swap():

@@ -86,9 +86,12 @@ class Rewrite:
         except (DamagedSegment, DataDamaged, CorruptBatch):
             self.damaged = damaged_ranges(files, self._folder, source)
             return
+        latest = self._index.max_timestamp
+        if self._size == source.size:  # recovery would not notice a lost swap, so this must hold for both files
+            latest = max(latest, source.max_timestamp)
         segment = Segment(
             source.base_offset, self._size, source.end_offset, last_run_time=source.last_run_time,
-            max_timestamp=self._index.max_timestamp, packed_size=packed_size, stays_plain=source.stays_plain,
+            max_timestamp=latest, packed_size=packed_size, stays_plain=source.stays_plain,
         )  # fmt: skip
         self.result = Rewritten(segment, self._index)
 
