@@ -522,3 +522,20 @@ def test_a_user_who_may_not_manage_writes_no_tombstone(tmp_path):
             admin.allow("ada", manage=["prices"])
             ada.erase_records("prices", keys=["a"])
         assert admin.offsets("prices") == {0: 2}
+
+
+@pytest.mark.keyless("it makes its own key")
+def test_a_user_who_may_not_write_tombstones_erases_no_failed_record(tmp_path):
+    key, names = tmp_path / "cluster.key", ["prices", "_mqtt.refused.prices"]
+    cluster_key(key).write()
+    with running_node(tmp_path / "node", key=key) as node, Admin(node.servers, PATIENCE, key=key) as admin:
+        admin.create_topic(names[0], cleanup="compact")
+        admin.create_topic(names[1])
+        with Producer(node.servers, key=key) as producer:
+            for name in names:
+                producer.send(name, b"1", "a")
+        admin.add_user("ada", tmp_path / "ada.key", read=names, manage=names)
+        with Admin(node.servers, PATIENCE, key=tmp_path / "ada.key") as ada, pytest.raises(Forbidden, match="write"):
+            ada.erase_records("prices", keys=["a"])
+        with Consumer(node.servers, *names, start="earliest", until_end=True, key=key) as consumer:
+            assert sorted(record.topic for record in consumer) == sorted(names)

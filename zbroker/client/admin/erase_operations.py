@@ -92,15 +92,15 @@ def erase(checked: messages.Topic, selection: Selection) -> Operation[list[SetAs
         producer = yield from ask(fence, messages.InitProducerIdReply, TransactionCoordinator(group))
         if (yield from _has_loaded(topic, selection.once)):
             return (yield from erase((yield from _find_made(topic, selection)), selection))
-    for one in set_aside:
-        if not one.obstacle:
-            yield from commit(one.topic, selection._replace(once=None).erasure(new_request_id(), one.ends))
     if any(doomed.values()):
         producer = producer or (yield from ask(messages.InitProducerId(), messages.InitProducerIdReply))
         yield from _write_tombstones(topic, doomed, producer, group)
         # Tombstones have the keys too, and only compaction begins their grace. Without room for this, it comes later.
         with contextlib.suppress(InvalidRequest):
             yield from compact_topic(topic.name)
+    for one in set_aside:  # after the tombstones, which the user may have no right to write
+        if not one.obstacle:
+            yield from commit(one.topic, selection._replace(once=None).erasure(new_request_id(), one.ends))
     yield from commit(topic, selection.erasure(new_request_id(), ends))
     yield [AdminRequest(messages.Metadata(topics=[]), attempts=1, delay=ANNOUNCING_S)]  # whatever its outcome is
     return set_aside
