@@ -16,7 +16,7 @@ from support.void import discard_results
 
 from zbroker import Admin, KeyValueTable, Producer
 from zbroker.client.producer.producer import LoadingProducer
-from zbroker.errors import GroupNotEmpty
+from zbroker.errors import GroupNotEmpty, UnknownTopic
 from zbroker.operations.notify.shared_ledger import ledger_topic
 from zbroker.shared.security.keys import cluster_key
 from zbroker.testing.nodes import ClusterProcesses, free_ports, running_node, wait_for
@@ -478,6 +478,49 @@ def test_a_user_hears_of_a_view_that_is_missing_or_forbidden_and_then_of_its_row
     wait_for(lambda: bodies(webhook).count("Problem: weak: inverter=inv-") == 250, PATIENCE, "all rows")
     assert sum("inverter=" in message.body for message in webhook.messages) == 3
     assert "topic create" not in bodies(webhook) + copy.said
+
+
+def run_view(node, key, name, sql, *words):
+    command = [sys.executable, "-m", "zbroker", "view", "run", name, sql, "--servers", node.servers, "--key", str(key)]
+    return subprocess.Popen([*command, *words])
+
+
+def test_a_view_is_not_current_while_a_view_that_it_reads_is_stopped(key, node, admin, send, stack, start):
+    def has_rows(view):
+        with contextlib.suppress(UnknownTopic), KeyValueTable(node.servers, view, key=key) as table:
+            return table.records()
+
+    webhook = stack.enter_context(Webhook())
+    admin.create_topic("readings")
+    send("readings", b"inv-1", b'{"kw": 0}')
+    with run_view(node, key, "means", "select _key as id, avg(kw) as kw from readings group by all") as worker:
+        try:
+            wait_for(lambda: has_rows("means"), PATIENCE, "the first view's row")
+            for name, source in ("low", "means"), ("weak", "low"):
+                sql = f"select id from {source} group by all"
+                assert run_view(node, key, name, sql, "--until-end").wait(PATIENCE) == 0
+            start(node.servers, webhook.url, "--view", "weak", "--after", "1s")
+            wait_until_told(webhook, "Problem: weak: id=inv-1")
+        finally:
+            worker.terminate()
+    wait_until_told(webhook, "the view means is not up to date, so the alarms of weak neither begin nor end")
+
+
+def test_an_edited_view_keeps_the_alarms_whose_keys_stay(key, node, admin, send, stack, start):
+    def define(columns, condition):
+        sql = f"select _key as id, {columns} from readings group by all having {condition}"
+        assert run_view(node, key, "weak", sql, "--until-end").wait(PATIENCE) == 0
+
+    webhook = stack.enter_context(Webhook())
+    admin.create_topic("readings")
+    for kw in range(3):
+        send("readings", b"inv-%d" % kw, b'{"kw": %d}' % kw)
+    define("max(kw) as most", "most < 2")
+    start(node.servers, webhook.url, "--view", "weak", "--after", "1s")
+    wait_until_told(webhook, "id=inv-0", "id=inv-1")
+    define("min(kw) as least", "least > 0")
+    wait_until_told(webhook, "Resolved: weak: id=inv-0, most=0", "Problem: weak: id=inv-2, least=2")
+    assert bodies(webhook).count("id=inv-1") == 1
 
 
 def test_a_saved_silence_is_continued_and_saved_again(key, node, admin, stack, start):

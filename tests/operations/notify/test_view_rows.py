@@ -57,7 +57,7 @@ def test_an_alarm_comes_once_and_is_resolved_once_through_a_reboot(site):
     site.run(5 * MINUTE, seen(DEAD))
     start(site)
     site.run(MINUTE, NO_ANSWER)
-    site.run(MINUTE, seen(is_current=False, uptime=5))
+    site.run(MINUTE, seen(outdated="weak", uptime=5))
     site.run(10 * MINUTE, seen(DEAD))
     assert site.titles == BOTH[:1]
     start(site)
@@ -70,8 +70,8 @@ def test_an_alarm_comes_once_and_is_resolved_once_through_a_reboot(site):
 @pytest.mark.parametrize(
     ("trouble", "code"),
     [
-        (seen(row("new"), is_current=False), "not_current"),
-        (seen(row("new"), is_current=False, findings=(FAILING,)), "view_failing"),
+        (seen(row("new"), outdated="weak"), "not_current"),
+        (seen(row("new"), outdated="weak", findings=(FAILING,)), "view_failing"),
         (seen(refusal=MISSING), "unreadable"),
         (seen(*(row(str(n)) for n in range(ROWS_MAX + 1))), "too_many_rows"),
     ],
@@ -85,7 +85,7 @@ def test_a_view_in_trouble_is_one_problem_and_its_alarms_neither_begin_nor_end(s
 
 
 def test_a_node_that_has_just_started_does_not_show_that_a_view_is_current(site):
-    site.run(5 * MINUTE, seen(is_current=False))
+    site.run(5 * MINUTE, seen(outdated="weak"))
     site.run(5 * MINUTE, seen(uptime=20))
     assert site.titles == ["not_current weak"]
 

@@ -14,8 +14,8 @@ from zbroker.operations.notify.context import Context
 from zbroker.operations.notify.problems import Observation
 from zbroker.operations.notify.readers import PAUSE_S, RETRY_S
 from zbroker.operations.notify.view_rows import MISSING, NO_VIEW, NUMBERED, Look, observe_view, refusal_of
-from zbroker.protocol.messages import Metadata, MetadataReply
-from zbroker.protocol.view_notes import summarize_notes
+from zbroker.protocol.messages import GroupOffset, Metadata, MetadataReply
+from zbroker.protocol.view_notes import is_view_note, summarize_notes
 
 if TYPE_CHECKING:
     from zbroker.client.records import ClusterDescription
@@ -33,7 +33,7 @@ class ViewReader:
         self._view = view
         self._may_end = may_end
         self._last: tuple[float, Look] = (-inf, Look())
-        self._may_read_note = True
+        self._forbidden_groups: set[str] = set()
 
     def observe(self, now: float, cluster: ClusterDescription) -> Observation:
         """Returns the view's problems, unless the last look is too old. Any thread may call it."""
@@ -79,17 +79,26 @@ class ViewReader:
         request = Metadata(topics=[], include_findings=True)
         failing = run_operation(self._context.admin, lambda: ask(request, MetadataReply)).failing_views
         rows = table.records()
-        refusal = refusal_of(rows, is_noted_as_numbered=self._is_noted_as_numbered())
-        return Look(rows, self._view not in failing, refusal)
+        note = summarize_notes(one.metadata for one in self._read_notes(self._view))  # also of a view without rows
+        return Look(rows, self._find_outdated(failing), refusal_of(rows, is_noted_as_numbered=note.is_numbered))
 
-    def _is_noted_as_numbered(self) -> bool:
-        """Returns what the view's worker says, which also holds for a view without rows."""
-        if self._may_read_note:
+    def _find_outdated(self, failing: list[str]) -> str:
+        """Returns the view, or one that it reads through any others, if that is failing; else an empty text."""
+        topics = [self._view] if failing else []
+        for topic in topics:
+            if topic in failing:
+                return topic
+            topics += [one.topic for one in self._read_notes(topic) if one.topic not in topics]
+        return ""
+
+    def _read_notes(self, view: str) -> list[GroupOffset]:
+        """Returns an offset with a view's note for each of its inputs; none without the right, or for another topic."""
+        if view not in self._forbidden_groups:
             try:
-                return summarize_notes(one.metadata for one in self._context.admin.committed(self._view)).is_numbered
+                return [one for one in self._context.admin.committed(view) if is_view_note(one.metadata)]
             except Forbidden:
-                self._may_read_note = False  # the nodes log each refusal
-        return False
+                self._forbidden_groups.add(view)  # the nodes log each refusal
+        return []
 
     def _take(self, look: Look) -> None:
         if look.refusal and look.refusal != self._last[1].refusal:

@@ -45,10 +45,15 @@ _PLAIN = re.compile(r"[\w.:/+-]+")
 
 
 class Look(NamedTuple):
-    """What one reading of a view has found. `refusal` says why its rows cannot be used, or is empty."""
+    """What one reading of a view has found.
+
+    Attributes:
+        outdated: the view itself or one that it reads, if that is not current; else empty.
+        refusal: why its rows cannot be used, or empty.
+    """
 
     rows: Sequence[Record] = ()
-    is_current: bool = True
+    outdated: str = ""
     refusal: str = ""
 
 
@@ -70,8 +75,8 @@ def observe_view(view: str, look: Look, cluster: ClusterDescription) -> Observat
     readability = observe_topic(view, look.refusal)
     if look.refusal:
         return readability
-    if not look.is_current:
-        return combine([readability, _observe_outdated(view, cluster)])
+    if look.outdated:
+        return combine([readability, _observe_outdated(view, look.outdated, cluster)])
     covered = {UNREADABLE, TOO_MANY_ROWS}
     # A node that has just started has not missed the worker yet.
     if all(node.uptime is None or node.uptime >= MEMORY_S["view_failing"] for node in cluster.nodes):
@@ -88,11 +93,12 @@ def observe_view(view: str, look: Look, cluster: ClusterDescription) -> Observat
     return Observation(problems, lambda name: name.subject == view and name.code in covered)
 
 
-def _observe_outdated(view: str, cluster: ClusterDescription) -> Observation:
+def _observe_outdated(view: str, cause: str, cluster: ClusterDescription) -> Observation:
     """Returns the problem of a view that is not current, unless a finding has it, with its cause."""
     problems = {}
-    if not any((one.code, one.subject, one.unhealthy) == ("view_failing", view, True) for one in cluster.findings):
-        sentence = f"the view {view} is not up to date, so its alarms neither begin nor end. Start its worker, or see "
+    if not any((one.code, one.subject, one.unhealthy) == ("view_failing", cause, True) for one in cluster.findings):
+        alarms = "its alarms" if cause == view else f"the alarms of {view}"
+        sentence = f"the view {cause} is not up to date, so {alarms} neither begin nor end. Start its worker, or see "
         problems[ProblemId(NOT_CURRENT, view)] = Problem(sentence + "why it fails in its log")
     return Observation(problems, lambda _name: False)
 
