@@ -67,7 +67,8 @@ async def _auto_create(session: Session, unknown: dict[str, ZBrokerError]) -> No
     partitions = session.gateway.settings.auto_create
     names = [name for name, error in unknown.items() if isinstance(error, UnknownTopic)][:AUTO_CREATE_MAX]
     if not partitions:
-        session.warn("unknown_topic", f"there is no topic {names[0]!r}; run `zbroker topic create`, or set auto_create")
+        advice = "run `zbroker topic create`, or set auto_create, unless a view will create it"
+        session.warn("unknown_topic", f"there is no topic {names[0]!r}; {advice}")
         return
     for name in names:
         create = messages.CreateTopic(name=name, request_id=secrets.token_hex(16), settings={"partitions": partitions})
