@@ -259,7 +259,7 @@ def test_a_result_goes_to_the_file_that_a_link_names(tmp_path):
     target.write_bytes(b"old")
     (tmp_path / "link.parquet").symlink_to(target)
     with duckdb.connect() as connection:
-        query_output.write_parquet(connection.sql("select 1"), tmp_path / "link.parquet")
+        query_output.write_parquet(connection.sql("select 1"), tmp_path / "link.parquet", [])
     assert target.read_bytes().startswith(b"PAR1")
 
 

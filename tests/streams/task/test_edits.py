@@ -1,8 +1,8 @@
 """Edits of an app at each point between two requests, and what becomes of the records between its stages."""
 
-import numpy
 import pytest
 from streams.apps import counts, send_at, values, without_leader
+from support.tools import library
 
 from zbroker.streams import App, AppFailed, count, fold, hopping, least, session, total, tumbling
 from zbroker.streams.simulation import START
@@ -137,7 +137,10 @@ def test_a_late_partial_aggregate_is_counted_and_not_written():
         assert any(task.processor.has_dropped_late for task in test.manager.tasks.values())
 
 
+@pytest.mark.tools
 def test_a_partial_aggregate_that_fails_is_named_by_its_records():
+    numpy = library("numpy")
+
     def sums(**options):
         app = App("app", **options)
         shaped = total(lambda row: numpy.zeros(2) if row["celsius"] == "open" else row["celsius"])
