@@ -31,6 +31,8 @@ THIRTEENTH = "20d0610"
 """Version 0.25.0."""
 LAST = "644840c"
 """Version 0.25.1. Its programs and nodes run beside this version's. Of the others, only stored data counts."""
+FOURTEENTH = "20099e7"
+"""Version 0.26.0."""
 HERE = Path(__file__).parent
 
 

@@ -1,4 +1,4 @@
-"""The last release's `last`, `ttl=`, extremes and alarms go on without a reset, and follow today's rules."""
+"""Earlier releases' `last`, `ttl=`, extremes and alarms go on without a reset, and follow today's rules."""
 
 import pickle
 from itertools import count
@@ -6,7 +6,7 @@ from itertools import count
 import pytest
 from released.programs import plant_apps
 from released.programs.plant_apps import DAY, order
-from released.releases import HERE, LAST
+from released.releases import FOURTEENTH, HERE, LAST
 
 from zbroker.protocol.batch import read_header
 from zbroker.protocol.chunks import Batch
@@ -22,7 +22,8 @@ def restored(start, end, chunks):
     return MemoryLog(batches, start, end, producers)
 
 
-def test_state_goes_on(install, tmp_path, monkeypatch):
+@pytest.mark.parametrize("commit", [LAST, FOURTEENTH])
+def test_state_goes_on(commit, install, tmp_path, monkeypatch):
     def table(topic):
         return {record.key: record.value for record in test.rows(topic)}
 
@@ -30,7 +31,7 @@ def test_state_goes_on(install, tmp_path, monkeypatch):
         return [(record.key, next(iter(record.value))) for record in test.read(topic)]
 
     monkeypatch.setattr(simulation, "TICKS_IN_FULL", 1)
-    install(LAST).python(HERE / "programs/plant_apps.py", tmp_path / "topics")
+    install(commit).python(HERE / "programs/plant_apps.py", tmp_path / "topics")
     with plant_apps.simulate() as test:
         test.host.seconds = 120
         test.broker._ids = count(1000)  # the release has used the first producer ids

@@ -74,7 +74,7 @@ def rank(sign: int, item: Any) -> tuple[Any, ...]:
     """
     if isinstance(item, bool):
         return sign * _BOOLS, item
-    if as_ranked(item) is None:  # a part of a list, or from the state of a version before 0.26
+    if as_ranked(item) is None:  # a part of a list, or from the state of a version before 0.27
         return (sign * _NOTHING,)
     if isinstance(item, Real | Decimal):
         return sign * _NUMBERS, item, 0

@@ -59,7 +59,7 @@ def has_named_results(*nodes: Node) -> bool:
 
 
 def has_new_state(pipeline: Pipeline) -> bool:
-    """Returns whether a pipeline may store what version 0.25 would misread."""
+    """Returns whether a pipeline may store what version 0.26 would misread."""
     return any(
         step.has_ttl
         or (step.has_last and has_updates(step.inputs[0]))
@@ -118,7 +118,7 @@ def can_read_rows(stage: Stage, planned: StageInput, *, keeps_former_last: bool 
     """Returns whether a topic's records reach a running aggregate, or a table, in which rows replace each other.
 
     Args:
-        keeps_former_last: whether the state is from before 0.26, when `last` alone kept no rows.
+        keeps_former_last: whether the state is from before 0.27, when `last` alone kept no rows.
     """
     taker = taker_of(stage, planned)
     is_rows = planned.source is not None and planned.source.is_rows

@@ -151,8 +151,8 @@ class StepPlan(msgspec.Struct, frozen=True, kw_only=True):
         gets_rows: whether it joins a table with updates that replace each other later on.
         reads_compacted: whether it is an alarm whose values all come from compacted topics, under their own keys.
         feeds_alarm: whether it is a window whose results reach an alarm.
-        keeps_former_last: state from before 0.26, in which `last` has a value that belongs to no row.
-        keeps_former_sets: state from before 0.26, in which `distinct` has 17 and "17" as two values.
+        keeps_former_last: state from before 0.27, in which `last` has a value that belongs to no row.
+        keeps_former_sets: state from before 0.27, in which `distinct` has 17 and "17" as two values.
         refuses_repeats: whether it gets no event with `Origin.repeats`.
         keeps_float_keys: state of format 1, in which 1.0 and 1 differ as parts of a key.
         has_early_results: state up to format 2, in which a result has an earlier time if a window follows.

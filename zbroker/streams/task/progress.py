@@ -21,7 +21,7 @@ from zbroker.version import written_by
 FORMAT = 6
 """The format of what an app stores. A later one names the `software` that it needs, too."""
 NEWEST_FORMAT = 7
-"""The format of the registration and the progress of a pipeline that 0.25 would misread. Others can go back to it."""
+"""The format of the registration and the progress of a pipeline that 0.26 would misread. Others can go back to it."""
 
 HISTORY = 32 << 20
 """The default of `App(history=)`."""
@@ -276,7 +276,7 @@ class Progress(msgspec.Struct):
         finished: whether the task has reached its goal, and has closed all windows.
         waiting: what holds the task up, for people.
         error: the latest error until it is corrected, and `stopped` whether it has stopped the task.
-        first_format: the format with which the task began. The `planner` keeps that format's behaviour.
+        first_format: the newest format when the task began. The `planner` keeps that format's behaviour.
         strays: by the operator's prefix, some keys that have reached it although their hash names another task.
         late_topics, error_topics: where the program writes late and failed records, for people.
         rate: the records that the task has lately processed in a second, for people. None before version 0.5.0.
