@@ -8,12 +8,24 @@ import shutil
 
 import pytest
 from backup.cluster_content import records
+from msgspec.structs import replace
 from support.patience import PATIENCE
 
 from zbroker import Admin, Producer
-from zbroker.backup import backup, backup_folder, backup_job, erased_files, manifest, restore, restore_job
+from zbroker.backup import (
+    backup,
+    backup_folder,
+    backup_job,
+    erased_files,
+    manifest,
+    old_versions,
+    partition_copier,
+    restore,
+    restore_job,
+)
 from zbroker.backup.backup_folder import BackupFolder
 from zbroker.client.admin import erase_operations
+from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import find_topic
 from zbroker.errors import BackupError, InvalidRequest
 from zbroker.protocol.batch import encode_batch, iter_batches, stamp
@@ -151,6 +163,64 @@ def test_old_versions_and_tombstones_leave_the_backup_when_they_have_left_a_view
     (compaction,) = find_topic(admin, name).erasures
     assert len(saved.restored()) == 6
     assert [erasure.id for erasure in find_topic(admin, name).erasures] == [compaction.id]
+
+
+@pytest.mark.parametrize("case", ["next backup", "first backup", "compacted during a backup", "many keys"])
+def test_old_versions_leave_the_backup_before_they_have_left_the_leader(saved, monkeypatch, case):
+    """The leader never gets its turn: only the backup hears of the compaction."""
+    compactions = []
+    metadata, read, run_parallel = BatchClient.metadata, BatchClient.read, backup_job.run_parallel
+
+    def with_compaction(*arguments, **options):
+        reply = metadata(*arguments, **options)
+        reply.topics = [replace(one, erasures=tuple(compactions)) for one in reply.topics]
+        return reply
+
+    def read_without_it(client, topic, *arguments, **options):
+        return read(client, replace(topic, erasures=()), *arguments, **options)
+
+    def follow():
+        with Producer(saved.servers, transactional_id=saved.topic) as producer, producer.transaction() as transaction:
+            for partition in (0, 1):
+                transaction.send(saved.topic, None, NAME, partition=partition)
+                transaction.send(saved.topic, b"new", b"b", partition=partition)
+        compactions.append(make_erasure("follows", [(end, 0) for end in saved.admin.offsets(saved.topic).values()]))
+        saved.send([b"c"])
+
+    saved.admin.alter_topic(saved.topic, cleanup="compact")
+    monkeypatch.setattr(BatchClient, "metadata", with_compaction)
+    monkeypatch.setattr(BatchClient, "read", read_without_it)
+    monkeypatch.setattr(partition_copier, "_finished_compaction", lambda *_: "")
+    if case == "compacted during a backup":
+        with monkeypatch.context() as patch:
+            patch.setattr(backup_job, "run_parallel", lambda *arguments: (run_parallel(*arguments), follow()))
+            saved.back_up()
+    else:
+        follow()
+    if case == "first backup":
+        shutil.rmtree(saved.folder)
+    if case == "many keys":
+        monkeypatch.setattr(old_versions, "KEYS_AT_ONCE", 2)
+    assert not saved.back_up().problems
+    assert sum(path.read_bytes().count(NAME) for path in saved.files_with_name()) == 2
+    monkeypatch.setattr(erased_files, "find_old_versions", pytest.fail)
+    assert saved.back_up().new_bytes == 0
+    monkeypatch.undo()
+    old = b"reading " * 20
+    expected = [(b"a", old), (b"c", old), (NAME, None), (b"b", b"new"), (b"c", old)]
+    assert [record[3:5] for record in saved.restored()] == expected * 2
+
+
+def test_a_transaction_that_was_open_at_the_cut_replaces_no_record(tmp_path):
+    copy = manifest.SavedPartition(0, "topics/t-1/0", omitted=[(3, 4)])
+    erasures = (make_erasure("e", [(4, 0)]),)
+    topic = manifest.SavedTopic("t", "1", {"cleanup": "compact"}, [copy], erasures=erasures)
+    whole = manifest.Manifest("id", "lab", topics=[topic])
+    with BackupFolder(tmp_path, create=True) as folder:
+        folder.append(copy, memoryview(batches([b"a", b"b", b"a", b"b"], 0)), 4, 4)
+        folder.save(whole)
+        assert erased_files.erase_in_files(folder, whole) == []
+    assert to_restore(tmp_path) == [(0, 1), (0, 2), (0, 3)]
 
 
 def test_an_erasure_during_a_backup_counts(saved, monkeypatch):

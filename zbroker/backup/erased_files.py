@@ -13,8 +13,10 @@ from collections.abc import Iterable, Iterator, Sequence
 from msgspec.structs import replace
 
 from zbroker.backup.backup_folder import FILE_SIZE, BackupFolder
+from zbroker.backup.holes import compacts
 from zbroker.backup.manifest import Manifest, SavedFile, SavedPartition, SavedTopic
-from zbroker.backup.partition_copier import CHUNK, next_folder
+from zbroker.backup.old_versions import find_old_versions
+from zbroker.backup.partition_copier import CHUNK, forced_end, next_folder
 from zbroker.client.admin import erase_operations
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.operations import ask
@@ -38,8 +40,12 @@ Piece = tuple[memoryview, int]
 
 def unapplied(topic: SavedTopic) -> list[Erasure]:
     """Returns the erasures whose records a topic's files may still have."""
+    return [erasure for erasure in _after_applied(topic) if not erasure.is_compaction]
+
+
+def _after_applied(topic: SavedTopic) -> Sequence[Erasure]:
     later = erasures_after(topic.erasures, topic.erased)
-    return [erasure for erasure in (topic.erasures if later is None else later) if not erasure.is_compaction]
+    return topic.erasures if later is None else later
 
 
 def without_erased(topic: SavedTopic, number: int, pieces: Iterable[Piece]) -> Iterator[Piece]:
@@ -83,7 +89,7 @@ def erase_in_files(folder: BackupFolder, manifest: Manifest) -> list[str]:
         if topic.erased != last_erasure_id(topic.erasures):
             eraser.apply(topic)
     eraser.save()
-    return eraser.problems
+    return list(dict.fromkeys(eraser.problems))
 
 
 class _Eraser:
@@ -98,6 +104,8 @@ class _Eraser:
         """Applies a topic's new erasures to its copies, and to those of the topics that it was restored from."""
         erasures, problems_before = unapplied(topic), len(self.problems)
         self._erase_in_topic(topic, erasures)
+        if compacts(topic.settings):
+            self._remove_old_versions(topic)
         for ancestor in filter(None, (self._manifest.topic(one.topic_id) for one in topic.ancestors)):
             if ancestor.deleted:  # it had its last record before the restore, and so before the erasure
                 everything = ((MAX_INT64, MAX_INT64),) * len(ancestor.partitions)
@@ -124,6 +132,18 @@ class _Eraser:
                 head, tail = posixpath.split(name)
                 if head == posixpath.dirname(copy.folder) and tail.partition(".")[0] == str(number):
                     self._erase_in_replaced(name, rules_for([*erasures, *earlier], number))
+
+    def _remove_old_versions(self, topic: SavedTopic) -> None:
+        for number in range(len(topic.partitions)):
+            start, end = 0, forced_end(_after_applied(topic), number)
+            while start < end:
+                self.save()  # new files can be read only then
+                try:
+                    rule, start = find_old_versions(self._folder, topic.partitions[number], start, end)
+                except BackupError as error:
+                    self._report_damage(topic.partitions[number], error)
+                    break
+                topic.partitions[number] = self._erase_in_copy(topic.partitions[number], [rule])
 
     def _erase_in_copy(self, copy: SavedPartition, rules: Sequence[Rule]) -> SavedPartition:
         """Returns the copy, or its successor if it has erased records."""
@@ -165,11 +185,14 @@ class _Eraser:
             for piece, _ in self._folder.read(copy, file, CHUNK):
                 must_change = must_change or _has_erased(piece, rules)
         except BackupError as error:
-            is_replaced = copy.folder in self._manifest.replaced
-            advice = "delete the file" if is_replaced else "put the file back, or back up into a new folder"
-            self.problems.append(f"{error}, so erased records may stay in it; {advice}")
+            self._report_damage(copy, error)
             return False
         return must_change
+
+    def _report_damage(self, copy: SavedPartition, error: BackupError) -> None:
+        is_replaced = copy.folder in self._manifest.replaced
+        advice = "delete the file" if is_replaced else "put the file back, or back up into a new folder"
+        self.problems.append(f"{error}, so erased records may stay in it; {advice}")
 
 
 def _has_erased(piece: memoryview, rules: Sequence[Rule]) -> bool:

@@ -22,7 +22,7 @@ from __future__ import annotations
 import threading
 import time
 from bisect import bisect_right
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from operator import attrgetter, itemgetter
 from typing import NamedTuple
 
@@ -176,6 +176,8 @@ class PartitionCopier:
         """
         present = copy = saved.partitions[number]
         difference = ""
+        if copy.end_offset < forced_end(topic.erasures, number):
+            saved.erased = ""  # the leader may still have old versions, and the new records may replace saved ones
         for _ in range(COPIES_MAX):
             try:
                 if copy.folder not in self._asked:
@@ -468,6 +470,11 @@ def _lacks_tombstones(copy: SavedPartition, chunk: FetchedBatches, grace: int) -
     return chunk.tombstones > copy.tombstones and not in_time
 
 
+def forced_end(erasures: Sequence[messages.Erasure], number: int) -> int:
+    """Returns the offset up to which some erasures have a partition compacted."""
+    return max((rule.end for rule in rules_for(erasures, number) if rule.is_compaction), default=0)
+
+
 def _finished_compaction(topic: messages.Topic, number: int) -> str:
     """Returns the id of a topic's last forced compaction, if a partition's leader has finished it."""
     forced = [erasure for erasure in topic.erasures if erasure.is_compaction]
@@ -476,7 +483,7 @@ def _finished_compaction(topic: messages.Topic, number: int) -> str:
 
 def _has_erased_keys(topic: messages.Topic, copy: SavedPartition, chunk: FetchedBatches) -> bool:
     """Returns whether a forced compaction has removed records, or their tombstones have gone, since a copy began."""
-    end = max((rule.end for rule in rules_for(topic.erasures, copy.partition) if rule.is_compaction), default=0)
+    end = forced_end(topic.erasures, copy.partition)
     is_older = _finished_compaction(topic, copy.partition) not in ("", copy.compacted)
     return end > 0 and (is_older or copy.tombstones_at_start < min(end, chunk.tombstones))
 
