@@ -1,5 +1,6 @@
 """`produce --once`, and the options for every record, against a real node, with the command in this process."""
 
+import itertools
 import json
 import random
 from functools import partial
@@ -13,13 +14,14 @@ from zbroker import Admin, Producer, ProducerFenced, UnknownPartition
 from zbroker.backup import backup, backup_job, restore
 from zbroker.backup.transaction_watch import TransactionWatch
 from zbroker.cli.commands import produce as command
-from zbroker.cli.loading import file_checkpoints
+from zbroker.cli.loading import file_checkpoints, file_loading, file_once, load_transactions
 from zbroker.cli.loading.file_checkpoints import LABEL, Checkpoint, Checkpoints
 from zbroker.client.admin.batch_client import BatchClient
+from zbroker.client.producer.transaction import Transaction
 from zbroker.formats import csv_input
 from zbroker.formats.growing import TEXT_ENDS, whole_lines
 from zbroker.shared.security.rights import forbidden
-from zbroker.testing.nodes import running_node
+from zbroker.testing.nodes import running_node, wait_for
 
 pytestmark = pytest.mark.slow
 
@@ -248,6 +250,113 @@ def test_a_run_does_not_wait_for_the_open_transaction_of_a_killed_run(admin, top
         with killed, pytest.raises(ProducerFenced):
             load_within_an_open_transaction(killed)
     assert topic.values() == [1, 2]
+
+
+def transaction_of(admin, topic):
+    return admin.describe_transaction(f"once:{topic.name}:logger")
+
+
+def stall_before(monkeypatch, owner, method, stall, calls=(1,)):
+    original, counter = getattr(owner, method), itertools.count()
+
+    def stalled(*arguments, **options):
+        if next(counter) in calls:
+            stall()
+        return original(*arguments, **options)
+
+    monkeypatch.setattr(owner, method, stalled)
+
+
+def time_out(admin, topic):
+    """Waits until the cluster has aborted the load's transaction, and returns its timeout."""
+
+    def timeout_if_aborted():
+        found = transaction_of(admin, topic)
+        return (found.state, found.last_outcome) == ("idle", "aborted") and found.timeout
+
+    return wait_for(timeout_if_aborted, PATIENCE, "the timeout")
+
+
+def test_a_killed_load_would_hold_readers_back_for_five_seconds(admin, topic, monkeypatch):
+    found = []
+    stall_before(monkeypatch, Checkpoints, "commit", lambda: found.append(transaction_of(admin, topic)), [0])
+    topic.load("1\n")
+    assert [one.timeout for one in found] == [5]
+
+
+@pytest.mark.parametrize(
+    ("owner", "method", "calls"),
+    [
+        (file_once.OnceSender, "send_many", [2]),
+        (file_once.OnceSender, "_commit", [0]),
+        (Checkpoints, "commit", [0, 1]),
+        (Transaction, "__exit__", [0]),
+    ],
+    ids=["rows", "flush", "checkpoint twice", "end"],
+)
+def test_a_load_that_is_slower_than_its_timeout_stores_each_row_once(admin, monkeypatch, owner, method, calls):
+    topic = Topic(admin, partitions=3)
+    monkeypatch.setattr(load_transactions, "FIRST_TIMEOUT_S", 0.5)
+    monkeypatch.setattr(file_loading, "READ_SIZE", 50)
+    monkeypatch.setattr(file_once, "COMMIT_INTERVAL_S", PATIENCE)
+    timeouts = []
+    stall_before(monkeypatch, owner, method, lambda: timeouts.append(time_out(admin, topic)), calls)
+    options = "--csv", "--key-field", "room", "--on-error", "skip"
+    assert "40 records stored, 1 skipped" in topic.load(rows(40) + "1,2,3\n", *options, status=1)
+    assert len(set(timeouts)) == len(calls)
+    assert sorted(value["n"] for value in topic.values()) == list(range(40))
+
+
+def test_a_load_that_has_timed_out_does_not_take_over_from_a_newer_one(admin, topic, monkeypatch):
+    def overtake():
+        time_out(admin, topic)
+        topic.load("1\n2\n")
+
+    monkeypatch.setattr(load_transactions, "FIRST_TIMEOUT_S", 0.5)
+    stall_before(monkeypatch, file_once.OnceSender, "_commit", overtake, [0])
+    assert "a newer command has taken over" in topic.load("1\n2\n", status=1)
+    assert topic.values() == [1, 2]
+
+
+READING = "time,device\n2026-03-02 12:00,inv03\n"
+AS_LOADED = "--csv --key-field device --time-field time --time-zone UTC"
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        AS_LOADED.replace("--key-field device", "--key-template farm/{device}"),
+        AS_LOADED.replace("--key-field device", "--record-key inv04"),
+        AS_LOADED.replace("--key-field device", ""),
+        AS_LOADED.replace("UTC", "Europe/Berlin"),
+        "--csv --key-field device",
+    ],
+)
+def test_other_keys_or_times_for_loaded_rows_are_refused(topic, options):
+    topic.load(READING, *AS_LOADED.split())
+    topic.load(READING, *AS_LOADED.replace("--key-field device", "--record-key inv03").split())
+    assert "was loaded with other keys or times" in topic.load(READING, *options.split(), status=1)
+    topic.load(READING, *options.split(), "--accept-changes")
+    topic.load(READING + "2026-03-03 12:00,inv03\n", *options.split())
+    assert len(topic.records()) == 2
+
+
+def test_another_key_is_refused_for_rows_that_are_sent_one_by_one(topic):
+    topic.load('{"key": "a", "value": 1}\n', "--json")
+    assert "now has the key 'b'" in topic.load('{"key": "a", "value": 1}\n', "--json", "--record-key", "b", status=1)
+
+
+def test_a_checkpoint_of_an_older_release_takes_any_keys(topic, monkeypatch):
+    def as_released(metadata):
+        return decode(json.dumps({name: one for name, one in json.loads(metadata).items() if "sent_" not in name}))
+
+    decode = file_checkpoints._decode
+    topic.load("1\n", "--record-key", "a")
+    with monkeypatch.context() as patch:
+        patch.setattr(file_checkpoints, "_decode", as_released)
+        topic.load("1\n", "--record-key", "b")
+    topic.load("1\n2\n", "--record-key", "a")
+    assert keys_of(topic) == [b"a", b"a"]
 
 
 def test_a_reset_of_the_group_repeats_no_row(admin, topic):

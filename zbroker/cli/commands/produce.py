@@ -196,7 +196,9 @@ def _read_input_name(text: str) -> str:
     help="Store each row of the input called NAME once: a repeated command stores only new rows.",
 )
 @click.option("--finished", is_flag=True, help="With --once, also load a last line that has no line end.")
-@click.option("--accept-changes", is_flag=True, help="With --once, continue although loaded rows were edited.")
+@click.option(
+    "--accept-changes", is_flag=True, help="With --once, continue although loaded rows, or their keys or times, differ."
+)
 @click.option(
     "--outbox",
     metavar="FILE",
@@ -393,12 +395,14 @@ def produce(
             producer = connect(outbox=outbox)
             sender = RecordSender(producer, topic, **sending)
         else:
-            from zbroker.cli.loading import file_checkpoints, file_once
+            from zbroker.cli.loading import file_checkpoints, file_once, load_transactions
             from zbroker.client.admin.batch_client import BatchClient
 
             client = clients.enter_context(BatchClient(servers, timeout=delivery_timeout))
             checkpoints = file_checkpoints.Checkpoints(client, topic, input_name)
-            producer = connect(transactional_id=checkpoints.group)
+            producer = connect(
+                transactional_id=checkpoints.group, transaction_timeout=load_transactions.FIRST_TIMEOUT_S
+            )
             sender = once = file_once.OnceSender(
                 producer,
                 checkpoints,

@@ -12,6 +12,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
+from zlib import crc32
 
 import msgspec
 
@@ -47,6 +48,7 @@ class Checkpoint(msgspec.Struct, frozen=True):
         offsets_sum: of the group's offsets. A backup that lacks records lowers the offsets.
         key_spelling: of keys such as `1.0`. The default is for the checkpoints of 0.15.0 and before.
         writer: the load's producer id, which an erasure leaves in its batches; -1 up to 0.25.
+        sent_row, sent_crc: the number of the last row that was sent, and its `key_and_time_crc`; 0 up to 0.25.
     """
 
     rows: int = 0
@@ -58,6 +60,8 @@ class Checkpoint(msgspec.Struct, frozen=True):
     offsets_sum: int = 0
     key_spelling: Spelling = "input"
     writer: int = -1
+    sent_row: int = 0
+    sent_crc: int = 0
 
 
 @dataclass
@@ -116,6 +120,11 @@ def may_be_same_file(name: str, other: str) -> bool:
     parts = [[part for part in re.split(r"[/\\]", one) if part not in ("", ".", "..")] for one in (name, other)]
     shorter, longer = sorted(parts, key=len)
     return name != other and longer[-len(shorter) :] == shorter
+
+
+def key_and_time_crc(key: bytes | None, timestamp: int | None) -> int:
+    """Returns a checksum of a row's key and own time, which the options decide as much as the input does."""
+    return crc32(msgspec.json.encode([key, timestamp]))
 
 
 def label(name: str, row: int) -> tuple[str, bytes]:

@@ -104,6 +104,9 @@ def load(
             _check(reader, texts(read_all(), commits=False), sender, options.loaded_lines)
 
         check_with_times(one_pass, reader.times, sender)
+        if once and once.erased:
+            once.check_correction(reader.read(texts(read_all(), commits=False), is_checked=True))
+            reader.times.restart()
 
     chunks: Iterable[bytes]
     if is_file(source):

@@ -7,22 +7,24 @@ Each run reads the input from its start, and counts its rows. New rows go into t
 from __future__ import annotations
 
 import time
+from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from functools import partial
 from typing import Any, AnyStr
 
 import msgspec
 
 from zbroker.cli.errors import with_advice
-from zbroker.cli.formatting import format_count
-from zbroker.cli.loading.file_checkpoints import Checkpoint, Checkpoints, Start, label
+from zbroker.cli.formatting import format_count, format_timestamp
+from zbroker.cli.loading.corrections import describe_key, find_selection
+from zbroker.cli.loading.file_checkpoints import Checkpoint, Checkpoints, Start, key_and_time_crc, label
 from zbroker.cli.loading.key_spelling import KeySpelling
-from zbroker.cli.loading.record_sender import RECORD_ERRORS, RecordFailed, RecordSender
+from zbroker.cli.loading.load_transactions import LoadTransactions
+from zbroker.cli.loading.record_sender import RECORD_ERRORS, RecordFailed, RecordSender, Send
 from zbroker.cli.loading.standard_input import InputStopped
 from zbroker.client.loads import LABEL
 from zbroker.client.producer.producer import Producer
-from zbroker.client.producer.transaction import Transaction
 from zbroker.errors import ProducerFenced, TransactionAborted, ZBrokerError
 from zbroker.formats.growing import Fingerprint, whole_lines
 from zbroker.formats.record_format import InputRecord
@@ -30,6 +32,8 @@ from zbroker.formats.rows import Rows
 
 COMMIT_INTERVAL_S = 1.0
 """Readers of the topic wait for each commit, and a killed run loses its work since the last one."""
+COMMIT_BYTES = 8 << 20
+"""So much input is committed at once, since its records stay in memory until then."""
 
 
 class OnceSender(RecordSender):
@@ -43,6 +47,7 @@ class OnceSender(RecordSender):
 
     Attributes:
         column_types: returns the types of a table's columns so far. The reader of the input sets it.
+        erased: what the topic's erasure with the input's name selects, if the load is a correction.
     """
 
     def __init__(
@@ -58,6 +63,7 @@ class OnceSender(RecordSender):
         super().__init__(producer, checkpoints.topic.name, **options)
         self.is_finished = is_finished
         self.column_types: Callable[[], str] = str
+        self.erased = find_selection(checkpoints.topic, checkpoints.name)
         self._spelling: KeySpelling | None = None
         self._transactional = producer
         self._checkpoints = checkpoints
@@ -65,8 +71,10 @@ class OnceSender(RecordSender):
         self._would_wait = would_wait
         self._start = Start(Checkpoint(), 0, {}, 1)
         self._fingerprint = Fingerprint()
-        self._block = ExitStack()
-        self._transaction: Transaction | None = None
+        self._transactions = LoadTransactions(producer)
+        self._committed_size = 0
+        self._last_sent: tuple[int, bytes | None, int | None] | None = None
+        """The number, the key and the time of this run's last new row."""
         self._commit_due = 0.0
         self._rows = 0
         self._last_line = 0
@@ -179,21 +187,27 @@ class OnceSender(RecordSender):
         times: Sequence[int] | None = None,
     ) -> None:
         """Sends those of some rows that are new."""
+        keys = self._keys_of(values, keys)
         if (old := min(len(values), self._start.rows - self._rows)) > 0:
+            sent_at = self.loaded.sent_row - self._rows - 1
             self._count_rows(numbers[:old])
+            if 0 <= sent_at < old:
+                key, timestamp = keys[sent_at] if keys else None, times[sent_at] if times else None
+                self._compare_key_and_time(numbers[sent_at], key, timestamp)
             self._found += old
             numbers, values = numbers[old:], values[old:]
             keys = keys and keys[old:]
             times = times and times[old:]
         if not values:
             return
-        keys = self._keys_of(values, keys)
         has_some_keys = keys is not None and None in keys
         if self._start.runs or has_some_keys or not self._fit_batches(values, keys) or self._refusal(values, keys):
             self._send_each(numbers, values, keys, times)
             return
+        self._refuse_unerased(numbers, keys, times)
         header = label(self._checkpoints.name, self._rows + 1)
         self._count_rows(numbers)
+        self._last_sent = self._rows, keys[-1] if keys else None, times[-1] if times else None
         partition = self._partition
         if partition is None and keys is None:
             partition = self._checkpoints.partition_for(None)
@@ -206,10 +220,15 @@ class OnceSender(RecordSender):
             self.reject(number, problem)
             return
         self._count_rows([number])
+        if self._rows == self.loaded.sent_row:
+            self._compare_key_and_time(number, key, record.timestamp)
         earlier_partition = self._partition_of(record, key, self._start.partition_count)
         if self._rows <= self._start.rows or self._start.is_stored(self._rows, earlier_partition):
             self._found += 1
             return
+        if self.erased:
+            self._refuse_unerased([number], [key], None if record.timestamp is None else [record.timestamp])
+        self._last_sent = self._rows, key, record.timestamp
         own = [header for header in record.headers if header[0] != LABEL]
         headers = (*own, label(self._checkpoints.name, self._rows))
         partition = self._partition_of(record, key) if key is None else record.partition
@@ -222,6 +241,38 @@ class OnceSender(RecordSender):
             self._found += 1
         else:
             super().reject(number, problem)
+
+    def check_correction(self, parts: Iterable[Rows]) -> None:
+        """Raises if the input has a new row outside `erased`. Sends nothing."""
+        for rows in parts:
+            for part in rows.split():
+                first = bisect_right(part.lines, self.loaded.last_line)
+                if first < len(part.lines):
+                    self._refuse_unerased(part.lines, self._keys_of(part.values, part.keys), part.times, first)
+
+    def _refuse_unerased(
+        self, numbers: Sequence[int], keys: Sequence[bytes | None] | None, times: Sequence[int] | None, first: int = 0
+    ) -> None:
+        """Raises for a row of a correction whose wrong version the erasure has left. It is never skipped."""
+        if self.erased is None or (outside := self.erased.first_outside(keys, times, first)) is None:
+            return
+        at, problem = outside
+        rest = "the rows that are not stored yet" if self._committed_rows else "them"
+        raise RecordFailed(
+            f"{self._unit} {numbers[at]} has {problem}. The erasure {self._checkpoints.name!r} may have left the row "
+            "that it corrects. Erase all keys and times of the input under a new --once name, and load it under that "
+            f"name; or, if the rows are meant to get other keys or times, load {rest} under another name"
+        )
+
+    def _compare_key_and_time(self, number: int, key: bytes | None, timestamp: int | None) -> None:
+        """Raises if the last row that an earlier run has sent would get another key or time now."""
+        if key_and_time_crc(key, timestamp) != self.loaded.sent_crc and not self._accepts_changes:
+            moment = "no time of its own" if timestamp is None else f"the time {format_timestamp(timestamp)}"
+            raise RecordFailed(
+                f"{self._unit} {number} now has {describe_key(key)} and {moment}, but {self._checkpoints.name!r} was "
+                "loaded with other keys or times. To replace the stored rows, erase them with `zbroker topic erase`, "
+                "and load the input under a new name. To change only new rows, add --accept-changes"
+            )
 
     def _partition_of(self, record: InputRecord, key: bytes | None, count: int | None = None) -> int:
         chosen = self._chosen_partition(record)
@@ -260,10 +311,13 @@ class OnceSender(RecordSender):
     def loading(self) -> Iterator[None]:
         """Finds where to continue, and commits at the end. An error aborts what was sent since the last commit."""
         try:
-            with self._block:
+            with self._transactions:
                 self._begin()  # first, because it fences earlier runs, and ends their transactions
                 self._start = self._checkpoints.find_start()
                 self._committed_rows = self.loaded.rows
+                if self._start.runs:  # nothing is committed until the input has passed them
+                    self._transactions.close()
+                    self._begin()
                 if self._start.has_expired and not self._start.runs:
                     self.note(f"{self._checkpoints.name!r} and its records have expired, so all rows are loaded again")
                 yield
@@ -287,9 +341,31 @@ class OnceSender(RecordSender):
             )
 
     def _begin(self) -> None:
-        self._transaction = self._block.enter_context(self._transactional.transaction())
-        self._producer = self._transaction
+        self._producer = self._transactions.begin(may_be_long=bool(self._start.runs))
         self._commit_due = 0.0
+
+    def _hand_over(self, numbers: Sequence[int], send: Send) -> None:
+        self._despite_timeouts(partial(super()._hand_over, numbers, send))
+        self._transactions.keep(numbers, send)
+
+    def _despite_timeouts(self, step: Callable[[], None]) -> None:
+        """Runs a step of the open transaction. If that has timed out, its records are first sent in a new one."""
+        failures = self.undelivered, self.unknown
+        try:
+            step()
+        except ZBrokerError as error:
+            if (sent := self._transactions.abort_if_late(error)) is None:
+                raise
+            self._in_flight.clear()
+            self.acknowledged = self._stored
+            self.undelivered, self.unknown = failures
+            try:
+                self._begin()
+                for numbers, send in sent:
+                    self._hand_over(numbers, send)
+            except ZBrokerError as failure:  # the caller would blame its own row, and might skip it
+                raise self._failure(failure) from failure
+            self._despite_timeouts(step)
 
     def _can_commit(self) -> bool:
         """Returns whether there are new rows, and the input has passed all stored rows, which a checkpoint replaces."""
@@ -300,30 +376,40 @@ class OnceSender(RecordSender):
             return
         now = time.monotonic()
         self._commit_due = self._commit_due or now + COMMIT_INTERVAL_S
-        if now >= self._commit_due or self._would_wait():
+        is_large = self._fingerprint.size - max(self._committed_size, self.loaded.size) >= COMMIT_BYTES
+        if now >= self._commit_due or is_large or self._would_wait():
             self._commit()
             self._begin()
 
     def _commit(self) -> None:
-        assert self._transaction is not None
-        self._transactional.flush()
-        self.count_done()
         checkpoint = Checkpoint()  # until there is a row, a title or a header may still be corrected
         if self._rows:
             read = self._fingerprint
             spelling = self._spelling.choice if self._spelling else self.loaded.key_spelling
+            sent_row, sent_crc = (0, 0) if self._accepts_changes else (self.loaded.sent_row, self.loaded.sent_crc)
+            if self._last_sent:
+                sent_row, sent_crc = self._last_sent[0], key_and_time_crc(*self._last_sent[1:])
             checkpoint = Checkpoint(
-                self._rows, self._last_line, read.size, read.crc, self.column_types(), key_spelling=spelling
-            )
-        self._transaction._commit_offsets_with(partial(self._checkpoints.commit, checkpoint))
-        self._block.close()
-        self._committed_rows = self._rows
+                self._rows, self._last_line, read.size, read.crc, self.column_types(), key_spelling=spelling,
+                sent_row=sent_row, sent_crc=sent_crc,
+            )  # fmt: skip
+
+        def commit() -> None:
+            self._transactional.flush()
+            self._count_acknowledged()
+            self._transactions.commit(partial(self._checkpoints.commit, checkpoint))
+
+        self._despite_timeouts(commit)
+        self._committed_rows, self._committed_size = self._rows, self._fingerprint.size
         self._stored = self.acknowledged
 
     # Outcomes -------------------------------------------------------------------------------------
 
     def count_done(self) -> None:
         """Counts the acknowledged records. Raises if a record has failed, because that aborts its transaction."""
+        self._despite_timeouts(self._count_acknowledged)
+
+    def _count_acknowledged(self) -> None:
         while self._in_flight and self._in_flight[0][1].done():
             numbers, delivery = self._in_flight[0]
             if errors := self._count(numbers, delivery):
@@ -351,11 +437,12 @@ class OnceSender(RecordSender):
     def summary(self) -> str:
         """What this run has stored. Records of an aborted transaction do not count."""
         parts = [f"{format_count(self._stored, 'record')} stored"]
-        if self._transaction is not None and self._transaction.outcome == "unknown":
+        outcome = self._transactions.current and self._transactions.current.outcome
+        if outcome == "unknown":
             parts.append(f"{self.acknowledged - self._stored:,} of unknown outcome, which the next run settles")
         if self._found:
             parts.append(f"{self._found:,} loaded before")
-        if self.undelivered and self._transaction is not None and self._transaction.outcome == "committed":
+        if self.undelivered and outcome == "committed":
             parts.append(f"{self.undelivered:,} skipped")
         return ", ".join(parts)
 

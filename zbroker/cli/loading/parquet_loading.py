@@ -72,6 +72,9 @@ class _Load(ExitStack):
                 self._times = reader.times
         assert self._times is not None
         check_with_times(self._check_rows, self._times, self._sender)
+        if self._once and self._once.erased:
+            self._once.check_correction(rows for rows, _ in self._read())
+            self._times.restart()
         parts = self._once.follow_rows(self._read()) if self._once else (rows for rows, _ in self._read())
         for rows in parts:
             send_rows(rows, self._sender, self._options.schema)

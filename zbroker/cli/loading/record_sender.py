@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
+from operator import methodcaller
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -48,6 +49,9 @@ RECORD_ERRORS = (
     UnknownPartition,
 )
 """Errors of a single record: the next one may be accepted."""
+
+Send = Callable[["Producer | Transaction"], "Delivery | DeliveryGroup"]
+"""Sends some records."""
 
 
 class RecordFailed(click.ClickException):
@@ -145,11 +149,13 @@ class RecordSender:
         if partition is not None:
             more["partition"] = partition
         try:
-            delivery = self._producer.send_many(self._topic, values, keys, **more)
+            self._hand_over(numbers, methodcaller("send_many", self._topic, values, keys, **more))
         except KeyboardInterrupt:
             self.unknown += len(values)  # some of them may be in the log
             raise
-        self._in_flight.append((numbers, delivery))
+
+    def _hand_over(self, numbers: Sequence[int], send: Send) -> None:
+        self._in_flight.append((numbers, send(self._producer)))
 
     def _send_each(
         self,
@@ -182,7 +188,8 @@ class RecordSender:
             if size > self.limit:
                 largest = units.format_size(self.limit)
                 raise MessageTooLarge(f"it is too large: topic {self._topic!r} takes at most {largest} (max_batch)")
-            delivery = self._producer.send(
+            send = methodcaller(
+                "send",
                 self._topic,
                 record.value,
                 key,
@@ -190,14 +197,13 @@ class RecordSender:
                 timestamp=record.timestamp,
                 headers=headers,
             )
+            self._hand_over((number,), send)
         except KeyboardInterrupt:
             self.unknown += 1
             raise
         except ZBrokerError as error:
             self.undelivered += 1
             self._skip_or_fail(number, error)
-            return
-        self._in_flight.append(((number,), delivery))
 
     def _chosen_partition(self, record: InputRecord) -> int | None:
         """Returns the partition that the command line or the input gives a record, if any."""

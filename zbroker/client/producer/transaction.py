@@ -234,6 +234,10 @@ class BaseTransaction:
             self._named = _NamedInput(consumer, source, claim, records, len(records))
             self._claims[source] = claim
 
+    def _set_transaction_timeout(self, seconds: float) -> None:
+        """Changes the producer's `transaction_timeout` from this transaction on. Call it before the block."""
+        self._state.timeout_ms = max(1, round(seconds * 1000))
+
     def _input_of(self, consumer: Any) -> TransactionInput:
         if not isinstance(consumer, BaseConsumer):
             raise InvalidRequest(

@@ -57,6 +57,8 @@ class TransactionState:
         """Has the client's thread send what lingers, and look at this."""
         self.calls: set[object] = set()
         """Threads or tasks that may be adding to it. It does not end before they have returned."""
+        self.timeout_ms: int | None = None
+        """A new timeout for it and all later ones, for which the id is registered again. Set before it is in line."""
         self.has_offsets = False
         self.wants_commit = False
         self.error: ZBrokerError | None = None
@@ -147,7 +149,13 @@ class TransactionManager:
 
     def is_open(self, transaction: TransactionState | None) -> bool:
         """Whether a transaction's turn has come, and nothing in it has failed."""
-        return transaction is not None and transaction is self.current and self._is_registered and not transaction.error
+        if (
+            transaction is None
+            or transaction is not self.current
+            or transaction.timeout_ms not in (None, self._timeout)
+        ):
+            return False
+        return self._is_registered and not transaction.error
 
     @property
     def known(self) -> bool:
@@ -190,6 +198,9 @@ class TransactionManager:
                 self._give_up_commit(self._request, now)
             elif (due := self.last_batches.check(now)) is not None or self.last_batches.checks:
                 return due
+        if self._request is None and (first := self.current) and first.timeout_ms and first.timeout_ms != self._timeout:
+            self._is_registered = False  # first, since `is_open` runs in other threads
+            self._timeout = first.timeout_ms
         if self._request is None and not (self._is_registered or self.fenced) and (self.line or not self._has_tried):
             self._has_tried = True
             message = messages.InitProducerId(
