@@ -22,6 +22,12 @@ def node(tmp_path_factory):
         yield node
 
 
+def test_a_load_is_no_reader():
+    flow = Flow(Facts(topics=topics("raw"), groups=[group("once:raw:a.csv", "raw"), group("billing", "raw")]))
+    found = dependents_of("raw", [*flow.parts.values()], [*flow.arrows.values()])
+    assert [part.name for part in found.readers] == ["billing"]
+
+
 def test_the_way_through_an_app_stays_within_its_pipelines_and_ends_at_a_circle():
     pipelines = [
         PipelineFacts("one", ["raw"], ["clean"]),
@@ -66,7 +72,7 @@ def test_only_the_views_that_need_more_than_the_new_retention_stop(changes, stop
 def test_delete_lists_writers_and_readers_and_deletes_nothing_if_a_name_is_mistyped(node):
     node.admin.create_topics(["jobs", "unused"])
     zbroker("queue declare rework jobs --servers", node.servers)
-    zbroker("topic delete jobs unsued --servers", node.servers, status=1)
+    assert "did you mean 'unused'?" in zbroker("topic delete jobs unsued --servers", node.servers, status=1)
     with Producer(node.servers, client_id="oven-1") as producer:
         producer.send("jobs", b"1").result(PATIENCE)
         said = zbroker("topic delete jobs gone unused --if-exists --servers", node.servers)

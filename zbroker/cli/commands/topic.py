@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import contextlib
+import difflib
 import importlib.util
 import sys
 import textwrap
@@ -463,7 +464,7 @@ def delete(admin: Admin, names: tuple[str, ...], if_exists: bool, yes: bool) -> 
     existing = {one.name for one in admin.topics(internal=True)}
     chosen = []
     for name in dict.fromkeys(names):
-        with _skipping_unknown(name, if_exists=if_exists):
+        with _suggesting_topic(admin, name), _skipping_unknown(name, if_exists=if_exists):
             chosen.append(name if name in existing else admin.describe_topic(name).name)
     if not chosen:
         return
@@ -474,6 +475,17 @@ def delete(admin: Admin, names: tuple[str, ...], if_exists: bool, yes: bool) -> 
         with _skipping_unknown(name, if_exists=if_exists):
             admin.delete_topic(name)
             print_info(f"deleted topic {name}")
+
+
+@contextlib.contextmanager
+def _suggesting_topic(admin: Admin, name: str) -> Iterator[None]:
+    """Replaces the advice to create an unknown topic, for a command that only removes something."""
+    try:
+        yield
+    except UnknownTopic:
+        near = difflib.get_close_matches(name, [one.name for one in admin.topics()], n=1)
+        advice = f", did you mean {near[0]!r}?" if near else "; list topics with `zbroker topic list`"
+        raise click.ClickException(f"there is no topic {name!r}{advice}") from None
 
 
 @contextlib.contextmanager
@@ -595,8 +607,8 @@ def erase(
     This cannot be undone. On a terminal, the command counts the records and asks first. Records that are written later
     stay, whatever their key and time.
 
-    To correct records, erase them and load the right ones, both with the same new --once NAME. You can then repeat or
-    kill both commands without losing or doubling a row.
+    To correct records, erase them and load the right ones, both with the same new --once NAME. Join the commands with
+    &&. You can then repeat or kill them without losing or doubling a row.
     """
     from zbroker.cli import erasing
     from zbroker.client.admin.selected_records import Selection
@@ -610,7 +622,8 @@ def erase(
         raise click.UsageError("--once needs a name, such as that of the corrected file")
     if once and any(text.startswith("-") for text in (start, until) if text):
         raise click.UsageError("with --once, a time must be the same in each run; write it like 2026-03-02T12:00")
-    erasing.erase(admin, name, Selection(tuple(dict.fromkeys(keys)), since, before, once), yes=yes)
+    with _suggesting_topic(admin, name):
+        erasing.erase(admin, name, Selection(tuple(dict.fromkeys(keys)), since, before, once), yes=yes)
 
 
 # Move ---------------------------------------------------------------------------------------------

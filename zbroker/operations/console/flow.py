@@ -43,6 +43,7 @@ from zbroker.operations.console.progress import BEHIND_S, Writer
 from zbroker.operations.console.views import is_bookkeeping
 from zbroker.protocol.messages import NO_TOPICS
 from zbroker.protocol.view_notes import is_view_note, summarize_notes
+from zbroker.shared.lag import LOAD_PREFIX
 from zbroker.shared.security.rights import ADMIN, ANONYMOUS
 from zbroker.shared.topics import NOTIFY_TOPIC_PREFIX
 
@@ -124,7 +125,7 @@ class Flow:
         """The ids of the parts that have a connected writer."""
         self._subjects: dict[tuple[str, str], set[str]] = defaultdict(set)
         """The ids of the parts that a finding means, by the kind of finding and its subject."""
-        readers = without_helper_groups(facts.groups)
+        readers = without_helper_groups([group for group in facts.groups if not group.name.startswith(LOAD_PREFIX)])
         groups = {group.name: group for group in readers}
         for topic in self._topics.values():
             self._add_topic(topic)
