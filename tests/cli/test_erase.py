@@ -104,7 +104,8 @@ def test_it_counts_and_asks_first(topic, monkeypatch):
     assert len(topic.records()) == 20
     assert f"erased 7 records of {topic.name}" in topic.erase(*WEEK, answer="y\n")
     assert readings(topic) == [one for one in CORRECTED if one[2] == 1000]
-    assert "erased 0 records" in topic.erase(*WEEK, "--yes")
+    (line,) = topic.erase(*WEEK, "--yes").splitlines()
+    assert "warning: erased 0 records, since" in line
 
 
 @pytest.mark.parametrize(
@@ -143,8 +144,30 @@ def test_a_likely_mistake_erases_nothing(topic, options, status, problem):
 def test_a_key_that_only_an_archive_may_have_is_erased(admin, topic):
     for partition, end in admin.offsets(topic.name).items():
         admin.delete_records(topic.name, partition, end)
-    assert "An archive or a backup may have older records" in topic.erase("--record-key", "inv3")
+    assert "An archive or a backup may have older records" in topic.erase("--record-key", "inv3", status=1)
     assert len(find_topic(admin, topic.name).erasures) == 1
+
+
+@pytest.mark.parametrize("once", [[], ["--once", "forget"]])
+def test_a_key_that_a_compacted_topic_lacks_is_no_success(admin, once):
+    said = filled(admin, cleanup="compact").erase("--record-key", "1017", *once, status=1)
+    assert "no record with the key '1017'" in said
+    assert "erased 0 records" in said
+    assert "disks" not in said
+
+
+def test_an_erasures_tombstone_is_not_counted(admin):
+    topic = Topic(admin, cleanup="compact")
+    send(topic, "17")
+    assert "erased 1 record of" in topic.erase("--record-key", "17")
+    (line,) = topic.erase("--record-key", "17").splitlines()
+    assert "erased 0 records" in line
+
+
+def test_a_mistyped_topic_gets_a_suggestion(admin, topic):
+    admin.create_topic("customers")
+    topic.name = "customer"
+    assert topic.erase("--record-key", "17", status=1).endswith("no topic 'customer', did you mean 'customers'?\n")
 
 
 def test_it_neither_waits_for_an_open_transaction_nor_misses_records_behind_it(admin):
@@ -302,7 +325,7 @@ def test_a_late_tombstone_does_not_delete_the_correction_of_another_run(admin, m
 
 def test_a_correction_runs_twice(topic):
     correct(topic)
-    assert "was made before, so nothing more is erased" in topic.erase(*WEEK, "--once", "week.csv")
+    assert topic.erase(*WEEK, "--once", "week.csv").endswith("was made before, so nothing more is erased\n")
     correct(topic)
     assert readings(topic) == CORRECTED
     with pytest.raises(InvalidRequest, match="name"):
@@ -310,7 +333,48 @@ def test_a_correction_runs_twice(topic):
 
 
 def test_a_correction_may_fill_a_gap(topic):
-    assert "erased 0 records" in topic.erase("--record-key", "inv3", "--from", "2027-01-01", "--once", "gap.csv")
+    said = topic.erase("--record-key", "inv3", "--from", "2027-01-01T00:00Z", "--once", "gap.csv")
+    assert f"warning: erased 0 records, since {topic.name} has none with the key 'inv3' from 2027-01-01" in said
+    topic.load("time,key,kwh\n2027-01-01T00:00Z,inv3,1\n", *READING, name="gap.csv")
+    assert len(topic.records()) == 21
+
+
+@pytest.mark.parametrize("form", ["--csv", "--jsonl", "--parquet"])
+def test_a_correction_that_reaches_beyond_its_erasure_stores_no_row(topic, tmp_path, monkeypatch, form):
+    monkeypatch.setattr(file_loading, "READ_SIZE", 50)
+    monkeypatch.setattr(file_once, "COMMIT_INTERVAL_S", 0)
+    rows = [{"time": f"2026-03-{day:02}T00:00Z", "key": "inv3", "kwh": 1} for day in range(2, 9)]
+    data = RIGHT if form == "--csv" else "".join(json.dumps(row) + "\n" for row in rows)
+    options = [form, *READING[1:]]
+    if form == "--parquet":
+        pa, parquet = map(pytest.importorskip, ("pyarrow", "pyarrow.parquet"))
+        parquet.write_table(pa.Table.from_pylist(rows), tmp_path / "week.parquet", row_group_size=2)
+        options.insert(1, str(tmp_path / "week.parquet"))
+    topic.erase(*WEEK[:-1], "2026-03-08T00:00Z", "--once", "week")
+    said = topic.load(data, *options, "--on-error", "skip", name="week", status=1)
+    assert "has the time 2026-03-08T00:00:00.000Z, but the erased period is from 2026-03-02T00:00:00.000Z until" in said
+    assert len(topic.records()) == 14
+    topic.erase(*WEEK, "--once", "whole week")
+    topic.load(data, *options, name="whole week")
+    assert readings(topic) == CORRECTED
+
+
+@pytest.mark.parametrize(
+    ("data", "options", "problem"),
+    [
+        (RIGHT, [*READING[:3], "--record-key", "inv03"], "line 2 has the key 'inv03', which is not among the erased"),
+        (RIGHT, READING[:3], "line 2 has no key"),
+        (RIGHT, ["--csv", *READING[3:]], "line 2 has no time of its own"),
+        ('{"key": "inv4", "value": {"kwh": 1}}\n', ["--json"], "record 1 has the key 'inv4'"),
+        ("inv4=1\n", ["--key-separator", "="], "record 1 has the key 'inv4'"),
+    ],
+)
+def test_rows_with_other_keys_or_times_are_loaded_under_another_name(topic, data, options, problem):
+    topic.erase(*WEEK, "--once", "week.csv")
+    assert problem in topic.load(data, *options, name="week.csv", status=1)
+    assert len(topic.records()) == 13
+    topic.load(data, *options, name="moved.csv")
+    assert len(topic.records()) > 13
 
 
 def test_the_name_of_an_earlier_load_is_refused(topic):

@@ -43,25 +43,40 @@ def erase(admin: Admin, name: str, selection: Selection, *, yes: bool) -> None:
     if erase_operations.is_made(topic, selection):
         run(erase_operations.erase(topic, selection))
         print_info(f"the erasure {selection.once!r} of {name} was made before, so nothing more is erased")
-    else:
-        found = run(_count(topic, selection))
-        records = ("" if found.is_complete else "at least ") + format_count(found.count, "record")
-        if found.loads and selection.once is None:
-            print_info(
-                f"these records include rows of {_join(sorted(found.loads))}, which `produce --once` will not load "
-                "again under the same name"
-            )
-        confirm(lambda: f"erase {records} of topic {name} {_describe(selection)} for good?", yes=yes)
-        set_aside = run(erase_operations.erase(topic, selection))
+        return
+    found, doubt = run(_count(topic, selection))
+    # An erasure leaves tombstones in a compacted topic, and the next one would count them.
+    count = found.count - (found.tombstones if _is_compacted(topic) else 0)
+    records = ("" if found.is_complete else "at least ") + format_count(count, "record")
+    if doubt:
+        print_error(f"{doubt}. An archive or a backup may have older records, which are erased too", kind="warning")
+    if found.loads and selection.once is None:
+        print_info(
+            f"these records include rows of {_join(sorted(found.loads))}, which `produce --once` will not load "
+            "again under the same name"
+        )
+    confirm(lambda: f"erase {records} of topic {name} {_describe(selection)} for good?", yes=yes)
+    set_aside = run(erase_operations.erase(topic, selection))
+    is_empty = found.is_complete and not count
+    if not is_empty:
         print_info(f"erased {records} of {name}; later records stay, whatever their key and time")
-        _report_malformed(name, found)
-        _report_set_aside(set_aside)
+    elif not doubt:
+        print_error(f"erased 0 records, since {name} has none {_describe(selection)}", kind="warning")
+    _report_malformed(name, found)
+    _report_set_aside(set_aside)
+    if is_empty and doubt:
+        raise click.ClickException(f"erased 0 records of {name}. `zbroker query` shows a record's key as _key")
+    if is_empty:
+        return
     try:
         for line in run(_describe_copies(topic)):
             print_info(line)
     except ZBrokerError as error:  # the erasure stands, and a script goes on to its load
         print_error(f"cannot tell which nodes and groups still have copies: {error_sentence(error)}", kind="warning")
-    print_info("views, the SQL port and the next backup follow by themselves, and an archive when its bridge runs")
+    print_info(
+        "the SQL port, the next backup and a running archive follow by themselves; so do views, but a removed row's "
+        "key stays for tombstone_grace"
+    )
     print_info(
         "not reached: other backups, mirrors, SQL tables, apps' state and results, and the caches of other accounts "
         "and machines"
@@ -71,8 +86,8 @@ def erase(admin: Admin, name: str, selection: Selection, *, yes: bool) -> None:
 # Before the question ---
 
 
-def _count(topic: messages.Topic, selection: Selection) -> Operation[Tally]:
-    """Counts the selected records. Refuses a selection that is likely to be a mistake."""
+def _count(topic: messages.Topic, selection: Selection) -> Operation[tuple[Tally, str]]:
+    """Counts the selected records. Refuses a likely mistake, or returns why it is one if copies may have records."""
     ends = yield from list_ends(topic)
     offsets = offsets_below(ends)
     done, total = 0, sum(map(len, offsets))
@@ -86,11 +101,10 @@ def _count(topic: messages.Topic, selection: Selection) -> Operation[Tally]:
         found = yield from tally(topic, offsets, selection, advance)
     unseen = set(selection.keys).difference(*found.keys.values())
     is_plain = not found.is_complete or (found.count and not unseen)
-    if not is_plain and (problem := (yield from _doubt(topic, ends, selection, found))):
-        if not _may_have_had_more(topic, ends):
-            raise click.ClickException(f"{problem}. Nothing was erased")
-        print_error(f"{problem}. An archive or a backup may have older records, which are erased too", kind="warning")
-    return found
+    doubt = "" if is_plain else (yield from _doubt(topic, ends, selection, found))
+    if doubt and not _may_have_had_more(topic, ends):
+        raise click.ClickException(f"{doubt}. Nothing was erased")
+    return found, doubt
 
 
 def _doubt(topic: messages.Topic, ends: Ends, selection: Selection, found: Tally) -> Operation[str]:
@@ -124,7 +138,11 @@ def _doubt(topic: messages.Topic, ends: Ends, selection: Selection, found: Tally
 def _may_have_had_more(topic: messages.Topic, ends: Ends) -> bool:
     """Returns whether an archive, a backup or a disk may have records that the topic no longer serves."""
     has_lost = any(partition.unclean for partition in topic.partitions) or bool(topic.restored_from)
-    return has_lost or "compact" in str(topic.settings["cleanup"]) or any(end.log_start_offset for end in ends)
+    return has_lost or _is_compacted(topic) or any(end.log_start_offset for end in ends)
+
+
+def _is_compacted(topic: messages.Topic) -> bool:
+    return "compact" in str(topic.settings["cleanup"])
 
 
 def _suggest(key: bytes, known: Collection[bytes]) -> str:

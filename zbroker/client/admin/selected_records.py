@@ -39,7 +39,7 @@ ORIGIN = "zbroker.topic"
 Ends = Sequence[messages.ListOffsetsReply]
 """Where each partition of a topic begins and ends."""
 
-_key_of, _headers_of = attrgetter("key"), attrgetter("headers")
+_key_of, _value_of, _headers_of = attrgetter("key"), attrgetter("value"), attrgetter("headers")
 
 
 class Selection(NamedTuple):
@@ -89,6 +89,7 @@ class Tally:
 
     Attributes:
         keys: by partition, how many records each key has.
+        tombstones: how many of the records have no value.
         loads: the names of `produce --once` that the records have.
         origins: how many of the records were set aside from each topic.
         is_complete: False if some records could not be read.
@@ -97,6 +98,7 @@ class Tally:
 
     def __init__(self, selection: Selection) -> None:
         self.keys: dict[int, Counter[bytes | None]] = {}
+        self.tombstones = 0
         self.loads: set[str] = set()
         self.origins: Counter[str] = Counter()
         self.is_complete = True
@@ -118,6 +120,7 @@ class Tally:
             since, until = self.period.since, self.period.until
             rows = [row for time, row in zip(timestamps, rows, strict=True) if since <= time < until]
         self.keys.setdefault(partition, Counter()).update(map(_key_of, rows))
+        self.tombstones += list(map(_value_of, rows)).count(None)
         for headers, count in Counter(filter(None, map(_headers_of, rows))).items():
             named = dict(headers)
             if label := read_label(named.get(LABEL)):
