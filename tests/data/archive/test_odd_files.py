@@ -13,7 +13,7 @@ from zbroker.client.admin.batch_client import BatchClient
 from zbroker.data.archive.store import ArchiveError
 from zbroker.errors import DataDamaged
 
-ROWS_WITH_NAN = {"v > 5": 1, "v != 1": 1, "v = 'nan'": 1, "isnan(v)": 1, "v <= 1": 2}
+ROWS_WITH_NAN = {"v > 5": 0, "v != 1": 1, "v = 'nan'": 1, "isnan(v)": 1, "v <= 1": 2}
 
 
 def test_filters_find_nan_in_files_as_in_the_log(archive, topic, servers, tmp_path):

@@ -50,9 +50,9 @@ def test_a_join_gets_only_the_notes_about_the_columns_that_it_uses(archive, topi
     found = []
     archive.query(f'select b.* from T a, "{topic}_b" b where b.v - a._offset > 1', on_basis=found.append)
     assert found[0].notes == ()
-    sql = f'select max(a.v - b.v) from T a, "{topic}_b" b where a.t < b.t and isfinite(b.v)'
+    sql = f'select max(a.v - b.v) from T a, "{topic}_b" b where a.t < b.t'
     archive.query(sql, start="-1h", on_basis=found.append)
-    for part, note in zip(("another format", "is NaN", "--from", "leaves out 1 value"), found[1].notes, strict=True):
+    for part, note in zip(("another format", "--from", "leaves out 2 values"), found[1].notes, strict=True):
         assert part in note
 
 

@@ -231,10 +231,8 @@ assert zbroker.query("select 7", servers={servers!r}).fetchall() == [(7,)]
 def test_a_comparison_with_a_devices_nan_gets_a_note(archive, topic, caplog):
     archive.send(b'{"celsius": 20}', b'{"celsius": nan}')
     archive.catch_up()
-    assert archive.query("select count(*) from T where celsius > 90 and isfinite(celsius)") == [(0,)]
-    assert "NaN" not in caplog.text
-    assert archive.query("select count(*) from T where celsius > 90") == [(1,)]
-    assert "is NaN in 1 record" in caplog.text
+    assert archive.query("select count(*) from T where celsius > 90") == [(0,)]
+    assert "leaves out 1 value of the field 'celsius'" in caplog.text
 
 
 def test_a_result_does_not_replace_a_pipe(command, tmp_path):

@@ -182,12 +182,14 @@ def test_padded_numbers_in_older_files_are_numbers_but_binary_integers_are_not(a
     assert rows == [{"n": [21.5, 3, None, None]}]
 
 
-def test_nan_and_rounded_integers_get_a_note(ask):
+def test_a_plain_nan_is_no_number_and_rounded_integers_get_a_note(ask):
     values = f"('nan', null), ('{2**53 + 1}', null), ('{2**60}', null), ('9.9e37', null)"
-    notes = ask("from t where _number > 100", values, PLAIN)[1]
-    assert "NaN in 1 record" in notes
+    rows, notes = ask("select count(*) as n from t where _number > 100", values, PLAIN)
+    assert rows == [{"n": 3}]
+    assert "null in place of 1 value" in notes
     assert "rounds 1 large integer" in notes
-    assert "NaN" not in ask("from t where isfinite(_number)", values, PLAIN)[1]
+    assert ask("select _value from t where isnan(_number)", values, PLAIN)[0] == [{"_value": "nan"}]
+    assert len(ask("select _number, isnan(_number) from t group by _number", values, PLAIN)[0]) == 4
 
 
 @pytest.mark.parametrize(("selected", "count"), [("sum(x.n)", 0), ("sum(b.n)", 1), ("x.n + b.n", 1)])
@@ -201,16 +203,10 @@ def test_notes_tell_the_topics_of_a_join_apart(selected, count):
 @pytest.mark.parametrize(
     ("sql", "expected"),
     [
-        ("from t where (o->>'c')::double > 100", "NaN in 1"),
-        ("from t where (o->>'c')::double > 100 and isfinite((o->>'c')::double)", ""),
+        ("from t where (o->>'c')::double > 100", ""),
         ("select max(o->>'x')::double as m from t order by m", ""),
         ("select unnest([o->>'x'])::double as m from t order by m", ""),
-        ("from t where c > 100 and isfinite(id)", "NaN in 1"),
-        ("select count_if(c > 100), count_if(isfinite(c)) from t", "NaN in 1"),
-        ("select max(c) filter (isfinite(c)), count_if(isnan(c)) from t", ""),
-        ("select c > 100, isfinite(c) as ok from t where ok", ""),
-        ("select max(x) from (select c as x from t) where isfinite(x)", ""),
-        ("select max(columns('^c$')) from t", "NaN in 1"),
+        ("from t where c > 100", "leaves out 1 value"),
         ("select max(columns('id')) from t", ""),
         ("select time_bucket('8 hours', _timestamp, interval 6 hour) from t", "UTC"),
         ("select time_bucket('8 hours', _timestamp, 'Europe/London') from t", ""),

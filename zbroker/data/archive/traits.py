@@ -7,10 +7,12 @@ missed. The traits of several files or tables are the union of their own.
 from __future__ import annotations
 
 import enum
+import math
 from collections.abc import Collection, Mapping
 
 import pyarrow as pa
 import pyarrow.compute as pc
+import pyarrow.parquet as pq
 
 from zbroker.data.archive.columns import Layout
 from zbroker.formats.record_table import EXACT_IN_FLOAT
@@ -26,14 +28,17 @@ class Trait(enum.IntFlag):
         MISFITS: a value of the field is in `_misfits`.
         FRACTIONS: a number in the column is no exact BIGINT.
         DIGITS: a text in the column sorts as a number.
+        NOT_FINITE: a number in the column is a NaN or an infinity.
     """
 
     MISFITS = 1
     FRACTIONS = 2
     DIGITS = 4
+    NOT_FINITE = 8
 
 
 NO_TRAITS = Trait(0)
+ALL_TRAITS = ~NO_TRAITS
 
 Traits = Mapping[str, Trait]
 """By field. A field that is not listed has none."""
@@ -53,6 +58,18 @@ def traits_of(part: pa.Table, layout: Layout, with_misfits: Collection[str] = ()
     return traits
 
 
+def not_finite_in(file: pq.FileMetaData, doubles: Collection[str]) -> set[str]:
+    """Returns which of some columns may have a NaN or an infinity. A column with a NaN has no statistics."""
+    found = set()
+    groups = list(map(file.row_group, range(file.num_row_groups)))
+    for number in range(file.num_columns):
+        if (name := file.schema.column(number).path) in doubles:
+            for known in (group.column(number).statistics for group in groups):
+                if known is None or (known.has_min_max and (math.isinf(known.min) or math.isinf(known.max))):
+                    found.add(name)
+    return found
+
+
 def united(*several: Traits) -> dict[str, Trait]:
     """Returns the traits of several tables together."""
     traits: dict[str, Trait] = {}
@@ -64,6 +81,8 @@ def united(*several: Traits) -> dict[str, Trait]:
 
 def _trait_of(values: pa.ChunkedArray, column_type: str) -> Trait:
     match column_type:
+        case "double" if pc.all(pc.is_finite(values)).as_py() is False:
+            return Trait.FRACTIONS | Trait.NOT_FINITE
         case "double":
             is_large = pc.greater(pc.abs(values), float(EXACT_IN_FLOAT))
             found, trait = pc.or_(pc.not_equal(values, pc.trunc(values)), is_large), Trait.FRACTIONS

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
@@ -22,7 +21,6 @@ from zbroker.data.queries.views import create_view
 from zbroker.formats.record_json import VALUE
 
 _NAMES_OF_DUCKDB = frozenset(("temp", "system", "memory", "main", "information_schema", "pg_catalog"))
-_TESTS_FOR_NAN = re.compile(r"\b(isnan|isfinite)\s*\(", re.IGNORECASE)
 _IS_ROUNDED = (
     f"case when abs({NUMBER}) >= {2**53} and not regexp_matches({VALUE}, '[.eE]') "
     f"then try_cast(regexp_extract({VALUE}, '-?[0-9]+') as hugeint) <> try_cast({NUMBER} as hugeint) end"
@@ -70,14 +68,8 @@ class Catalog:
         layouts = {_name(path): view.layout for path, view in self._views.items()}
         expressions = Expressions(self.connection, parameters)
         nodes = syntax_nodes(self.connection, sql)
-        pitfalls = Pitfalls(nodes, expressions, layouts)
         yield from quote_notes(sql)
-        yield from pitfalls.notes()
-        for table, layout in layouts.items():
-            # A sum or a mean shows its NaN, and is spared the scan.
-            if doubles := pitfalls.compared_doubles(table, layout):
-                rows = scopes[layout.topic].narrowed(f"from {table}")
-                yield from self._nan_notes(layout, rows, doubles, expressions)
+        yield from Pitfalls(nodes, expressions, layouts).notes()
         if any(node.get("show_type") == "DESCRIBE" for node in nodes):
             for layout in layouts.values():
                 if has_column(layout, VALUE) and not has_column(layout, NUMBER):
@@ -93,18 +85,6 @@ class Catalog:
         counts = ", ".join(f"count_if({condition})" for condition in conditions)
         return tuple(self.connection.execute(f"select {counts} from ({rows.sql})", rows.parameters).fetchall()[0])
 
-    def _nan_notes(self, layout: Layout, rows: Rows, doubles: list[Node], expressions: Expressions) -> Iterator[str]:
-        names = {column.name.casefold(): column.name for column in layout.columns} | {NUMBER: NUMBER}
-        columns = {expressions.text(double): names.get(column_of(double)) for double in doubles}
-        rows = Rows(rows.sql, rows.parameters | expressions.parameters_of(doubles))
-        # In the query, a condition may guard a cast against errors.
-        counts = self._count(rows, (f"try(isnan({text}))" for text in columns))
-        for (text, column), count in zip(columns.items(), counts, strict=True):
-            if count and column:
-                yield _describe_nan_column(layout.topic, column, count)
-            elif count:
-                yield _describe_nan(f"{text} of {layout.topic}", text, count)
-
     def _number_notes(self, layout: Layout, rows: Rows, sql: str) -> Iterator[str]:
         topic = layout.topic
         fields = field_columns(layout)
@@ -112,15 +92,13 @@ class Catalog:
         if fields and not any(may_use(sql, name) for name in fields):
             has_field = " or ".join(f"{identifier(name)} is not null" for name in fields)
             is_object = f"{VALUE} is null and ({has_field})"
-        conditions = (f"{NUMBER} is null and {VALUE} is not null", f"isnan({NUMBER})", _IS_ROUNDED, is_object)
-        others, nans, rounded, objects = self._count(rows, conditions)
+        conditions = (f"{NUMBER} is null and {VALUE} is not null", _IS_ROUNDED, is_object)
+        others, rounded, objects = self._count(rows, conditions)
         column = f"the column {NUMBER!r} of {topic}"
         if objects:
             yield f"{column} is null in place of {format_count(objects, 'object')}, whose fields have their own columns"
         if others:
             yield f"{column} is null in place of {format_count(others, 'value')} of another type, kept in {VALUE}"
-        if nans and not _TESTS_FOR_NAN.search(sql):
-            yield _describe_nan_column(topic, NUMBER, nans)
         if rounded:
             yield f"{column} rounds {format_count(rounded, 'large integer')}; {VALUE} has their digits"
 
@@ -149,18 +127,6 @@ def _of_keys_with_numbers(rows: Rows) -> Rows:
     keys = f"select distinct _key from ({rows.sql}) where {NUMBER} is not null"
     sql = f"from ({rows.sql}) one semi join ({keys}) numeric_keys on one._key is not distinct from numeric_keys._key"
     return Rows(sql, rows.parameters)
-
-
-def _describe_nan_column(topic: str, column: str, count: int) -> str:
-    written = column if column == NUMBER else identifier(column)
-    return _describe_nan(f"the column {column!r} of {topic}", written, count)
-
-
-def _describe_nan(subject: str, written: str, count: int) -> str:
-    return (
-        f"{subject} is NaN in {format_count(count, 'record')}, and NaN counts as greater than every number; "
-        f"add `where isfinite({written})`"
-    )
 
 
 def _free_path(path: TablePath) -> TablePath:

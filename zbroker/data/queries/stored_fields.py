@@ -15,9 +15,10 @@ import pyarrow.compute as pc
 from zbroker.client.periods import ALWAYS, Period
 from zbroker.data.archive.columns import COLUMNS_MAX, ColumnType, Layout
 from zbroker.data.archive.conversion import NO_COLUMN, may_be_data
+from zbroker.data.archive.files import DataFile
 from zbroker.data.archive.folders import TopicFiles
 from zbroker.data.archive.store import ArchiveError
-from zbroker.data.archive.traits import Trait, united
+from zbroker.data.archive.traits import Trait, not_finite_in, united
 from zbroker.data.columns.pieces import fields_in, types_for_queries
 from zbroker.data.columns.summary import count_values, traits_of_all
 from zbroker.data.columns.union import Cut
@@ -57,8 +58,14 @@ def add_stored_fields(table: TopicTable) -> set[str]:
     return set(fields)
 
 
-def add_archived_traits(table: TopicTable, archive: TopicFiles) -> None:
-    """Adds the traits of `table.archived`. The layout must be the archive's. A footer tells only of misfits."""
+def add_archived_traits(table: TopicTable, archive: TopicFiles, is_needed: Callable[[DataFile], bool]) -> None:
+    """Adds the traits of `table.archived`. The layout must be the archive's.
+
+    A footer tells only of misfits, and of numbers that are not finite.
+
+    Args:
+        is_needed: tells whether the query may see a file's records.
+    """
     if not table.archived:
         return
     with_misfits: set[str] = set()
@@ -69,11 +76,21 @@ def add_archived_traits(table: TopicTable, archive: TopicFiles) -> None:
             except (ArchiveError, OSError):  # only a query that needs the file fails
                 with_misfits.update(column.name for column in table.layout.columns)
     columns = table.layout.columns
+    doubles = {column.name for column in columns if column.type == "double"}
+    not_finite: set[str] = set()
+    for file in table.archived if doubles else ():
+        try:
+            if is_needed(file):
+                with archive.reading(file.name) as source:
+                    not_finite |= not_finite_in(source.metadata, doubles)
+        except (ArchiveError, OSError):
+            not_finite |= doubles
     table.has_more_fields |= NO_COLUMN in with_misfits
     table.traits = united(
         table.traits or {},
         {column.field: _TRAIT_OF_TYPE[column.type] for column in columns if column.type in _TRAIT_OF_TYPE},
         {column.field: Trait.MISFITS for column in columns if column.name in with_misfits},
+        {column.field: Trait.NOT_FINITE for column in columns if column.name in not_finite},
     )
     if NO_COLUMN in with_misfits:
         table.archived_fields = {column.field for column in columns if not may_be_data(column.field)}

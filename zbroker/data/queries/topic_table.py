@@ -231,7 +231,7 @@ class TableLoader:
                 table.lost += self._find_lost(found, logs.get(number), table.partitions)
         table.traits = {}
         if self._archive is not None:
-            add_archived_traits(table, self._archive)
+            add_archived_traits(table, self._archive, partial(self._may_see, table))
         if topic is not None:
             self._add_log(topic, list(logs.values()), table)
         table.notes += self._notes
@@ -251,10 +251,14 @@ class TableLoader:
 
     def _needs_fields(self, table: TopicTable, file: DataFile) -> bool:
         """Returns whether the query may see a file's records, and the topic's schema applies to them."""
-        assert self._archive is not None
         place = (file.partition, file.generation)
         if any(place == start[:2] and file.first >= start[2] for start in table.deleted):
             return False
+        return self._may_see(table, file)
+
+    def _may_see(self, table: TopicTable, file: DataFile) -> bool:
+        """Returns whether the query may see the fields of a file's records."""
+        assert self._archive is not None
         if self._scope.excludes(file.partition):
             return False
         # A record of another time may replace a row, but does so by its key and headers, which every file has.

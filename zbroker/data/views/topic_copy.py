@@ -18,7 +18,7 @@ from zbroker.client.periods import ALWAYS, EARLIEST, LATEST, Period
 from zbroker.data.archive.columns import Layout, declared_types
 from zbroker.data.archive.coverage import Gap
 from zbroker.data.archive.gaps import describe_gaps
-from zbroker.data.archive.traits import Trait, united
+from zbroker.data.archive.traits import ALL_TRAITS, united
 from zbroker.data.columns.union import Offsets
 from zbroker.data.queries import parts_column
 from zbroker.data.queries.column_types.topic_fields import Input
@@ -257,7 +257,7 @@ class QueryRows:
         self._add_named_fields(table, whole)
         # The copy knows the traits only of its own columns.
         added = [column.field for column in set(table.layout.columns).difference(source.table.layout.columns)]
-        table.traits = united(table.traits or {}, dict.fromkeys(added, Trait.MISFITS | Trait.FRACTIONS | Trait.DIGITS))
+        table.traits = united(table.traits or {}, dict.fromkeys(added, ALL_TRAITS))
 
     def may_lack_field(self, choice: Choice) -> bool:
         """Returns whether some records, with more fields than there are columns, may bring one that the query uses."""

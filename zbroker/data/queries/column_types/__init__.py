@@ -9,5 +9,5 @@ Stored columns never change. A column and its entry in `_misfits` together have 
 | `null_columns` | the fields that have no value yet |
 | `members` | the members that a query names and no record has |
 | `other_values` | the values that an operation leaves out |
-| `pitfalls` | notes about times and NaN in SQL that is valid, but probably not what its author meant |
+| `pitfalls` | notes about times in SQL that is valid, but probably not what its author meant |
 """

@@ -155,7 +155,12 @@ class Binder:
                 return self._type_without_values(origin)
             return "DOUBLE" if found == "BIGINT" and self._fractions == "expected" else found
 
-        typing = results.Typing(padded, usual_type, drops_no_readings, rows_max, wanted)
+        doubles = [
+            number
+            for number, one in enumerate(self._query.columns)
+            if (origin := one.value.origin) and self._fields[origin.topic].declared.get(origin.label) == "double"
+        ]
+        typing = results.Typing(padded, usual_type, drops_no_readings, rows_max, wanted, doubles)
         return results.with_column_types(self._result, next(self._tables), typing)
 
     def for_python(self) -> duckdb.DuckDBPyRelation:
@@ -211,7 +216,7 @@ class Binder:
     def settled(self, sql: str) -> str:
         """Returns a query for the same rows without sent values."""
         self.depends_on_values = True
-        typing = results.Typing((), lambda _number: "DOUBLE", drops_no_readings=True)
+        typing = results.Typing((), lambda _number: "DOUBLE", drops_no_readings=True, is_for_calculations=True)
         result = self._bound(self._state.syntax.expanded(sql))
         return results.with_column_types(result, next(self._tables), typing).sql_query()
 

@@ -7,11 +7,12 @@ from collections.abc import Collection, Mapping
 import msgspec
 
 from zbroker.data.archive.columns import Column, ColumnType, Layout
+from zbroker.data.queries.sent_values.parts import finite
 from zbroker.data.queries.statement import identifier, literal
 from zbroker.formats.record_json import VALUE
 
 NUMBER = "_number"
-"""The column that has `_value` as a double."""
+"""The column that has `_value` as a finite double."""
 
 _INTEGERS = {"integer": "bigint", "unsigned": "ubigint"}
 _NUMBER = r'^\s*"?([-+]?(?:(?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d+)?|nan|NaN|inf|[iI]nfinity))"?\s*$'
@@ -27,13 +28,18 @@ def number_in(text: str) -> str:
     return f"try_cast(regexp_extract({text}, {literal(_NUMBER)}, 1) as double)"
 
 
+def plain_number(value: str = VALUE) -> str:
+    """Returns an expression for the number in a plain value, which may be a NaN or an infinity."""
+    # Older files have the byte order mark and the NULs that `plain_text` drops. A binary integer keeps its NULs.
+    is_binary = rf"regexp_full_match({value}, if(strlen({value}) in (4, 8), '[-0-9\s]+\x00\x00+', '.\x00+'))"
+    text = f"if(suffix({value}, chr(0)) and not {is_binary}, rtrim({value}, chr(0)), {value})"
+    return number_in(f"ltrim({text}, chr(65279))")
+
+
 def with_number(rows: str, layout: Layout) -> str:
     """Returns rows with the column `_number`."""
-    # Older files have the byte order mark and the NULs that `plain_text` drops. A binary integer keeps its NULs.
-    is_binary = rf"regexp_full_match({VALUE}, if(strlen({VALUE}) in (4, 8), '[-0-9\s]+\x00\x00+', '.\x00+'))"
-    text = f"if(suffix({VALUE}, chr(0)) and not {is_binary}, rtrim({VALUE}, chr(0)), {VALUE})"
-    number = number_in(f"ltrim({text}, chr(65279))") if has_column(layout, VALUE) else "null::double"
-    return f"select *, {number} as {NUMBER} from ({rows})"
+    number = plain_number() if has_column(layout, VALUE) else "null::double"
+    return f"select * replace ({finite(NUMBER)} as {NUMBER}) from (select *, {number} as {NUMBER} from ({rows}))"
 
 
 def corrected_layout(layout: Layout, declared: Mapping[str, ColumnType]) -> Layout:

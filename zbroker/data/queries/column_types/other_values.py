@@ -19,6 +19,7 @@ from zbroker.data.queries.statement import literal
 
 _CAUSES = {
     Takes.NUMBERS: "a calculation takes only numbers",
+    Takes.COMPARED_NUMBERS: "a number is compared only with numbers",
     Takes.SUMMANDS: "a calculation takes only numbers",
     Takes.TEXTS: "a number is neither less nor greater than a text",
     Takes.CAST_NUMBERS: "a cast to a number takes only numbers",
@@ -80,7 +81,7 @@ def _marks(uses: list[Takes], compared: list[str], value: Value) -> str:
 
 def _taken(takes: Takes, value: Value) -> str:
     match takes:
-        case Takes.NUMBERS:
+        case Takes.NUMBERS | Takes.COMPARED_NUMBERS:
             return value.parts.n
         case Takes.SUMMANDS:
             return f"coalesce({value.parts.n}, {when(f'({value.parts.k}) = {Kind.BOOLEAN:d}', '1')})"

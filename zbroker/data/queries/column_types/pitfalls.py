@@ -9,11 +9,9 @@ import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from zbroker.data.archive.columns import Layout
-from zbroker.data.queries.column_types.corrections import NUMBER
 from zbroker.data.queries.expressions import (
     Expressions,
     arguments_of,
-    column_named,
     column_of,
     function_of,
     table_names,
@@ -24,16 +22,11 @@ from zbroker.data.queries.sent_values.comparisons import is_zoned_time
 from zbroker.data.queries.sent_values.inside import member_json
 from zbroker.data.queries.sent_values.syntax import replaced
 from zbroker.data.queries.statement import Node, identifier, literal, nodes_in
-from zbroker.formats.record_json import VALUE
 
 SAMPLE_VALUES = 200
 """So many values of a text show in which form it has its times."""
 
-_ORDERS_ARGUMENTS = re.compile(r"min|max|median|quantile(_disc)?|least|greatest")
-_ORDERS_SECOND_ARGUMENT = re.compile(r"arg_?(min|max)\w*|(min|max)_by")
-_INEQUALITY = re.compile(r"COMPARE_(LESS|GREATER)THAN\w*")
 _EQUALITIES = ("COMPARE_EQUAL", "COMPARE_NOTEQUAL")
-_FRACTIONS = ("DOUBLE", "FLOAT")
 _TIME = re.compile(r"\d{4}-\d\d-\d\d([ T])\d\d")
 _ZONED_TIME = re.compile(r"\d{4}-\d\d-\d\d[ T][\d:.]+(Z|[-+][\d:]+)")
 _WITHOUT_ZONE = ("date", "timestamp", "datetime")
@@ -66,60 +59,6 @@ class Pitfalls:
     def notes(self) -> list[str]:
         """Returns a note for each pitfall."""
         return list(dict.fromkeys([*self._text_times(), *self._ignored_zones(), *self._buckets()]))
-
-    def compared_doubles(self, view: str, layout: Layout) -> list[Node]:
-        """Returns a view's doubles whose order decides something without a test for NaN: columns, and casts of text."""
-        found = []
-        for node in self._nodes:
-            operands = [self._expanded(one) for one in self._own_parts(self._operands(node, view, layout), layout)]
-            doubles = [part for part in nodes_in(operands) if self._may_be_nan(part, view, layout)]
-            tested = self._tested_for_nan(node, layout) if doubles else set()
-            found += [part for part in doubles if tested.isdisjoint({"*", *_columns_in(part)})]
-        return found
-
-    def _own_parts(self, operands: Iterable[Node], layout: Layout) -> Iterator[Node]:
-        """Yields expressions without the terms that come from other topics, as `b.v` in `a.w - b.v`."""
-        for operand in operands:
-            if not any(self._is_of_other_topic(node, layout) for node in filter(column_of, nodes_in(operand))):
-                yield operand
-            elif function_of(operand):
-                yield from self._own_parts(arguments_of(operand), layout)
-            elif not self._is_of_other_topic(operand, layout):
-                yield operand
-
-    def _may_be_nan(self, part: Node, view: str, layout: Layout) -> bool:
-        if column_of(part) in _columns_of_type(layout, "double") and len(part["column_names"]) == 1:
-            return True
-        texts = {"_misfits", *_columns_of_type(layout, "text", "json")}
-        is_cast_text = part.get("class") == "CAST" and not texts.isdisjoint(_columns_in(part))
-        if not is_cast_text and column_of(part) != NUMBER:
-            return False
-        # `try` refuses what cannot be counted row by row, such as an aggregate or a subquery.
-        sql = f"select typeof((select try({self._expressions.text(part)}) from {view} limit 0))"
-        return self._expressions.value(sql, part) in _FRACTIONS
-
-    def _operands(self, node: Node, view: str, layout: Layout) -> Iterator[Node]:
-        """Yields the expressions whose order decides a node's result, with each column of `columns(…)`."""
-        for operand in _ordered_by(node, layout):
-            if operand["class"] == "STAR":
-                sql = f"select list(column_name) from (describe select {self._expressions.text(operand)} from {view})"
-                yield from map(column_named, self._expressions.value(sql, operand) or ())
-            elif not self._is_of_other_topic(operand, layout):
-                yield operand
-
-    def _tested_for_nan(self, comparison: Node, layout: Layout) -> set[str]:
-        """Returns the columns that are tested for NaN, apart from tests that only fill another column of the result."""
-        tests = [node for node in self._nodes if function_of(node) in ("isnan", "isfinite")]
-        for node in self._nodes if tests else ():
-            selected = node.get("select_list", [])
-            if comparison in nodes_in(selected):
-                named = _columns_in(self._nodes[0])
-                unnamed = [one for one in selected if one["alias"].casefold() not in named]
-                others = list(nodes_in([one for one in unnamed if comparison not in nodes_in(one)]))
-                tests = [test for test in tests if not any(test is other for other in others)]
-        parts = nodes_in([self._expanded(test) for test in tests if not self._is_of_other_topic(test, layout)])
-        tested = {"*" if part.get("class") == "STAR" else column_of(part) for part in parts}
-        return tested | {NUMBER, VALUE} if tested & {NUMBER, VALUE} else tested
 
     def _text_times(self) -> Iterator[str]:
         for node in self._nodes:
@@ -259,42 +198,3 @@ def _columns_of_type(layout: Layout, *types: str) -> set[str]:
 def _columns_in(expression: Node) -> set[str]:
     """Returns the names of an expression's columns. For `air.celsius`, these are both names."""
     return {name.casefold() for node in filter(column_of, nodes_in(expression)) for name in node["column_names"]}
-
-
-def _ordered_by(node: Node, layout: Layout) -> list[Node]:
-    """Returns the expressions whose order decides a node's result."""
-    if node.get("show_type") == "SUMMARY":
-        selected = (node.get("query") or {}).get("select_list", ())
-        return _without_stars(selected, layout)
-    if "modifiers" in node:
-        branches = [node] if "select_list" in node else [one for one in nodes_in(node) if "select_list" in one]
-        lists = [_without_stars(branch["select_list"], layout) for branch in branches]
-        orders = [order["expression"] for modifier in node["modifiers"] for order in modifier.get("orders", ())]
-        return [one for order in orders for selected in lists for one in _sort_keys(order, selected)]
-    if _ORDERS_ARGUMENTS.fullmatch(function_of(node)):
-        return arguments_of(node)
-    if _ORDERS_SECOND_ARGUMENT.fullmatch(function_of(node)):
-        return arguments_of(node)[1:2]
-    if node.get("class") == "COMPARISON" and _INEQUALITY.fullmatch(node["type"]):
-        return [node["left"], node["right"]]
-    if node.get("class") == "BETWEEN":
-        return [node["input"]]
-    if function_of(node):
-        return [order["expression"] for order in node.get("order_bys", node).get("orders", ())]
-    return []
-
-
-def _sort_keys(order: Node, selected: list[Node]) -> list[Node]:
-    """Returns what an entry of `order by` stands for. With `all`, the later columns only break ties."""
-    if order["class"] == "STAR":
-        return selected[:1]
-    if order.get("literal", {}).get("kind") == "INTEGER":
-        position = int(order["literal"]["text"])
-        return selected[position - 1 : position]
-    return [order]
-
-
-def _without_stars(selected: Sequence[Node], layout: Layout) -> list[Node]:
-    names = layout.star_names()
-    columns = list(map(column_named, names))
-    return [column for one in selected for column in (columns if one["class"] == "STAR" else [one])]

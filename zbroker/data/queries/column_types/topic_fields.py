@@ -11,7 +11,7 @@ import msgspec
 
 from zbroker.client.periods import Period
 from zbroker.data.archive import columns as stored
-from zbroker.data.archive.traits import DIGITS, NO_TRAITS, Trait
+from zbroker.data.archive.traits import ALL_TRAITS, DIGITS, NO_TRAITS, Trait
 from zbroker.data.queries.catalog import View
 from zbroker.data.queries.column_types import corrections
 from zbroker.data.queries.sent_values import inside, parts
@@ -21,6 +21,7 @@ from zbroker.data.queries.sent_values.values import Origin, Value, of_parts
 from zbroker.data.queries.statement import identifier, literal
 from zbroker.data.queries.table_contents import TopicTable
 from zbroker.data.queries.views import of_period
+from zbroker.formats.record_json import VALUE
 from zbroker.formats.record_table import EXACT_IN_FLOAT
 
 RECORD_COLUMNS = ("_key", "_timestamp", "_partition", "_offset")
@@ -29,8 +30,6 @@ SAMPLE_ROWS = 2048
 
 Fractions = Literal["found", "known", "expected"]
 """How numbers count as whole: if the period's rows have no fraction, if no record is known to have one, or never."""
-
-_ALL_TRAITS = Trait.MISFITS | Trait.FRACTIONS | Trait.DIGITS
 
 
 class Input(NamedTuple):
@@ -72,7 +71,7 @@ class TopicFields:
         self._columns = {one.name: one for one in table.layout.columns if one.field not in table.sql_types}
         self._names = {name: shown_name(one) for name, one in self._columns.items()}
         used = [one for name, one in self._columns.items() if is_used(self._names[name])]
-        known = dict.fromkeys((one.field for one in used), _ALL_TRAITS) if table.traits is None else table.traits
+        known = dict.fromkeys((one.field for one in used), ALL_TRAITS) if table.traits is None else table.traits
         converted = [field for field in self.declared if Trait.MISFITS in known.get(field, NO_TRAITS)]
         declared = {field: kind for field, kind in self.declared.items() if field not in table.sql_types}
         layout = corrections.corrected_layout(table.layout, declared)
@@ -85,8 +84,8 @@ class TopicFields:
 
     @property
     def is_untidy(self) -> bool:
-        """Whether a used column lacks values of its field."""
-        return any(Trait.MISFITS in traits for traits in self._traits.values())
+        """Whether a used column lacks values of its field, or has some that no calculation may take."""
+        return any(traits & (Trait.MISFITS | Trait.NOT_FINITE) for traits in self._traits.values())
 
     def forget_uses(self) -> None:
         """Makes `origins` ready for another attempt at the query."""
@@ -109,12 +108,15 @@ class TopicFields:
         found = syntax.columns_of(f"from {sql}")
         table = Table(syntax, sql, qualifier, [Column(name, Value("", sql_type)) for name, sql_type in found])
         misfits = next(one.value for one in table.columns if one.name == "_misfits")
+        plain = next((one.value for one in table.columns if one.name == VALUE), None)
         types = {one.name: one.type for one in self.view.layout.columns}
         for number, (name, value, _) in enumerate(table.columns):
             if name in self._columns:
                 value = self._field(value.but(origin=origins.get(name), is_from_field=True), name, types[name], misfits)
             elif name in types:  # a view's column
                 value = value.but(is_exact=value.is_decimal, is_padded=value.type.startswith("DECIMAL(38,"))
+            elif name == corrections.NUMBER and plain is not None:
+                value = value.but(unfiltered=corrections.plain_number(plain.sql))
             shown = self._names.get(name, name)
             table.columns[number] = Column(shown, value, shown != name)
             if name == "_misfits" and (rest := self._not_shown(value.sql)):
@@ -145,10 +147,14 @@ class TopicFields:
 
     def _field(self, value: Value, name: str, column_type: stored.ColumnType, misfits: Value) -> Value:
         column = self._columns[name]
+        traits = self._traits.get(name, ALL_TRAITS)
+        own = value.sql
+        may_be_nan = Trait.NOT_FINITE in traits and value.type == "DOUBLE"
+        if may_be_nan and (column.field in self.declared or Trait.MISFITS not in traits):
+            found = inside.in_columns(value, parts.of_sent_double(own))
+            return of_parts(found, origin=value.origin).but(add_column=value.add_column)
         if column.field in self.declared or not value.kinds:
             return value
-        traits = self._traits.get(name, _ALL_TRAITS)
-        own = value.sql
         if column_type == "json":
             value = inside.stored_container(value)
         if Trait.MISFITS not in traits:
@@ -156,7 +162,8 @@ class TopicFields:
         assert value.add_column is not None
         entry = f"try(json_extract({misfits.sql}, {corrections.pointer(column.field)}))::varchar"
         entry = value.add_column(parts.when(f"{own} is null and {misfits.sql} is not null", entry), "VARCHAR")
-        either = parts.first_of(own, value.parts, parts.of_json(entry))
+        in_column = parts.of_sent_double(own) if may_be_nan else value.parts
+        either = parts.first_of(own, in_column, parts.of_json(entry, value.add_column))
         return of_parts(inside.in_columns(value, either), origin=value.origin).but(add_column=value.add_column)
 
     def _not_shown(self, misfits: str) -> str | None:
@@ -183,6 +190,12 @@ class TopicFields:
             is_converted = new.field in self.declared and (old != new or Trait.MISFITS in self._traits[new.name])
             if is_converted or fractions == "expected":
                 self._traits[new.name] |= Trait.FRACTIONS
+            if new.type != "double":
+                self._traits[new.name] &= ~Trait.NOT_FINITE
+            elif is_converted:  # the text "nan" becomes a NaN
+                self._traits[new.name] |= Trait.NOT_FINITE
+            if fractions == "found":
+                tests[new.name, Trait.NOT_FINITE] = f"not isfinite({name})"
             is_open = fractions == "found" and new.field not in with_fractions
             if new.type == "double" and is_open and self.declared.get(new.field) != "double":
                 tests[new.name, Trait.FRACTIONS] = f"{name} <> trunc({name}) or abs({name}) > {EXACT_IN_FLOAT}"
@@ -206,7 +219,7 @@ class TopicFields:
             for one in self.view.layout.columns
             if one.type == "double"
             and self.declared.get(one.field) != "double"
-            and Trait.FRACTIONS not in self._traits.get(one.name, _ALL_TRAITS)
+            and Trait.FRACTIONS not in self._traits.get(one.name, ALL_TRAITS)
         ]
         if whole:  # a row outside the query's period may have a NaN
             casts = ", ".join(f"try_cast({name} as bigint) as {name}" for name in whole)

@@ -16,6 +16,7 @@ _READS_JSON = re.compile(r"->>?|(from_)?json\w*")
 _OF_CONTAINERS = ("json_keys", "json_array_length")
 _GIVES_JSON_TEXT = ("->>", "json_extract_string", "json_extract_path_text")
 _KEEPS_WHOLE_NUMBERS = ("round", "floor", "ceil", "ceiling", "trunc", "round_even")
+_TESTS_DOUBLES = ("isnan", "isinf", "isfinite")
 REPEATS_OPERANDS = frozenset((*arithmetic.OPERATORS, *_KEEPS_WHOLE_NUMBERS, "abs", "greatest", "least", "nullif"))
 """The calls whose SQL has a sent operand several times, and whose result may be the next one's operand."""
 _PRINTF_FIELD = re.compile(r"%[^a-zA-Z%]*l*([a-zA-Z])")
@@ -35,6 +36,8 @@ def rewritten(call: Call) -> Value | str | None:
         return _operated(operator, call)
     if call.name in ("date_trunc", "datetrunc") and len(call.args) == 2 and (hour := _hour_of(call)):
         return hour
+    if call.name in _TESTS_DOUBLES and (call.args[0].needs_rank or call.args[0].unfiltered):
+        return call.with_first(call.args[0].unfiltered or call.args[0].double)
     if not any(one.is_from_field or SENT in one.type for one in call.args):
         return None
     for rule in (_picking, aggregates.rewritten, lists.rewritten, _of_texts, _of_json, _of_numbers):

@@ -10,13 +10,16 @@ from duckdb.sqltypes import DuckDBPyType
 
 from zbroker.data.queries.sent_values import arithmetic, inside
 from zbroker.data.queries.sent_values.parts import NUMBER_TEXT, SENT, let, when
-from zbroker.data.queries.sent_values.values import INTEGERS, NUMBERS, TEXTS, Takes, Value
+from zbroker.data.queries.sent_values.values import FLOATS, INTEGERS, NUMBERS, TEXTS, Takes, Value
 from zbroker.data.queries.statement import identifier, literal
 
 
 def cast(value: Value, target: str, word: str) -> Value:
     """Returns a cast. `word` is `cast` or `try_cast`."""
     result = Value(f"({converted(value, target, word)})", target)
+    unfiltered = value.double if value.is_sent else value.unfiltered
+    if target in FLOATS and unfiltered is not None:
+        return result.but(unfiltered=f"coalesce({result.sql}, {unfiltered})")
     return result.but(is_exact=result.is_decimal)
 
 

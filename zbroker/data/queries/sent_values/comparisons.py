@@ -67,7 +67,7 @@ def comparable(a: Value, operator: str, b: Value) -> tuple[str, str]:
     if not _follows_rule(a, b):
         return _beside_other_type(a, b), _beside_other_type(b, a)
     if operator in BY_SIZE:
-        return a.number().sql, b.number().sql
+        return a.number(Takes.COMPARED_NUMBERS).sql, b.number(Takes.COMPARED_NUMBERS).sql
     if _have_same_type(a, b):
         return a.sql, b.sql
     if any(one.type == "VARCHAR" for one in (a, b)):
@@ -136,7 +136,7 @@ def _by_size(a: Value, operator: str, b: Value) -> str:
 
 
 def _number_of(value: Value) -> str:
-    return value.number().sql if value.is_open or value.is_native_number else value.sort_number
+    return value.number(Takes.COMPARED_NUMBERS).sql if value.is_open or value.is_native_number else value.sort_number
 
 
 def _is_short_literal(value: Value) -> bool:
@@ -165,6 +165,8 @@ def _equals_literal(field: Value, literal: Value) -> str | None:
         number = Value(str(int(bool(truth))), "INTEGER", str(int(bool(truth))))
     is_long = number.type in INTEGERS and not _is_short_literal(number)
     own = field.sql if field.is_native_number else f"({field.parts.whole if is_long else field.parts.n})"
+    if field.is_sent and _NOT_FINITE.fullmatch(literal.constant):
+        own = field.double
     is_number = f"{own} = {number.sql}" if number.kinds == NUMBERS else "false"
     is_truth = "false" if truth is None else f"({field.parts.text}) = '{str(truth).lower()}'"
     is_text = f"({field.parts.text}) = {literal.sql}::varchar"

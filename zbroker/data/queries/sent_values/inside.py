@@ -117,4 +117,4 @@ def of_json(parent: Value, json: str, origin: Origin | None) -> Value:
     if add_column is None:
         return of_parts(parts.parts_of(without_null(json), parts.of_json), origin=origin)
     name = add_column(without_null(add_column(json, "VARCHAR")), "VARCHAR")
-    return of_parts(in_columns(parent, parts.of_json(name)), origin=origin).but(add_column=add_column)
+    return of_parts(in_columns(parent, parts.of_json(name, add_column)), origin=origin).but(add_column=add_column)

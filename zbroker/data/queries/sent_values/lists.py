@@ -94,7 +94,7 @@ def _of_items(call: Call, operation: str, items: Value) -> Value | str | None:
         return _aggregated(call, operation, items)
     if operation in ("sort", "reverse_sort"):
         is_descending = operation != "sort" or any("desc" in (one.constant or "").lower() for one in others)
-        ranks = call.with_first(_each(items, item.rank(is_max=is_descending)))
+        ranks = call.with_first(_each(items, item.rank(is_max=is_descending, keeps_all=True)))
         return item.in_list(f"list_transform({ranks}, lambda {_EACH}: struct_extract({_EACH}, 'v'))")
     if operation in ("to_string", "string_agg"):
         return call.with_first(_each(items, item.text))

@@ -2,7 +2,8 @@
 
 Between queries such a value has the type `SENT`. `zn` is the number that it is or spells. `zt` is its text, and null if
 that is just the number's spelling. `zk` is its kind. So two values are equal if their `zn` and `zt` are, and a whole
-number that a double would round has its digits in `zt`.
+number that a double would round has its digits in `zt`. A NaN or an infinity that was sent has the kind of a number,
+but only `zt`, so no calculation takes it.
 """
 
 from __future__ import annotations
@@ -19,11 +20,14 @@ NUMBER_TEXT = r"-?(0|[1-9]\d*)(\.\d+)?"
 """The texts that a calculation takes. With a leading zero, digits are a code."""
 WHOLE_MAX = "1e30"
 """Larger numbers count as inexact, so that no sum of whole numbers overflows."""
+NOT_FINITE = ("nan", "inf", "-inf")
+"""How doubles that are not finite are spelt."""
 NO_NUMBER = "null::double"
 NO_TEXT = "null::varchar"
 NO_WHOLE = "null::hugeint"
 
 _WHOLE_DOUBLE_MAX = "1e19"
+_FINITE_DIGITS_MAX = 308
 _NAME = re.compile(r"\w+")
 _VARIABLE = re.compile(r"zb__v(\d+)")
 
@@ -113,8 +117,22 @@ def _is_whole(n: str) -> str:
     return f"{n} = trunc({n}) and abs({n}) < {_WHOLE_DOUBLE_MAX}"
 
 
-def _number_in(text: str) -> str:
-    return when(f"regexp_full_match({text}, '{NUMBER_TEXT}')", f"try_cast({text} as double)")
+def finite(double: str) -> str:
+    """Returns a double, or null in place of NaN and infinity."""
+    return when(f"isfinite({double})", double)
+
+
+def has_too_many_digits(text: str) -> str:
+    """Returns whether a text is a number beyond the range of doubles."""
+    is_long = f"strlen({text}) > {_FINITE_DIGITS_MAX} and regexp_full_match({text}, '{NUMBER_TEXT}')"
+    return when(is_long, f"isinf(try_cast({text} as double))")
+
+
+def number_in(text: str, form: str = NUMBER_TEXT) -> str:
+    """Returns the finite number that a text of some form spells."""
+    number = f"try_cast({text} as double)"
+    is_finite = f"(strlen({text}) <= {_FINITE_DIGITS_MAX} or isfinite({number}))"
+    return when(f"regexp_full_match({text}, '{form}') and {is_finite}", number)
 
 
 def whole_in(text: str, n: str) -> str:
@@ -140,8 +158,22 @@ def _of_one_kind(name: str, kind: Kind, n: str, t: str, text: str, whole: str) -
 
 def of_double(name: str) -> Parts:
     """Returns the parts of a number that may have a fraction."""
-    whole = when(_is_whole(name), f"{name}::hugeint")
-    return _of_one_kind(name, Kind.NUMBER, f"{name}::double", NO_TEXT, spelling(name), whole)
+    return _of_one_kind(name, Kind.NUMBER, f"{name}::double", NO_TEXT, spelling(name), _whole(name))
+
+
+def of_sent_double(name: str) -> Parts:
+    """Returns the parts of a field's number that may be a NaN or an infinity."""
+    word = _word_for(name)
+    return _of_one_kind(name, Kind.NUMBER, finite(name), word, f"coalesce({word}, {spelling(name)})", _whole(name))
+
+
+def _word_for(double: str) -> str:
+    """Returns one of `NOT_FINITE`, or null."""
+    return f"case when isnan({double}) then 'nan' when isinf({double}) then {double}::varchar end"
+
+
+def _whole(double: str) -> str:
+    return when(_is_whole(double), f"{double}::hugeint")
 
 
 def of_integer(name: str) -> Parts:
@@ -153,7 +185,7 @@ def of_integer(name: str) -> Parts:
 
 def of_text(name: str) -> Parts:
     """Returns the parts of a text."""
-    n = _number_in(name)
+    n = number_in(name)
     rest = f"nullif({name}, {spelling(n)})"
     return _of_one_kind(name, Kind.TEXT, n, rest, name, let(n, lambda number: whole_in(name, number)))
 
@@ -169,13 +201,14 @@ def of_container(name: str) -> Parts:
     return Parts(NO_NUMBER, name, k, pack(NO_NUMBER, name, k, name), k, name, name, NO_WHOLE, NO_NUMBER, name)
 
 
-def of_json(name: str) -> Parts:
-    """Returns the parts of any JSON but `null`."""
+def of_json(name: str, add_column: Callable[[str, str], str] | None = None) -> Parts:
+    """Returns the parts of any JSON but `null`. With a table's `add_column`, its number is parsed only once."""
     first = f"ascii({name})"
     k = f"case {first} when 34 then 1 when 116 then 2 when 102 then 2 when 91 then 3 when 123 then 4 else 0 end"
     k = when(f"{name} is not null", f"{k}::tinyint")
     is_number = f"{first} not in (34, 116, 102, 91, 123)"
     bare = f"try_cast({name} as double)"
+    bare = add_column(when(is_number, bare), "DOUBLE") if add_column else bare
     string = rf"if(contains({name}, '\'), json_extract_string({name}, '$'), {name}[2:-2])"
     quoted = parts_of(string, of_text)
     long_digits = f"strlen({name}) > 15 and regexp_full_match({name}, '-?[0-9]+')"
@@ -183,8 +216,8 @@ def of_json(name: str) -> Parts:
     def either(number: str, text: str, other: str) -> str:
         return f"case when {is_number} then {number} when {first} = 34 then {text} else {other} end"
 
-    n = either(bare, quoted.n, "null")
-    t = either(when(long_digits, f"nullif({name}, {spelling(bare)})"), quoted.t, name)
+    n = either(finite(bare), quoted.n, "null")
+    t = either(f"if({long_digits}, nullif({name}, {spelling(bare)}), {_word_for(bare)})", quoted.t, name)
     return Parts(
         n,
         t,
@@ -194,7 +227,7 @@ def of_json(name: str) -> Parts:
         text=either(f"if({long_digits}, {name}, {spelling(bare)})", string, name),
         json=name,
         whole=either(let(bare, lambda number: whole_in(name, number)), quoted.whole, "null"),
-        plain=when(f"{is_number} and (strlen({name}) <= 15 or contains({name}, '.'))", bare),
+        plain=when(f"{is_number} and (strlen({name}) <= 15 or contains({name}, '.'))", finite(bare)),
         inside=either("null", quoted.inside, name),
     )
 

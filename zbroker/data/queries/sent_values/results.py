@@ -11,7 +11,7 @@ from duckdb.sqltypes import DuckDBPyType
 
 from zbroker.data.queries.sent_values.arithmetic import FACTOR_PLACES
 from zbroker.data.queries.sent_values.casts import each_sent
-from zbroker.data.queries.sent_values.parts import SENT, Kind, when
+from zbroker.data.queries.sent_values.parts import NOT_FINITE, SENT, Kind, when
 from zbroker.data.queries.sent_values.values import Value
 from zbroker.data.queries.statement import identifier
 
@@ -31,6 +31,8 @@ class Typing(NamedTuple):
         drops_no_readings: whether `NO_READINGS` among numbers become null, since text would blank a chart.
         rows_max: further rows are left out.
         wanted: for some columns, the type that a client expects.
+        doubles: the numbers of the columns that a schema declares as doubles.
+        is_for_calculations: whether NaN and infinity among numbers become null.
     """
 
     padded: Sequence[int]
@@ -38,6 +40,8 @@ class Typing(NamedTuple):
     drops_no_readings: bool = False
     rows_max: int | None = None
     wanted: Sequence[str | None] = ()
+    doubles: Sequence[int] = ()
+    is_for_calculations: bool = False
 
 
 class Result(NamedTuple):
@@ -77,7 +81,8 @@ def with_variants(result: Result) -> duckdb.DuckDBPyRelation:
 
 def _variant(value: Value) -> str:
     whole = f"coalesce(try_cast({value.parts.whole} as bigint)::variant, ({value.parts.whole})::variant)"
-    number = f"coalesce({whole}, {value.parts.t}::variant, {value.parts.n}::variant)"
+    digits = when(f"{value.parts.t} not in {NOT_FINITE}", value.parts.t)
+    number = f"coalesce({whole}, ({digits})::variant, {value.double}::variant)"
     return (
         f"case {value.parts.k} when {Kind.NUMBER:d} then {number} when {Kind.BOOLEAN:d} then ({value.parts.t} = 'true')"
         f"::variant else {value.text}::variant end"
@@ -117,7 +122,9 @@ def with_column_types(result: Result, table: str, typing: Typing) -> duckdb.Duck
         found = type_of_values(connection, values, drops_no_readings=typing.drops_no_readings)
         if found is None:  # a chart of one broken sensor is empty, but a list of states is not
             found = wanted or typing.usual_type(number)
-        return as_type(value, found)
+        if found == "DOUBLE" and typing.is_for_calculations:
+            return value.parts.n
+        return as_type(value, "DOUBLE" if number in typing.doubles and not place else found)
 
     cells = _converted(result, convert)
     for number in typing.padded:
@@ -137,8 +144,8 @@ def type_of_values(connection: duckdb.DuckDBPyConnection, values: str, *, drops_
     )
     [(kinds, has_words, has_fractions, has_digits, is_large)] = connection.execute(f"""
         select list(distinct {v.k}) filter ({is_reading}), bool_or(not ({is_reading})),
-            bool_or(({v.whole}) is null) filter ({is_reading}), bool_or({v.t} is not null) filter ({is_reading}),
-            bool_or(abs({v.n}) >= 9.2e18)
+            bool_or(({v.whole}) is null) filter ({is_reading}),
+            bool_or({v.t} not in {NOT_FINITE}) filter ({is_reading}), bool_or(abs({v.n}) >= 9.2e18)
         from ({values}) where v is not null
     """).fetchall()
     if not kinds:
@@ -156,7 +163,7 @@ def as_type(value: Value, sql_type: str) -> str:
         case "BIGINT" | "HUGEINT":
             return f"({value.parts.whole})::{sql_type}"
         case "DOUBLE":
-            return value.parts.n
+            return value.double
         case "BOOLEAN":
             return when(f"{value.parts.k} = {Kind.BOOLEAN:d}", f"{value.parts.t} = 'true'")
     return value.text

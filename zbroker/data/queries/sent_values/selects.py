@@ -130,7 +130,7 @@ class Select:
         number = self._item_number(entry, prefers_columns=True)
         written = entry if number is None else self._items[number]
         value = Operands(self._rewriting, self._scope).value(entry) if number is None else self._item_value(number)
-        shown = value.but(add_column=None, known_parts=None)
+        shown = value.but(add_column=None, known_parts=None, unfiltered=None)
         keys = [self._syntax.node(value.sql) if number is None else position(number + 1)]
         if value.is_sent:
             n, t = f"({value.parts.n})", f"({value.parts.t})"

@@ -42,6 +42,7 @@ class Takes(enum.Enum):
     """The values that an operation takes."""
 
     NUMBERS = enum.auto()
+    COMPARED_NUMBERS = enum.auto()
     SUMMANDS = enum.auto()
     CAST_NUMBERS = enum.auto()
     TEXTS = enum.auto()
@@ -106,6 +107,7 @@ class Value:
         known_parts: shorter ways to its parts than through its SQL.
         add_column: has the FROM table compute an expression of its own columns, and returns the new column's name.
         row: the members of `(a, b)`.
+        unfiltered: the double whose finite values it has, for `isnan` and its like.
     """
 
     sql: str
@@ -120,6 +122,7 @@ class Value:
     known_parts: Parts | None = None
     add_column: Callable[[str, str], str] | None = None
     row: tuple[Value, ...] = ()
+    unfiltered: str | None = None
 
     @cached_property
     def type(self) -> str:
@@ -231,12 +234,23 @@ class Value:
         return f"({when(f'{self.present} is not null', f'row({self.parts.n}, {self.parts.t})')})"
 
     @property
+    def double(self) -> str:
+        """Its number, even if that is a NaN or an infinity."""
+        return f"coalesce({self.parts.n}, {when(self._is_number, f'try_cast({self.parts.t} as double)')})"
+
+    @property
+    def _is_number(self) -> str:
+        """Whether it was sent as a number. One with too many digits for a double may be stored as text."""
+        is_huge = let(self.parts.t, parts.has_too_many_digits)
+        return f"(({self.parts.k}) = {Kind.NUMBER:d} or coalesce({is_huge}, false))"
+
+    @property
     def sort_number(self) -> str:
         """The number as which it sorts. Unlike a calculation, sorting also takes "01067"."""
         if self.kinds.isdisjoint(TEXTS):
             return f"({self.parts.n})"
         text = self.parts.t if self.is_sent else self.sql
-        digits = let(text, lambda t: when(f"regexp_full_match({t}, '{DIGITS}')", f"try_cast({t} as double)"))
+        digits = let(text, lambda t: parts.number_in(t, DIGITS))
         return f"coalesce({self.parts.n}, {digits})" if self.is_sent else f"({digits})"
 
     @property
@@ -247,18 +261,25 @@ class Value:
         long = when(f"abs({self.parts.n}) >= {EXACT_IN_FLOAT}", whole)
         return [self.sort_number, f"({long})", f"({self.parts.t})" if self.is_sent else self.sql]
 
-    def rank(self, *, is_max: bool) -> str:
-        """Returns a struct whose greatest or least has in `v` the value that the rule picks."""
+    def rank(self, *, is_max: bool, keeps_all: bool = False) -> str:
+        """Returns a struct whose greatest or least has in `v` the value that the rule picks.
+
+        Args:
+            keeps_all: whether a NaN and an infinity have a rank too, as sorting needs.
+        """
         number, long, _ = self.sort_keys
         is_first = f"{number} is {'not null' if is_max else 'null'}"
         struct = f"struct_pack(f := {is_first}, n := {number}, l := {long}, v := {self.sql})"
-        return f"({when(f'{self.present} is not null', struct)})"
+        has_rank = f"{self.present} is not null"
+        if self.needs_rank and not keeps_all:
+            has_rank = f"({self.parts.n}) is not null or not {self._is_number}"
+        return f"({when(has_rank, struct)})"
 
-    def number(self) -> Value:
-        """Returns what a calculation takes, as one of DuckDB's numbers."""
+    def number(self, takes: Takes = Takes.NUMBERS) -> Value:
+        """Returns what a calculation or a comparison takes, as one of DuckDB's numbers."""
         if self.is_native_number or not self.is_open:
             return self
-        self.note(Takes.NUMBERS)
+        self.note(takes)
         return Value(f"({self.parts.n})", "DOUBLE", is_from_field=True)
 
     def time(self, sql_type: str = "TIMESTAMPTZ") -> str:
@@ -277,7 +298,9 @@ class Value:
 
     def elsewhere(self, sql: str) -> Value:
         """Returns another expression that has the same values, such as a subquery's column."""
-        return self.but(sql=sql, typed=self.type, constant=None, known_parts=None, add_column=None, row=())
+        return self.but(
+            sql=sql, typed=self.type, constant=None, known_parts=None, add_column=None, row=(), unfiltered=None
+        )
 
     def in_list(self, sql: str) -> Value:
         """Returns a list whose items are like this value."""
