@@ -5,9 +5,6 @@ from __future__ import annotations
 import pytest
 from support.views import TODAY
 
-from zbroker.data.views import live_query
-from zbroker.data.views.other_values import SHOWN_MS
-from zbroker.formats.times import now_ms
 from zbroker.shared.topics import DAY
 
 
@@ -76,22 +73,16 @@ def test_numbers_behind_an_arrow_are_compared_as_numbers(site):
 
 
 @pytest.mark.parametrize("path", ["c", "air.c"])
-def test_the_first_value_that_a_key_loses_is_a_warning_for_an_hour(site, path, monkeypatch):
+def test_a_value_of_another_kind_is_one_line_of_the_log_and_no_problem(site, path):
     site.send(*both_depths(9), key="oven-1")
-    running = site.start(f"select sum({path}) as total from T where _key like 'oven%'")
+    running = site.start(f"select _key as oven, min({path}) as low from T group by all having low > 5")
     running.settle()
-    site.send(*both_depths("ON"), key="lamp")
-    site.send(*both_depths("n/a", "1"), key="oven-2", at=TODAY - DAY)
-    trouble = running.trouble(site.v)
-    assert trouble.is_warning
-    assert trouble.cause.endswith(f"the field {path!r} of {site.t}, sent with the key oven-2")
-
-    monkeypatch.setattr(live_query, "now_ms", lambda: now_ms() + SHOWN_MS)
-    site.send(*both_depths("n/a", 2), key="oven-2")
-    reach(site, running, [{"total": 12}])
+    site.send(*both_depths("n/a"), key="oven-2")
+    site.send(*both_depths(7), key="oven-1")
+    reach(site, running, [{"oven": "oven-1", "low": 7}])
     assert running.worker.troubles == {}
-    site.send(*both_depths("n/a"), key="oven-3")
-    assert running.trouble(site.v).cause.endswith("with the key oven-3")
+    assert running.said.count(repr(path)) <= 1
+    assert "calculation" not in running.said
 
 
 def test_a_topic_that_has_long_been_mixed_raises_no_alarm(site):
@@ -112,3 +103,12 @@ def test_a_view_with_an_archive_groups_by_the_archives_misfits(site, archive):
     site.admin.delete_records(site.t, 0, 3)
     site.refresh("select id, count(*) as n from T group by id", archive=str(archive.root))
     assert site.rows() == [{"id": "A-17", "n": 1}, {"id": 17, "n": 2}]
+
+
+def test_a_nan_that_arrives_later_changes_no_mean(site):
+    site.send({"kw": 1.5}, {"kw": 2.5})
+    running = site.start("select avg(kw) as kw, count(kw) as n from T")
+    running.settle()
+    site.send(b'{"kw": NaN}')
+    running.until(lambda: [row["n"] for row in site.rows()] == [3])
+    assert [row["kw"] for row in site.rows()] == [2]

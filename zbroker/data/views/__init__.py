@@ -12,7 +12,6 @@
 | `feed`, `feeds` | keeps one copy up to date; all copies of a process, and the wait for new records |
 | `live_query`, `calendar` | a query over the copies; its hours, days, weeks and months |
 | `periods`, `late_records` | what a view sees, and which periods are due or final; the records that it never counts |
-| `other_values` | the keys whose values do not fit the SQL's types |
 | `runs`, `result` | runs the SQL for a period; a run's rows with their keys |
 | `summed_runs`, `subtotals`, `subtotal_sql` | runs that read only new records; the aggregates' states; their SQL |
 | `split_check`, `running_totals` | the check that periods equal the plain query; its stand-in for a single period |

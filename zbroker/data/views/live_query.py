@@ -15,7 +15,6 @@ from zbroker.data.columns.parts import ColumnsDamaged
 from zbroker.data.columns.union import Offsets
 from zbroker.data.queries.catalog import Catalog
 from zbroker.data.queries.column_types.binding import Binder
-from zbroker.data.queries.column_types.other_values import OtherValues
 from zbroker.data.queries.column_types.topic_fields import Input
 from zbroker.data.queries.expressions import Expressions
 from zbroker.data.queries.left_out import AHEAD_MAX_MS, describe_far_ahead
@@ -37,11 +36,9 @@ from zbroker.data.views import topic_copy
 from zbroker.data.views.definition import Definition
 from zbroker.data.views.feed import Feed
 from zbroker.data.views.feeds import Feeds
-from zbroker.data.views.other_values import OtherValueSenders
 from zbroker.data.views.readers import NEVER, Need, Reader
 from zbroker.data.views.topic_copy import QueryRows, TopicCopy
 from zbroker.errors import InvalidRequest
-from zbroker.formats.times import now_ms
 
 
 class InputIsEmpty(Exception):
@@ -72,8 +69,6 @@ class LiveQuery:
         self.inputs: dict[str, tuple[Feed, Reader]] = {}
         self.bound_sql = self.mistake = ""
         self.has_worked = False
-        self._other_values: list[tuple[OtherValues, Scope]] = []
-        self._senders = OtherValueSenders(self.connection)
         self._feeds = feeds
         self._sql = sql
         self._archive = archive
@@ -112,11 +107,6 @@ class LiveQuery:
     def columns(self) -> list[str]:
         """The names of the bound result's columns."""
         return [] if self._result is None else self._columns
-
-    @property
-    def doubt(self) -> str:
-        """Why the result may be wrong; empty if there is no such reason."""
-        return self._senders.describe(now_ms())
 
     def outermost_node(self) -> Node | None:
         """Returns the root of the query's syntax tree; None if DuckDB shows no tree."""
@@ -234,12 +224,6 @@ class LiveQuery:
             self._note_far_ahead(name, copies[name], period.until)
         return self._result
 
-    def find_other_values(self, period: Period) -> None:
-        """Looks for new values that the bound query leaves out, for `doubt`. The copies must be complete."""
-        if self._other_values:
-            self.limit(period)
-        self._senders.search(self._other_values, {name: feed for name, (feed, _) in self.inputs.items()}, now_ms())
-
     def _bind_with_erased_fields(
         self, copies: dict[str, TopicCopy], period: Period, *, has_notes: bool
     ) -> duckdb.DuckDBPyRelation:
@@ -292,7 +276,6 @@ class LiveQuery:
             self.mistake = binder.unknown_members[0] if binder.unknown_members and sees_all else ""
             if has_notes:
                 scopes = {name: Scope(self.nodes, name, expressions, is_fetched_now=True) for name in copies}
-                self._other_values = [(one, scopes[one.topic]) for one in binder.other_values]
                 notes = [*binder.notes, *self._catalog.notes(self._sql, None, scopes)]
                 notes += [] if self.mistake else binder.unknown_members
                 for note in (*notes, *binder.notes_on_other_values(scopes)):

@@ -92,8 +92,7 @@ class View:
     @property
     def doubt(self) -> str:
         """Why rows may be wrong although the view follows its input; empty if there is no such reason."""
-        own = self._check.difference or next(iter(self._runs.strays.values()), self._writer.losses.describe())
-        return "; ".join(filter(None, (own, self.query.doubt)))
+        return self._check.difference or next(iter(self._runs.strays.values()), self._writer.losses.describe())
 
     @property
     def written(self) -> int:
@@ -241,8 +240,6 @@ class View:
             if self.query.mistake:
                 raise InvalidRequest(self.query.mistake)
             self._check_split(rows)
-        with explaining_errors():
-            self.query.find_other_values(self._periods.visible)
         writer.await_due_periods()
         self._run_periods(rows, ALWAYS)
         if writer.output is None and not schedule.due:
