@@ -177,7 +177,7 @@ def test_parameters_count_as_constants(connection):
 def test_one_late_value_keeps_a_column_a_double(last, connection):
     rows = f"select * replace (if(i < {3 * SAMPLE_ROWS}, 1, '{last}'::double) as n) "
     rows += f"from range({3 * SAMPLE_ROWS + 1}) r(i), ({ROWS} limit 1)"
-    assert ask(connection, "select max(n) from t", rows=rows)[0] == f"[({last},)]"
+    assert ask(connection, "select n from t where n <> 1", rows=rows)[0] == f"[({last},)]"
 
 
 def test_a_fraction_counts_in_the_archive_and_in_the_log(archive, topic, admin):

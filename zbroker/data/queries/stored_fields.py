@@ -6,6 +6,7 @@ The columns and their order follow from the records that the table has, however 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 
 import duckdb
 import msgspec
@@ -17,6 +18,7 @@ from zbroker.data.archive.columns import COLUMNS_MAX, ColumnType, Layout
 from zbroker.data.archive.conversion import NO_COLUMN, may_be_data
 from zbroker.data.archive.files import DataFile
 from zbroker.data.archive.folders import TopicFiles
+from zbroker.data.archive.locations import is_s3
 from zbroker.data.archive.store import ArchiveError
 from zbroker.data.archive.traits import Trait, not_finite_in, united
 from zbroker.data.columns.pieces import fields_in, types_for_queries
@@ -28,6 +30,8 @@ from zbroker.formats.message_parts import further_parts
 
 KEY_COLUMNS = 20
 """Among too many fields, `*` shows so many of each key even if they do not recur."""
+BUCKET_READS = 32
+"""So many footers are read from S3 at once, since each read mostly waits."""
 
 _TRAIT_OF_TYPE = {"double": Trait.FRACTIONS, "unsigned": Trait.FRACTIONS, "text": Trait.DIGITS}
 
@@ -76,15 +80,7 @@ def add_archived_traits(table: TopicTable, archive: TopicFiles, is_needed: Calla
             except (ArchiveError, OSError):  # only a query that needs the file fails
                 with_misfits.update(column.name for column in table.layout.columns)
     columns = table.layout.columns
-    doubles = {column.name for column in columns if column.type == "double"}
-    not_finite: set[str] = set()
-    for file in table.archived if doubles else ():
-        try:
-            if is_needed(file):
-                with archive.reading(file.name) as source:
-                    not_finite |= not_finite_in(source.metadata, doubles)
-        except (ArchiveError, OSError):
-            not_finite |= doubles
+    not_finite = _find_not_finite(table, archive, is_needed)
     table.has_more_fields |= NO_COLUMN in with_misfits
     table.traits = united(
         table.traits or {},
@@ -94,6 +90,25 @@ def add_archived_traits(table: TopicTable, archive: TopicFiles, is_needed: Calla
     )
     if NO_COLUMN in with_misfits:
         table.archived_fields = {column.field for column in columns if not may_be_data(column.field)}
+
+
+def _find_not_finite(table: TopicTable, archive: TopicFiles, is_needed: Callable[[DataFile], bool]) -> set[str]:
+    """Returns the columns in which a needed file may have a NaN or an infinity."""
+    doubles = {column.name for column in table.layout.columns if column.type == "double"}
+
+    def look(file: DataFile) -> set[str]:
+        try:
+            if not (doubles and is_needed(file)):
+                return set()
+            with archive.reading(file.name) as source:
+                return not_finite_in(source.metadata, doubles)
+        except (ArchiveError, OSError):  # only a query that needs the file fails
+            return doubles
+
+    if not is_s3(archive.store.location):
+        return set().union(*map(look, table.archived))
+    with ThreadPoolExecutor(BUCKET_READS) as pool:
+        return set().union(*pool.map(look, table.archived))
 
 
 def names_in(nodes: Iterable[Node]) -> set[str]:
