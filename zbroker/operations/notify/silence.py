@@ -1,8 +1,8 @@
 """Decides which keys of a topic have stopped writing. Pure.
 
 Silence is measured on a clock that runs only while the topic can be read, so an outage of the cluster silences no key.
-Timestamps count only for loaded history, and for records from before the start. A wrong clock costs at most half of the
-limit.
+A key from before the start gets the whole limit, since the age of its record includes any outage. Timestamps count only
+for loaded history, and for records that a reader has missed.
 
 Timestamps cannot tell a dead device from a plant that was switched off. So the silence that one run has counted is
 saved, and the next run continues from there. The keys are saved too, because their records may expire in between.
@@ -99,6 +99,8 @@ class SilenceDetector:
         self._readable_at = inf
         self._caught_up_at = -inf
         """Records that arrive before this time on the clock may have waited for longer than the margin."""
+        self._paused_at = -inf
+        """When the clock last stood still. A silence that began before is longer than the clock says."""
         self._written_at: dict[str, float] = {}
         self._timestamps: dict[str, int] = {}
         self._alive: set[str] = set()
@@ -122,14 +124,14 @@ class SilenceDetector:
             self._note(key, min(written_at, self._written_at.get(key, written_at)), timestamp)
 
     def on_old_record(self, key: bytes | None, age_s: float, timestamp: int) -> None:
-        """Takes a record from before the start. A new key gets at least half of the limit to write again.
+        """Takes a record from before the start. A new key gets the whole limit to write again.
 
         After an error, the reader gives the old records again. So a known key gets no new time from them.
         """
         text = key_text(key)
         written_at = self._clock_s - max(age_s, 0.0)
         if text not in self._written_at:
-            self._note(text, max(written_at, self._clock_s - self.limit_ms / 2000), timestamp)
+            self._note(text, self._clock_s, timestamp)
         elif written_at > self._written_at[text]:
             self._note(text, written_at, timestamp)
             self._alive.discard(text)  # the timestamp may be wrong
@@ -170,7 +172,9 @@ class SilenceDetector:
         self._advance_clock(now)
         oldest = self._clock_s - self.limit_ms / 1000
         problems = {
-            ProblemId(SILENT, self.topic, key): self._describe(key)._replace(is_age_known=key in self._alive)
+            ProblemId(SILENT, self.topic, key): self._describe(key)._replace(
+                is_age_known=key in self._alive and written_at > self._paused_at
+            )
             for key, written_at in self._written_at.items()
             if written_at <= oldest
         }
@@ -188,6 +192,7 @@ class SilenceDetector:
         if self._was_readable:
             self._clock_s += elapsed_s
         elif elapsed_s > self._margin_s:
+            self._paused_at = self._clock_s
             self._caught_up_at = self._clock_s + min(CATCH_UP_S, self._margin_s)
         self._was_readable = True
         self._readable_at = now
