@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 import contextlib
+import re
 import shlex
 import subprocess
 import sys
 import threading
 
+import duckdb
 import pytest
+from click.testing import CliRunner
 from docs.pages import DOCS, examples
 from services.plant_files import set_services
 from support.inboxes import Webhook
 from support.patience import PATIENCE
 
 from zbroker import Producer
+from zbroker.cli.root import cli
 from zbroker.errors import ZBrokerError
 from zbroker.node.config.services import read_dev_services
 from zbroker.testing.nodes import NodeProcess, wait_for
@@ -22,7 +26,7 @@ from zbroker.testing.nodes import NodeProcess, wait_for
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.keyless("the guide's services have no key")]
 
 PAGE = (DOCS / "guides/alarms.md").read_text(encoding="utf-8")
-ROWS, SILENT, SERVICES = [one for one in examples(PAGE) if one.option("run by")]
+ROWS, LASTING, SILENT, SERVICES = [one for one in examples(PAGE) if one.option("run by")]
 
 
 @pytest.fixture
@@ -59,7 +63,11 @@ def services_of_the_guide(folder):
     for block in ROWS, SILENT:
         assert block.text.partition("zbroker notify")[2].strip() in commands["notify"]
     notify = commands.pop("notify").replace("10m", "5s") + " --after 2s"
-    views = {name: {"zbroker": command} for name, command in commands.items()}
+    assert shlex.split(LASTING.text.replace("\\\n", ""))[4].split() == shlex.split(commands["weak"])[3].split()
+    views = {
+        name: {"zbroker": re.sub(r"--every \w+", "", command.replace("15 minutes", "1 second"))}
+        for name, command in commands.items()
+    }
     return views | {"notify": {"zbroker": notify, "env_file": "notify.env"}}
 
 
@@ -67,10 +75,10 @@ def services_of_the_guide(folder):
 def test_each_alarm_comes_once_and_is_resolved_once_through_a_reboot(node, tmp_path):
     def told(label):
         lines = (line for message in webhook.messages for line in message.body.splitlines())
-        about = ("weak: ", "warm: ", "f-")
+        about = ("weak", "warm", "f-")
         return sorted(line for line in lines if line.startswith(tuple(f"{label}: {one}" for one in about)))
 
-    alarms = [SILENT.output.strip().replace("10m", "5s"), "Problem: warm: freezer=f-2, coldest=-9", ROWS.output.strip()]
+    alarms = [SILENT.output.strip().replace("10m", "5s"), "Problem: warm: freezer=f-2, latest=-9", ROWS.output.strip()]
     readings = {("readings", f"inv-{n}"): {"kw": kw} for n, kw in ((1, 20), (2, 21), (3, 0))}
     readings["freezers", "f-2"] = {"celsius": -9}
     node.start(PATIENCE).admin.create_topics(["readings", "freezers"])
@@ -88,15 +96,59 @@ def test_each_alarm_comes_once_and_is_resolved_once_through_a_reboot(node, tmp_p
             # A new alarm shows that the views and the command work again, and have had time to repeat the others.
             readings["freezers", "f-3"] = {"celsius": 4}
             wait_for(lambda: len(told("Problem")) >= 4, PATIENCE, "a new alarm")
-            assert told("Problem") == sorted([*alarms, "Problem: warm: freezer=f-3, coldest=4"])
+            assert told("Problem") == sorted([*alarms, "Problem: warm: freezer=f-3, latest=4"])
             assert told("Resolved") == []
 
             readings |= {("freezers", name): {"celsius": -20} for name in ("f-1", "f-2", "f-3")}
             readings |= {("readings", f"inv-{n}"): {"kw": 10_000} for n in (1, 2, 3)}
             wait_for(lambda: len(told("Resolved")) >= 4, PATIENCE, "the ends")
         assert node.stop(PATIENCE) == 0
-    assert [line[9:19] for line in told("Problem")] == [line[10:20] for line in told("Resolved")]
+    assert [line[9:13] for line in told("Problem")] == [line[10:14] for line in told("Resolved")]
     assert "topic create" not in node.said()
+
+
+def alarms_of(view, readings, folder):
+    """Returns the keys in a service's view. A reading has a key, a value, its age and its clock's error in minutes."""
+    (folder / "guide.yaml").write_text("node: a\n" + SERVICES.text)
+    [sql] = [one.words[3] for one in read_dev_services(folder / "guide.yaml", ["a"], None) if one.name == view]
+    rows = ", ".join(map(str, readings))
+    with duckdb.connect() as connection:
+        for topic in "readings", "freezers":
+            connection.execute(f"""
+                create table {topic} as select _key, v as kw, v as celsius, now() - to_minutes(age) as _arrival,
+                    _arrival + to_minutes(error) as _timestamp from (values {rows}) t(_key, v, age, error)
+            """)
+        return [row[0] for row in connection.execute(sql).fetchall()]
+
+
+@pytest.mark.parametrize("error", [0, 60, -600])
+def test_a_weak_inverter_stays_through_night_and_silence_until_it_works(error, tmp_path):
+    def hour(age, *kws):
+        return [(f"inv-{n}", kw, age - minute, error * (n == 2)) for n, kw in enumerate(kws) for minute in range(60)]
+
+    day = hour(900, 20, 21, 0)
+    for later in [], hour(600, 0, 0, 0), hour(60, 20, 21):
+        assert alarms_of("weak", day + later, tmp_path) == ["inv-2"]
+    assert alarms_of("weak", day + hour(60, 20, 21, 19), tmp_path) == []
+
+
+@pytest.mark.parametrize("error", [0, 60, -600])
+def test_a_warm_freezer_stays_through_silence_and_old_readings_until_it_is_cold(error, tmp_path):
+    cold, door, warm = ("f", -20, 300, error), ("f", -5, 290, error), ("f", -5, 270, error)
+    assert alarms_of("warm", [cold, door], tmp_path) == []
+    assert alarms_of("warm", [cold, door, warm], tmp_path) == ["f"]
+    assert alarms_of("warm", [cold, door, warm, ("f", -20, 0, -3000)], tmp_path) == ["f"]
+    assert alarms_of("warm", [cold, door, warm, ("f", -20, 1, error)], tmp_path) == []
+
+
+def test_a_test_refuses_a_mistyped_view(node):
+    def status(name):
+        words = ["notify", webhook.url, "--view", name, "--test", "--servers", node.servers]
+        return CliRunner().invoke(cli, words).exit_code
+
+    node.start(PATIENCE).admin.create_topic("hot")
+    with Webhook() as webhook:
+        assert (status("hot"), status("hott")) == (0, 1)
 
 
 def test_a_view_with_numbered_rows_is_refused_even_while_it_has_none(node):

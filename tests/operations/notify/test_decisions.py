@@ -183,7 +183,7 @@ def test_a_finding_that_flaps_slowly_is_told_as_such_and_ends_after_a_quiet_hour
         site.run(5 * MINUTE, cluster(down("node2")))
         site.run(10 * MINUTE, WELL)
     assert len(site.inbox) == 3
-    assert site.body(2).startswith("Problem again")
+    assert site.body(2).startswith("Problem again (its end is reported once it has stayed away for 1h): ")
     site.run(HOUR, WELL)
     assert site.titles[3:] == ["resolved: node_down node2"]
 
@@ -555,12 +555,22 @@ def test_time_in_which_the_topic_cannot_be_read_silences_no_key(site, detector):
     assert site.titles == ["silent readings"]
 
 
-@pytest.mark.parametrize(("age_s", "told_at"), [(-(10**9), 600), (100, 500), (10**9, 300)])
-def test_a_key_from_before_the_start_gets_between_half_and_all_of_its_limit(site, detector, age_s, told_at):
+@pytest.mark.parametrize("age_s", [-(10**9), 100, 10**9])
+def test_a_key_from_before_the_start_gets_all_of_its_limit(site, detector, age_s):
     detector.on_old_record(b"oven", age_s, 0)
     site.run(20 * MINUTE, writing(detector))
     (time,) = site.times
-    assert told_at <= time <= told_at + 20
+    assert 600 <= time <= 620
+
+
+def test_a_silence_across_an_outage_has_no_exact_beginning(detector):
+    detector.observe(0, is_readable=True)
+    detector.on_record(b"oven", 0)
+    detector.observe(10, is_readable=False)
+    detector.observe(3600, is_readable=True)
+    assert not detector.observe(4199, is_readable=True).problems
+    [problem] = detector.observe(4200, is_readable=True).problems.values()
+    assert not problem.is_age_known
 
 
 @pytest.mark.parametrize("has_old_record", [True, False])
@@ -609,18 +619,16 @@ def is_silent_at(detector, now):
 
 
 @pytest.mark.parametrize(
-    ("records", "day"),
-    [([(DAY, 7)], 3), ([(10**9, 7)], 3), ([(-(10**9), 7)], 5)],
-    ids=["right timestamp", "far too old", "in the future"],
+    "records", [[(DAY, 7)], [(10**9, 7)], [(-(10**9), 7)]], ids=["right timestamp", "far too old", "in the future"]
 )
-def test_a_dead_device_is_told_in_a_plant_that_runs_ten_hours_a_day(records, day):
+def test_a_dead_device_is_told_in_a_plant_that_runs_ten_hours_a_day(records):
     saved = {}
     days = []
-    for _ in range(day):
+    for _ in range(5):
         detector = start_after(saved, *records)
         days.append(is_silent_at(detector, 10 * HOUR))
         saved = detector.silences()
-    assert days.index(True) == day - 1
+    assert days.index(True) == 48 // 10
 
 
 @pytest.mark.parametrize("records", [[(14 * DAY, 7)], []], ids=["in the history", "before the history"])

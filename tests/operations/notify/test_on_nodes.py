@@ -519,7 +519,9 @@ def test_an_edited_view_keeps_the_alarms_whose_keys_stay(key, node, admin, send,
     start(node.servers, webhook.url, "--view", "weak", "--after", "1s")
     wait_until_told(webhook, "id=inv-0", "id=inv-1")
     define("min(kw) as least", "least > 0")
-    wait_until_told(webhook, "Resolved: weak: id=inv-0, most=0", "Problem: weak: id=inv-2, least=2")
+    wait_until_told(
+        webhook, "Resolved: weak no longer has the row id=inv-0, most=0", "Problem: weak: id=inv-2, least=2"
+    )
     assert bodies(webhook).count("id=inv-1") == 1
 
 

@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from zbroker.base.text import escape_text, format_count
+from zbroker.base.units import format_duration
 from zbroker.operations.notify.messages import Message, make_title
-from zbroker.operations.notify.problems import UNAVAILABLE, URL_CODES, Problem
+from zbroker.operations.notify.problems import ALARM, UNAVAILABLE, URL_CODES, Problem
 from zbroker.operations.notify.tracker import News
 
 LABELS = {
     "began": "Problem",
-    "flaps": "Problem again (its end is reported once it stays away)",
+    "flaps": "Problem again (its end is reported once it has stayed away for {hold})",
     "grew": "Got worse",
     "lasts": "Still a problem",
     "unknown": "Still open, and cannot be checked now",
@@ -31,11 +32,15 @@ def report(cluster: str, news: Sequence[News], *, is_retry: bool = False) -> Mes
     """Returns a message that names all the news, which is sorted `by_urgency`."""
     worst = news[0]
     items = [_describe(one, is_retry=is_retry) for one in news]
-    stand_in = f"{LABELS[worst.kind]}: {worst.name.code}. Its text was refused; see the log of zbroker notify"
+    stand_in = f"{_label(worst)}: {worst.name.code}. Its text was refused; see the log of zbroker notify"
     message = Message(make_title(cluster, _summary(news)), "success", items, stand_in)
     if not worst.is_open:
         return message
     return message._replace(kind="failure" if worst.problem.unhealthy else "warning")
+
+
+def _label(news: News) -> str:
+    return LABELS[news.kind].format(hold=format_duration(round(news.hold_s * 1000)))
 
 
 def _summary(news: Sequence[News]) -> str:
@@ -61,6 +66,9 @@ def _summary(news: Sequence[News]) -> str:
 
 def _describe(news: News, *, is_retry: bool) -> str:
     sentence = news.problem.sentence
+    if news.name.code == ALARM and news.kind == "ended":  # its values are those from before the end
+        view = news.name.subject
+        sentence = f"{view} no longer has the row {sentence.removeprefix(f'{view}: ')}"
     if news.name == UNAVAILABLE:
         if news.kind == "ended":
             sentence = "the cluster answers again, and has a majority"
@@ -69,7 +77,7 @@ def _describe(news: News, *, is_retry: bool) -> str:
         elif is_retry:
             doubt = "a copy of `zbroker notify` may have been cut off, since it could not send either"
             sentence = f"{doubt}. It last saw: {sentence}"
-    text = f"{LABELS[news.kind]}: {escape_text(sentence)}"
+    text = f"{_label(news)}: {escape_text(sentence)}"
     if news.since:
         text += f"\n  began: {news.since}"
     if news.is_open and news.problem.command:

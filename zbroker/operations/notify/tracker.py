@@ -71,13 +71,18 @@ Ledger = dict[ProblemId, Entry]
 
 
 class News(NamedTuple):
-    """Something to tell. A problem is `missed` if it has ended before its beginning could be delivered."""
+    """Something to tell. A problem is `missed` if it has ended before its beginning could be delivered.
+
+    Attributes:
+        hold_s: for how long the problem has to be absent before its end is told.
+    """
 
     kind: Literal["began", "flaps", "grew", "lasts", "unknown", "ended", "missed", "unwatched"]
     name: ProblemId
     problem: Problem
     since: str = ""
     consequences: tuple[Problem, ...] = ()
+    hold_s: float = 0.0
 
     @property
     def is_open(self) -> bool:
@@ -250,7 +255,7 @@ class ProblemTracker:
         return [news for name, episode in self._episodes.items() if (news := self._news_of(name, episode))]
 
     def _news_of(self, name: ProblemId, episode: _Episode) -> News | None:
-        facts = (name, episode.problem, episode.since, episode.consequences)
+        facts = (name, episode.problem, episode.since, episode.consequences, episode.hold_s)
         is_told = name in self.ledger and self.ledger[name].is_open
         if episode.is_over:
             if episode.is_present is None:
