@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
+import sys
 import threading
 import time
 from concurrent.futures import Future, wait
@@ -26,8 +27,12 @@ RETIRE_S = 3.0
 """For how long it may then try to store that it was stopped. Both end within a service's default `stop_timeout`."""
 
 
-def run_worker(worker: Worker) -> None:
-    """Runs a worker until it is over or a signal comes, and closes it."""
+def run_worker(worker: Worker, *, until_end: bool) -> None:
+    """Runs a worker until it is over or a signal comes, and closes it.
+
+    Args:
+        until_end: whether a signal is a failure. Otherwise it may end the process here, with the status 0.
+    """
     is_over = threading.Event()
     working = start_thread(worker.run)
     reporting = start_thread(partial(_keep_reporting, worker, is_over))
@@ -36,7 +41,10 @@ def run_worker(worker: Worker) -> None:
     except KeyboardInterrupt as interrupt:
         # A node also stops a service that hangs, and that is no wish for the view to stop.
         is_wanted = not (_is_hang_up(interrupt) or worker.watchdog.is_stuck)
-        _stop(worker, working, is_wanted=is_wanted)
+        if not (_stop(worker, working, is_wanted=is_wanted) or until_end):
+            # Python's shutdown would end a thread inside DuckDB or ZeroMQ, and that aborts the process.
+            sys.stderr.flush()
+            os._exit(0)
         raise
     finally:
         is_over.set()
@@ -76,13 +84,15 @@ def _is_hang_up(interrupt: KeyboardInterrupt) -> bool:
     return isinstance(interrupt, Terminated) and signal.Signals(interrupt.number).name == "SIGHUP"
 
 
-def _stop(worker: Worker, working: Future[None], *, is_wanted: bool) -> None:
+def _stop(worker: Worker, working: Future[None], *, is_wanted: bool) -> bool:
+    """Stops the worker, and returns whether its threads have ended."""
     worker.stop(is_wanted=is_wanted)
     deadline = time.monotonic() + STOP_S
     while not wait([working], TICK_S).done and time.monotonic() < deadline:
         worker.interrupt()
     if not is_wanted:
-        return
+        return working.done()
     retiring = start_thread(worker.retire)
     if not wait([retiring], RETIRE_S).done or retiring.exception() is not None:
         print_error("the nodes could not be told of this stop, so they may report the worker as missing", "warning")
+    return working.done() and retiring.done()

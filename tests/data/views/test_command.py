@@ -263,6 +263,26 @@ def test_a_view_follows_through_a_kill_a_second_copy_and_a_fail_over(tmp_path, s
         assert not [*state_folder.glob("view-*"), *state_folder.glob("columns/readers/*")]
 
 
+@pytest.mark.keyless("the services have no key")
+def test_a_service_waits_for_its_input_and_its_finding_names_a_mistyped_column(tmp_path):
+    def causes():
+        return {one.subject: one.sentence for one in findings(admin)}
+
+    with contextlib.closing(NodeProcess(tmp_path)) as node:
+        admin = node.start(PATIENCE).admin
+        admin.create_topics(["other", "zbroker.notify.0"])
+        views = {"v": TOTALS, "typo": "select max(nn) as n from t"}
+        set_services(node, {name: {"zbroker": f"view run {name} '{sql}'"} for name, sql in views.items()})
+        node.send_signal(signal.SIGHUP)
+        assert wait_until(lambda: causes().get("v")).endswith("no topic 't'; choose one of other")
+        admin.create_topic("t")
+        with Producer(node.servers, serializer="json", key=node.key) as producer:
+            producer.send("t", {"n": 1}, "a").result(PATIENCE)
+        wait_until(lambda: list(causes()) == ["typo"] and '"nn"' in causes()["typo"])
+        wait_until(lambda: rows_of(node.servers, "v") == [{"k": "a", "n": 1}])
+        assert [admin.describe_service(name)[0].restarts for name in views] == [0, 0]
+
+
 def test_a_service_with_the_least_rights_raises_a_finding_and_recovers(tmp_path):
     cluster_key(tmp_path / "cluster.key").write()
     node = NodeProcess(tmp_path, key=tmp_path / "cluster.key", topics={"fsync": "never"})

@@ -40,7 +40,8 @@ from unittest import mock
 from zbroker.data.views import view, watchdog, worker
 mock.patch.object(watchdog, "STUCK_S", {limit_s} - worker.Settings().timeout).start()
 refresh = view.View.refresh
-view.View.refresh = lambda self: threading.Event().wait() if os.path.exists("hang") else refresh(self)
+hang = lambda: (os.makedirs("hanging", exist_ok=True), threading.Event().wait())
+view.View.refresh = lambda self: hang() if os.path.exists("hang") else refresh(self)
 """
 
 
@@ -158,6 +159,16 @@ def test_a_failing_view_can_be_stopped_and_pages_learn_of_it(site, start):
     process.terminate()
     assert (process.wait(PATIENCE), noted(site)) == (0, "stopped")
     wait_until(lambda: site.v not in findings(site.admin) and site.v in not_current(site.admin))
+
+
+def test_a_worker_whose_thread_does_not_end_exits_without_pythons_shutdown(site, start, tmp_path):
+    code = f"{hangs(200)}\nfrom zbroker.cli import view_process\nview_process.STOP_S = 0"
+    process, said = start(site.v, code=code + "\nimport atexit\natexit.register(print, 'shutdown')")
+    (tmp_path / "hang").touch()
+    site.send({"n": 2})
+    wait_until((tmp_path / "hanging").exists)
+    process.terminate()
+    assert (process.wait(PATIENCE), "shutdown" in said()) == (0, False)
 
 
 def test_a_hung_service_stops_its_signs_of_life_and_its_end_is_no_wanted_stop(site, start, tmp_path):

@@ -51,6 +51,7 @@ def test_a_lasting_row_is_told_once_whatever_its_values_and_a_brief_row_never(si
     site.run(5 * MINUTE, seen())
     assert site.titles == BOTH
     assert site.body(0).startswith("Problem: weak: inverter=inv-3, kw=0.")
+    assert site.body(1).startswith("Resolved: weak no longer has the row inverter=inv-3, kw=0.")
 
 
 def test_an_alarm_comes_once_and_is_resolved_once_through_a_reboot(site):
@@ -73,6 +74,7 @@ def test_an_alarm_comes_once_and_is_resolved_once_through_a_reboot(site):
         (seen(row("new"), outdated="weak"), "not_current"),
         (seen(row("new"), outdated="weak", findings=(FAILING,)), "view_failing"),
         (seen(refusal=MISSING), "unreadable"),
+        (seen(refusal=MISSING, findings=(FAILING,)), "view_failing"),
         (seen(*(row(str(n)) for n in range(ROWS_MAX + 1))), "too_many_rows"),
     ],
     ids=lambda one: one if isinstance(one, str) else "",

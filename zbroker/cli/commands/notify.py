@@ -124,7 +124,11 @@ def _read_heartbeat(text: str) -> str:
     type=ParsedText(_read_heartbeat),
     help="Make a GET request to this URL each minute while all is well.",
 )
-@click.option("--test", is_flag=True, help="Send one message now, and exit with 0 if every URL has accepted it.")
+@click.option(
+    "--test",
+    is_flag=True,
+    help="Send one message now, and exit with 0 if every URL has accepted it and the named topics exist.",
+)
 @client_options
 def notify(
     urls: tuple[str, ...],
@@ -154,6 +158,7 @@ def notify(
         if heartbeat:
             print_error("--test does not call the heartbeat's URL, since that would report all as well", kind="warning")
         _send_test(destinations)
+        _check_topics([*views, *dict(silent), *topics], servers, timeout)
         return
 
     from zbroker.client.admin.batch_client import BatchClient
@@ -214,6 +219,16 @@ def _open_destinations(urls: Sequence[str]) -> list[Destination]:
         return open_destinations(urls)
     except BadUrl as problem:
         raise click.UsageError(str(problem)) from None
+
+
+def _check_topics(names: Sequence[str], servers: str, timeout: float) -> None:
+    """Raises `UnknownTopic` for a mistyped name. Without names, it needs no cluster."""
+    if names:
+        from zbroker.client.admin.batch_client import BatchClient
+
+        with BatchClient(servers, timeout=timeout) as admin:
+            for name in names:
+                admin.describe_topic(name)
 
 
 def _send_test(destinations: Sequence[Destination]) -> None:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from zbroker.base.service_reports import NAME_VARIABLE
 from zbroker.base.units import parse_duration, parse_size
 from zbroker.base.working_folder import working_folder
 from zbroker.cli.errors import CommandGroup, advising_to_wait, error_sentence
@@ -147,9 +148,10 @@ def run(ctx: click.Context, /, **options: Any) -> None:
     from zbroker.data.views.worker import Worker
 
     is_named = options["config"] is not None
+    settings = settings._replace(is_service=bool(os.environ.get(NAME_VARIABLE)))
     worker = Worker(definitions, settings, partial(_messages, is_named=is_named), error_sentence)
     try:
-        run_worker(worker)
+        run_worker(worker, until_end=settings.until_end)
     except KeyboardInterrupt:
         if settings.until_end:  # the rows are not up to date
             raise

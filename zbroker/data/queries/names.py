@@ -18,7 +18,7 @@ from zbroker.data.queries.statement import Node, TablePath, table_paths
 from zbroker.data.queries.topic_table import TopicTable
 from zbroker.errors import InvalidRequest, UnknownTopic
 from zbroker.shared.schemas.foreign_values import ADVICE
-from zbroker.shared.topics import closest_names
+from zbroker.shared.topics import NOTIFY_TOPIC_PREFIX, closest_names
 
 NAMES_SHOWN = 50
 
@@ -63,7 +63,9 @@ def explaining_topics(unknown: Sequence[TablePath], topics: list[str]) -> Iterat
 
 def unknown_topic(name: str, topics: list[str]) -> UnknownTopic:
     """Returns the error for a table that is no topic."""
-    return UnknownTopic(f"there is no topic {name!r}; choose one of {closest_names(name, topics)}")
+    offered = [one for one in topics if not one.startswith(("_", NOTIFY_TOPIC_PREFIX))]
+    advice = f"choose one of {closest_names(name, offered)}" if offered else "the cluster has none to query yet"
+    return UnknownTopic(f"there is no topic {name!r}; {advice}")
 
 
 @contextlib.contextmanager

@@ -54,7 +54,11 @@ WAIT_MAX_S = 5.0
 
 
 class Settings(NamedTuple):
-    """The settings that all views of a worker share."""
+    """The settings that all views of a worker share.
+
+    Attributes:
+        is_service: whether a view that has never worked keeps trying too. Its finding then has the cause.
+    """
 
     servers: str | None = None
     key: KeyOption = None
@@ -62,6 +66,7 @@ class Settings(NamedTuple):
     memory: int | None = None
     until_end: bool = False
     wait_for_cluster: bool = False
+    is_service: bool = False
 
 
 @dataclass
@@ -410,7 +415,8 @@ class Worker:
                     if not other.is_over:
                         other.error, other.is_over, other.rests_until = error, True, math.inf
         else:
-            job.is_over = settings.until_end or isinstance(error, Replaced) or not job.view.is_proven
+            is_refused = not (job.view.is_proven or settings.is_service)
+            job.is_over = settings.until_end or isinstance(error, Replaced) or is_refused
 
     def _log_state(self, job: _Job) -> None:
         """Logs each new problem once, and logs its end. The worker's caller reports the errors that end the worker."""

@@ -72,6 +72,8 @@ def _is_numbered(row: Record) -> bool:
 
 def observe_view(view: str, look: Look, cluster: ClusterDescription) -> Observation:
     """Returns the problems of a view, whose cluster has a majority."""
+    if look.refusal == MISSING and _is_failing(view, cluster):  # the finding has the cause
+        return Observation({}, lambda _name: False)
     readability = observe_topic(view, look.refusal)
     if look.refusal:
         return readability
@@ -96,11 +98,15 @@ def observe_view(view: str, look: Look, cluster: ClusterDescription) -> Observat
 def _observe_outdated(view: str, cause: str, cluster: ClusterDescription) -> Observation:
     """Returns the problem of a view that is not current, unless a finding has it, with its cause."""
     problems = {}
-    if not any((one.code, one.subject, one.unhealthy) == ("view_failing", cause, True) for one in cluster.findings):
+    if not _is_failing(cause, cluster):
         alarms = "its alarms" if cause == view else f"the alarms of {view}"
         sentence = f"the view {cause} is not up to date, so {alarms} neither begin nor end. Start its worker, or see "
         problems[ProblemId(NOT_CURRENT, view)] = Problem(sentence + "why it fails in its log")
     return Observation(problems, lambda _name: False)
+
+
+def _is_failing(view: str, cluster: ClusterDescription) -> bool:
+    return any((one.code, one.subject, one.unhealthy) == ("view_failing", view, True) for one in cluster.findings)
 
 
 def _describe(view: str, row: Record) -> str:
