@@ -12,6 +12,7 @@ from gateways.web.callers import Caller, basic
 from support.patience import PATIENCE
 from support.rawclient import use_key
 
+from zbroker import Producer
 from zbroker.cli.root import cli
 from zbroker.client.admin.partition_history import find_topic
 from zbroker.shared.security.keys import cluster_key
@@ -48,6 +49,8 @@ def test_the_errors_lead_to_the_rights_that_erasing_needs(cluster, folder):
         assert f"`zbroker user allow ada --{right} {option}`" in erase(cluster, key, *arguments).output
         assert not find_topic(admin, "meters").erasures
         admin.allow("ada", **{right: name})
+    with Producer(cluster.servers, key=folder / "cluster.key") as producer:
+        producer.send("meters", b"1", timestamp=1_772_600_000_000)
     done = erase(cluster, key, *arguments)
     assert (done.exit_code, "warning" in done.output) == (0, False), done.output
     assert len(find_topic(admin, "meters").erasures) == 1
