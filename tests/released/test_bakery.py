@@ -170,7 +170,7 @@ def test_an_etag_still_matches(servers, kept, tmp_path):
 
 
 @only_the_folder
-def test_notify_resolves_a_reported_problem_and_continues_a_silence(request, servers, kept):
+def test_notify_ends_a_reported_problem_and_continues_a_silence(request, servers, kept):
     with Webhook() as webhook, KeyValueTable(servers, kept["table"], request_timeout=PATIENCE) as table:
         # The port in the release's URL may be in use, so its row is copied to this webhook's URL.
         ledger = table.get(Destination(kept["url"], 1).id)
@@ -183,10 +183,10 @@ def test_notify_resolves_a_reported_problem_and_continues_a_silence(request, ser
             # A restart leaves the key 15 minutes of its day.
             assert bakery.row(table, bakery.SILENCES_KEY) == [["gate", [85_500, bakery.BEGIN]]]
     ((title, body),) = webhook.messages
-    assert title == "zbroker test: resolved: silent mixers"
+    assert title == "zbroker test: no longer watched: silent mixers"
     # The fourth release has not stored when a problem began.
     began = r"\n  began: .+ or earlier" if request.node.callspec.params["kept"] != FOURTH else ""
-    assert re.fullmatch(f"Resolved: mixer-1 has not written to mixers for 2s{began}", body)
+    assert re.fullmatch(f"No longer watched: mixer-1 has not written to mixers for 2s{began}", body)
 
 
 def test_services_keep_their_outcomes_and_make_up_a_missed_run(kept, tmp_path, monkeypatch):
