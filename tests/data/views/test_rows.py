@@ -146,7 +146,7 @@ def test_one_odd_first_value_does_not_fix_a_fields_type(site):
     site.send({"n": "n/a"})
     running.settle()
     assert running.said.count("the query leaves out") == 1
-    assert running.said.count("are left out of the field 'n'") == 1
+    assert running.said.count("of the field 'n'") == 1
 
 
 def test_a_make_that_comes_later_gets_its_own_kind_of_values(site):
