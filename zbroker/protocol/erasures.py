@@ -8,7 +8,6 @@ version.
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Iterable, Sequence
 from itertools import chain
 
@@ -33,7 +32,13 @@ def key_digest(salt: str, key: bytes) -> bytes:
     Args:
         salt: the erasure's `once`, or else its id.
     """
-    return hashlib.blake2b(salt.encode() + b"\0" + key, digest_size=DIGEST_BYTES).digest()
+    return _digest(salt.encode() + b"\0" + key, DIGEST_BYTES)
+
+
+def _digest(data: bytes, size: int) -> bytes:
+    import hashlib  # it loads OpenSSL, which costs a node without erasures 3 MiB
+
+    return hashlib.blake2b(data, digest_size=size).digest()
 
 
 def once_digest(name: str) -> str:
@@ -117,7 +122,7 @@ def last_erasure_id(erasures: Sequence[Erasure]) -> str:
 
 def erasure_mark(erasure_id: str) -> str:
     """Returns a short form of an id, for the names and footers of files. Archives store it, so it can never change."""
-    return hashlib.blake2b(erasure_id.encode(), digest_size=6).hexdigest()
+    return _digest(erasure_id.encode(), 6).hex()
 
 
 def carried_over(erasure: Erasure, topic_id: str) -> Erasure:
