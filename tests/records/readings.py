@@ -30,6 +30,7 @@ class Reading:
     value: bytes | None
     number: float | None = None
     serial: int | None = None
+    is_history: bool = False
 
     @property
     def payload(self):

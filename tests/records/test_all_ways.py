@@ -18,7 +18,7 @@ from records.mqtt_server import MqttServer
 from records.readings import HOUR, WITHOUT_NUMBER, generate
 from records.setting import Setting
 from records.ways_in import WAYS_IN, WITH_ARRIVAL_TIME, WITHOUT_TOMBSTONES, send
-from records.ways_out import PERIOD, WHOLE_TOPIC, archive_query, live_query, stream_app
+from records.ways_out import PERIOD, WHOLE_TOPIC, archive_query, live_query, mqtt_session, stream_app
 from support.bridges import Mosquitto
 from support.fences import store_fence
 from support.patience import PATIENCE
@@ -80,6 +80,8 @@ def test_each_answer_is_right_or_says_what_is_missing(setting, number):
             check_note_on_fields(said, in_period)
         if rows is None:
             assert unreadable, f"{way.__name__} is refused: {said}"
+        elif way is mqtt_session:
+            check_rows(way.__name__, rows, [each for each in plant.readings if not each.is_history])
         elif way is stream_app:  # which takes an empty value for a blank line
             check_rows(way.__name__, rows, [each for each in plant.readings if each.value != b""])
         else:

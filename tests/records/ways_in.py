@@ -6,6 +6,7 @@ import asyncio
 import base64
 import contextlib
 import json
+import time
 
 import confluent_kafka
 import msgpack
@@ -96,6 +97,8 @@ def kafka_producer(setting, readings):
 def produce_command(setting, readings):
     lines = [json.dumps(_as_object(each)) for each in readings]
     setting.run("produce", setting.topic, "--json", data="\r\n".join(lines).encode("utf-16"))
+    for each in readings:
+        each.is_history = each.timestamp < (time.time() - 3600) * 1000
 
 
 def http_batch(setting, readings):

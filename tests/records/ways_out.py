@@ -161,8 +161,9 @@ def mqtt_sink(setting):
 def mqtt_session(setting):
     server = setting.mqtt_server
     messages = []
+    live = sum(not each.is_history for each in setting.plant.readings)
     with server.connect(SESSION, messages):
-        wait_for(lambda: len(messages) >= len(setting.plant.readings), PATIENCE, "the session's messages")
+        wait_for(lambda: len(messages) >= live, PATIENCE, "the session's messages")
     if setting.plant.has_bad_batch:
         wait_for(lambda: "offset" in server.said, PATIENCE, "the server's warning")
     return [{"key": name, "payload": payload} for name, payload in messages], server.said

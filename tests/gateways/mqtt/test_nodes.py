@@ -138,6 +138,7 @@ def test_only_the_old_rows_of_a_load_are_no_live_messages(served, tmp_path):
         panel.wait_for("plant/history/python", b"late")
         assert [topic.rpartition("/")[2] for topic, _ in panel.messages] == ["once", "outbox", "python"]
         assert json.loads(panel.messages[0][1])["time"] == recent
+    node.admin.erase_records("readings", since=0)  # another test gives the topic a schema
 
 
 def test_the_console_lists_the_server_under_its_own_name(served):
