@@ -316,8 +316,8 @@ class Accumulator:
         return self.buffer_bytes if self.refused_topics and topic not in self.refused_topics else 0
 
     def attributes_of(self, timestamps: Sequence[int]) -> int:
-        """Returns the attributes of a batch whose records have these timestamps."""
-        return attributes_of_load(min(timestamps), int(self._wall_clock() * 1000)) if self.is_loading else 0
+        """Returns the attributes of a loaded batch whose records have these timestamps."""
+        return attributes_of_load(min(timestamps), int(self._wall_clock() * 1000))
 
     def contains(self, delivery: Delivery) -> bool:
         """Whether a batch that was sealed during an append has the record."""

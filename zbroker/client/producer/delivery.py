@@ -74,9 +74,10 @@ class BatchOwner(Protocol):
 
     stall_reason: Callable[[], str]
     """Why records are not acknowledged, for an error's sentence; empty if nothing is known to be wrong."""
+    is_loading: bool
 
     def attributes_of(self, timestamps: Sequence[int]) -> int:
-        """Returns the attributes of a batch whose records have these timestamps."""
+        """Returns the attributes of a loaded batch whose records have these timestamps."""
 
     def check_wait(self, timeout: float | None) -> None:
         """Refuses a wait that would be a deadlock, or in a forked process."""
@@ -295,7 +296,8 @@ class ProducerBatch:
         self.encoded = finish_batch(
             payload, count, base_timestamp=runs.times[0], max_timestamp=max(runs.times), codec=codec,
             producer_id=producer_id if self.sequence >= 0 else NO_PRODUCER, producer_epoch=self.epoch,
-            base_sequence=self.sequence, attributes=self.owner.attributes_of(runs.times), with_crc=with_crc,
+            base_sequence=self.sequence, with_crc=with_crc,
+            attributes=self.owner.attributes_of(runs.times) if self.owner.is_loading else 0,
         )  # fmt: skip
         self.drop_records()
         return len(self.encoded)

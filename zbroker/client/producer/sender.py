@@ -436,7 +436,7 @@ class Sender:
             [(0, record.keys[0] if record.keys else None, record.values[0], record.headers)],
             base_timestamp=timestamp, max_timestamp=timestamp, codec=context.settings.codec, size_hint=record.size,
             producer_id=context.identity.producer_id, producer_epoch=self.epoch, base_sequence=self._next_sequence,
-            attributes=context.accumulator.attributes_of((timestamp,)),
+            attributes=context.accumulator.attributes_of((timestamp,)) if context.accumulator.is_loading else 0,
         )  # fmt: skip
         return context.network.next_head(self._new_request(), body), body
 
