@@ -22,6 +22,7 @@ _CLOCK_WORDS = sorted({*CLOCK_NAMES, "current_time", "localtime"})
 _CLOCK_TEXT = re.compile(rf"\b(({'|'.join(_CLOCK_CALLS)})\s*\(|({'|'.join(_CLOCK_WORDS)})\b)", re.IGNORECASE)
 _PURE_FUNCTION = re.compile(
     r"[-+*/]|\|\||to_\w+|make_\w+|date_?(add|trunc|part)|epoch\w*|trunc|strptime|timezone|time_bucket|last_day|year"
+    r"|list_value"
 )
 
 
@@ -36,7 +37,7 @@ class Expressions:
     """
 
     def __init__(self, connection: duckdb.DuckDBPyConnection, parameters: Any = None) -> None:
-        self._connection = connection
+        self.connection = connection
         pairs = parameters.items() if isinstance(parameters, Mapping) else enumerate(_listed(parameters), 1)
         self.parameters = {str(name).casefold(): value for name, value in pairs}
         self._frame: Node = {}
@@ -45,7 +46,7 @@ class Expressions:
 
     def text(self, expression: Node) -> str:
         """Returns an expression as SQL."""
-        self._frame = self._frame or syntax_tree(self._connection, "select 1")
+        self._frame = self._frame or syntax_tree(self.connection, "select 1")
         self._frame["statements"][0]["node"]["select_list"] = [expression | {"alias": ""}]
         tree = json.dumps(self._frame)
         if tree not in self._texts:
@@ -54,7 +55,7 @@ class Expressions:
 
     def parse(self, sql: str) -> Node:
         """Returns the tree of an expression."""
-        [expression] = syntax_tree(self._connection, f"select {sql}")["statements"][0]["node"]["select_list"]
+        [expression] = syntax_tree(self.connection, f"select {sql}")["statements"][0]["node"]["select_list"]
         return dict(expression)
 
     def value(self, sql: str, expression: Node | list[Node]) -> Any:
@@ -63,7 +64,7 @@ class Expressions:
         If the failure matters, the user's own query reports it.
         """
         try:
-            rows = self._connection.execute(sql, self.parameters_of(expression)).fetchall()
+            rows = self.connection.execute(sql, self.parameters_of(expression)).fetchall()
         except duckdb.InterruptException:
             raise
         except duckdb.Error:
@@ -73,7 +74,7 @@ class Expressions:
     def error(self, sql: str, expression: Node) -> duckdb.Error | None:
         """Returns the error of a query that contains an expression's text; None if the query works."""
         try:
-            self._connection.execute(sql, self.parameters_of(expression)).fetchall()
+            self.connection.execute(sql, self.parameters_of(expression)).fetchall()
         except duckdb.InterruptException:
             raise
         except duckdb.Error as error:
@@ -104,7 +105,7 @@ class Expressions:
         return time
 
     def _sql_of(self, tree: str) -> str:
-        return str(self._connection.execute("select json_deserialize_sql(?)", [tree]).fetchall()[0][0])
+        return str(self.connection.execute("select json_deserialize_sql(?)", [tree]).fetchall()[0][0])
 
 
 def reads_clock(expression: Node) -> bool:

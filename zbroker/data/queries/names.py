@@ -13,6 +13,7 @@ from zbroker.data.queries import pasted
 from zbroker.data.queries.catalog import Catalog
 from zbroker.data.queries.column_types.topic_fields import shown_name
 from zbroker.data.queries.expressions import Expressions
+from zbroker.data.queries.idioms import refusals
 from zbroker.data.queries.sql_errors import TypeMismatch, first_line, may_lack_column, message_of, quoting_hints
 from zbroker.data.queries.statement import Node, TablePath, table_paths
 from zbroker.data.queries.topic_table import TopicTable
@@ -38,6 +39,7 @@ def check_syntax(connection: duckdb.DuckDBPyConnection, sql: str) -> None:
         connection.extract_statements(sql)
     except duckdb.ParserException as error:
         hints = pasted.syntax_hints(sql, first_line(error)) or quoting_hints(connection, sql)
+        hints = hints or refusals.syntax_hints(sql)
         raise InvalidRequest(message_of(error, hints)) from None
     pasted.check_quotes(connection, sql)
 

@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from zbroker.data.archive.columns import ARRIVAL, FIRST_COLUMNS, LAST_COLUMNS, RAW_COLUMNS
 from zbroker.data.queries.column_types.corrections import NUMBER
-from zbroker.data.queries.expressions import CLOCK_NAMES, column_of, table_names
+from zbroker.data.queries.expressions import CLOCK_NAMES, column_of, function_of, table_names
 from zbroker.data.queries.joins import names_of_others, table_of
 from zbroker.data.queries.statement import Node, nodes_in, uses_positions
 from zbroker.data.queries.topic_table import TopicTable
@@ -78,7 +78,7 @@ def _aliases(nodes: Sequence[Node]) -> set[str]:
     doubtful = table_names(nodes)
     for select in (node for node in nodes if "select_list" in node):
         for expression in select["select_list"]:
-            alias = expression["alias"].casefold()
+            alias = expression["alias"].casefold() or function_of(expression).removesuffix("_star")  # `order by count`
             aliases.add(alias)
             if alias in map(column_of, nodes_in([expression, select["where_clause"]])):
                 doubtful.add(alias)

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 from zbroker.client.periods import ALWAYS, EARLIEST, LATEST, Period
 from zbroker.data.queries.expressions import CLOCK_NAMES, Expressions, column_of, function_of, reads_clock
+from zbroker.data.queries.idioms.conditions import without_idioms
 from zbroker.data.queries.instants import is_instant
 from zbroker.data.queries.joins import is_filtered, table_of, without_other_branches
 from zbroker.data.queries.statement import Node, nodes_in
@@ -51,7 +52,8 @@ class Scope:
         self._expressions = expressions
         self._is_fetched_now = is_fetched_now
         self._clock_names = CLOCK_NAMES - _aliases(nodes)
-        self.conditions = _own_conditions(nodes, topic, self._clock_names)
+        own = _own_conditions(nodes, topic, self._clock_names)
+        self.conditions = list(filter(None, (without_idioms(one, expressions) for one in own)))
         self.period = ALWAYS
         self.file_period = ALWAYS
         for limit, bound in self._limits(self.conditions):

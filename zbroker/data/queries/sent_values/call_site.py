@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from typing import Protocol
 
 from zbroker.data.queries.expressions import arguments_of, function_of
+from zbroker.data.queries.idioms import functions
 from zbroker.data.queries.sent_values import calls, casts, inside
 from zbroker.data.queries.sent_values.aggregates import AGGREGATES, JOINS_TEXTS, LISTS, canonical
 from zbroker.data.queries.sent_values.call import Call
@@ -62,6 +63,9 @@ class CallSite:
             return self._place.step(*args)
         if node["distinct"] and node["class"] == "FUNCTION" and (listed := self._sorted_later(node, args)):
             return listed
+        if name in functions.JOIN_TEXTS and not any(one.is_list for one in args):
+            args = [functions.spelt(one, written, self._rewriting) for one in args]
+        places = functions.places_of(name, args)
         args, once = self._shortened(name, args)
         clauses: list[str] = []
         node = site._with_clauses(node, clauses)
@@ -72,7 +76,7 @@ class CallSite:
         call = Call(name, args, render, self._syntax.type_of, node["distinct"])
         plain = render(*call.operands)
         try:
-            found = calls.rewritten(call) or plain
+            found = functions.rewritten(call) or calls.rewritten(call) or plain
         except NeedsCast as error:
             raise NeedsCast(f"{error}\nin {self._syntax.text(written)}") from None
         value = found if isinstance(found, Value) else Value(found, self._syntax.type_of)
@@ -87,6 +91,8 @@ class CallSite:
             )
         if once:
             value = value.elsewhere(self._syntax.with_operands_once(value.sql, once))
+        if places:
+            self._rewriting.places[f"({value.sql})"] = places
         return value.but(sql=f"({value.sql})")
 
     def _shortened(self, name: str, args: list[Value]) -> tuple[list[Value], dict[str, str]]:
@@ -182,6 +188,8 @@ class CallSite:
                 if takes_numbers and value.is_open:
                     self._rewriting.noting(value.number().sql, value.sql)
                     value = value.number()
+                elif function_of(node) == "quantile_cont" and value.is_decimal:  # DuckDB would round the result
+                    value = Value(self._rewriting.noting(f"({value.sql}::double)", value.sql), "DOUBLE")
                 elif function_of(node) == "mode" and not node["arguments"]:  # this key is the operand
                     yield order | {"expression": placed(self._rewriting.noting(canonical(value).sql, value.sql))}
                     continue

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from zbroker.data.queries.expressions import arguments_of, function_of
+from zbroker.data.queries.idioms import refusals
 from zbroker.data.queries.sent_values import comparisons, inside, pivots
 from zbroker.data.queries.sent_values.operands import Operands
 from zbroker.data.queries.sent_values.parts import SENT
@@ -71,16 +72,22 @@ class FromClause:
             return Table(self._syntax, sql, qualifier or [function_of(node["function"])], columns)
         query = self._query(node)
         columns = list(query.columns) if node["type"] == "KNOWN" else with_unique_names(query.columns)
-        return Table(self._syntax, f"({query.sql})", qualifier or ["unnamed_subquery"], columns)
+        return self._table_of_query(f"({query.sql})", qualifier or ["unnamed_subquery"], columns)
+
+    def _table_of_query(self, sql: str, qualifier: Sequence[str], columns: Sequence[Column]) -> Table:
+        table, places = Table(self._syntax, sql, qualifier, columns), self._rewriting.places
+        for inner, outer in zip(columns, table.columns, strict=True):
+            if inner.value.sql in places:
+                places[outer.value.sql] = places[inner.value.sql]
+        return table
 
     def _named_table(self, node: Node, qualifier: Sequence[str]) -> Table:
         path = tuple(node["qualified_name"]["path"])
         qualifier = qualifier or [name.casefold() for name in path]
         is_recurring = len(path) == 2 and path[0].lower() == "recurring"
         if (len(path) == 1 or is_recurring) and (cte := self._scope.ctes.get(path[-1].casefold())):
-            return Table(
-                self._syntax, f"{'recurring.' * is_recurring}{cte.name}", qualifier, with_unique_names(cte.columns)
-            )
+            name = f"{'recurring.' * is_recurring}{cte.name}"
+            return self._table_of_query(name, qualifier, with_unique_names(cte.columns))
         if table := self._rewriting.topics.table(self._syntax, path, qualifier):
             return table
         sql = ".".join(map(identifier, path))
@@ -114,6 +121,7 @@ class FromClause:
             comparisons.one_of(f"coalesce({', '.join(one.sql for one in cells)})", cells, self._syntax.type_of)
             for cells in columns
         ]
+        self._scope.short_names.update({f"col{number}": f"column{number + 1}" for number in range(len(shared))})
         return Query(f"values {sql}", [Column(f"col{number}", one) for number, one in enumerate(shared)])
 
     def _shown(self, node: Node) -> Query:
@@ -136,6 +144,7 @@ class FromClause:
 
     def _function(self, node: Node) -> tuple[str, list[Column]]:
         function, name = node["function"], function_of(node["function"])
+        refusals.check_exists(name)
         suffix = " with ordinality" if node["with_ordinality"] == "WITH_ORDINALITY" else ""
         if name not in ("unnest", *_TAKE_NUMBERS, *_TAKE_JSON):
             sql = self._syntax.text(function) + suffix

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from zbroker.data.queries.expressions import function_of
+from zbroker.data.queries.idioms import forms, functions, refusals
 from zbroker.data.queries.sent_values import casts, comparisons, inside, parts
 from zbroker.data.queries.sent_values.call_site import CallSite
 from zbroker.data.queries.sent_values.parts import Kind
@@ -14,6 +15,15 @@ from zbroker.data.queries.sent_values.scopes import Rewriting, Scope, Unsupporte
 from zbroker.data.queries.sent_values.syntax import known, operand, shape_of
 from zbroker.data.queries.sent_values.values import NULL_TYPE, TEXTS, UNKNOWN_TYPE, Takes, Value, of_parts
 from zbroker.data.queries.statement import Node, identifier
+
+_CLOCKS = {
+    "current_date": "today()",
+    "current_time": "get_current_time()",
+    "current_timestamp": "now()",
+    "localtime": "current_localtime()",
+    "localtimestamp": "current_localtimestamp()",
+}
+"""As calls, since DuckDB would take such a name for the alias that the rewritten query gives its column."""
 
 
 class Operands:
@@ -29,7 +39,7 @@ class Operands:
         groups = self._scope.groups
         if groups and groups.by_shape and (key := groups.by_shape.get(shape_of(node))):
             return key
-        value = self._rewritten(node)
+        value = self._rewritten(forms.translated(node, self._rewriting))
         self._rewriting.is_changed |= value.known_parts is not None
         return groups.by_sql.get(value.sql, value) if groups else value
 
@@ -93,7 +103,7 @@ class Operands:
                     value = scope.groups.by_sql.get(value.sql, value) if scope.groups else value
                 return value
             scope = scope.outer
-        value = Value(".".join(map(identifier, names)), self._syntax.type_of)  # such as `current_date`
+        value = Value(_CLOCKS.get(".".join(names).lower()) or ".".join(map(identifier, names)), self._syntax.type_of)
         if value.type == UNKNOWN_TYPE:
             self._rewriting.miss(".".join(names))
         return value
@@ -158,6 +168,10 @@ class Operands:
         if target == "FLOAT" and not written["children"]:  # DuckDB's tree has the same name for `real`
             is_bare = re.match(rb"float\b", self._rewriting.sql.encode()[written["query_location"] :], re.IGNORECASE)
             target = "DOUBLE" if is_bare else target
+        if target == "VARCHAR":
+            value = functions.spelt(value, node, self._rewriting)
+        elif target == "TIME" and value.type == functions.INSTANT:
+            value = Value(f"({value.sql}::timestamp)", "TIMESTAMP")
         result = casts.cast(value, target, word)
         self._rewriting.noting(result.sql, plain)
         return result
@@ -178,6 +192,8 @@ class Operands:
         return values
 
     def _compared(self, a: Value, operator: str, b: Value) -> str:
+        if b.constant is not None and a.type == functions.INSTANT:
+            refusals.check_time(b.constant)
         return self._rewriting.noting(comparisons.compare(a, operator, b), f"({a.sql} {operator} {b.sql})")
 
     def _test(self, node: Node) -> str:

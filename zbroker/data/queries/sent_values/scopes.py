@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Any, NamedTuple, Protocol
 
+from zbroker.data.queries.idioms import short_names
 from zbroker.data.queries.sent_values import comparisons
 from zbroker.data.queries.sent_values.syntax import Syntax, tokens_in
 from zbroker.data.queries.sent_values.values import Origin, Value
@@ -108,6 +110,8 @@ class Rewriting:
         is_changed: whether the user's own text would give another answer.
         unknown_names: a sentence about each name that means no column, or several.
         calls: the user's calls, each with its rewritten SQL.
+        places: for the SQL of a double that stands for a rounded decimal, how many places its text has.
+        redefined: by their places in `sql`, a sentence about each idiom to which DuckDB gives another meaning.
     """
 
     sql: str
@@ -118,6 +122,23 @@ class Rewriting:
     is_changed: bool = False
     unknown_names: list[str] = field(default_factory=list)
     calls: list[tuple[Node, str]] = field(default_factory=list)
+    places: dict[str, int] = field(default_factory=dict)
+    redefined: dict[int, str] = field(default_factory=dict)
+
+    @cached_property
+    def source(self) -> bytes:
+        """The query as the places in its tree count it."""
+        return self.sql.encode()
+
+    def word_at(self, node: Node) -> str:
+        """Returns the word with which the user has written a node, in lower case."""
+        return short_names.word_at(self.source, node)
+
+    def redefine(self, node: Node, meaning: str, instead: str) -> None:
+        """Notes that a node gets PostgreSQL's meaning, and what to write for DuckDB's."""
+        self.is_changed = True
+        if "query_location" in node:
+            self.redefined[node["query_location"]] = f"{meaning}, as in PostgreSQL; to keep the keys, write {instead}"
 
     def noting(self, sql: str, plain: str) -> str:
         """Returns rewritten SQL, and notes whether that differs from what the user has written."""
@@ -164,6 +185,7 @@ class Scope:
         aliases: the items of the select list that have a name.
         variables: those of lambdas.
         groups: None unless the place is behind the grouping.
+        short_names: for the whole query's columns without an alias, PostgreSQL's names in lower case, by DuckDB's.
     """
 
     outer: Scope | None = None
@@ -174,10 +196,11 @@ class Scope:
     aliases: Mapping[str, Node] = field(default_factory=dict)
     variables: Mapping[str, Value] = field(default_factory=dict)
     groups: Groups | None = None
+    short_names: dict[str, str] = field(default_factory=dict)
 
     def inner(self) -> Scope:
         """Returns the scope of a query inside this place."""
-        return Scope(self, self.ctes, self.definitions)
+        return Scope(self, self.ctes, self.definitions, short_names=self.short_names)
 
     def alone(self, sql: str) -> str:
         """Returns a query of this place that can run by itself."""
@@ -192,9 +215,13 @@ class Scope:
         """Returns the columns that the beginning of a dotted name can mean, and the rest of that name."""
         for count in range(len(names) - 1, 0, -1):
             columns = [one for table in self.tables_named(names[:count]) for one in table.columns]
-            if found := named(columns, names[count]):
+            if found := named(columns, names[count]) or self._by_short_name(columns, names[count]):
                 return found, names[count + 1 :]
-        return named(self.columns, names[0]), names[1:]
+        return named(self.columns, names[0]) or self._by_short_name(self.columns, names[0]), names[1:]
+
+    def _by_short_name(self, columns: Sequence[Column], name: str) -> list[Column]:
+        found = (one for one in columns if self.short_names.get(one.name) == name.casefold())
+        return [one._replace(name=name, is_renamed=True) for one in found]
 
 
 def with_unique_names(columns: Sequence[Column]) -> list[Column]:

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
+from zbroker.data.queries.idioms.forms import with_series_as_rows
+from zbroker.data.queries.idioms.short_names import short_name
 from zbroker.data.queries.sent_values import parts
 from zbroker.data.queries.sent_values.call_site import is_aggregate
 from zbroker.data.queries.sent_values.from_clauses import FromClause, of_query
@@ -34,6 +36,9 @@ class Select:
         self._stars = Stars(rewriting, scope, Operands(rewriting, scope).value)
         self._items = [one for item in node["select_list"] for one in self._stars.expanded(item)]
         self._names = [item["alias"] or self._name(item, scope) for item in self._items]
+        for item, name in zip(self._items, self._names, strict=True):
+            if not item["alias"] and item["class"] != "COLUMN_REF":
+                scope.short_names[name] = short_name(item, rewriting.source).casefold()
         written = [one for one in node["select_list"] if one["class"] != "STAR"]
         aliases = {one["alias"].casefold() for one in written}
         self._scope = replace(
@@ -87,7 +92,8 @@ class Select:
     def _item_value(self, number: int) -> Value:
         earlier = {one["alias"].casefold(): one for one in self._items[:number]}
         aliases = {name: item for name, item in earlier.items() if name in self._scope.aliases}
-        return Operands(self._rewriting, replace(self._scope, aliases=aliases)).value(self._items[number])
+        item = with_series_as_rows(self._items[number], self._rewriting)
+        return Operands(self._rewriting, replace(self._scope, aliases=aliases)).value(item)
 
     def _item_number(self, key: Node, *, prefers_columns: bool = False) -> int | None:
         """Returns the item of the select list that an entry of `group by` or `order by` means."""
@@ -100,10 +106,19 @@ class Select:
         if len(names) != 1 or (prefers_columns and self._scope.find(names)[0]):
             return None
         found = [number for number, name in enumerate(self._names) if name.casefold() == names[0].casefold()]
+        if not found and not self._is_visible(names):
+            short = self._scope.short_names
+            found = [number for number, name in enumerate(self._names) if short.get(name) == names[0].casefold()]
+            self._rewriting.is_changed |= len(found) == 1
         aliased = [
             number for number in found if self._items[number]["alias"] and self._items[number]["class"] != "KNOWN"
         ]
         return aliased[-1] if aliased else found[0] if len(found) == 1 else None
+
+    def _is_visible(self, names: Sequence[str]) -> bool:
+        """Returns whether a name means a column of the tables that the grouping has left."""
+        columns, groups = self._scope.find(names)[0], self._scope.groups
+        return bool(columns) and (groups is None or columns[0].value.sql in groups.by_sql)
 
     def _grouping(self) -> Node:
         """Returns the clauses of `group by`, and tells the scope which keys there are."""

@@ -21,7 +21,7 @@ from zbroker.data.queries.session import prepare_connection
 from zbroker.data.queries.statement import literal
 from zbroker.gateways.sql import pg_types
 from zbroker.gateways.sql.channel import Question
-from zbroker.gateways.sql.database import guard
+from zbroker.gateways.sql.database import column_names, guard
 from zbroker.gateways.sql.database.job import Job
 from zbroker.gateways.sql.database.topic_columns import TopicColumns
 from zbroker.gateways.sql.pg_types import PgType
@@ -112,7 +112,7 @@ class PgCatalog:
             readable = self._topic_columns.readable(topics) if lists_columns or _LISTS_TABLES.search(sql) else []
             _fill(connection, "topics", ([self._oid_of(topic), topic.name] for topic in readable))
             _fill(connection, "topic_columns", self._column_rows(readable, job) if lists_columns else [])
-            yield connection, connection.sql(sql)
+            yield connection, column_names.renamed(connection, connection.sql(sql), sql, nodes)
 
     @functools.cached_property
     def _connection(self) -> duckdb.DuckDBPyConnection:

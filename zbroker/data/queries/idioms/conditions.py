@@ -1,0 +1,45 @@
+"""Translates a condition on a record's time, key and partition, so that DuckDB can compute it outside its query."""
+
+from __future__ import annotations
+
+from typing import NoReturn
+
+from zbroker.data.queries.expressions import Expressions, arguments_of, function_of
+from zbroker.data.queries.idioms import forms, functions
+from zbroker.data.queries.sent_values.operands import Operands
+from zbroker.data.queries.sent_values.scopes import Rewriting, Scope, Unsupported
+from zbroker.data.queries.sent_values.syntax import Syntax, replaced, without_locations
+from zbroker.data.queries.sent_values.values import Value
+from zbroker.data.queries.statement import Node
+from zbroker.errors import InvalidRequest
+
+_COLUMNS = {"_timestamp": functions.INSTANT, "_key": "VARCHAR", "_partition": "INTEGER"}
+_CALLS = {*functions.RULES, *((name, 2) for name in (*forms.LIKES, "date_part", "substring")), ("clock_timestamp", 0)}
+
+
+def without_idioms(condition: Node, expressions: Expressions) -> Node | None:
+    """Returns a condition in DuckDB's own SQL; None if the query itself has to explain it."""
+
+    def translated(node: Node) -> Node | None:
+        if not _is_idiom(node):
+            return None
+        syntax = Syntax(expressions.connection)
+        rewriting = Rewriting("", syntax, None, _no_subquery, expressions.parameters)  # type: ignore[arg-type]
+        columns = {name: Value(syntax.standing_for(name, kind), kind) for name, kind in _COLUMNS.items()}
+        value = Operands(rewriting, Scope(variables=columns)).value(node)
+        return without_locations(expressions.parse(syntax.expanded(value.sql))) if rewriting.is_changed else node
+
+    try:
+        found: Node = replaced(condition, translated)
+    except (InvalidRequest, Unsupported):
+        return None
+    return found
+
+
+def _is_idiom(node: Node) -> bool:
+    is_time = node.get("type_expr", {}).get("type_name", "").lower() == "time"
+    return is_time or (function_of(node), len(arguments_of(node))) in _CALLS or node.get("subquery_type") == "ANY"
+
+
+def _no_subquery(_node: Node, _scope: Scope) -> NoReturn:
+    raise Unsupported("a subquery")

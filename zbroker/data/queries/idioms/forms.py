@@ -1,0 +1,196 @@
+"""Translates the idioms that a syntax tree shows by itself into DuckDB's own forms."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Sequence
+
+from zbroker.data.queries.expressions import arguments_of, function_of
+from zbroker.data.queries.idioms import refusals
+from zbroker.data.queries.sent_values.scopes import Rewriting
+from zbroker.data.queries.sent_values.syntax import own_nodes, replaced, without_locations
+from zbroker.data.queries.statement import Node, literal
+from zbroker.errors import InvalidRequest
+
+LIKES = {"~~": "like_escape", "!~~": "not_like_escape", "~~*": "ilike_escape", "!~~*": "not_ilike_escape"}
+
+_RENAMED = {
+    "btrim": "trim",
+    "clock_timestamp": "now",
+    "statement_timestamp": "now",
+    "json_build_array": "json_array",
+    "json_build_object": "json_object",
+    "jsonb_build_array": "json_array",
+    "jsonb_build_object": "json_object",
+    "jsonb_array_length": "json_array_length",
+    "to_jsonb": "to_json",
+}
+_BY_TIME = {"first": "arg_min_null", "last": "arg_max_null"}
+_PATHS = re.compile(r"jsonb?_extract_path(_text)?")
+_SECONDS = re.compile(r"(?P<milli>ms|msecs?|mseconds?|milliseconds?)|s|secs?|seconds?", re.IGNORECASE)
+_ARRAY_ITEM = r'\s*(?:"((?:[^"\\]|\\.)*)"|([^",{}\\]+?))\s*'
+_ARRAY = re.compile(rf"\{{(?:{_ARRAY_ITEM}(?:,{_ARRAY_ITEM})*)?\}}")
+_BRACES = re.compile(r"\{\w*(:[^{}]*)?\}")
+_PERCENT_FIELD = re.compile(r"%(\d+\$)?-?\d*[sIL]")
+_TAKE_EACH_ROW = frozenset((*"+-*/", "date_trunc", "date_part", "timezone", "to_char", "to_timestamp", "date"))
+
+
+def translated(node: Node, rewriting: Rewriting) -> Node:
+    """Returns an expression's outermost node as DuckDB needs it. Raises `InvalidRequest` for a refused idiom."""
+    match node["class"]:
+        case "FUNCTION" | "WINDOW":
+            found = _call(node, rewriting)
+        case "CAST":
+            found = _cast(node, rewriting)
+        case "SUBQUERY":
+            found = _any(node, rewriting)
+        case "OPERATOR" if node["type"] == "ARRAY_EXTRACT" and function_of(node["children"][0]) == "regexp_matches":
+            raise InvalidRequest(
+                "regexp_matches only tells whether a text matches; write regexp_extract(x, pattern, 1)"
+            )
+        case _:
+            return node
+    rewriting.is_changed |= found is not None
+    return found or node
+
+
+def with_series_as_rows(item: Node, rewriting: Rewriting) -> Node:
+    """Returns an item of a select list in which `generate_series` gives rows, unless something takes it as a list."""
+    if function_of(item) == "generate_series":
+        rewriting.is_changed = True
+        rewriting.redefine(item, "generate_series gives rows", "range(start, end + 1)")
+        return _filled("unnest(a0)", [item | {"alias": ""}], rewriting)
+    if not any(function_of(one) == "generate_series" for one in own_nodes(item)):
+        return item
+    if item["class"] == "CAST" and item.get("type_expr", {}).get("type_name", "").lower() not in ("list", "json"):
+        return item | {"child": with_series_as_rows(item["child"], rewriting)}
+    if function_of(item) in _TAKE_EACH_ROW:
+        given = item["arguments"]
+        return item | {
+            "arguments": [one | {"expression": with_series_as_rows(one["expression"], rewriting)} for one in given]
+        }
+    return item
+
+
+def _call(node: Node, rewriting: Rewriting) -> Node | None:
+    name, args = function_of(node), arguments_of(node)
+    refusals.check_exists(name)
+    texts = [_text_of(one, rewriting) for one in args]
+    for edge in ("start_expr", "end_expr"):  # as in `range '1 hour' preceding`
+        if node.get(edge) and re.search("[a-z:]", _text_of(node[edge], rewriting) or ""):
+            return translated(node | {edge: _filled("a0::interval", [node[edge]], rewriting)}, rewriting)
+    if name in _RENAMED:
+        return _renamed(node, _RENAMED[name])
+    if name in _BY_TIME and len(args) == 2:
+        return _renamed(node, _BY_TIME[name])
+    if name == "*" and refusals.is_false_bucket(node):
+        raise InvalidRequest(
+            f"{rewriting.syntax.text(node)} makes no buckets, because `/` keeps fractions; write floor(x / n) * n, or "
+            "x // n * n"
+        )
+    if name in LIKES and any("\\" in (_text_of(one, rewriting) or "") for one in own_nodes(args[1:])):
+        rewriting.redefine(node, "a backslash escapes the next character of a `like` pattern", "two backslashes")
+        return _filled(f"{LIKES[name]}(a0, a1, '\\')", args, rewriting)
+    if name == "regexp_full_match" and rewriting.word_at(node) in ("similar", "not"):
+        _check_similar(texts[1])
+    if name in ("date_part", "datepart") and len(args) == 2 and (unit := _SECONDS.fullmatch(texts[0] or "")):
+        whole = "millisecond" if unit["milli"] else "second"
+        rewriting.redefine(node, f"the {whole}s of a time have their fraction", f"{whole}(t)")
+        return _filled(f"date_part('microseconds', a1) / {1000 if unit['milli'] else 1000000}", args, rewriting)
+    if name == "substring" and len(args) == 2 and texts[1] is not None and not re.fullmatch(r"-?\d+", texts[1]):
+        group = int(re.search(r"\((?!\?)", re.sub(r"\\.|\[[^]]*\]", "", texts[1])) is not None)
+        return _filled(f"case when regexp_matches(a0, a1) then regexp_extract(a0, a1, {group}) end", args, rewriting)
+    if name in ("lpad", "rpad") and len(args) == 2:
+        return _filled(f"{name}(a0, a1, ' ')", args, rewriting)
+    if name == "format" and texts and texts[0] and _PERCENT_FIELD.search(texts[0]) and not _BRACES.search(texts[0]):
+        pieces = ", ".join(_format_pieces(texts[0], len(args) - 1))
+        return _filled(f"concat({pieces})", args, rewriting)
+    if (path := _PATHS.fullmatch(name)) and len(args) > 1 and (len(args) > 2 or name.startswith("jsonb")):
+        inner = "json_extract(" * (len(args) - 2) + "a0" + "".join(f", a{at})" for at in range(1, len(args) - 1))
+        return _filled(f"json_extract{'_string' if path[1] else ''}({inner}, a{len(args) - 1})", args, rewriting)
+    return None
+
+
+def _check_similar(pattern: str | None) -> None:
+    """Raises `InvalidRequest` unless a pattern means the same as a regular expression, which DuckDB takes it for."""
+    if pattern is not None and not re.search(r"[%_.^$\\]", pattern):
+        return
+    marks = {"%": ".*", "_": ".", ".": r"\.", "^": r"\^", "$": r"\$"}
+    expression = re.sub(r"\\.|\[[^]]*\]|.", lambda found: marks.get(found[0], found[0]), pattern or "a%")
+    raise InvalidRequest(
+        f"databases disagree on the patterns of `similar to`; for PostgreSQL's {literal(pattern or 'a%')}, write "
+        f"x ~ {literal(f'^({expression})$')}, and for a regular expression, regexp_full_match(x, pattern)"
+    )
+
+
+def _format_pieces(pattern: str, count: int) -> Iterator[str]:
+    number = 0
+    for found in re.finditer(r"%(?:(\d+)\$)?(s)|(%%|[^%]+)|%", pattern):
+        if found[3]:
+            yield literal("%" if found[3] == "%%" else found[3])
+            continue
+        number = int(found[1] or number + 1)
+        if not found[2] or not 0 < number <= count:
+            raise InvalidRequest(
+                f"the format {literal(pattern)} can have only %s and %%, and needs a value for each %s; for widths "
+                "and digits, write printf('%5.1f', x)"
+            )
+        yield f"a{number}"
+
+
+def _cast(node: Node, rewriting: Rewriting) -> Node | None:
+    kind = node.get("type_expr") or {}
+    name, sizes = kind.get("type_name", "").lower(), kind.get("children")
+    text = _text_of(node["child"], rewriting)
+    if name == "jsonb":
+        return node | {"type_expr": _filled("a0::json", [node], rewriting)["type_expr"]}
+    if name == "varchar" and sizes and "literal" in sizes[0]:
+        rewriting.redefine(node, "a cast to varchar(n) cuts the text", "x::varchar")
+        return _filled("left(a0::varchar, a1)", [node["child"], sizes[0]], rewriting)
+    if name == "list" and (items := _array_items(text)) is not None:
+        return node | {"child": _filled(f"[{', '.join(items)}]", [], rewriting)}
+    if name.startswith(("timestamp", "date")):
+        refusals.check_time(text)
+    return None
+
+
+def _any(node: Node, rewriting: Rewriting) -> Node | None:
+    """Returns `x in ('a', 'b')` for `x = any('{a,b}')`, which DuckDB's tree has as a subquery with `unnest`."""
+    selected = node["subquery"]["node"].get("select_list", ())
+    if node["comparison_type"] != "COMPARE_EQUAL" or list(map(function_of, selected)) != ["unnest"]:
+        return None
+    items = _array_items(next((_text_of(one, rewriting) for one in arguments_of(selected[0])), None))
+    if items is None:
+        return None
+    return _filled(f"a0 in ({', '.join(items)})" if items else "false", [node["child"]], rewriting)
+
+
+def _array_items(text: str | None) -> list[str] | None:
+    """Returns the SQL for each item of an array such as '{a,"b c"}'; None for another text."""
+    if text is None or not _ARRAY.fullmatch(text):
+        return None
+    found = re.findall(rf"{_ARRAY_ITEM}(?:,|$)", text[1:-1])
+    return ["null" if bare.lower() == "null" else literal(bare or re.sub(r"\\(.)", r"\1", one)) for one, bare in found]
+
+
+def _text_of(node: Node, rewriting: Rewriting) -> str | None:
+    """Returns the text of a literal or a placeholder; None for other expressions."""
+    if node.get("class") == "PARAMETER":
+        given = rewriting.parameters.get(node["identifier"].casefold())
+        return given if isinstance(given, str) else None
+    if node.get("class") == "CAST" and node.get("type_expr", {}).get("type_name", "").lower() in ("text", "varchar"):
+        return _text_of(node["child"], rewriting)
+    return str(node["literal"]["text"]) if node.get("literal", {}).get("kind") == "STRING" else None
+
+
+def _renamed(node: Node, name: str) -> Node:
+    return node | {"function_name": name, "schema": "", "qualified_name": {"path": [name]}}
+
+
+def _filled(sql: str, operands: Sequence[Node], rewriting: Rewriting) -> Node:
+    """Returns the tree of an expression, with some nodes in place of its columns `a0`, `a1` and so on."""
+    [tree] = without_locations(rewriting.syntax.parse(f"select {sql}")["select_list"])
+    node: Node = replaced(
+        tree, lambda one: operands[int(one["column_names"][0][1:])] if "column_names" in one else None
+    )
+    return node
