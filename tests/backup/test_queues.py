@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import zlib
 
 import pytest
 from msgspec.structs import replace
@@ -11,11 +12,12 @@ from support.bare_worker import BareWorker, send
 from support.patience import PATIENCE
 
 from zbroker import Admin
-from zbroker.backup import backup, restore
+from zbroker.backup import backup, manifest, restore
+from zbroker.backup.backup_job import BackupJob
 from zbroker.client.admin.batch_client import BatchClient
-from zbroker.errors import Forbidden, InvalidSetting, NotCoordinator
-from zbroker.protocol.messages import ListJobs
-from zbroker.testing.nodes import running_node
+from zbroker.errors import Forbidden, InvalidSetting, NotCoordinator, UnsupportedVersion
+from zbroker.protocol.messages import DescribeQueue, ListJobs
+from zbroker.testing.nodes import running_node, wait_for
 
 pytestmark = pytest.mark.slow
 
@@ -153,13 +155,15 @@ def test_jobs_that_change_between_two_pages_are_not_missed(old, new, saved, monk
     old.create_topic("t")
     old.declare_queue("q", "t", lease="1h")
     send(old.servers, "t", *[b"%d" % number for number in range(8)])
-    ask = BatchClient._ask_queue
+    ask, asked = BatchClient._ask_queue, set()
     with old.worker() as worker:
         jobs = worker.take(5)
         worker.settle(ack=jobs[:1], reject=jobs[4:])
 
         def small_pages(client, message, kind):
-            if isinstance(message, ListJobs) and message.start is not None and jobs[3] in worker.held:
+            asked.add(type(message))
+            is_later_page = DescribeQueue in asked and isinstance(message, ListJobs) and message.start is not None
+            if is_later_page and jobs[3] in worker.held:
                 worker.settle(ack=jobs[1:2], retry=jobs[2:3], reject=[jobs[3], worker.take(2)[0]], delay=HOUR_MS)
                 old.redrive("q", [("t", 0, 4)])
             return ask(client, replace(message, limit=1) if isinstance(message, ListJobs) else message, kind)
@@ -297,3 +301,132 @@ def test_a_waiting_job_that_was_discarded_stays_so(old, new, tmp_path):
     backup(old.servers, tmp_path)
     restore(new.servers, tmp_path)
     assert sorted(new.drain()) == [b"last", b"leased", b"new"]
+
+
+def test_a_discarded_job_stays_so_if_a_worker_passes_it_during_the_backup(old, new, saved, monkeypatch):
+    old.fill()
+    send(old.servers, "t", b"cancelled", b"last")
+    assert old.discard("q", [("t", 0, 4)]) == 1
+    queue_cursors = BatchClient.queue_cursors
+
+    def before_a_worker_runs(*arguments):
+        reply = queue_cursors(*arguments)
+        old.drain()
+        return reply
+
+    monkeypatch.setattr(BatchClient, "queue_cursors", before_a_worker_runs)
+    backup(old.servers, saved)
+    restore(new.servers, saved)
+    assert sorted(new.drain()) == [b"last", b"leased", b"new"]
+
+
+# Jobs whose records retention has deleted ---
+
+
+def set_aside(site, *values, key=None):
+    """Sends jobs, which die."""
+    if not site.queues():
+        site.create_topic("t")
+        site.declare_queue("q", "t", lease="1h")
+    send(site.servers, "t", *values, key=key)
+    with site.worker() as worker:
+        worker.settle(reject=worker.take(len(values)), error="why")
+
+
+def expire(site):
+    """Has the jobs copied, and then deletes the records, which is quicker than the way of a floor."""
+    site.alter_topic("t", retention="1s")
+    wait_for(
+        lambda: all(job.record for state in ("dead", "delayed") for job in site.jobs("q", state)), PATIENCE, "copies"
+    )
+    site.alter_topic("t", retention="forever")
+    site.delete_records("t", 0, site.describe_topic("t").partitions[0].end_offset)
+
+
+def saved_pages(saved):
+    found = manifest.decode((saved / "manifest.json").read_bytes(), "")
+    return b"".join(zlib.decompress(page) for queue in found.queues for jobs in queue.topics for page in jobs.pages)
+
+
+def test_copies_come_back_without_their_records(old, new, saved, monkeypatch):
+    large = [b"%d" % number * 40_000 for number in range(3)]
+    set_aside(old, b"leased", *large, key=b"k")
+    send(old.servers, "t", b"later", headers=LATER)
+    old.drain()
+    backup(old.servers, saved)
+    expire(old)
+    old.redrive("q", [("t", 0, 0)])
+    with old.worker() as worker:
+        worker.take(1)
+    report = backup(old.servers, saved, prune=True)
+    assert (report.problems, report.bytes) == ([], 0)
+    assert json.loads((saved / "manifest.json").read_text())["backup"]["format"] == manifest.FORMAT_WITH_ERASURES
+    with monkeypatch.context() as patch:
+        patch.setattr(BatchClient, "feature_level", lambda _self: 17)
+        with pytest.raises(UnsupportedVersion, match="finish-upgrade"):
+            restore(new.servers, saved)
+    assert (new.topics(), new.queues()) == ([], [])
+    assert restore(new.servers, saved).notes == []
+    assert new.jobs("q", "delayed")[-1].record == old.jobs("q", "delayed")[0].record
+    assert new.jobs("q", "delayed")[-1].record.value == b"later"
+    assert (new.drain(), new.redrive("q"), new.drain(), new.describe_queue("q").lost) == ([b"leased"], 3, large, 0)
+
+
+def test_a_job_that_is_copied_during_the_backup_is_saved(old, new, saved, monkeypatch):
+    set_aside(old, b"listed")
+    send(old.servers, "t", b"finished", b"waiting")
+    catch_up = BackupJob._catch_up
+
+    def after_retention(job):
+        with old.worker() as worker:
+            finished, waiting = worker.take(2)
+            worker.settle(ack=[finished], reject=[waiting])
+        expire(old)
+        catch_up(job)
+
+    monkeypatch.setattr(BackupJob, "_catch_up", after_retention)
+    assert backup(old.servers, saved).problems == []
+    restore(new.servers, saved)
+    assert (new.redrive("q"), new.drain(), new.describe_queue("q").lost) == (2, [b"listed", b"waiting"], 0)
+
+
+def test_pruning_keeps_the_records_of_jobs_that_stay_as_they_were(old, new, saved, monkeypatch):
+    set_aside(old, b"dead")
+    backup(old.servers, saved)
+    expire(old)
+    with monkeypatch.context() as patch:
+        patch.setattr(BatchClient, "queue_cursors", fail(NotCoordinator("no coordinator")))
+        assert len(backup(old.servers, saved, prune=True).problems) == 2
+    restore(new.servers, saved)
+    assert (new.redrive("q"), new.drain()) == (1, [b"dead"])
+
+
+def test_a_restore_names_the_copies_beyond_an_interrupted_backup(old, new, saved, monkeypatch):
+    set_aside(old, b"saved")
+    backup(old.servers, saved)
+    set_aside(old, b"unsaved")
+    expire(old)
+    with monkeypatch.context() as patch:
+        patch.setattr(BatchClient, "read", fail(KeyboardInterrupt))
+        with pytest.raises(KeyboardInterrupt):
+            backup(old.servers, saved)
+    assert any("queue q lacks 1 delayed or dead job of topic t" in note for note in restore(new.servers, saved).notes)
+    assert (new.redrive("q"), new.drain()) == (1, [b"saved"])
+
+
+@pytest.mark.parametrize("is_interrupted", [False, True])
+def test_an_erasure_reaches_saved_copies(old, new, saved, monkeypatch, is_interrupted):
+    set_aside(old, b"secret", key=b"alice")
+    set_aside(old, b"stays", key=b"bob")
+    expire(old)
+    backup(old.servers, saved)
+    assert b"secret" in saved_pages(saved)
+    old.erase_records("t", keys=[b"alice"])
+    with monkeypatch.context() as patch:
+        patch.setattr(BatchClient, "queue_cursors", fail(NotCoordinator("no coordinator")))
+        if is_interrupted:  # so that the manifest has the erasure, and still has the copy
+            patch.setattr("zbroker.backup.backup_job.erase_in_jobs", lambda _manifest: None)
+        backup(old.servers, saved)
+    assert (b"secret" in saved_pages(saved)) == is_interrupted
+    restore(new.servers, saved)
+    assert (new.redrive("q"), new.drain(), new.describe_queue("q").lost) == (1, [b"stays"], 0)

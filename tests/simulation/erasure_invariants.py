@@ -174,7 +174,7 @@ class ErasureObserver:
         is_append = added and added is not copy.batches
         finished = erasing_state.load(TrueFiles(disk), copy.folder).id if is_append else ""
         gone = self.known_to(process.machine, copy.folder, finished)
-        for batch in copy.last_write if is_append else _stored_batches(disk, copy.folder):
+        for batch in copy.last_write if is_append else stored_batches(disk, copy.folder):
             self._check_batch(f"{process.name} stores", copy.folder, batch, gone, "erasure-bytes")
 
     def check_files(self, machine, folder: str, last: str | None = None, *, is_kept: bool = True) -> None:
@@ -191,7 +191,7 @@ class ErasureObserver:
                     raise InvariantViolated(f"erasure-bytes: {machine.name} has {row} in {path}")
 
 
-def _stored_batches(disk, folder: str) -> Iterator[bytes]:
+def stored_batches(disk, folder: str) -> Iterator[bytes]:
     files = PackedFiles(TrueFiles(disk))
     for base in file_names.offsets(PackedFiles(disk).list(folder), file_names.LOG):
         path = file_names.path(folder, base, file_names.LOG)
@@ -212,7 +212,7 @@ def _values_below(disk, folder: str) -> Iterator[tuple[str, bytes]]:
             packed = PackedFile(files, path, size)
             data += packed.read(0, packed.size)
         yield from ((path, value) for value in VALUE.findall(data))
-    for batch in _stored_batches(disk, folder):
+    for batch in stored_batches(disk, folder):
         if read_header(batch).compression:
             values = (VALUE.match(row.value or b"") for row in rows_of(folder, batch) if row)
             yield from ((folder, value[0]) for value in values if value)

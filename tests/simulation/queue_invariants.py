@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import TYPE_CHECKING, Any
 
+from simulation.queue_copies import committed_copies
 from simulation.queue_purges import Purges
 from simulation.worker_silence import WorkerSilence
 
@@ -168,7 +169,9 @@ class QueueObserver(Observer):
         return lost_from is not None and not 0 <= job.offset < lost_from
 
     def _is_deleted(self, job: SentJob) -> bool:
-        return job.offset < self._starts.get((job.era[0], job.partition), 0)
+        """Whether it may be lost with its record. Age alone takes no job of a queue that holds retention."""
+        is_held = self.settings.holds and job.topic in self.aging
+        return not is_held and job.offset < self._starts.get((job.era[0], job.partition), 0)
 
     def _may_be_compacted(self, job: SentJob) -> bool:
         topic = self._invariants.metadata.topics.get(job.era[0])
@@ -433,9 +436,14 @@ class QueueObserver(Observer):
             self._deleted_unconfirmed += start - before - sum(job.is_confirmed for job in gone)
             return
         self.checks["queue-holds deletions"] += 1
-        for job in gone:
-            if job.is_owed and not self._may_be_finished(job):
-                raise InvariantViolated(f"queue-holds: {process.name} has deleted the unfinished {job} for its age")
+        unfinished = [job for job in gone if job.is_owed and not self._may_be_finished(job)]
+        copies = committed_copies(self._cluster, self._invariants, self.name) if unfinished else set()
+        for job in unfinished:
+            self.checks["queue-holds copies"] += 1
+            if job.value not in copies:
+                raise InvariantViolated(
+                    f"queue-holds: {process.name} has deleted the unfinished {job} for its age, without a copy"
+                )
 
     # At rest ---
 

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from simulation.queue_copies import committed_copies
 from simulation.queue_invariants import Place, QueueObserver, SentJob
 from simulation.queue_purges import Purger
 
@@ -149,7 +150,8 @@ class QueueWorkload:
         is_owed = is_declared or self.settings.start == "earliest"
         for _ in range(rng.choice((1, 1, 2, 3, 8))):
             key = b"k%d" % rng.randrange(4) if topic.settings.compacts or rng.random() < 0.7 else None
-            wait = rng.choice((50, 400, 1500, 4000))
+            # The longest delay outlasts retention and the way of a floor, so its job runs from a copy.
+            wait = rng.choice((50, 400, 1500, 12_000 if self.cleanup == "aging" else 4000))
             (facts,) = rng.choices(
                 ({}, {"delay": wait}, {"not_before": self._true_time() + wait}, {"is_malformed": True}), (40, 4, 2, 1)
             )
@@ -318,6 +320,8 @@ class QueueWorkload:
             worker.leave("release")
         if self.cleanup == "aging" and not problems:
             cluster.run_until(self._has_expired, DRAIN_SECONDS, "queue-holds: records expire once their jobs are done")
+            if left := committed_copies(cluster, self._invariants, QUEUE):
+                problems.append(f"queue-holds: copies outlast their jobs: {sorted(left)[:3]}")
         return problems
 
     def _wait_until_empty(self) -> None:

@@ -14,10 +14,12 @@ from simulation import test_queue_retention as retention
 from simulation.run import simulate
 
 from zbroker.client.worker.worker_loop import WorkerLoop
+from zbroker.core.broker.coordinator.copy_traces import CopyTraces
 from zbroker.core.broker.coordinator.queue_shard import QueueShard
 from zbroker.core.broker.coordinator.replicated_state import ReplicatedState
-from zbroker.core.queues import dispatch, operations, purges
+from zbroker.core.queues import coordinator, dispatch, operations, purges
 from zbroker.core.queues.coordinator import QueueCoordinator
+from zbroker.core.queues.copies import Copies
 from zbroker.core.queues.discards import Discards
 from zbroker.core.queues.jobs import PartitionJobs
 from zbroker.core.queues.reader import Reader, Source
@@ -162,10 +164,83 @@ def hold_only_from_the_cursor(patch: Patch) -> None:
 
     def floors(queue: QueueCoordinator) -> Any:
         with pytest.MonkeyPatch.context() as inner:
-            inner.setattr(PartitionJobs, "first_aside", lambda _self: 1 << 62)
+            inner.setattr(PartitionJobs, "first_uncopied", lambda *_: 1 << 62)
             return real(queue)
 
     patch.setattr(operations, "floors", floors)
+
+
+def tell_floors_before_the_commit(patch: Patch) -> None:
+    """Retention passes a job whose copy is only appended."""
+    real = QueueShard.reports
+
+    def reports(self: QueueShard) -> Any:
+        for report in real(self):
+            report.floors = operations.floors(self.coordinators[report.queue_id])
+            yield report
+
+    patch.setattr(QueueShard, "reports", reports)
+
+
+def store_no_copies(patch: Patch) -> None:
+    """A copy exists only in the coordinator's memory."""
+    patch.setattr(Copies, "write_new", lambda *_: None)
+
+
+def lose_copied_jobs_with_their_records(patch: Patch) -> None:
+    """A job below the log's start is lost, although it has a copy."""
+    real = Reader._on_fetched
+
+    def on_fetched(self: Reader, read: Any, request: Any, reply: Any, data: Any) -> None:
+        for offset in [each for each in read.source.copies.offsets() if each < reply.log_start_offset]:
+            if offset not in read.source.leases:
+                read.source.finish(offset)
+        real(self, read, request, reply, data)
+
+    patch.setattr(Reader, "_on_fetched", on_fetched)
+
+
+def drop_a_copy_with_its_lease(patch: Patch) -> None:
+    """A job that is handed out needs its copy no more."""
+    real = PartitionJobs.lease
+
+    def lease(self: PartitionJobs, lease: Any, worker: Any) -> None:
+        real(self, lease, worker)
+        self.copies.remove(lease.offset)
+        self._copied_below = 0
+
+    patch.setattr(PartitionJobs, "lease", lease)
+
+
+def keep_copies_of_finished_jobs(patch: Patch) -> None:
+    """A copy gets no tombstone."""
+    patch.setattr(Copies, "write_removed", lambda self, *_: self._changed.clear())
+
+
+def erase_no_copies(patch: Patch) -> None:
+    """An erasure reaches only the log."""
+    patch.setattr(Copies, "is_erased", lambda *_: False)
+
+
+def compact_before_the_tombstones(patch: Patch) -> None:
+    """`__queues` is compacted as soon as an erasure is known, while the search for its copies takes a while."""
+    real, search = CopyTraces.after_erasures, coordinator.erase_copies
+
+    def erase_slowly(source: Source) -> Any:
+        until = source.ledger.moment.now + 5000
+        while source.ledger.moment.now < until:
+            source.ledger.budget = 0
+            yield
+        yield from search(source)
+
+    patch.setattr(coordinator, "erase_copies", erase_slowly)
+    patch.setattr(QueueCoordinator, "is_busy", False)
+    patch.setattr(CopyTraces, "after_erasures", lambda self, topics, _queues: real(self, topics, ()))
+
+
+def end_an_erasure_without_the_copies(patch: Patch) -> None:
+    """A node has finished an erasure once the topic's own files are clean."""
+    patch.setattr(QueueShard, "unerased", lambda _self: ())
 
 
 def lose_jobs_in_silence(patch: Patch) -> None:
@@ -231,6 +306,11 @@ MISTAKES: list[tuple[Callable[[Patch], None], str, str, int, int]] = [
     (overlook_delayed_jobs, "queue-complete", "calm", 1, 0),
     (purge_again_for_a_late_copy, "queue-purge", "calm", 1, 0),
     (purge_only_pages, "queue-purge", "calm", 1, 0),
+    (hold_only_from_the_cursor, "queue-holds", "calm", 1, 0),
+    (store_no_copies, "queue-holds", "calm", 1, 0),
+    (lose_copied_jobs_with_their_records, "queue-complete", "calm", 1, 0),
+    (drop_a_copy_with_its_lease, "queue-(complete|holds)", "calm", 1, 0),
+    (keep_copies_of_finished_jobs, "queue-holds", "calm", 1, 0),
 ]
 """Each with the rule that it breaks, a profile and the nodes that meet it, and the seed to begin with."""
 RARE: list[tuple[Callable[[Patch], None], str, Callable[[], None]]] = [
@@ -247,7 +327,19 @@ RARE: list[tuple[Callable[[Patch], None], str, Callable[[], None]]] = [
     (
         hold_only_from_the_cursor,
         "queue-holds",
-        partial(retention.test_a_dead_job_keeps_the_log_until_somebody_decides, "redrive"),
+        partial(retention.test_a_dead_job_keeps_the_log_before_the_upgrade_is_finished, "redrive"),
+    ),
+    (tell_floors_before_the_commit, "queue-holds", retention.test_a_copy_that_is_not_committed_frees_nothing),
+    (erase_no_copies, "erasure-bytes", partial(retention.test_an_erasure_removes_a_copy_from_all_disks, "nothing")),
+    (
+        compact_before_the_tombstones,
+        "erasure-bytes",
+        partial(retention.test_an_erasure_removes_a_copy_from_all_disks, "nothing"),
+    ),
+    (
+        end_an_erasure_without_the_copies,
+        "erasure-bytes",
+        partial(retention.test_an_erasure_removes_a_copy_from_all_disks, "restarts"),
     ),
 ]
 """Those that few seeds meet, each with a script that does."""

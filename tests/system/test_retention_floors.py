@@ -57,21 +57,21 @@ class Site(Scenario):
 
 
 @pytest.mark.slow
-def test_records_stay_from_the_oldest_unfinished_or_dead_job_on_and_a_finding_says_so():
+def test_records_stay_from_the_oldest_waiting_or_leased_job_on_and_a_finding_says_so():
     site = Site()
     site.fill(4)
     assert site.starts(18) == {0}
     held = site.findings()["queue_holds_retention"]
     assert (held.subject, held.command, held.unhealthy) == ("q", "zbroker queue describe q", False)
-    assert "keeps t/0 beyond its retention, from offset 0 on" in held.sentence
+    assert "keeps t/0 beyond its retention, and the disk fills meanwhile. Job t/0/0 waits for a worker" in held.sentence
     first, second, third, fourth = (job.receipt for job in site.take(4))
     site.work(ack=[first, fourth], reject=[m.Failure(receipt=third, error="no\nphoto")], holding=[second])
     assert site.starts() == {1}
     site.work(ack=[second])
-    assert site.starts() == {2}
+    assert site.starts() == {4}
     assert r"has 1 dead job (one with the error 'no\nphoto')" in site.findings()["queue_dead_jobs"].sentence
     site.admin.call(m.AlterJobs(queue="q", action="discard"))
-    assert site.starts() == {4}
+    site.cluster.run(EXPIRED)
     assert site.findings() == {}
 
 

@@ -21,10 +21,11 @@ from zbroker.backup.backup_folder import BackupFolder, partition_folder
 from zbroker.backup.cut import Cut, CutSpoiled, copy_to, take_cut
 from zbroker.backup.cut_restore import takes_part_in_cuts
 from zbroker.backup.erased_files import erase_in_files
+from zbroker.backup.job_records import erase_in_jobs
 from zbroker.backup.manifest import OUTSIDE_CUT, Manifest, SavedOffset, SavedPartition, SavedTopic
 from zbroker.backup.parallel import run_parallel
 from zbroker.backup.partition_copier import BackupReport, PartitionCopier, Progress, now_ms
-from zbroker.backup.queues import save_queues
+from zbroker.backup.queues import removed_below, save_late_copies, save_queues
 from zbroker.backup.service_stops import save_stops
 from zbroker.backup.transaction_watch import TransactionWatch
 from zbroker.backup.users import save_users
@@ -184,6 +185,7 @@ class BackupJob:
             lacks_results = self._copier.has_given_up  # they may lie behind the open transaction
             cut = self._reach_cut(watch, patterns, groups)
             self._finish_apps(chosen, found, patterns)
+            save_late_copies(self._client, manifest, report, ids)
             self._read_erasures()
         except BaseException:
             # After a second Ctrl-C, other threads may still append. The lock keeps each piece whole.
@@ -247,6 +249,7 @@ class BackupJob:
     def _save(self, *, prune: bool) -> None:
         if prune:
             self._prune()
+        erase_in_jobs(self._manifest)
         self._folder.save(self._manifest)
         self._folder.remove_unlisted(self._manifest)
 
@@ -486,9 +489,10 @@ class BackupJob:
         folders = {posixpath.dirname(copy.folder) for topic in manifest.topics for copy in topic.partitions}
         manifest.replaced = [folder for folder in manifest.replaced if posixpath.dirname(folder) in folders]
         for topic in manifest.topics:
+            starts = removed_below(manifest, topic)
             for copy in topic.partitions if topic.topic_id not in needed else ():
-                copy.files = copy.files_from(copy.log_start)
-                copy.start_offset = max(copy.start_offset, copy.log_start)
+                copy.files = copy.files_from(starts[copy.partition])
+                copy.start_offset = max(copy.start_offset, starts[copy.partition])
         known = {topic.topic_id for topic in manifest.topics}
         groups = {name: [one for one in offsets if one.topic_id in known] for name, offsets in manifest.groups.items()}
         manifest.groups = {name: offsets for name, offsets in groups.items() if offsets}

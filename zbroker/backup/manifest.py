@@ -29,7 +29,8 @@ TOPICS = "topics"
 FORMAT = 7
 """The format that is written. Each earlier format has a part of its contents, and is read in the same way."""
 FORMAT_WITH_ERASURES = 8
-"""Written instead once a topic has an erasure. Earlier releases would restore erased records, or refuse their packs."""
+"""Written instead once a topic has an erasure, or a job has a copy of its record. Earlier releases would restore erased
+records or refuse their packs, and would drop the copies."""
 
 OUTSIDE_CUT = -1
 """The `cut` of a partition whose copy does not end at a cut, and so may contain part of a transaction."""
@@ -154,11 +155,13 @@ class SavedJobs(msgspec.Struct):
         cursors: the queue's cursor in each partition; None if no run could read the cursors.
         pages: the unfinished jobs, including some beyond the cursors. There may be millions, so each page is a list
             of `JobListing` in MessagePack, compressed by zlib.
+        has_records: whether a job in the pages has a copy of its record.
     """
 
     topic_id: str
     cursors: dict[int, int] | None = None
     pages: list[bytes] = []
+    has_records: bool = False
 
 
 class SavedQueue(msgspec.Struct):
@@ -207,7 +210,8 @@ class Manifest(msgspec.Struct):
 
     def raise_format(self) -> None:
         """Gives a backup of an earlier format the present one. `BackupFolder.save` calls this."""
-        wanted = FORMAT_WITH_ERASURES if any(topic.erasures for topic in self.topics) else FORMAT
+        has_copies = any(jobs.has_records for queue in self.queues for jobs in queue.topics)
+        wanted = FORMAT_WITH_ERASURES if has_copies or any(topic.erasures for topic in self.topics) else FORMAT
         if self.format != wanted:
             self.format, self.software = wanted, __version__
 

@@ -4,23 +4,26 @@ These are read in that order, and before the records. So a job that the backup d
 at or after a saved cursor and runs after a restore. They are added to the manifest immediately; otherwise all records
 saved by an interrupted run would become jobs again. A restore limits them to the saved records, and writes them while
 the topics are still closed to clients.
+
+A job may get a copy of its record after it was listed, and retention may then delete the record before it is saved. So
+`save_late_copies` lists the jobs again after the records.
 """
 
 from __future__ import annotations
 
-import zlib
 from collections.abc import Callable, Iterator, Mapping
-from itertools import groupby
+from itertools import chain, groupby
 
-import msgspec
 from msgspec.structs import replace
 
+from zbroker.backup.job_records import add_late_copies, add_page, first_needed, jobs_in, without_erased
 from zbroker.backup.manifest import Manifest, SavedJobs, SavedQueue, SavedTopic
 from zbroker.backup.partition_copier import BackupReport
-from zbroker.base.text import command_line
+from zbroker.base.text import command_line, format_count
 from zbroker.client.admin.batch_client import BatchClient
-from zbroker.errors import ClientClosed, InvalidSetting, UnknownQueue, ZBrokerError
+from zbroker.errors import ClientClosed, InvalidSetting, UnknownQueue, UnsupportedVersion, ZBrokerError
 from zbroker.protocol import messages
+from zbroker.protocol.features import COPY_LEVEL
 
 TIMEOUTS_MAX = 3
 """After this many coordinators in a row have not answered, the remaining queues are skipped."""
@@ -80,12 +83,18 @@ def save_queues(
 
 def _read_jobs(client: BatchClient, queue: messages.Queue, wanted: Mapping[str, str]) -> dict[str, SavedJobs]:
     """Returns a queue's cursors and jobs by topic id. A topic that is deleted meanwhile is left out."""
+    saved = {name: SavedJobs(topic_id) for name, topic_id in wanted.items()}
+    # A discarded job's mark is removed once the cursor has passed it, which may be just after the cursor was read.
+    marks = {_place(job): job for page in client.unfinished_jobs(queue.name) for job in page if job.discarded}
     first = client.queue_cursors(queue.name)
-    pages: dict[str, list[bytes]] = {name: [] for name in wanted}
-    for page in client.unfinished_jobs(queue.name):
+    later = (
+        [job for job in page if not (job.discarded and _place(job) in marks)]
+        for page in client.unfinished_jobs(queue.name)
+    )
+    for page in chain(later, [list(marks.values())]):
         for name, jobs in groupby(page, lambda job: job.topic):
-            if name in pages:
-                pages[name].append(zlib.compress(msgspec.msgpack.encode(list(jobs))))
+            if name in saved:
+                add_page(saved[name], list(jobs))
     last = client.queue_cursors(queue.name)  # after an unclean election a cursor is rewound, and drops jobs
     if {first.queue.queue_id, last.queue.queue_id} != {queue.queue_id}:
         raise UnknownQueue("it was deleted and declared again meanwhile")
@@ -94,7 +103,64 @@ def _read_jobs(client: BatchClient, queue: messages.Queue, wanted: Mapping[str, 
     for one in first.cursors:
         if (end := ends.get((one.topic_id, one.partition))) is not None:
             cursors.setdefault(one.topic_id, {})[one.partition] = min(one.offset, end)
-    return {one: SavedJobs(one, cursors[one], pages[name]) for name, one in wanted.items() if one in cursors}
+    return {one: replace(saved[name], cursors=cursors[one]) for name, one in wanted.items() if one in cursors}
+
+
+def _place(job: messages.JobListing) -> tuple[str, int, int]:
+    return job.topic, job.partition, job.offset
+
+
+def save_late_copies(client: BatchClient, manifest: Manifest, report: BackupReport, chosen: Mapping[str, str]) -> None:
+    """Adds the copies of the jobs whose records the cluster has deleted since the jobs were read.
+
+    Args:
+        chosen: the ids of the topics that this run saves, by name.
+    """
+    log_starts = {
+        topic.topic_id: {copy.partition: copy.log_start for copy in topic.partitions}
+        for topic in manifest.topics
+        if chosen.get(topic.name) == topic.topic_id and not topic.deleted
+    }
+    timeouts = 0
+    for queue in filter(_holds, manifest.queues):
+        lacking = {
+            saved.topic_id: saved
+            for saved in queue.topics
+            if any((starts := log_starts.get(saved.topic_id, {})).values())
+            and any(first < starts.get(number, 0) for number, first in first_needed(saved).items())
+        }
+        if not lacking or queue.deleted or timeouts >= TIMEOUTS_MAX:
+            continue
+        try:
+            if client.queue_cursors(queue.name).queue.queue_id != queue.queue_id:
+                continue
+            for page in client.unfinished_jobs(queue.name):
+                for name, jobs in groupby(page, lambda job: job.topic):
+                    if (topic_id := chosen.get(name, "")) in lacking:
+                        add_late_copies(lacking[topic_id], jobs, log_starts[topic_id])
+            timeouts = 0
+        except ClientClosed:
+            raise
+        except ZBrokerError as error:
+            timeouts += error.retriable
+            report.problems.append(f"delayed and dead jobs of queue {queue.name} may lack their records: {error}")
+
+
+def removed_below(manifest: Manifest, topic: SavedTopic) -> dict[int, int]:
+    """Returns, by partition, below which offset the cluster has deleted the records, and no saved job needs any.
+
+    The saved jobs may be older than the copies that have let the cluster delete their records.
+    """
+    starts = {copy.partition: copy.log_start for copy in topic.partitions}
+    for queue in filter(_holds, manifest.queues if any(starts.values()) else ()):
+        for saved in (one for one in queue.topics if one.topic_id == topic.topic_id):
+            for number, first in first_needed(saved).items():
+                starts[number] = min(first, starts.get(number, 0))
+    return starts
+
+
+def _holds(queue: SavedQueue) -> bool:
+    return queue.settings.get("hold_retention") != "no"
 
 
 class QueueRestore:
@@ -115,6 +181,7 @@ class QueueRestore:
         Raises:
             InvalidSetting: an existing queue has a different `order`.
             Forbidden: the user lacks a right on a queue.
+            UnsupportedVersion: the cluster cannot store the copies of records that jobs have.
         """
         self._client = client
         self._topics = {topic.topic_id: topic for topic in topics}
@@ -123,7 +190,16 @@ class QueueRestore:
         present = {queue.name: queue for queue in client.declared_queues()} if manifest.queues else {}
         has_user = bool(manifest.queues and client.metadata().user)
         for queue in manifest.queues:
-            parts = [one for one in queue.topics if one.topic_id in self._topics]
+            parts = [
+                without_erased(one, self._topics[one.topic_id].erasures)
+                for one in queue.topics
+                if one.topic_id in self._topics
+            ]
+            if any(one.has_records for one in parts) and client.feature_level() < COPY_LEVEL:
+                raise UnsupportedVersion(
+                    f"jobs of queue {queue.name} have copies of their records, which this cluster cannot store yet; "
+                    "upgrade its nodes, and run `zbroker cluster finish-upgrade`"
+                )
             if parts or (every and not queue.deleted and queue.name not in present):
                 self.queues.append(replace(queue, topics=parts))
                 self.notes += self._compare(self.queues[-1], present.get(queue.name, messages.Queue()))
@@ -144,6 +220,16 @@ class QueueRestore:
             yield f"queue {queue.name} exists, and keeps {kept}"
         for name in (self._topics[one.topic_id].name for one in queue.topics if one.cursors is None):
             yield f"no run has saved the jobs of queue {queue.name} in topic {name}, so all its records are jobs again"
+        for saved in (one for one in queue.topics if one.has_records):
+            topic = self._topics[saved.topic_id]
+            ends = {copy.partition: copy.end_offset for copy in topic.partitions}
+            if late := {
+                _place(job) for job in jobs_in(saved) if job.record and job.offset >= ends.get(job.partition, 0)
+            }:
+                yield (
+                    f"queue {queue.name} lacks {format_count(len(late), 'delayed or dead job')} of topic {topic.name}, "
+                    "since the last backup ended before it had saved the topic that far"
+                )
 
     def declare(self) -> None:
         """Declares the queues without topics, before a running worker can declare them with its own settings."""
@@ -174,8 +260,7 @@ def _jobs_to_restore(
     saved: SavedJobs, cursors: Mapping[int, int], record_ends: Mapping[int, int]
 ) -> Iterator[messages.JobListing]:
     """Returns the jobs before the cursors, and the discarded jobs whose records are restored."""
-    for page in saved.pages:
-        for job in msgspec.msgpack.decode(zlib.decompress(page), type=list[messages.JobListing]):
-            ends = record_ends if job.discarded else cursors
-            if job.offset < ends.get(job.partition, 0):
-                yield job
+    for job in jobs_in(saved):
+        ends = record_ends if job.discarded else cursors
+        if job.offset < ends.get(job.partition, 0):
+            yield job

@@ -34,7 +34,7 @@ from zbroker.backup.erased_files import restore_erasures, without_erased
 from zbroker.backup.holes import describe_holes
 from zbroker.backup.manifest import Manifest, SavedFile, SavedOffset, SavedPartition, SavedTopic
 from zbroker.backup.parallel import run_parallel
-from zbroker.backup.queues import QueueRestore
+from zbroker.backup.queues import QueueRestore, removed_below
 from zbroker.backup.service_stops import restore_stops
 from zbroker.backup.topic_choice import NAMED_MAX, choose_topics, join_names, note_earlier_topics
 from zbroker.backup.users import users_to_restore
@@ -236,9 +236,10 @@ class _RestoreJob:
         chosen = choose_topics(manifest, patterns, removed=removed)
         if wants_users and self._client.metadata().cluster_id == manifest.cluster_id:
             chosen = []  # the cluster still has its topics, or has deleted them on purpose
-        if not removed:
-            for copy in (copy for topic in chosen for copy in topic.partitions):
-                copy.start_offset = max(copy.start_offset, copy.log_start)
+        for saved in () if removed else chosen:
+            starts = removed_below(manifest, saved)
+            for copy in saved.partitions:
+                copy.start_offset = max(copy.start_offset, starts[copy.partition])
         report.notes = list(_note_incomplete_backup(manifest, chosen))
         report.notes += note_cuts(chosen)
         # An app is saved without holes or not at all, and its copies have other offsets.

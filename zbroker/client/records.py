@@ -490,6 +490,8 @@ class JobDescription(msgspec.Struct, frozen=True):
     """The worker that holds the job, if the job is leased."""
     error: str
     """The error message of a dead job."""
+    record: Record | None = None
+    """The queue's own copy of the job's record, which the topic may no longer have. None if the queue has no copy."""
 
 
 class TransactionDescription(msgspec.Struct, frozen=True):

@@ -23,6 +23,8 @@ KEEP_LEVEL = 17
 """From this level on, a topic's replicas may follow the cluster. Only `FinishUpgrade` raises a cluster to it."""
 ERASE_LEVEL = 18
 """From this level on, records can be erased."""
+COPY_LEVEL = 18
+"""From this level on, queues copy the records of jobs that are set aside for long."""
 
 ADDED: dict[str, int] = {
     "DiskReport": KEEP_LEVEL,
@@ -46,6 +48,10 @@ ADDED: dict[str, int] = {
     "Topic.erasing": ERASE_LEVEL,
     "RecordsErased": ERASE_LEVEL,
     "TopicState.erasures": ERASE_LEVEL,
+    "JobRecord": COPY_LEVEL,
+    "JobListing.record": COPY_LEVEL,
+    "ListJobs.saves_records": COPY_LEVEL,
+    "QueueFloors.causes": COPY_LEVEL,
 }
 """The level of everything that `MIN_LEVEL` lacks: of a struct by its name, and of a field as `Struct.field`."""
 

@@ -1187,6 +1187,16 @@ class JobId(msgspec.Struct, omit_defaults=True, kw_only=True):
     offset: JobOffset = 0
 
 
+class JobRecord(msgspec.Struct, omit_defaults=True, gc=False):
+    """A queue's own copy of a job's record. Retention may have deleted the original."""
+
+    timestamp: Annotated[int, Meta(description="the record's, ms since the epoch")]
+    key: Annotated[bytes | None, Meta(description="the record's key")] = None
+    value: Annotated[bytes | None, Meta(description="the record's value")] = None
+    headers: Annotated[tuple[tuple[str, bytes | None], ...], Meta(description="the record's headers")] = ()
+    epoch: Annotated[int, Meta(description="the record's leader epoch, for erasures; -1 after a restore")] = -1
+
+
 class JobListing(JobId, omit_defaults=True, kw_only=True):
     """An unfinished job in a list."""
 
@@ -1203,6 +1213,7 @@ class JobListing(JobId, omit_defaults=True, kw_only=True):
     discarded: Annotated[
         bool, Meta(description="with the state `all`: it lies after the cursor, and was discarded; `state` is void")
     ] = False
+    record: Annotated[JobRecord | None, Meta(description="nil if the queue has no copy of the record")] = None
 
 
 class ListJobs(Message, tag_field="op", tag="list_jobs"):
@@ -1214,6 +1225,9 @@ class ListJobs(Message, tag_field="op", tag="list_jobs"):
     ] = "dead"
     start: Annotated[JobId | None, Meta(description="`next` of the page before; nil: from the first")] = None
     limit: Annotated[Uint, Meta(description="the most jobs in the page; the coordinator may give fewer")] = 1000
+    saves_records: Annotated[
+        bool, Meta(description="the client keeps each job's `record`; without this, `all` is refused if any has one")
+    ] = False
 
 
 class ListJobsReply(Message, tag_field="op", tag="list_jobs"):

@@ -600,10 +600,12 @@ class QueueFloors(PeerMessage, tag="queue_floors"):
 
     Attributes:
         floors: each with topic id, partition, offset, and the leader epoch of the record before the cursor.
+        causes: for each floor, why its job needs the log; see `HoldCause`.
     """
 
     queue_id: str
     floors: list[tuple[str, Number, Offset, Epoch]]
+    causes: list[str] = []
 
 
 class FloorsWanted(PeerMessage, tag="floors_wanted"):

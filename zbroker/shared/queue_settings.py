@@ -20,6 +20,9 @@ QUEUE_TOPICS_MAX = 1000
 FOREVER = 100 * 365 * DAY
 """How `keep_dead=forever` is stored: as the longest time that the setting takes, which every release can read."""
 
+HoldCause = Literal["", "waiting", "leased", "old_level", "compacted", "no_room", "large", "unreadable"]
+"""Why a job holds retention: it is waiting or leased, or else why it has no copy. Empty if one is due."""
+
 
 class QueueSettings(msgspec.Struct, frozen=True):
     """All settings of a queue, defaults included. Durations are in milliseconds."""

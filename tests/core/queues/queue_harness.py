@@ -108,6 +108,7 @@ class World:
         self.restoring, self.compacts, self.is_deleted, self.refusal = False, False, False, None
         self.now, self.run_time, self.wall = 1000, 1000, WALL
         self.stored_ids, self.erasures = {}, {}
+        self.retention, self.may_copy, self.copy_allowance = None, True, 1 << 20
         self.written, self.events = [], []
         self.answers, self.sent = {}, Counter()
         self.random = random.Random(0)
@@ -121,7 +122,7 @@ class World:
         topics = [
             TopicView(
                 f"id of {name}", name, len(logs) * latest, self.restoring, tuple(("n", log.epoch) for log in logs),
-                self.compacts, self.stored_ids.get(name, ""), self.erasures.get(name, ()),
+                self.compacts, self.stored_ids.get(name, ""), self.erasures.get(name, ()), self.retention,
             )
             for name, logs in self.logs.items()
         ]  # fmt: skip
@@ -150,6 +151,7 @@ class World:
         serial = self.first_serial + len(self.written)
         moment = Moment(self.now, self.wall, self.run_time, self.run_time, serial, self.refusal)
         moment.first_serial = self.first_serial
+        moment.may_copy, moment.has_copy_room, moment.copy_allowance = self.may_copy, True, self.copy_allowance
         queue.ledger.begin(moment)
         action()
         queue.advance()
@@ -237,7 +239,7 @@ class World:
         return {name: getattr(reply, name) for name in names if getattr(reply, name)}
 
     def jobs(self, state="dead", limit=1000):
-        found, request = [], ListJobs(state=state, limit=limit)
+        found, request = [], ListJobs(state=state, limit=limit, saves_records=True)
         while True:
             reply = operations.list_jobs(self.queue, request)
             found += reply.jobs

@@ -38,7 +38,7 @@ from zbroker.errors import InvalidSetting, ZBrokerError
 if TYPE_CHECKING:
     from zbroker.client.admin.admin import Admin
     from zbroker.client.admin.batch_client import BatchClient
-    from zbroker.client.records import JobDescription, QueueDescription
+    from zbroker.client.records import JobDescription, QueueDescription, Record
     from zbroker.protocol.batch import PayloadRecord
 
 
@@ -237,7 +237,7 @@ def jobs(name: str, state: str, limit: int, as_json: bool, servers: str, timeout
 
 def _with_records(
     client: BatchClient, found: Sequence[JobDescription]
-) -> Iterator[tuple[JobDescription, PayloadRecord | None]]:
+) -> Iterator[tuple[JobDescription, Record | PayloadRecord | None]]:
     """Each job with its record, or with None and a warning. Jobs come by offset, so each batch is read once."""
     from zbroker.protocol.batch import iter_batches
     from zbroker.protocol.chunks import Batch
@@ -247,6 +247,9 @@ def _with_records(
         records: dict[int, PayloadRecord] = {}
         end, why, is_down = 0, "it was removed", topic not in topics
         for job in some:
+            if job.record is not None:
+                yield job, job.record
+                continue
             try:
                 if job.offset >= end and not is_down:
                     read = client.read(topics[topic], partition, job.offset, size=READ_BYTES)
@@ -261,16 +264,18 @@ def _with_records(
             yield job, records.get(job.offset)
 
 
-def _as_json(job: JobDescription, record: PayloadRecord | None) -> dict[str, Any]:
+def _as_json(job: JobDescription, record: Record | PayloadRecord | None) -> dict[str, Any]:
     """A record that cannot be read has no fields, since a null would be a tombstone."""
     from msgspec.structs import asdict
 
     from zbroker.formats.record_json import to_text
 
+    facts = asdict(job)
+    del facts["record"]
     if record is None:
-        return asdict(job)
+        return facts
     headers = [(name, to_text(value)) for name, value in record.headers]
-    return asdict(job) | {"key": to_text(record.key), "value": to_text(record.value), "headers": headers}
+    return facts | {"key": to_text(record.key), "value": to_text(record.value), "headers": headers}
 
 
 def _beginning(data: bytes | None) -> str:

@@ -39,6 +39,7 @@ from zbroker.errors import Forbidden, NotReady, UnknownQueue, UnknownTopic, ZBro
 from zbroker.protocol import messages
 from zbroker.protocol.chunks import Batch, joined
 from zbroker.protocol.erasures import last_erasure_id
+from zbroker.protocol.features import COPY_LEVEL
 from zbroker.protocol.markers import is_blank
 from zbroker.shared.security.read_probes import read_probes, refused_topics
 from zbroker.shared.security.rights import forbidden
@@ -319,8 +320,10 @@ class BatchClient(Admin):
         Jobs in all states are listed together, so a job is not missed if its state changes during the iteration.
         """
         start = None
+        has_copies = self.feature_level() >= COPY_LEVEL
         while True:
-            page = self._ask_queue(messages.ListJobs(queue=queue, state="all", start=start), messages.ListJobsReply)
+            message = messages.ListJobs(queue=queue, state="all", start=start, saves_records=has_copies)
+            page = self._ask_queue(message, messages.ListJobsReply)
             yield page.jobs
             if (start := page.next) is None:
                 return

@@ -13,7 +13,7 @@ from zbroker.client.base_client import require
 from zbroker.client.logger import log
 from zbroker.client.network.request_size import split_list
 from zbroker.client.network.routed_request import with_unknown_outcome
-from zbroker.client.records import JobDescription, QueueDescription
+from zbroker.client.records import JobDescription, QueueDescription, Record
 from zbroker.errors import Forbidden, InvalidRequest, UnknownPartition, UnknownQueue, UnknownTopic, ZBrokerError
 from zbroker.protocol import messages
 from zbroker.shared.queue_settings import check_queue_name, settings_to_send
@@ -95,12 +95,19 @@ def jobs(name: str, state: Any, limit: int) -> Operation[list[JobDescription]]:
         found += [
             JobDescription(
                 job.topic, job.partition, job.offset, job.state, job.attempts,
-                None if job.due < 0 else job.due, job.worker or None, job.error,
+                None if job.due < 0 else job.due, job.worker or None, job.error, _copy_of(job),
             )
             for job in page.jobs
         ]  # fmt: skip
         if (start := page.next) is None or len(found) >= limit:
             return found
+
+
+def _copy_of(job: messages.JobListing) -> Record | None:
+    copy = job.record
+    if copy is None:
+        return None
+    return Record(job.topic, job.partition, job.offset, copy.timestamp, copy.key, copy.value, copy.headers)
 
 
 def alter_jobs(name: str, action: Literal["redrive", "discard"], places: Iterable[Any] | None) -> Operation[int]:

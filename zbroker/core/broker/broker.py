@@ -188,6 +188,7 @@ class Broker:
             ask_leader=self._queue_reads.ask, random=random, report=report,
         )  # fmt: skip
         self.replica_manager.floors.reports = self.queues.reports
+        self.replica_manager.erasures.copied = self.queues.unerased
         self.replica_manager.group_floors.answer = self.groups.answer_floors
         self._markers = TransactionMarkers(
             settings.node, self.quorum, channel, self.replica_manager, peers=self.peers, groups=self.groups,

@@ -8,9 +8,11 @@ were looked at. A job before the cursor is leased to a worker, or is set aside i
 `ledger`      what all parts of a queue share: the time, counts, timers, and what is to be written
 `jobs`        the cursor, pages, leases and keys of one partition
 `discards`    waiting jobs that the cursor is to pass over
+`copies`      the records of jobs that retention may pass
 `erased`      jobs whose records are erased
 `chunks`      records that were read from a leader
 `reader`      which reads are made, and what follows if a log has lost records
+`copier`      when a record is copied, and what an erasure does to copies
 `dispatch`    which jobs a request gets
 `workers`     leases and outcomes
 `coordinator` one queue: loads it, and lets the parts above act in turn

@@ -4,7 +4,8 @@ One step is `ledger.begin`, then a request, a leader's answer or a tick, then `a
 a limited budget of work. While the queue `is_busy`, the caller should run further steps.
 
 If the node fails, only a prefix of a step's records may be stored. They are written as pages, then workers, then
-cursors, so that no prefix loses a job: loading drops jobs at or after a cursor, and leases that contradict a page.
+cursors, so that no prefix loses a job: loading drops jobs at or after a cursor, and leases that contradict a page. New
+copies come before all these, and removed copies after them, so that no stored job lacks its copy.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from zbroker.core.queues.copier import Copier, erase_copies
 from zbroker.core.queues.dispatch import Demand, Dispatcher
 from zbroker.core.queues.erased import ErasedJobs, erased_below
 from zbroker.core.queues.ledger import SLICE_US, Ledger, Requester
@@ -24,7 +26,7 @@ from zbroker.core.queues.records import StoredQueue
 from zbroker.core.queues.workers import Worker, Workers
 from zbroker.errors import NotReady, UnknownQueue, UnknownTopic
 from zbroker.protocol.batch import EncodedRecord
-from zbroker.protocol.erasures import last_erasure_id
+from zbroker.protocol.erasures import last_erasure_id, rules_for
 from zbroker.protocol.messages import Erasure, ListOffsetsReply, QueueCursor, Work, WorkReply
 from zbroker.shared.queue_settings import QueueSettings
 
@@ -42,6 +44,7 @@ class TopicView(NamedTuple):
         latest: how many of its first partitions begin at their end.
         leaders: of each partition, the node and its leader epoch.
         stored_id: stands for the topic in the stored records, if that is not its id.
+        retention: after how many ms it deletes records, or None.
     """
 
     topic_id: str
@@ -52,6 +55,7 @@ class TopicView(NamedTuple):
     compacts: bool = False
     stored_id: str = ""
     erasures: tuple[Erasure, ...] = ()
+    retention: int | None = None
 
 
 class QueueView(NamedTuple):
@@ -100,6 +104,7 @@ class QueueCoordinator:
         self.tasks: deque[Iterator[None]] = deque([self._load(stored)])
         self.workers = Workers(self.ledger, self.sources)
         self.reader = Reader(self.ledger, self.tasks.append, self.workers.drop_leases)
+        self.copier = Copier(self.ledger, self.reader, self.tasks.append)
         self._dispatcher = Dispatcher(self.ledger, self.reader, self.workers)
         self._demands: dict[Worker, Demand] = {}
         self._overdue: dict[Worker, Demand] = {}
@@ -137,6 +142,7 @@ class QueueCoordinator:
             yield from self._source(stored_id, number).load(partition)
         yield from self.workers.load(stored.workers)
         for source in self.sources.values():
+            yield from source.drop_stray_copies()
             for number in list(source.numbers):
                 source.review(number)
                 yield
@@ -170,6 +176,10 @@ class QueueCoordinator:
             erasure = last_erasure_id(seen.erasures)
             for number, leader in enumerate(seen.leaders):
                 source = self._source(stored_id, number)
+                if source.topic.erasure != erasure:
+                    source.copies.rules = rules_for(seen.erasures, number)
+                    if source.copies.masks:
+                        self.tasks.append(erase_copies(source))
                 if (source.leader, source.topic.restoring, source.topic.erasure) != (leader, seen.restoring, erasure):
                     source.leader = leader
                     source.erased = ErasedJobs(erased_below(seen.erasures, number), ledger.moment.now)
@@ -181,6 +191,7 @@ class QueueCoordinator:
             topic.restoring = seen.restoring
             topic.compacts = seen.compacts
             topic.erasure = erasure
+            topic.retention = seen.retention
         self.named = {topic.name: topic for topic in self.topics.values()}
         for demand in self._demands.values():
             demand.topics = self._topics_of(demand.request)
@@ -404,6 +415,7 @@ class QueueCoordinator:
         pause = UPKEEP_MS
         for source in self.sources.values():
             self.reader.look_after(source)
+            self.copier.look_after(source)
             if source.cursor is None and not source.topic.restoring:
                 pause = RETRY_MS // 2
             jobs, why = source.unreported

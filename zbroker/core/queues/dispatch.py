@@ -13,8 +13,8 @@ from zbroker.core.queues.ledger import Ledger, Requester
 from zbroker.core.queues.reader import Reader, Source, Topic
 from zbroker.core.queues.records import BY_RUN_TIME, BY_WALL, EXPIRED, Lease, hash_key
 from zbroker.core.queues.workers import Worker, Workers
-from zbroker.protocol.batch import APPEND_TIME, BatchHeader, Headers, PayloadRecord
-from zbroker.protocol.messages import LeasedJob, Work
+from zbroker.protocol.batch import MAX_INT64, BatchHeader, Headers, PayloadRecord
+from zbroker.protocol.messages import JobRecord, LeasedJob, Work
 
 REPLY_BYTES_MAX = 4 << 20
 JOB_BYTES = 100
@@ -128,6 +128,12 @@ class Dispatcher:
             offset = source.next_ready(suspect=worker.suspect not in worker.leases)
             if offset is None:
                 return
+            if source.is_checked and offset in source.copies:
+                if (copy := source.copies.get(offset)) is None:
+                    source.finish_erased(offset)
+                else:
+                    self._lease_again(demand, source, offset, copy, copy.timestamp)
+                continue
             if chunk is None or not chunk.first <= offset < chunk.stop:
                 chunk = self._reader.find(source, offset)
                 if chunk is None:
@@ -136,13 +142,16 @@ class Dispatcher:
             ledger.budget -= 2 * RECORD_US
             record = chunk.record(offset, ledger)
             if not isinstance(record, Gap):
-                entry = source.entry(offset)
-                assert entry is not None
-                self._lease(
-                    demand, source, chunk.header, offset, record, entry.attempts, entry.flags & EXPIRED, entry.key
-                )
+                self._lease_again(demand, source, offset, record, chunk.header.timestamp_of(record.timestamp_delta))
             elif record.stop > offset:
                 source.finish_without_record(offset, record)
+
+    def _lease_again(
+        self, demand: Demand, source: Source, offset: int, record: PayloadRecord | JobRecord, timestamp: int
+    ) -> None:
+        entry = source.entry(offset)
+        assert entry is not None
+        self._lease(demand, source, timestamp, offset, record, entry.attempts, entry.flags & EXPIRED, entry.key)
 
     # New records ---
 
@@ -193,7 +202,8 @@ class Dispatcher:
                 if by_key and record.key is not None:
                     key = hash_key(record.key)
                 is_aside = bool(record.headers or key) and self._set_aside(source, header, offset, record, key)
-                if not (is_aside or self._lease(demand, source, header, offset, record, 0, 0, key)):
+                timestamp = header.timestamp_of(record.timestamp_delta)
+                if not (is_aside or self._lease(demand, source, timestamp, offset, record, 0, 0, key)):
                     break
                 offset += 1
                 if header.leader_epoch != cursor.epoch:
@@ -238,9 +248,9 @@ class Dispatcher:
         self,
         demand: Demand,
         source: Source,
-        header: BatchHeader,
+        timestamp: int,
         offset: int,
-        record: PayloadRecord,
+        record: PayloadRecord | JobRecord,
         attempts: int,
         flags: int,
         key: int,
@@ -257,16 +267,13 @@ class Dispatcher:
         demand.room -= 1
         demand.room_bytes -= size
         lease = Lease(source.tag, offset, moment.serial, attempts + 1, flags, key, moment.run_time)
-        timestamp = header.append_time
-        if not header.stamp_attributes & APPEND_TIME:  # a producer's delta may be anything
-            timestamp = min(header.base_timestamp + record.timestamp_delta, 2**63 - 1)
         receipt = self._workers.grant(demand.worker, source, lease)
         job = LeasedJob(
             receipt=receipt,
             topic=topic,
             partition=source.number,
             offset=offset,
-            timestamp=timestamp,
+            timestamp=min(timestamp, MAX_INT64),  # a producer's delta may be anything
             key=record.key,
             value=record.value,
             headers=record.headers,

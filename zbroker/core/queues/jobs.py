@@ -14,6 +14,7 @@ from typing import Any
 
 import msgspec
 
+from zbroker.core.queues.copies import Copies
 from zbroker.core.queues.discards import Discards
 from zbroker.core.queues.ledger import Ledger
 from zbroker.core.queues.records import (
@@ -97,6 +98,7 @@ class PartitionJobs:
         self.numbers: list[int] = []
         self.errors: dict[int, str] = {}
         self.discards = Discards(ledger)
+        self.copies = Copies(ledger)
         self.ready: OrderedDict[int, None] = OrderedDict()
         self.suspects: OrderedDict[int, None] = OrderedDict()
         self.due: OrderedDict[Any, None] = OrderedDict()
@@ -104,6 +106,8 @@ class PartitionJobs:
         self.aside = 0
         self.dead = 0
         self.waiting = 0
+        self._copied_below = 0
+        """All jobs in the pages below this number have copies."""
         self._leased_keys: set[int] = set()
         self._changed_pages: dict[int, None] = {}
         self._changed_errors: dict[int, None] = {}
@@ -144,6 +148,30 @@ class PartitionJobs:
                 if offset >= first:
                     return offset
         return NEVER
+
+    def first_uncopied(self, first: int = 0) -> int:
+        """Returns what `first_aside` does, but passes over the jobs that have copies."""
+        copied = self.copies.masks
+        if not copied:
+            return self.first_aside(first)
+        is_at_front = first >> 6 <= self._copied_below
+        for at in range(bisect_left(self.numbers, max(first >> 6, self._copied_below)), len(self.numbers)):
+            number = self.numbers[at]
+            page = self.pages[number]
+            mask = page.present & ~copied.get(number, 0)
+            is_at_front &= not mask
+            if is_at_front:
+                self._copied_below = number + 1
+            for offset in offsets_in(number, mask & ~page.leased):
+                if offset >= first:
+                    return offset
+        return NEVER
+
+    def first_needed(self, first: int = 0) -> int:
+        """Returns the lowest offset from `first` on that the queue needs from the log. There must be a cursor."""
+        assert self.cursor is not None
+        leased = (offset for offset in self.leases if offset >= first and offset not in self.copies)
+        return min(max(first, self.cursor.offset), self.first_uncopied(first), *leased)
 
     def numbers_from(self, number: int, count: int) -> list[int]:
         """Returns up to `count` page numbers, starting at `number`."""
@@ -204,6 +232,8 @@ class PartitionJobs:
         self._replace(number, page, offset, ENTRY.pack(offset & 63, flags, attempts, due, key))
         page.present |= bit
         self.aside += 1
+        if number < self._copied_below and offset not in self.copies:
+            self._copied_below = number
         if is_dead:
             page.dead |= bit
             self.dead += 1
@@ -232,6 +262,9 @@ class PartitionJobs:
     def finish(self, offset: int) -> None:
         """Removes a job in any state, and frees its key."""
         key = self._end_lease(offset)
+        if self.copies.masks and offset in self.copies:
+            self.copies.remove(offset)
+            self.ledger.changed[self] = None
         if self.pages and (entry := self.entry(offset)) is not None:
             number = offset >> 6
             key = entry.key
@@ -421,6 +454,10 @@ class PartitionJobs:
         end = 0 if stored.cursor is None else stored.cursor.offset
         self.errors = stored.errors
         self.discards.load(stored.discards)
+        for offset, value in stored.copies.items():
+            self.copies.load(offset, value)
+            ledger.budget -= 2
+            yield
         if self.discards.count_before(end):
             ledger.changed[self] = None
         ledger.errors += len(self.errors)
@@ -454,10 +491,19 @@ class PartitionJobs:
             ledger.budget -= 2
             yield
 
+    def drop_stray_copies(self) -> Iterator[None]:
+        """Removes the copies without a job, which a partial write has left. Load the leases first."""
+        for offset in self.copies.offsets():
+            if offset not in self.leases and self.entry(offset) is None:
+                self.finish(offset)
+            self.ledger.budget -= 2
+            yield
+
     def write_pages(self, records: list[EncodedRecord]) -> None:
-        """Adds the records of the errors and pages that have changed."""
+        """Adds the records of the new copies, and of the errors and pages that have changed."""
         ledger = self.ledger
         place = (self.stored_id, self.number)
+        self.copies.write_new(place, records)
         for offset in self._changed_errors:
             text = self.errors.get(offset)
             records.append(ledger.record("error", (*place, offset), ErrorValue(text) if text else None))
@@ -472,9 +518,10 @@ class PartitionJobs:
         self._new_timers = {}
 
     def write_cursor(self, records: list[EncodedRecord]) -> None:
-        """Adds the cursor's record if it has changed, and then those of the discards.
+        """Adds the cursor's record if it has changed, and then those of the discards and the removed copies.
 
-        In the other order, a partial write could remove a mark that the stored cursor has not passed.
+        In the other order, a partial write could remove a mark that the stored cursor has not passed, or the copy of a
+        job that is still stored.
         """
         place = (self.stored_id, self.number)
         if self._is_cursor_changed:
@@ -483,3 +530,4 @@ class PartitionJobs:
         if self.discards.offsets:
             self.discards.remove(0, NEVER if self.cursor is None else self.cursor.offset)
         self.discards.write(place, records)
+        self.copies.write_removed(place, records)

@@ -38,6 +38,9 @@ class Moment(msgspec.Struct, gc=False):
         serial: the end offset of the log of `__queues`, plus `first_serial`.
         refusal: the reason why nothing can be appended at present, or None.
         first_serial: drawn at random by each new coordinator. Offsets alone would repeat after a disk image.
+        may_copy: the cluster's feature level allows copies of records.
+        has_copy_room: the queues of this partition of `__queues` may have more copies.
+        copy_allowance: how many bytes of copies may be appended now. The coordinator subtracts what it uses.
     """
 
     now: int = 0
@@ -47,6 +50,9 @@ class Moment(msgspec.Struct, gc=False):
     serial: int = 0
     refusal: ZBrokerError | None = None
     first_serial: int = 0
+    may_copy: bool = False
+    has_copy_room: bool = False
+    copy_allowance: int = 0
 
 
 class Ledger:
@@ -61,6 +67,8 @@ class Ledger:
         keyed: the number of jobs that hold or wait for a key.
         errors: the number of stored error messages.
         discards: the number of discard marks.
+        copies_bytes: the memory that the copies of records take.
+        copied: the topics with copies that are still to be written: by id, the last erasure. The caller clears it.
         requests: how many requests of workers have come. It tells whether a read was sent after a request.
         changed: the partitions that have something to write.
         answers: the replies to send once the records written so far are committed.
@@ -81,6 +89,8 @@ class Ledger:
         self.keyed = 0
         self.errors = 0
         self.discards = 0
+        self.copies_bytes = 0
+        self.copied: dict[str, str] = {}
         self.requests = 0
         self.outcomes: Counter[str] = Counter()
         self.lost_at: int | None = None

@@ -7,14 +7,18 @@ from collections.abc import Iterator
 from heapq import merge
 from itertools import groupby
 
+from msgspec.structs import replace
+
 from zbroker.core.queues.coordinator import QueueCoordinator
+from zbroker.core.queues.copier import QUEUE_BYTES_MAX
+from zbroker.core.queues.copies import RECORD_BYTES_MAX, size_of
 from zbroker.core.queues.discards import DISCARDS_MAX
 from zbroker.core.queues.jobs import NEVER, Page, offsets_in
 from zbroker.core.queues.ledger import Requester
 from zbroker.core.queues.reader import ANSWER_MS, EndCheck, Source
 from zbroker.core.queues.records import BY_RUN_TIME, BY_WALL, DEAD, ENTRY, EXPIRED, KIND, CursorValue
 from zbroker.core.queues.workers import DELAY_MAX
-from zbroker.errors import InvalidRequest, LimitReached, NotReady, UnknownPartition
+from zbroker.errors import InvalidRequest, LimitReached, NotReady, UnknownPartition, UnsupportedVersion
 from zbroker.protocol.messages import (
     AlterJobs,
     AlterJobsReply,
@@ -31,6 +35,8 @@ from zbroker.shared.queue_settings import FOREVER
 
 LISTED_MAX = 1000
 """The most jobs in one page of a list."""
+LISTED_BYTES_MAX = 1 << 20
+"""The bytes of copies after which a page ends."""
 PAGES_SEARCHED_MAX = 4000
 """The most pages that are looked at for it."""
 SAVED_FORMAT = 1
@@ -57,12 +63,12 @@ def count_lost(queue: QueueCoordinator) -> int:
 
 
 def floors(queue: QueueCoordinator) -> dict[tuple[str, int], tuple[int, int]]:
-    """Returns, by topic id and partition, the lowest unfinished or dead offset and the cursor's leader epoch.
+    """Returns, by topic id and partition, the lowest offset that is needed from the log, and the cursor's leader epoch.
 
     A restore sets cursors before the jobs below them, so a topic has no floors until that has ended.
     """
     return {
-        (source.topic_id, source.number): (min(cursor.offset, source.first_aside(), *source.leases), cursor.epoch)
+        (source.topic_id, source.number): (source.first_needed(), cursor.epoch)
         for source in queue.sources.values()
         if (cursor := source.cursor) is not None and not source.topic.restoring
     }
@@ -135,7 +141,12 @@ def list_jobs(queue: QueueCoordinator, request: ListJobs) -> ListJobsReply:
     sources = _in_order(queue)
     if any(source.cursor and _has_unsearched_jobs(source, source.cursor.offset) for source in sources):
         raise NotReady(f"queue {queue.ledger.name!r} is discarding erased jobs; try again in a moment")
+    if request.state == "all" and queue.ledger.copies_bytes and not request.saves_records:
+        raise UnsupportedVersion(
+            f"queue {queue.ledger.name!r} has jobs whose records this client would not save; upgrade the client"
+        )
     first = 0
+    size = 0
     state = request.state
     if request.start is not None:
         start = sources.index(_find(queue, request.start))
@@ -159,10 +170,13 @@ def list_jobs(queue: QueueCoordinator, request: ListJobs) -> ListJobsReply:
                 return ListJobsReply(jobs=jobs, next=following)
             for offset in offsets_in(number, aside.get(state, 0) | leased.get(number, 0)):
                 if offset >= first:
-                    if len(jobs) >= limit:
+                    if len(jobs) >= limit or size >= LISTED_BYTES_MAX:
                         following = JobId(topic=source.topic.name, partition=source.number, offset=offset)
                         return ListJobsReply(jobs=jobs, next=following)
-                    jobs.append(_listing(queue, source, offset, with_saved=state == "all"))
+                    job = _listing(queue, source, offset, with_saved=state == "all")
+                    size += size_of(job.record) if job.record else 0
+                    if job.record or offset not in source.copies or state == "leased":  # else it is erased
+                        jobs.append(job)
         at = source.discards.count_before(first)
         for offset in source.discards.offsets[at : at + limit + 1] if state == "all" else ():
             name = source.topic.name
@@ -203,6 +217,8 @@ def _listing(queue: QueueCoordinator, source: Source, offset: int, *, with_saved
         else:
             time = max(0, time - moment.run_time)
             job.due = moment.wall + time
+    if offset in source.copies:
+        job.record = source.copies.get(offset)
     if with_saved:
         job.saved = ENTRY.pack(SAVED_FORMAT, flags, attempts, time, key)
     return job
@@ -318,6 +334,14 @@ def _check_restore(queue: QueueCoordinator, request: AlterJobs) -> tuple[dict[So
     discarded = [job for job in request.restored if job.discarded]
     if queue.ledger.discards + len(discarded) > 2 * DISCARDS_MAX:
         raise LimitReached(f"queue {queue.ledger.name!r} has too many discarded jobs that no worker has reached")
+    sizes = [size_of(job.record) for job in request.restored if job.record is not None]
+    if max(sizes, default=0) > RECORD_BYTES_MAX:
+        raise InvalidRequest(f"a job's `record` has at most {RECORD_BYTES_MAX:,} bytes, as list_jobs gives it")
+    if sizes and queue.ledger.copies_bytes > 3 * QUEUE_BYTES_MAX:
+        raise LimitReached(
+            f"queue {queue.ledger.name!r} has no room for more copies of records; run the restore again once some of "
+            "its delayed and dead jobs are finished"
+        )
     cursors = {_find(queue, cursor): cursor.offset for cursor in request.cursors}
     sources = [_find(queue, job) for job in request.restored]
     for source in (*cursors, *sources):
@@ -358,6 +382,8 @@ def _restore(
         if ledger.settings.order != "key":
             key = 0
         source.finish(job.offset)
+        if job.record is not None:  # the restored log has epochs of its own
+            source.copy(job.offset, replace(job.record, epoch=-1))
         if flags & KIND == DEAD:
             source.bury(job.offset, attempts, key, job.error, ledger.moment.stamp + time)
         else:

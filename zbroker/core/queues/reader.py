@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from itertools import chain
-from typing import Literal
+from typing import Literal, NamedTuple
 
 import msgspec
 
@@ -21,8 +21,9 @@ from zbroker.core.queues.ledger import Ledger
 from zbroker.core.queues.records import CursorValue
 from zbroker.errors import Diverged, OffsetOutOfRange, ZBrokerError
 from zbroker.protocol.batch import Buffer
-from zbroker.protocol.messages import Fetch, FetchReply, ListOffsets, ListOffsetsReply
+from zbroker.protocol.messages import Fetch, FetchReply, JobRecord, ListOffsets, ListOffsetsReply
 from zbroker.protocol.unreadable import VOID, is_void, unreadable_offsets
+from zbroker.shared.queue_settings import HoldCause
 
 CACHE_BYTES = 16 << 20
 CACHE_MS = 5000
@@ -46,10 +47,23 @@ AWAIT_MS = 1000
 HELD_BACK_MS = 5000
 """How long a partition waits at an open transaction before workers are told."""
 
-Kind = Literal["begin", "ahead", "again", "peek", "confirm", "audit", "erased", "stable"]
+Kind = Literal["begin", "ahead", "again", "peek", "confirm", "audit", "erased", "stable", "copy"]
 """What a read is for: the first cursor, new records, a job that was set aside, the log's start and end, the same from a
-confirmed leader, to find the jobs whose records compaction or an erasure has removed, or the last stable offset with
-its epoch."""
+confirmed leader, to find the jobs whose records compaction or an erasure has removed, the last stable offset with its
+epoch, or the records to copy."""
+
+
+class Uncopied(NamedTuple):
+    """A job that was read, and has got no copy.
+
+    Attributes:
+        since: the run time of that read; without a cause, the run time at which its record was appended.
+        cause: empty if the record was too young. Then all later records are, too.
+    """
+
+    offset: int
+    since: int
+    cause: HoldCause
 
 
 class Topic:
@@ -59,6 +73,7 @@ class Topic:
         topic_id: empty until the metadata have provided it.
         latest: how many of its first partitions begin at their end.
         erasure: the id of its last erasure.
+        retention: after how many ms it deletes records, or None.
         turns: partitions that may have new records or need a read, the next one first.
         due: partitions that may have jobs ready in their pages.
     """
@@ -70,6 +85,7 @@ class Topic:
         self.restoring = False
         self.compacts = False
         self.erasure = ""
+        self.retention: int | None = None
         self.sources: dict[int, Source] = {}
         self.turns: OrderedDict[Source, None] = OrderedDict()
         self.due: OrderedDict[Source, None] = OrderedDict()
@@ -92,6 +108,7 @@ class Source(PartitionJobs):
         awaited: for each kind of read, the time since which a worker has been waiting for it.
         audit_from: the offset at which the audit continues. It cycles through the jobs that are set aside.
         audit_at: the time of the audit's next read.
+        uncopied: the job at which copying has last stopped.
         unreported: how many jobs were lost since that was last logged, and why.
     """
 
@@ -107,6 +124,7 @@ class Source(PartitionJobs):
         self.audit_from = 0
         self.audit_at = 0
         self.erased = ErasedJobs()
+        self.uncopied: Uncopied | None = None
         self.heard_at = -PEEK_MS
         self.heard_for = 0
         self.held_back_at = -1
@@ -132,8 +150,7 @@ class Source(PartitionJobs):
         first = self.erased.searched_to
         if self.cursor is None or first >= self.erased.below:
             return NEVER
-        leased = (offset for offset in self.leases if offset >= first)
-        offset = min(max(first, self.cursor.offset), self.first_aside(first), *leased)
+        offset = self.first_needed(first)
         return offset if offset < self.erased.below else NEVER
 
     @property
@@ -153,6 +170,21 @@ class Source(PartitionJobs):
         first = self.cursor.offset
         discarded = self.discards.count_before(end) - self.discards.count_before(first)
         return end - first - discarded - (self.erased.count_from(first) - self.erased.count_from(end))
+
+    def is_erased(self, offset: int) -> bool:
+        """Returns whether a leased job's record is known to be erased."""
+        return offset in self.erased or self.copies.is_erased(offset)
+
+    def copy(self, offset: int, record: JobRecord | None) -> None:
+        """Gives a job a copy of its record. None removes the contents of its copy."""
+        self.copies.put(offset, record)
+        self.ledger.changed[self] = None
+        self.ledger.copied[self.topic_id] = self.topic.erasure
+
+    def finish_erased(self, offset: int) -> None:
+        """Ends a job that was set aside, and whose copy is erased."""
+        self.finish(offset)
+        self.ledger.outcomes["erased"] += 1
 
     def finish_without_record(self, offset: int, gap: Gap) -> None:
         """Ends a job that was set aside, and whose record turns out to be missing or unusable."""
@@ -213,6 +245,7 @@ class Reader:
     Attributes:
         outbox: reads to send. The caller clears it.
         asked_at: when a worker last asked for jobs.
+        on_copy_read: is given the chunk of each `read_for_copy`, and the offset that was asked for.
     """
 
     def __init__(
@@ -225,6 +258,7 @@ class Reader:
         """
         self.outbox: list[Read] = []
         self.asked_at = -CACHE_MS
+        self.on_copy_read: Callable[[Source, Chunk, int], None] = lambda _source, _chunk, _first: None
         self._ledger = ledger
         self._start_task = start_task
         self._drop_leases = drop_leases
@@ -309,6 +343,13 @@ class Reader:
                 self._large.add(read)
         return None
 
+    def read_for_copy(self, source: Source, offset: int) -> None:
+        """Reads the records from an offset on, once the leader has confirmed that they are those of the jobs."""
+        if source.is_checked and "copy" not in source.reads and len(self._large) < LARGE_READS_MAX // 2:
+            read = self._send(source, "copy", offset, -1, REREAD_BYTES)
+            if read is not None:
+                self._large.add(read)
+
     def check_ends(self, sources: list[Source]) -> EndCheck:
         """Asks the leaders for the end offsets of partitions, and returns the pending check."""
         check = EndCheck()
@@ -340,10 +381,11 @@ class Reader:
         now = self._ledger.moment.now
         if source.topic.compacts and source.aside and source.is_checked and now >= source.audit_at:
             source.audit_at = now + PEEK_MS
-            offset = source.first_aside(source.audit_from)
+            offset = source.first_uncopied(source.audit_from)
             if offset == NEVER:  # the audit starts over
-                offset = source.first_aside()
-            self._send(source, "audit", offset, -1, READ_BYTES)
+                offset = source.first_uncopied()
+            if offset != NEVER:
+                self._send(source, "audit", offset, -1, READ_BYTES)
         self._search_erased(source)
         if source.cursor is None:
             if "begin" not in source.reads:
@@ -443,7 +485,8 @@ class Reader:
         if read.check is not None:
             read.check.ends[source] = (reply.high_watermark, reply.leader_epoch)
             read.check.is_held_back |= reply.replicated_end > reply.high_watermark
-        if reply.log_start_offset > min(source.cursor.offset, source.first_aside()):
+        first_aside = source.first_uncopied() if self._ledger.settings.holds else source.first_aside()
+        if reply.log_start_offset > min(source.cursor.offset, first_aside):
             self._cut_before(source, reply.log_start_offset, are_lost=reply.removed_until != VOID)
         elif reply.next_offset > request.offset and not request.max_bytes:  # the leader has passed over blanks
             if source.cursor.offset == request.offset and self._ledger.moment.refusal is None:
@@ -509,6 +552,7 @@ class Reader:
         """Discards a partition's cached records and pending reads."""
         source.generation += 1
         source.is_checked = False
+        source.uncopied = None
         source.retry_at = 0
         source.heard_at = self._ledger.moment.now - PEEK_MS
         source.awaited.clear()
@@ -534,11 +578,15 @@ class Reader:
         self._start_task(self.pause_during(source, steps))
 
     def _cut_before(self, source: Source, start: int, *, are_lost: bool) -> None:
-        """Removes the jobs before `start`, whose records were deleted. Leased jobs stay with their workers."""
+        """Removes the jobs before `start`, whose records were deleted.
+
+        Leased jobs stay with their workers. Jobs with copies stay too, unless the queue lets its jobs expire.
+        """
 
         def steps() -> Iterator[None]:
             why = f"the records before offset {start} were deleted"
-            for offsets in source.walk(0, start):
+            for found in source.walk(0, start):
+                offsets = [each for each in found if each not in source.copies or not self._ledger.settings.holds]
                 for offset in offsets:
                     source.finish(offset)
                 if are_lost:
@@ -630,6 +678,9 @@ class Reader:
         chunk.used_at = self._ledger.moment.now
         if read.kind == "audit":
             self._start_task(self._audit(source, chunk, read.generation))
+            return
+        if read.kind == "copy":
+            self.on_copy_read(source, chunk, request.offset)
             return
         if read.kind == "erased":
             if not source.erased.is_busy and request.offset >= source.erased.searched_to:  # else it was repeated

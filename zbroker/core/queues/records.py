@@ -8,8 +8,10 @@ MessagePack. The key is an array that begins with the record's kind and the queu
 `["page", queue id, topic id, partition, offset // 64]` `PageValue`
 `["error", queue id, topic id, partition, offset]`      `ErrorValue`
 `["discard", queue id, topic id, partition, offset]`    `DiscardValue`
+`["copy", queue id, topic id, partition, offset]`       `CopyValue`
 `["worker", queue id, worker id]`                       `WorkerValue`, with the worker's first group of leases
 `["leases", queue id, worker id, group]`                `WorkerValue`, with a further group
+`["traces"]`                                            `Traces`, which belongs to no queue
 ======================================================= ============================================================
 
 A topic that has left the queue and was added again has another id here: see `QueueState.stored_id`.
@@ -28,6 +30,7 @@ import msgspec
 
 from zbroker.errors import UnsupportedVersion
 from zbroker.protocol.batch import DECODE_ERRORS, EncodedRecord
+from zbroker.protocol.messages import JobRecord
 from zbroker.shared.topics import QUEUES_TOPIC
 
 ENTRY = struct.Struct("<BBHqQ")
@@ -112,6 +115,26 @@ class DiscardValue(msgspec.Struct, gc=False):
     epoch: int
 
 
+class CopyValue(msgspec.Struct, gc=False):
+    """The record of a job that is set aside, or leased again. None if it was erased during the job's lease."""
+
+    record: JobRecord | None
+
+
+class Traces(msgspec.Struct, frozen=True):
+    """Which topics' records a partition of `__queues` has ever copied.
+
+    Attributes:
+        topics: by topic id, the last erasure whose records are gone once the log is compacted up to `end`.
+        end: where the log ended after the last erasure or deletion of such a topic; 0 before the first.
+        epoch: the log's leader epoch at that time.
+    """
+
+    topics: dict[str, str] = {}
+    end: int = 0
+    epoch: int = -1
+
+
 class Lease(msgspec.Struct, array_like=True, gc=False):
     """One attempt of a job.
 
@@ -143,12 +166,14 @@ class WorkerValue(msgspec.Struct, omit_defaults=True, gc=False):
 
 
 class StoredPartition(msgspec.Struct):
-    """What is stored of one partition of a queue: pages by their number, and errors and discards by offset."""
+    """What is stored of one partition of a queue: pages by their number, and the rest by offset."""
 
     cursor: CursorValue | None = None
     pages: dict[int, bytes] = {}
     errors: dict[int, str] = {}
     discards: dict[int, DiscardValue] = {}
+    copies: dict[int, bytes] = {}
+    """Each an encoded `CopyValue`."""
 
 
 class StoredQueue(msgspec.Struct):
@@ -158,7 +183,10 @@ class StoredQueue(msgspec.Struct):
     workers: dict[tuple[str, int], WorkerValue] = {}
 
 
-_encode = msgspec.msgpack.Encoder().encode
+encode_value = _encode = msgspec.msgpack.Encoder().encode
+decode_copy = msgspec.msgpack.Decoder(CopyValue).decode
+decode_traces = msgspec.msgpack.Decoder(Traces).decode
+TRACES_KEY = _encode(["traces"])
 _decode_key = msgspec.msgpack.Decoder(list[str | int]).decode
 _decode_cursor = msgspec.msgpack.Decoder(CursorValue).decode
 _decode_page = msgspec.msgpack.Decoder(PageValue).decode
@@ -219,9 +247,11 @@ def _apply(queue: StoredQueue, kind: str | int, place: list[Any], value: bytes |
             _put(partition.errors, offset, value and _decode_error(value).text)
         case "discard", [int(offset)]:
             _put(partition.discards, offset, value and _decode_discard(value))
+        case "copy", [int(offset)]:
+            _put(partition.copies, offset, value)
         case _:
             raise ValueError(f"its kind is {kind!r}")
-    is_left = partition.cursor or partition.pages or partition.errors or partition.discards
+    is_left = partition.cursor or partition.pages or partition.errors or partition.discards or partition.copies
     _put(queue.partitions, (topic_id, number), partition if is_left else None)
 
 

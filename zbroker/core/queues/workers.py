@@ -244,7 +244,7 @@ class Workers:
     def _release(self, lease: Lease, delay: int = 0) -> None:
         self._ledger.outcomes["release"] += 1
         source = self._sources[lease.tag]
-        if lease.offset in source.erased:
+        if source.is_erased(lease.offset):
             source.finish(lease.offset)
             return
         source.set_aside(lease.offset, lease.flags, lease.attempt - 1, self._due_after(delay), lease.key)
@@ -255,7 +255,7 @@ class Workers:
         settings = ledger.settings
         stamp = ledger.moment.stamp
         ledger.outcomes[outcome] += 1
-        if lease.offset in source.erased:
+        if source.is_erased(lease.offset):
             source.finish(lease.offset)
             return
         if outcome == "reject" or lease.attempt >= settings.attempts:

@@ -47,6 +47,7 @@ from zbroker.operations.console.access import Visit, Visits
 from zbroker.operations.console.actions import ACTIONS, Name
 from zbroker.operations.console.apps import reading_apps
 from zbroker.operations.console.client import Clients
+from zbroker.operations.console.dead_jobs import read_job
 from zbroker.operations.console.dependents import dependents_of
 from zbroker.operations.console.feed import Feed, Subscription, problem_of
 from zbroker.operations.console.flow_reader import FlowReader
@@ -110,11 +111,12 @@ class SignIn(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class RecordAddress(msgspec.Struct):
-    """One record, and how much of it is wanted."""
+    """One record, and how much of it is wanted. With `queue`, it is that of a dead job."""
 
     name: Name
     partition: Annotated[int, msgspec.Meta(ge=0, lt=2**31)]
     offset: str
+    queue: str = ""
     whole: bool = False
     download: Literal["", "key", "value"] = ""
 
@@ -266,7 +268,8 @@ class Console:
     async def _record(self, request: Request) -> Response:
         visit, at = self._visit(request), _parameters(request, RecordAddress)
         async with self._clients.open(visit.key) as client:
-            record = await reading.read_one(client, at.name, at.partition, parse_number(at.offset, "offset"))
+            place = (at.name, at.partition, parse_number(at.offset, "offset"))
+            record = await (read_job(client, at.queue, *place) if at.queue else reading.read_one(client, *place))
             topic = await client.find(at.name)
         if at.download:
             name = f"{record.topic}-{record.partition}-{record.offset}-{at.download}.bin"

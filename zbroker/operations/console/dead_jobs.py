@@ -8,6 +8,7 @@ from typing import Any
 
 import msgspec
 
+from zbroker.client.records import JobDescription, Record
 from zbroker.errors import ZBrokerError
 from zbroker.gateways.reading.reading import aside
 from zbroker.operations.console.client import ConsoleClient
@@ -17,6 +18,14 @@ from zbroker.operations.console.reading import Emit, read_one
 JOBS_MAX = 100
 READING_S = 1.0
 """After so long, the other records wait for the next look, so that the counts go on."""
+
+
+async def read_job(client: ConsoleClient, queue: str, topic: str, partition: int, offset: int) -> Record:
+    """Returns the record of a dead job that its queue's page shows. Raises as `read_one` does."""
+    for job in await client.jobs(queue, "dead", JOBS_MAX):
+        if (job.topic, job.partition, job.offset) == (topic, partition, offset) and job.record is not None:
+            return job.record
+    return await read_one(client, topic, partition, offset)
 
 
 class DeadJobs:
@@ -45,15 +54,15 @@ class DeadJobs:
 
         await send()
         until = monotonic() + READING_S
-        for place in jobs:
+        for place, job in jobs.items():
             if place not in self._rows and monotonic() < until:
-                self._rows[place] = await self._read(*place)
+                self._rows[place] = await self._read(job)
         await send()
 
-    async def _read(self, topic: str, partition: int, offset: int) -> Row | None:
+    async def _read(self, job: JobDescription) -> Row | None:
         try:
-            record = await read_one(self._client, topic, partition, offset)
-            schema = (await self._client.find(topic)).schema
+            record = job.record or await read_one(self._client, job.topic, job.partition, job.offset)
+            schema = (await self._client.find(job.topic)).schema
             row = await aside(partial(row_of, record, schema, KEY_PREVIEW_BYTES))
         except ZBrokerError:  # the job's button tries again, and says why
             return None

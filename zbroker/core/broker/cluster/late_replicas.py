@@ -2,6 +2,7 @@
 
 A change is committed once a majority of the voters has it. But records are flushed and checked as each replica's own
 metadata say. So the answer waits for the replicas, and names those that are late. Never delays the change itself.
+The nodes that keep the topic's queues count as replicas, since they may have copies of its records.
 """
 
 from __future__ import annotations
@@ -9,7 +10,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
+from zbroker.core.groups.records import partition_of
 from zbroker.core.metadata.quorum import MetadataQuorum
+from zbroker.shared.topics import QUEUES_TOPIC
 
 WAIT_MS = 2000
 """How long an answer waits for the replicas, besides the allowance."""
@@ -35,8 +38,12 @@ class LateReplicas:
     def when_applied(self, topic_name: str, on_applied: OnApplied, now: int) -> None:
         """Calls `on_applied` once a topic's replicas have applied all committed changes, or the wait is over."""
         end = self._quorum.changed_below
-        topic = self._quorum.cluster_state.topic_by_name(topic_name)
+        cluster = self._quorum.cluster_state
+        topic, shards = cluster.topic_by_name(topic_name), cluster.topic_by_name(QUEUES_TOPIC)
         nodes = {node for partition in (topic.partitions if topic else ()) for node in partition.replicas}
+        for queue in cluster.queues.values():
+            if topic and shards and topic.erasures and topic.topic_id in queue.topics:
+                nodes.update(shards.partitions[partition_of(queue.name, len(shards.partitions))].replicas)
         self._waits.append(_Wait(nodes, end, now + WAIT_MS + self._quorum.allowance, on_applied))
         self.advance(now)
 

@@ -58,7 +58,8 @@ class QueueService(CoordinatorService["QueueShard"]):
         QueueShard(
             partition, node=self._settings.node, metadata=lambda: self._quorum.cluster_state, busy=self.busy,
             wall=lambda now: now + self._wall_offset, respond=self._respond, park=self._park,
-            on_loaded=self.complete_lookups, ask_leader=self._ask_leader, random=self._random, report=self._report,
+            on_loaded=self.complete_lookups, on_erasure=self._replica_manager.erasures.on_event,
+            ask_leader=self._ask_leader, random=self._random, report=self._report,
         )  # fmt: skip
 
     # Requests ---
@@ -98,6 +99,8 @@ class QueueService(CoordinatorService["QueueShard"]):
         """About every 100 ms, before the partitions'."""
         self._wall_offset = wall - now
         self._refresh(now)
+        for shard in self.shards():
+            shard.follow_erasures(now)
         self.complete_lookups(now)
 
     def go_on(self, now: int, wall: int) -> None:
@@ -108,6 +111,10 @@ class QueueService(CoordinatorService["QueueShard"]):
             shard.decide(queue, now)
             if queue.is_busy:
                 return
+
+    def unerased(self) -> set[str]:
+        """Returns the ids of the topics whose erased records may be in this node's files of `__queues`."""
+        return {topic_id for shard in self.shards() for topic_id in shard.unerased()}
 
     def reports(self) -> list[QueueReport]:
         """The queues that this node coordinates."""

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Any
 
+from zbroker.core.broker.coordinator.copy_traces import CopyTraces
 from zbroker.core.broker.coordinator.replicated_state import Decisions, ReplicatedState
 from zbroker.core.broker.coordinator.service import Requester
 from zbroker.core.broker.interfaces import ReportEvent, Response
@@ -22,16 +23,21 @@ from zbroker.core.queues import operations, purges, records
 from zbroker.core.queues.coordinator import QueueCoordinator, QueueView, TopicView
 from zbroker.core.queues.ledger import Moment
 from zbroker.core.queues.reader import Read
-from zbroker.core.queues.records import StoredQueue
+from zbroker.core.queues.records import TRACES_KEY, StoredQueue, Traces, decode_traces
 from zbroker.core.queues.workers import STALL_MS
 from zbroker.errors import ZBrokerError
 from zbroker.protocol.batch import Buffer, EncodedRecord
+from zbroker.protocol.features import COPY_LEVEL
 from zbroker.protocol.messages import AlterJobs, DescribeQueue, Fetch, ListJobs, ListOffsets, PurgeQueue, Work
 
 AskLeader = Callable[[str, Fetch | ListOffsets, bool, Callable[[Response, Buffer, int], None], int], None]
 QueueRequest = Work | DescribeQueue | ListJobs | AlterJobs | PurgeQueue
 Floors = dict[tuple[str, int], tuple[int, int]]
 FIRST_SERIALS = 2**62
+COPIES_BYTES_MAX = 64 << 20
+"""The most memory for the copies of all queues of one partition. Every replica has them in memory."""
+COPY_ALLOWANCE = 256 << 10
+"""The bytes of copies that may be appended until the earlier ones are committed."""
 
 
 class QueueShard:
@@ -53,6 +59,7 @@ class QueueShard:
         respond: Callable[[Requester, Response], None],
         park: Callable[[Requester], None],
         on_loaded: Callable[[int], None],
+        on_erasure: Callable[[Partition, int], None],
         ask_leader: AskLeader,
         random: Callable[[], float],
         report: ReportEvent,
@@ -63,10 +70,14 @@ class QueueShard:
             wall: the wall time at a monotonic time.
             park: a request is held: it does not count as in flight any more.
             on_loaded: this node coordinates from now on.
+            on_erasure: the partition has a new erasure to finish.
         """
         self.partition = partition
         self.stored: dict[str, StoredQueue] = {}
         self.coordinators: dict[str, QueueCoordinator] = {}
+        self._traces = CopyTraces(partition, on_erasure)
+        self._has_copy_room = True
+        self._copy_allowance = self._copies_end = 0
         self._replicated = partition.listener = ReplicatedState(partition, self, respond, kind="queue")
         self._node, self._metadata, self._busy, self._wall = node, metadata, busy, wall
         self._park, self._on_loaded, self._ask_leader = park, on_loaded, ask_leader
@@ -133,6 +144,8 @@ class QueueShard:
         serial = self._first_serial + partition.log.end_offset
         moment = Moment(now, self._wall(now), clock.run_time, clock.stamp_at(now), serial, refusal)
         moment.first_serial = self._first_serial
+        moment.may_copy = self._metadata().feature_level >= COPY_LEVEL
+        moment.has_copy_room, moment.copy_allowance = self._has_copy_room, self._copy_allowance
         queue.ledger.begin(moment)
 
     def _commit(self, queue: QueueCoordinator) -> None:
@@ -146,7 +159,12 @@ class QueueShard:
             self._busy[queue] = self
         if queue.is_gone:
             del self.coordinators[ledger.queue_id]
-        self._replicated.propose((queue.take_records(), answers), moment.wall)
+        written = queue.take_records()
+        if ledger.copied:
+            written[:0] = self._traces.before_copies(ledger.copied)
+            ledger.copied = {}
+            self._copy_allowance, self._copies_end = moment.copy_allowance, self.partition.log.end_offset + len(written)
+        self._replicated.propose((written, answers), moment.wall)
         self._is_asking = True
         for read in reads:
             on_answer = partial(self._on_answer, queue, read)
@@ -179,6 +197,19 @@ class QueueShard:
             queue.update(view)
             self._busy[queue] = self
 
+    def follow_erasures(self, now: int) -> None:
+        """Has the log compacted if it may have copies of records that were erased, or whose topic was deleted."""
+        if self._traces.traces.topics and self._replicated.is_loaded and self._replicated.append_error() is None:
+            written = self._traces.after_erasures(self._metadata().topics, self.coordinators.values())
+            if written:
+                self.partition.wake(now)
+                self._replicated.propose((written, ()), self._wall(now))
+
+    def unerased(self) -> Iterable[str]:
+        """Returns the ids of the topics whose erased records may be in this replica's files, as copies."""
+        topics = self._metadata().topics
+        return self._traces.unerased(topics) if self._replicated.has_replayed else topics
+
     def reports(self) -> Iterator[QueueReport]:
         """The queues that are coordinated here. Their floors are those of an earlier call, unless all is committed."""
         queues = {id_: each for id_, each in self.coordinators.items() if each.is_loaded and each.view is not None}
@@ -195,8 +226,14 @@ class QueueShard:
             ledger = queue.ledger
             begun = (lease.since for source in queue.sources.values() for lease, _ in source.leases.values())
             oldest = min(begun, default=ledger.moment.run_time)
+            told = self._floors.get(queue_id, {})
+            causes = {
+                place: queue.copier.cause_of_hold(source, told[place][0])
+                for source in queue.sources.values()
+                if (place := (source.topic_id, source.number)) in told
+            }
             yield QueueReport(
-                queue_id=queue_id, name=ledger.name, floors=self._floors.get(queue_id, {}),
+                queue_id=queue_id, name=ledger.name, floors=told, causes=causes,
                 workers=len(queue.workers.by_id), jobs=operations.count_jobs(queue), outcomes=dict(ledger.outcomes),
                 lost=operations.count_lost(queue), lost_ago=None if ledger.lost_at is None else now - ledger.lost_at,
                 oldest_lease=max(0, ledger.moment.run_time - oldest), is_full=ledger.is_full,
@@ -214,10 +251,14 @@ class QueueShard:
     def reset(self) -> None:
         """The state begins anew."""
         self.stored = {}
+        self._traces.traces = Traces()
 
     def replay(self, record: EncodedRecord) -> None:
         """Applies a committed record."""
-        records.replay(self.stored, record)
+        if record[1] == TRACES_KEY and record[2]:
+            self._traces.take(decode_traces(record[2]))
+        else:
+            records.replay(self.stored, record)
 
     def on_loaded(self) -> None:
         """This node coordinates the queues from now on; their leases begin anew."""
@@ -232,6 +273,7 @@ class QueueShard:
         """This node coordinates no more. Returns the requests that wait."""
         queues, self.coordinators, self._declared = self.coordinators.values(), {}, {}
         self._floors, self._next_floors = {}, None
+        self._copy_allowance = self._copies_end = 0
         return [each for queue in queues for each in (*dict(queue.ledger.answers), *queue.take_waiting())]
 
     def on_tick(self, now: int) -> Decisions:
@@ -241,6 +283,9 @@ class QueueShard:
             self._committed, self._committed_at = partition.high_watermark, now
         stalled_for = max(now - self._committed_at, self._replicated.unconfirmed_for(now))
         is_stalled = stalled_for > STALL_MS or self._replicated.append_error() is not None
+        self._has_copy_room = sum(each.ledger.copies_bytes for each in self.coordinators.values()) < COPIES_BYTES_MAX
+        if partition.high_watermark >= self._copies_end:
+            self._copy_allowance = COPY_ALLOWANCE
         for queue in self.coordinators.values():
             self._begin(queue, now)
             if queue.on_tick(is_stalled=is_stalled):
@@ -254,7 +299,6 @@ def _view(metadata: ClusterState, queue: QueueState) -> QueueView:
         topic = metadata.topics[topic_id]
         leaders = tuple((each.leader, each.epoch) for each in topic.partitions)
         compacts, stored_id = topic.settings.compacts, queue.stored_id(topic_id)
-        topics.append(
-            TopicView(topic_id, topic.name, latest, topic.restoring, leaders, compacts, stored_id, topic.erasures)
-        )
+        seen = TopicView(topic_id, topic.name, latest, topic.restoring, leaders, compacts, stored_id, topic.erasures)
+        topics.append(seen._replace(retention=topic.settings.retention))
     return QueueView(queue.name, queue.settings, tuple(topics))

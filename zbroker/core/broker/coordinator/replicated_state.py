@@ -162,6 +162,8 @@ class ReplicatedState:
         """Where the log goes on after what is applied, and the leader epoch of the last record before that."""
         self._generation = 0
         """Grows with every reset: what was read before one is not applied after it."""
+        self._replay_end: int | None = None
+        """Where the log ended when the replay began."""
         self._is_reading = False
         self._damaged_until = -1
         self._stopped = False
@@ -185,6 +187,12 @@ class ReplicatedState:
                 f"this node leads {self._partition.name} and is reading it, to know its {self._kind}s; try again in a "
                 "moment"
             )
+
+    @property
+    def has_replayed(self) -> bool:
+        """Whether the records are applied that the log had when the replay began."""
+        end = self._replay_end
+        return end is not None and self._applied >= min(end, self._partition.log.end_offset)
 
     def append_error(self) -> ZBrokerError | None:
         """Why no records can be appended now."""
@@ -352,6 +360,8 @@ class ReplicatedState:
         if self._applied < log.start_offset:
             self._reset()
             self._applied = log.start_offset
+        if self._replay_end is None:
+            self._replay_end = log.end_offset
         if self._applied < partition.high_watermark:
             self._is_reading = True
             partition.pending_reads += 1
@@ -404,5 +414,6 @@ class ReplicatedState:
 
     def _reset(self) -> None:
         self._generation += 1
+        self._replay_end = None
         self.machine.reset()
         self._applied, self._applied_epoch = 0, -1

@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from zbroker.core.broker.cluster.peer_connections import PeerConnections
 from zbroker.core.broker.partitions.partition import Partition, partition_folder
+from zbroker.core.groups.records import partition_of
 from zbroker.core.log import cut_off
 from zbroker.core.log.erasing.eraser import Conditions
 from zbroker.core.log.erasing.rewriting import RemoveTails
@@ -21,6 +22,7 @@ from zbroker.core.log.journal.journal import Journal
 from zbroker.core.metadata.quorum import MetadataQuorum
 from zbroker.core.metadata.state import PartitionState, TopicState
 from zbroker.protocol.erasures import last_erasure_id
+from zbroker.shared.topics import QUEUES_TOPIC
 
 TURN_MIN_MS = 1500
 """A turn outlasts the time between two calls of `on_second`."""
@@ -60,12 +62,16 @@ class EraseScheduler:
 
     Args:
         free_bytes: returns the disk's free space, or None if that is not known.
+
+    Attributes:
+        copied: returns the ids of the topics whose erased records may be in this node's files of `__queues`.
     """
 
     def __init__(
         self, node: str, quorum: MetadataQuorum, peers: PeerConnections, journal: Journal, *,
         free_bytes: Callable[[], int | None], rest_ms: int,
     ) -> None:  # fmt: skip
+        self.copied: Callable[[], set[str]] = set
         self._node = node
         self._quorum = quorum
         self._peers = peers
@@ -136,6 +142,8 @@ class EraseScheduler:
             self._advance(partition, now)
         self._sweep_former_replicas(kept)
         unfinished = {partition.topic_id for partition in self._pending}
+        if self._erased_topics:
+            unfinished |= self.copied()
         erased = {each: self._seen[each].erasure_id for each in self._erased_topics if each not in unfinished}
         if erased != self._peers.erased:
             self._peers.erased = erased
@@ -205,8 +213,23 @@ class EraseScheduler:
         if not any(erasure.ends for erasure in topic.erasures):
             return ()
         last = last_erasure_id(topic.erasures)
-        nodes = sorted({node for partition in topic.partitions for node in partition.replicas})
-        return tuple(node for node in nodes if (self._told_by(node) or {}).get(topic.topic_id) != last)
+        nodes = {node for partition in topic.partitions for node in partition.replicas} | self._copying_nodes(topic)
+        return tuple(node for node in sorted(nodes) if (self._told_by(node) or {}).get(topic.topic_id) != last)
+
+    def _copying_nodes(self, topic: TopicState) -> set[str]:
+        """Returns the nodes that may have a queue's copies of a topic's records.
+
+        A node that is up tells that itself. A node that is down counts only if the topic has a queue that makes copies.
+        """
+        cluster = self._quorum.cluster_state
+        shards = cluster.topic_by_name(QUEUES_TOPIC)
+        if shards is None:
+            return set()
+        nodes = {node for partition in shards.partitions for node in partition.replicas if cluster.is_up(node)}
+        for queue in cluster.queues.values():
+            if topic.topic_id in queue.topics and queue.settings.holds and topic.settings.retention is not None:
+                nodes.update(shards.partitions[partition_of(queue.name, len(shards.partitions))].replicas)
+        return nodes
 
     def _told_by(self, node: str) -> Mapping[str, str] | None:
         """Returns `Handshake.erased` as a node has last told it, even if it has died; None if it was never heard."""

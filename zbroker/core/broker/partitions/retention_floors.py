@@ -1,8 +1,9 @@
 """Keeps retention by age off the records that queues still need.
 
-A queue's *floor* in a partition is its lowest unfinished or dead offset. Coordinators tell it to the leader there,
-and followers delete only what their leader has deleted. Every doubt keeps records: the metadata say which queues hold a
-topic, and a leader that has not heard the floor of one of them deletes nothing by age. So floors are never stored.
+A queue's *floor* in a partition is its lowest unfinished or dead offset of which it has no committed copy. Coordinators
+tell it to the leader there, and followers delete only what their leader has deleted. Every doubt keeps records: the
+metadata say which queues hold a topic, and a leader that has not heard the floor of one of them deletes nothing by age.
+So floors are never stored.
 
 A floor only rises, so one that is old, or from a deposed coordinator, is safe. But a log can lose its end, and get
 other records at those offsets. So a floor comes with its cursor's leader epoch, and counts only up to that epoch's end.
@@ -19,6 +20,7 @@ from zbroker.core.groups.records import partition_of
 from zbroker.core.metadata.health.queue_report import HeldPartition, QueueReport
 from zbroker.core.metadata.quorum import MetadataQuorum
 from zbroker.core.metadata.records import QueueState
+from zbroker.protocol.features import COPY_LEVEL
 from zbroker.protocol.peer_messages import FloorsWanted, QueueFloors
 from zbroker.shared.topics import QUEUES_TOPIC
 
@@ -53,6 +55,8 @@ class RetentionFloors:
         """By topic id, as of `_queues`."""
         self._heard: dict[str, dict[tuple[str, int], tuple[int, int]]] = {}
         """By queue id, as in `QueueReport.floors`."""
+        self._causes: dict[str, dict[tuple[str, int], str]] = {}
+        """Likewise, as in `QueueReport.causes`."""
         self._held: dict[Partition, tuple[int, int]] = {}
         """Where a floor keeps a segment: the log start offset, and since when it has been that."""
         self._awaited: list[_AwaitedStart] = []
@@ -70,7 +74,10 @@ class RetentionFloors:
             for floor in self._floors_in(report):
                 by_leader.setdefault(state.topics[floor[0]].partitions[floor[1]].leader, []).append(floor)
             for leader, floors in by_leader.items():
-                self._send(leader, QueueFloors(queue_id=report.queue_id, floors=floors))
+                message = QueueFloors(queue_id=report.queue_id, floors=floors)
+                if state.feature_level >= COPY_LEVEL:
+                    message.causes = [report.causes.get(floor[:2], "") for floor in floors]
+                self._send(leader, message)
 
     def _floors_in(self, report: QueueReport) -> list[tuple[str, int, int, int]]:
         """A report may be older than the metadata, and name a topic that is deleted."""
@@ -93,6 +100,8 @@ class RetentionFloors:
         self._follow_queues()
         heard = self._heard.setdefault(message.queue_id, {})
         heard.update({(topic_id, number): (offset, epoch) for topic_id, number, offset, epoch in message.floors})
+        causes = zip((floor[:2] for floor in message.floors), message.causes, strict=False)
+        self._causes.setdefault(message.queue_id, {}).update(causes)
         self._complete_awaited()
 
     # As a leader ---
@@ -116,6 +125,7 @@ class RetentionFloors:
         if queues is self._queues:
             return
         self._heard = {each.queue_id: self._heard.get(each.queue_id, {}) for each in queues.values()}
+        self._causes = {queue_id: self._causes.get(queue_id, {}) for queue_id in self._heard}
         self._holders = {}
         for queue in queues.values():
             before = self._queues.get(queue.name, queue)
@@ -146,11 +156,18 @@ class RetentionFloors:
                 del self._held[partition]
             elif self._now - since >= HELD_MS:
                 found += [
-                    HeldPartition(queue.name, partition.topic, partition.number, max(floor, start))
+                    HeldPartition(
+                        queue.name, partition.topic, partition.number, max(floor, start), self._cause(queue, partition)
+                    )
                     for queue in self._holders_of(partition.topic_id)
                     if (floor := self._floor(queue, partition)) < until
                 ]
         return found
+
+    def _cause(self, queue: QueueState, partition: Partition) -> str:
+        if self._quorum.cluster_state.feature_level < COPY_LEVEL:
+            return "old_level"
+        return self._causes.get(queue.queue_id, {}).get((partition.topic_id, partition.number), "")
 
     # As the node that a queue is declared at ---
 

@@ -22,6 +22,20 @@ _OUT_OF_ORDER = (
     ". A redriven job runs after the later jobs of its key, so discard a job that these have made obsolete. With a "
     "higher `attempts`, the order outlasts a longer outage"
 )
+_UNCOPIED = "is delayed or dead, and the queue cannot keep a copy of its record"
+_UNTIL_IT_RUNS = "The space is freed once the job has run, so redrive it if it is dead"
+_HOLD_CAUSES = {
+    "waiting": "waits for a worker: start one, or more",
+    "leased": "is still running: if its handler hangs, restart its worker",
+    "old_level": "may be waiting, delayed or dead. Run the queue's workers. Delayed and dead jobs stop holding records "
+    "after `zbroker cluster finish-upgrade`",
+    "compacted": f"{_UNCOPIED}, because the topic is compacted. {_UNTIL_IT_RUNS}",
+    "no_room": f"{_UNCOPIED}, because the room for copies is used up. Redrive dead jobs, or send jobs with long delays "
+    "to a topic of their own",
+    "large": f"{_UNCOPIED}, because that is too large. {_UNTIL_IT_RUNS}",
+    "unreadable": f"{_UNCOPIED}, because that cannot be read: see the findings about damage",
+}
+_NO_CAUSE = "is unfinished, and the queue's coordinator has not let go of its record: see whether all nodes are up"
 
 
 def queue_holds_retention(facts: NodeFacts) -> Iterator[Problem]:
@@ -29,9 +43,8 @@ def queue_holds_retention(facts: NodeFacts) -> Iterator[Problem]:
     return _first_few(
         Problem(
             held.queue,
-            f"queue {held.queue!r} keeps {held.topic}/{held.partition} beyond its retention, from offset {held.floor} "
-            "on, and the disk fills meanwhile. Run its workers, redrive or discard its dead jobs, delete it, or let "
-            "its jobs expire with hold_retention=no",
+            f"queue {held.queue!r} keeps {held.topic}/{held.partition} beyond its retention, and the disk fills "
+            f"meanwhile. Job {held.topic}/{held.partition}/{held.floor} {_HOLD_CAUSES.get(held.cause, _NO_CAUSE)}",
             command_line("queue describe", held.queue),
         )
         for held in {held.queue: held for held in sorted(facts.held_partitions, reverse=True)}.values()
@@ -59,7 +72,7 @@ def queue_without_workers(facts: NodeFacts) -> Iterator[Problem]:
         Problem(
             queue.name,
             f"queue {queue.name!r} has {_jobs(queue.jobs['waiting'], 'waiting job')}, and has had no worker for over "
-            "a day: start a worker, or delete the queue",
+            "a day: start a worker",
             command_line("queue describe", queue.name),
         )
         for queue in facts.queues

@@ -6,14 +6,17 @@ from typing import NamedTuple
 
 import msgspec
 
+from zbroker.shared.queue_settings import HoldCause
+
 
 class QueueReport(msgspec.Struct, kw_only=True):
     """One queue, as its coordinator has it.
 
     Attributes:
         floors: by topic id and partition, for each partition whose cursor is committed: the lowest offset that is
-            unfinished or dead as committed, and the leader epoch of the record before the cursor, or -1. None for a
+            needed from the log as committed, and the leader epoch of the record before the cursor, or -1. None for a
             topic that is being restored, whose cursors come before the jobs below them.
+        causes: by topic id and partition, why the job at the floor needs the log.
         jobs: how many are `waiting`, `delayed`, `leased` and `dead`.
         outcomes: how many attempts have ended in each way since this node took over.
         lost: jobs whose records were deleted or unreadable, since the queue was declared.
@@ -29,6 +32,7 @@ class QueueReport(msgspec.Struct, kw_only=True):
     queue_id: str
     name: str
     floors: dict[tuple[str, int], tuple[int, int]] = {}
+    causes: dict[tuple[str, int], HoldCause] = {}
     workers: int = 0
     jobs: dict[str, int] = {}
     outcomes: dict[str, int] = {}
@@ -43,9 +47,10 @@ class QueueReport(msgspec.Struct, kw_only=True):
 
 
 class HeldPartition(NamedTuple):
-    """A partition that a queue keeps beyond its retention, from the offset `floor` on."""
+    """A partition that a queue keeps beyond its retention, from the offset `floor` on; see `HoldCause`."""
 
     queue: str
     topic: str
     partition: int
     floor: int
+    cause: str = ""

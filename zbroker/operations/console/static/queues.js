@@ -59,7 +59,7 @@ function Queue({ queue, dead, refresh }) {
         ${Object.entries(queue.settings).map(([setting, value]) => html`<div><dt>${setting}</dt><dd>${value}</dd></div>`)}
       </dl>
     <//>
-    ${open && html`<${RecordDialog} name=${open.topic} row=${open.record ?? open} onClose=${() => setOpen()} />`}`;
+    ${open && html`<${RecordDialog} name=${open.topic} queue=${name} row=${open.record ?? open} onClose=${() => setOpen()} />`}`;
 }
 
 export function QueuesPage({ query: { name } }) {

@@ -33,10 +33,10 @@ function Forms({ title, forms, missing, place, whole, showAll }) {
     </section>`;
 }
 
-export function RecordDialog({ name, row: { partition, offset, timestamp, headers }, onClose }) {
+export function RecordDialog({ name, queue = "", row: { partition, offset, timestamp, headers }, onClose }) {
   const [{ record, error }, set] = useState({});
   const [whole, setWhole] = useState(false);
-  const place = { name, partition, offset };
+  const place = { name, partition, offset, ...(queue && { queue }) };
   useEffect(() => void get("record", { ...place, whole }).then((record) => set({ record }), (error) => set({ error })), [whole]);
   const shared = { place, whole, showAll: () => setWhole(true) };
   return html`

@@ -1,0 +1,89 @@
+"""The saved jobs' pages, and the copies of records that jobs have in them. Pure.
+
+A queue copies the record of a job that is set aside for long, and then retention deletes the original. So a saved job
+needs either its copy or its record in the backup's files, and erasures must reach the copies too.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Iterable, Iterator, Sequence
+from functools import cache, partial
+
+import msgspec
+from msgspec.structs import replace
+
+from zbroker.backup.manifest import Manifest, SavedJobs
+from zbroker.protocol.batch import MAX_INT64
+from zbroker.protocol.erasures import rules_for
+from zbroker.protocol.messages import Erasure, JobListing
+
+_decode = msgspec.msgpack.Decoder(list[JobListing]).decode
+
+
+def add_page(saved: SavedJobs, jobs: list[JobListing]) -> None:
+    """Adds jobs. At a restore, a job replaces an earlier one with its offset."""
+    if jobs:
+        saved.pages.append(zlib.compress(msgspec.msgpack.encode(jobs)))
+        saved.has_records |= any(job.record is not None for job in jobs)
+
+
+def jobs_in(saved: SavedJobs) -> Iterator[JobListing]:
+    """Yields all saved jobs."""
+    for page in saved.pages:
+        yield from _decode(zlib.decompress(page))
+
+
+def first_needed(saved: SavedJobs) -> dict[int, int]:
+    """Returns, by partition, the lowest offset whose record a restore of the jobs needs from the backup's files."""
+    uncopied: dict[tuple[int, int], bool] = {}
+    for job in jobs_in(saved):
+        uncopied[job.partition, job.offset] = job.record is None and not job.discarded
+    firsts = dict(saved.cursors or {})
+    for (partition, offset), is_needed in uncopied.items():
+        if is_needed and offset < firsts.get(partition, 0):
+            firsts[partition] = offset
+    return firsts
+
+
+def add_late_copies(saved: SavedJobs, jobs: Iterable[JobListing], log_starts: dict[int, int]) -> None:
+    """Adds those jobs of a later listing that have copies, and whose records the cluster has deleted.
+
+    A job that was waiting before moves the cursor. Every other job below it is finished by now, or is added too.
+    """
+    cursors = saved.cursors or {}
+    late = [job for job in jobs if job.record is not None and job.offset < log_starts.get(job.partition, 0)]
+    add_page(saved, late)
+    for job in late:
+        cursors[job.partition] = max(cursors.get(job.partition, 0), job.offset + 1)
+
+
+def without_erased(saved: SavedJobs, erasures: Sequence[Erasure]) -> SavedJobs:
+    """Returns the jobs without those whose copies are erased."""
+    if not (saved.has_records and erasures):
+        return saved
+    rules = cache(partial(rules_for, erasures))
+    erased = {
+        (job.partition, job.offset)
+        for job in jobs_in(saved)
+        if (record := job.record) is not None
+        and any(rule.erases(job.offset, record.epoch, record.timestamp, record.key) for rule in rules(job.partition))
+    }
+    if not erased:
+        return saved
+    left = SavedJobs(saved.topic_id, saved.cursors)
+    for page in saved.pages:
+        add_page(left, [job for job in _decode(zlib.decompress(page)) if (job.partition, job.offset) not in erased])
+    return left
+
+
+def erase_in_jobs(manifest: Manifest) -> None:
+    """Removes the jobs whose copies are erased. All erasures count each time, since a listing may be older than any."""
+    erasures = {topic.topic_id: list(topic.erasures) for topic in manifest.topics}
+    for topic in manifest.topics:
+        for ancestor in filter(None, (manifest.topic(one.topic_id) for one in topic.ancestors)):
+            if ancestor.deleted:  # it had its last record before the restore, and so before the erasure
+                everything = ((MAX_INT64, MAX_INT64),) * len(ancestor.partitions)
+                erasures[ancestor.topic_id] += [replace(one, ends=everything) for one in topic.erasures if one.ends]
+    for queue in manifest.queues:
+        queue.topics = [without_erased(saved, erasures.get(saved.topic_id, ())) for saved in queue.topics]

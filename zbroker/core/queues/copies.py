@@ -1,0 +1,100 @@
+"""The copies of one partition's records, which let retention pass jobs that are set aside for long.
+
+A job with a copy keeps its offset, its entry and its key. The copy lives exactly as long as the job: the topic's leader
+may have been told that it can delete the record. `copier` decides when a copy is made.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from zbroker.core.queues.ledger import Ledger
+from zbroker.core.queues.records import CopyValue, decode_copy, encode_value
+from zbroker.protocol.batch import EncodedRecord
+from zbroker.protocol.erasures import Rule
+from zbroker.protocol.messages import JobRecord
+
+RECORD_BYTES_MAX = 48 << 10
+"""The largest copy. A restore sends it in the head of a request."""
+COPY_BYTES = 200
+"""What a copy takes in memory besides its bytes."""
+COPY_US = 10
+"""The estimated cost of encoding or decoding a copy, in microseconds."""
+
+
+def size_of(record: JobRecord) -> int:
+    """Returns the size that `RECORD_BYTES_MAX` limits."""
+    return len(msgspec.msgpack.encode(record))
+
+
+class Copies:
+    """The copies of one partition. They stay encoded, as they are stored.
+
+    Attributes:
+        masks: by page number, the offsets that have a copy.
+        rules: the partition's erasures. A copy that they reach is never returned.
+    """
+
+    def __init__(self, ledger: Ledger) -> None:
+        self.masks: dict[int, int] = {}
+        self.rules: tuple[Rule, ...] = ()
+        self._ledger = ledger
+        self._values: dict[int, bytes] = {}
+        self._changed: dict[int, None] = {}
+
+    def __contains__(self, offset: int) -> bool:
+        return offset in self._values
+
+    def offsets(self) -> list[int]:
+        """Returns the offsets that have a copy."""
+        return list(self._values)
+
+    def get(self, offset: int) -> JobRecord | None:
+        """Returns the record at an offset that has a copy, or None if the record is erased."""
+        self._ledger.budget -= COPY_US + 2 * len(self.rules)
+        record = decode_copy(self._values[offset]).record
+        if record is None or any(
+            rule.erases(offset, record.epoch, record.timestamp, record.key) for rule in self.rules
+        ):
+            return None
+        return record
+
+    def is_erased(self, offset: int) -> bool:
+        """Returns whether an offset has a copy of a record that is erased."""
+        return offset in self._values and self.get(offset) is None
+
+    def load(self, offset: int, value: bytes) -> None:
+        """Adds a stored copy."""
+        self._values[offset] = value
+        self.masks[offset >> 6] = self.masks.get(offset >> 6, 0) | 1 << (offset & 63)
+        self._ledger.copies_bytes += COPY_BYTES + len(value)
+
+    def put(self, offset: int, record: JobRecord | None) -> None:
+        """Sets a copy. None only notes that the record is erased."""
+        self.remove(offset)
+        self.load(offset, encode_value(CopyValue(record)))
+        self._ledger.budget -= COPY_US
+        self._changed[offset] = None
+
+    def remove(self, offset: int) -> None:
+        """Removes a copy, if there is one."""
+        value = self._values.pop(offset, None)
+        if value is not None:
+            self.masks[offset >> 6] ^= 1 << (offset & 63)
+            if not self.masks[offset >> 6]:
+                del self.masks[offset >> 6]
+            self._ledger.copies_bytes -= COPY_BYTES + len(value)
+            self._changed[offset] = None
+
+    def write_new(self, place: tuple[str, int], records: list[EncodedRecord]) -> None:
+        """Adds the records of the new copies. `place` is the partition, as in their keys."""
+        for offset in self._changed:
+            if (value := self._values.get(offset)) is not None:
+                records.append(self._ledger.record("copy", (*place, offset), decode_copy(value)))
+
+    def write_removed(self, place: tuple[str, int], records: list[EncodedRecord]) -> None:
+        """Adds the tombstones of the removed copies. Call this after `write_new`."""
+        for offset in self._changed:
+            if offset not in self._values:
+                records.append(self._ledger.record("copy", (*place, offset), None))
+        self._changed.clear()
