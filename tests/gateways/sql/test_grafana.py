@@ -1,4 +1,4 @@
-"""What Grafana's PostgreSQL data source sends, and the idioms of PostgreSQL, beside a real PostgreSQL.
+"""What Grafana's PostgreSQL data source sends, beside a real PostgreSQL.
 
 Grafana itself does not run. The statements have the forms that its source builds: the macros in macros.go, and the
 pickers in postgresMetaQuery.ts. test_drivers.py has its Go drivers.
@@ -6,7 +6,6 @@ pickers in postgresMetaQuery.ts. test_drivers.py has its Go drivers.
 
 from __future__ import annotations
 
-import math
 import re
 import shlex
 import subprocess
@@ -205,41 +204,6 @@ def answer(db, expression):
         return [row[0] for row in db.execute(f"select {expression}")]
     except psycopg.Error:
         return "error"
-
-
-SECOND_100 = "extract(epoch from timestamptz '1970-01-01 00:01:40Z')"
-NULL_AND_1 = "x from (values (null), (1)) t(x) order by x desc"
-TIME = "timestamptz '2026-03-02 23:20Z'"
-
-
-@pytest.mark.parametrize(
-    ("idiom", "in_postgresql", "at_the_port", "instead"),
-    [
-        ("3 / 2", [1], [1.5], "3 // 2"),
-        (f"{SECOND_100}::int / 60 * 60", [60], [100], f"floor({SECOND_100} / 60) * 60"),
-        ("1.5::float8 / 0", "error", [math.inf], None),
-        (NULL_AND_1, [None, 1], [1, None], f"{NULL_AND_1} nulls first"),
-        (f"to_char({TIME}, 'YYYY-MM-DD')", ["2026-03-02"], "error", f"strftime({TIME}, '%Y-%m-%d')"),
-        (
-            f"date_bin('15 minutes', {TIME}, '2000-01-01')",
-            [NOON.replace(hour=23, minute=15)],
-            "error",
-            f"time_bucket(interval 15 minutes, {TIME})",
-        ),
-        (
-            f"date_trunc('day', {TIME}, 'Europe/Berlin')",
-            [NOON.replace(hour=23)],
-            "error",
-            f"time_bucket(interval 1 day, {TIME}, 'Europe/Berlin')",
-        ),
-        ("substring('oven-2' from '[0-9]+')", ["2"], "error", "regexp_extract('oven-2', '[0-9]+')"),
-        ("'[7]'::jsonb ->> 0", ["7"], "error", "'[7]'::json ->> 0"),
-    ],
-)
-def test_the_idioms_differ_as_the_guide_says(db, postgres, idiom, in_postgresql, at_the_port, instead):
-    assert (answer(postgres, idiom), answer(db, idiom)) == (in_postgresql, at_the_port)
-    if instead:
-        assert answer(db, instead) == in_postgresql
 
 
 def test_bare_casts_keep_their_digits_as_in_postgresql(db, postgres):

@@ -13,6 +13,7 @@
 | `catalog`, `zone_names` | the names of the views, `_number`, and the time zone |
 | `column_types` | binds a query to its topics' fields, and has the notes about misleading SQL |
 | `sent_values` | rewrites a query by the rule for untidy JSON |
+| `idioms` | PostgreSQL's idioms in that rewriting |
 | `replaced_rows`, `parts_column` | the newest version of each row, and the column `_frames` |
 | `basis`, `left_out`, `record_notes` | what an answer rests on; the records that it leaves out; notes about them |
 | `names`, `sql_errors` | the topics and columns that a query names; DuckDB's errors, with the column and a hint |

@@ -9,6 +9,7 @@ from zbroker.data.queries.sent_values.aggregates import AGGREGATES
 from zbroker.data.queries.statement import Node, nodes_in
 
 _NO_MEANING = ("alias", "query_location", "query_location_length")
+_ONLY_PICK_ROWS = ("where_clause", "having", "qualify", "condition", "modifiers")
 
 
 def grouped_columns(select: Node, columns: Sequence[str]) -> list[str]:
@@ -29,6 +30,16 @@ def grouped_columns(select: Node, columns: Sequence[str]) -> list[str]:
         for position, (item, name) in enumerate(zip(items, columns, strict=True), 1)
         if any(_selects(group, item, position) for group in groups)
     ]
+
+
+def places_in_keys(select: Node, columns: Sequence[str], keys: Sequence[str]) -> set[int]:
+    """Returns the places in the SQL of all expressions that may go into the values of the key columns."""
+    items = _one_for_each_column(select.get("select_list", []), columns)
+    if items is not None:
+        select = select | {"select_list": [item for item, name in zip(items, columns, strict=True) if name in keys]}
+    nodes = list(nodes_in(select)) if keys else []
+    filters = {id(node) for node in nodes_in([one.get(name) for one in nodes for name in _ONLY_PICK_ROWS])}
+    return {node["query_location"] for node in nodes if "query_location" in node and id(node) not in filters}
 
 
 def _one_for_each_column(items: list[Node], columns: Sequence[str]) -> list[Node] | None:

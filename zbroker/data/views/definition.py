@@ -72,6 +72,7 @@ class Note(msgspec.Struct, frozen=True, omit_defaults=True, tag_field="kind", ta
         worker: whether the nodes should expect reports. A newer version may have further states.
         basis: with `--each`, the digest of what all rows rest on at these offsets. Empty while any period is due.
         is_numbered: whether no column identifies a row.
+        has_idioms: whether the keys come from PostgreSQL's meaning of the SQL's idioms. Up to 0.27, it was DuckDB's.
     """
 
     definition: Definition
@@ -83,6 +84,7 @@ class Note(msgspec.Struct, frozen=True, omit_defaults=True, tag_field="kind", ta
     worker: str = ""
     basis: str = ""
     is_numbered: bool = False
+    has_idioms: bool = False
 
 
 def digest_of(value: object) -> str:
@@ -102,7 +104,7 @@ def encode_note(
 ) -> str:
     """Returns a note as an offset's metadata."""
     shown = replace(definition, archive="")
-    note = Note(shown, definition.digest, turn, refreshed_at, False, restores, worker, basis, is_numbered)
+    note = Note(shown, definition.digest, turn, refreshed_at, False, restores, worker, basis, is_numbered, True)
     text = msgspec.json.encode(note).decode()
     while len(text) > NOTE_MAX:
         sql = note.definition.sql

@@ -63,6 +63,7 @@ class LiveQuery:
         connection: has the query's time zone, and its names for the topics.
         inputs: by topic, once `open` has succeeded.
         bound_sql: what DuckDB runs for the bound result; empty if it has to be bound anew for each run.
+        redefined: see `Binder`.
         mistake: why a new query is refused, although a running query would go on; empty if there is no such reason.
         has_worked: whether the SQL has ever fitted its topics, so that a missing field is no typo.
     """
@@ -71,6 +72,7 @@ class LiveQuery:
         self.connection = feeds.cache.connect()
         self.inputs: dict[str, tuple[Feed, Reader]] = {}
         self.bound_sql = self.mistake = ""
+        self.redefined: Mapping[int, str] = {}
         self.has_worked = False
         self._other_values: list[tuple[OtherValues, Scope]] = []
         self._senders = OtherValueSenders(self.connection)
@@ -288,6 +290,7 @@ class LiveQuery:
                 result = binder.bind(self._sql, self.nodes, None)
                 self._columns = result.columns
             self._depends_on_values = binder.depends_on_values or not self.nodes  # a PIVOT's columns are data
+            self.redefined = binder.redefined
             self.bound_sql = "" if self._depends_on_values else binder.sql
             self.mistake = binder.unknown_members[0] if binder.unknown_members and sees_all else ""
             if has_notes:

@@ -10,7 +10,7 @@ from zbroker.client.periods import Period
 from zbroker.data.queries.json_rows import distinct_names
 from zbroker.data.views import result
 from zbroker.data.views.cache import limiting_time
-from zbroker.data.views.default_key import grouped_columns
+from zbroker.data.views.default_key import grouped_columns, places_in_keys
 from zbroker.data.views.definition import Definition
 from zbroker.data.views.live_query import LiveQuery
 from zbroker.data.views.periods import Periods
@@ -66,6 +66,14 @@ class Runs:
             self.strays.pop(period, None)
             if periods.schedule.has_records(period) and period.since < periods.visible.until:
                 self._find_stray(rows, period, seen)
+
+    def describe_redefined_key(self, rows: Rows) -> str:
+        """Returns a sentence about an idiom in a key to which DuckDB gives another meaning; empty if there is none."""
+        redefined = self._query.redefined
+        if not redefined or (select := self._query.outermost_node()) is None:
+            return ""
+        places = places_in_keys(select, distinct_names(self._query.columns), rows.key_fields)
+        return next((sentence for place, sentence in redefined.items() if place in places), "")
 
     def forget_final_periods(self) -> None:
         """Forgets what the runs of final periods have left out."""

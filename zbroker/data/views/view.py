@@ -266,8 +266,19 @@ class View:
         self._on_progress()
         self.query.has_worked |= self.is_proven
         rows = self._runs.bind()
+        self._check_keys_stay(rows)
         self.progress.is_numbered = rows.is_numbered
         return rows
+
+    def _check_keys_stay(self, rows: Rows) -> None:
+        """Raises `InvalidRequest` if the same SQL may give other keys than the rows of an earlier version have."""
+        note = self.progress.note
+        is_older = note is not None and self.progress.is_stored and not note.has_idioms
+        if is_older and (change := self._runs.describe_redefined_key(rows)):
+            raise InvalidRequest(
+                f"the view's keys may change, because in this version of zbroker, {change}. To accept new keys, edit "
+                "the SQL in any other way, as with a comment"
+            )
 
     def _check_split(self, rows: Rows) -> None:
         self._on_progress()

@@ -170,6 +170,11 @@ class Binder:
         """The result's columns that have values as they were sent, whatever their kinds."""
         return [name for name, kind in zip(self._result.columns, self._result.types, strict=True) if str(kind) == SENT]
 
+    @property
+    def redefined(self) -> Mapping[int, str]:
+        """By their places in the SQL, a sentence about each idiom to which DuckDB gives another meaning."""
+        return self._state.redefined
+
     def count_left_out(self, topic: str, scope: Scope) -> Counter[str]:
         """Returns by field how many values in a scope the query leaves out."""
         found = (one for one in self.other_values if one.topic == topic)

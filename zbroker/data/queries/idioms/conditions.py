@@ -14,7 +14,8 @@ from zbroker.data.queries.statement import Node
 from zbroker.errors import InvalidRequest
 
 _COLUMNS = {"_timestamp": functions.INSTANT, "_key": "VARCHAR", "_partition": "INTEGER"}
-_CALLS = {*functions.RULES, *((name, 2) for name in (*forms.LIKES, "date_part", "substring")), ("clock_timestamp", 0)}
+_CALLS = {*functions.RULES, *((name, 2) for name in (*forms.LIKES, "date_part", "substring"))} - {("-", 2)}
+"""The idioms that such a condition is likely to have. The usual `now() - …` is spared the work."""
 
 
 def without_idioms(condition: Node, expressions: Expressions) -> Node | None:

@@ -16,8 +16,6 @@ LIKES = {"~~": "like_escape", "!~~": "not_like_escape", "~~*": "ilike_escape", "
 
 _RENAMED = {
     "btrim": "trim",
-    "clock_timestamp": "now",
-    "statement_timestamp": "now",
     "json_build_array": "json_array",
     "json_build_object": "json_object",
     "jsonb_build_array": "json_array",
@@ -25,6 +23,7 @@ _RENAMED = {
     "jsonb_array_length": "json_array_length",
     "to_jsonb": "to_json",
 }
+_NEED_CONSTANTS = ("to_char", "to_timestamp", "to_date", "date_bin", "date_trunc", "timezone")
 _BY_TIME = {"first": "arg_min_null", "last": "arg_max_null"}
 _PATHS = re.compile(r"jsonb?_extract_path(_text)?")
 _SECONDS = re.compile(r"(?P<milli>ms|msecs?|mseconds?|milliseconds?)|s|secs?|seconds?", re.IGNORECASE)
@@ -58,7 +57,7 @@ def with_series_as_rows(item: Node, rewriting: Rewriting) -> Node:
     """Returns an item of a select list in which `generate_series` gives rows, unless something takes it as a list."""
     if function_of(item) == "generate_series":
         rewriting.is_changed = True
-        rewriting.redefine(item, "generate_series gives rows", "range(start, end + 1)")
+        rewriting.redefine(item, "generate_series gives rows", "list_concat(generate_series(…))")
         return _filled("unnest(a0)", [item | {"alias": ""}], rewriting)
     if not any(function_of(one) == "generate_series" for one in own_nodes(item)):
         return item
@@ -79,6 +78,14 @@ def _call(node: Node, rewriting: Rewriting) -> Node | None:
     for edge in ("start_expr", "end_expr"):  # as in `range '1 hour' preceding`
         if node.get(edge) and re.search("[a-z:]", _text_of(node[edge], rewriting) or ""):
             return translated(node | {edge: _filled("a0::interval", [node[edge]], rewriting)}, rewriting)
+    refusals.check_texts(name, texts)
+    if name in _NEED_CONSTANTS and any(one["class"] == "CAST" and text for one, text in zip(args, texts, strict=True)):
+        # The SQL port writes a parameter as a cast.
+        bare = (_filled(literal(text), [], rewriting) if text else one for one, text in zip(args, texts, strict=True))
+        return node | {"arguments": [{"name": "", "expression": one} for one in bare]}
+    if name == "to_hex":
+        rewriting.redefine(node, "to_hex gives lower case", "hex(x)")
+        return _filled("lower(a0)", [_renamed(node, "hex")], rewriting)
     if name in _RENAMED:
         return _renamed(node, _RENAMED[name])
     if name in _BY_TIME and len(args) == 2:
@@ -151,6 +158,10 @@ def _cast(node: Node, rewriting: Rewriting) -> Node | None:
         return node | {"child": _filled(f"[{', '.join(items)}]", [], rewriting)}
     if name.startswith(("timestamp", "date")):
         refusals.check_time(text)
+    if name == "timestamptz" and sizes:
+        raise InvalidRequest("timestamptz takes no precision; write date_trunc('second', t)")
+    if name == "interval" and re.match(r"PT?\d", text or ""):
+        raise InvalidRequest("an interval cannot be in ISO 8601; write its units, as in '1 day 2 hours'")
     return None
 
 
@@ -178,7 +189,8 @@ def _text_of(node: Node, rewriting: Rewriting) -> str | None:
     if node.get("class") == "PARAMETER":
         given = rewriting.parameters.get(node["identifier"].casefold())
         return given if isinstance(given, str) else None
-    if node.get("class") == "CAST" and node.get("type_expr", {}).get("type_name", "").lower() in ("text", "varchar"):
+    kind = node.get("type_expr") or {}
+    if kind.get("type_name", "").lower() in ("text", "varchar") and not kind["children"]:
         return _text_of(node["child"], rewriting)
     return str(node["literal"]["text"]) if node.get("literal", {}).get("kind") == "STRING" else None
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 
+from zbroker.data.queries.expressions import function_of
 from zbroker.data.queries.idioms import number_formats, refusals, time_formats
 from zbroker.data.queries.sent_values import parts
 from zbroker.data.queries.sent_values.call import Call
@@ -16,6 +17,7 @@ from zbroker.errors import InvalidRequest
 INSTANT = "TIMESTAMP WITH TIME ZONE"
 JOIN_TEXTS = ("||", "concat", "concat_ws")
 
+_MONTHS = re.compile(r"to_(months|years)\(\D*[1-9]|[1-9]\d* *(mon|y)", re.IGNORECASE)
 _BELOW_A_DAY = re.compile(r"(hour|minute|(milli|micro)?second)s?", re.IGNORECASE)
 
 
@@ -38,6 +40,15 @@ def spelt(value: Value, use: Node, rewriting: Rewriting) -> Value:
         rewriting.redefine(use, "a whole double has no .0 in a text", "format('{}', x)")
         return Value(f"({parts.spelling(value.sql)})", "VARCHAR")
     return value
+
+
+def with_dates_as_instants(call: Node, args: list[Value], rewriting: Rewriting) -> list[Value]:
+    """Returns a call's operands. For a date, `date_trunc` and `generate_series` give a time with a zone."""
+    number = {("date_trunc", 2): 1, ("generate_series", 3): 0}.get((function_of(call), len(args)))
+    if number is None or args[number].type != "DATE" or any(one.type == "TIMESTAMP" for one in args):
+        return args
+    rewriting.redefine(call, f"{function_of(call)} of a date is a time with a zone", "day::timestamp")
+    return [_time(one) if at == number else one for at, one in enumerate(args)]
 
 
 def places_of(name: str, args: list[Value]) -> int | None:
@@ -93,7 +104,7 @@ def _to_timestamp(call: Call) -> Value:
 
 def _date_bin(call: Call) -> Value:
     width, given, origin = call.args
-    if re.search(r"\b(to_)?(mon|month|year)s?\b", width.constant or width.sql, re.IGNORECASE):
+    if _MONTHS.search(width.sql):
         raise InvalidRequest("date_bin takes no months or years; write date_trunc('month', t)")
     time = _time(given)
     if time.type != INSTANT and origin.type != INSTANT:
@@ -146,6 +157,12 @@ def _bucket_among(call: Call) -> Value:
     )
 
 
+def _minus(call: Call) -> Value | None:
+    if [one.type for one in call.args] != ["TIME", "TIME"]:
+        return None
+    return Value(f"to_microseconds({' - '.join(f'epoch_us({one})' for one in call.operands)})", "INTERVAL")
+
+
 def _sum(call: Call) -> Value | None:
     [x] = call.operands
     if call.args[0].type != "INTERVAL" or call.is_distinct:
@@ -166,7 +183,8 @@ RULES: dict[tuple[str, int], Callable[[Call], Value | None]] = {
     ("timezone", 2): _at_time_zone,
     ("width_bucket", 4): _width_bucket,
     ("width_bucket", 2): _bucket_among,
+    ("-", 2): _minus,
     ("sum", 1): _sum,
 }
 """By a function's name and its number of arguments."""
-_ONLY_POSTGRESQL = {name for name, _ in RULES} - {"timezone", "sum"}
+_ONLY_POSTGRESQL = {name for name, _ in RULES} - {"timezone", "-", "sum"}

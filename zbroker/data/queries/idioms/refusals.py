@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 
 from zbroker.data.queries.expressions import arguments_of, function_of
 from zbroker.data.queries.statement import Node, literal, nodes_in
@@ -10,6 +11,8 @@ from zbroker.errors import InvalidRequest
 
 _FILL = "join generate_series(start, end, interval 1 hour) with the grouped rows"
 _MISSING = {
+    "clock_timestamp": "now()",
+    "statement_timestamp": "now()",
     "div": "a // b",
     "every": "bool_and(x)",
     "initcap": "upper(left(x, 1)) || lower(substr(x, 2)) for one word",
@@ -38,6 +41,13 @@ _NO_SYNTAX = {
     r"\bbetween\s+symmetric\b": "for `between symmetric`, write x between least(a, b) and greatest(a, b)",
     r"\)\s*overlaps\s*\(": "for (a, b) overlaps (c, d), write a < d and c < b",
 }
+_TEXTS = {
+    ("date_trunc", 0, r"(?i)^(centur|millenn)"): "databases disagree on a century's start; write year(t) // 100",
+    ("regexp_matches", 1, r"^(\\.|[^\\])*?\\[mMy]"): r"for the edge of a word, write \b",
+    ("regexp_replace", 2, r"^(\\.|[^\\])*?\\&"): r"for the whole match, write \0",
+    ("@>", 1, r'^\s*\{\s*"'): "@> takes only lists; compare the member, as in x.state = 'on'",
+}
+"""By a function, the number of its argument, and a pattern for that argument."""
 _MOMENTS = {"now": "now()", "today": "current_date", "yesterday": "current_date - 1", "tomorrow": "current_date + 1"}
 _AMBIGUOUS_ZONE = r"(?!(?:utc|uct|gmt|z|zulu|est|mst|hst|am|pm|ad|bc)$)(?:[a-z]{3,4}|[a-z]*[-+](?![0:]+$)[\d:]+)"
 _ZONE_IN_TIME = re.compile(r"\d{4}-\d\d-\d\d[ T][\d:.]+ ([a-z]\S*)", re.IGNORECASE)
@@ -48,6 +58,13 @@ def check_exists(name: str) -> None:
     """Raises `InvalidRequest` for a function that only PostgreSQL or TimescaleDB has."""
     if instead := _MISSING.get(name.replace("jsonb_", "json_")):
         raise InvalidRequest(f"there is no function {name}; write {instead}")
+
+
+def check_texts(name: str, texts: Sequence[str | None]) -> None:
+    """Raises `InvalidRequest` if a call has a constant text that only PostgreSQL understands."""
+    for (function, number, pattern), message in _TEXTS.items():
+        if function == name and re.search(pattern, "".join(filter(None, texts[number : number + 1])), re.DOTALL):
+            raise InvalidRequest(message)
 
 
 def syntax_hints(sql: str) -> list[str]:

@@ -57,7 +57,7 @@ class CallSite:
         name = function_of(node)
         is_grouped = is_aggregate(node) and self._scope.groups
         site = CallSite(self._rewriting, self._scope, self._place.within(groups=None)) if is_grouped else self
-        args = site._arguments(node)
+        args = functions.with_dates_as_instants(node, site._arguments(node), self._rewriting)
         is_step = name in ("struct_extract", "array_extract") and len(args) == 2
         if is_step and (args[0].is_open or SENT in args[0].type):
             return self._place.step(*args)

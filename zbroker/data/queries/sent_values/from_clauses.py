@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from zbroker.data.queries.expressions import arguments_of, function_of
-from zbroker.data.queries.idioms import refusals
+from zbroker.data.queries.idioms import functions, refusals
 from zbroker.data.queries.sent_values import comparisons, inside, pivots
 from zbroker.data.queries.sent_values.operands import Operands
 from zbroker.data.queries.sent_values.parts import SENT
@@ -150,6 +150,7 @@ class FromClause:
             sql = self._syntax.text(function) + suffix
             return sql, self._columns_of(sql)
         given = list(map(self._operands.value, arguments_of(function)))
+        given = functions.with_dates_as_instants(function, given, self._rewriting)
         args = [
             self._argument(name, one) if one.is_open and (not number or name in _TAKE_NUMBERS) else one
             for number, one in enumerate(given)

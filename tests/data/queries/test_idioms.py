@@ -1,0 +1,107 @@
+"""PostgreSQL's idioms over untidy fields, and the periods that they set. The SQL port's tests ask a real PostgreSQL."""
+
+from __future__ import annotations
+
+import functools
+from datetime import UTC, date, datetime
+
+import duckdb
+import pytest
+from data.queries.sent_json import Topics
+
+from zbroker.data.queries.expressions import Expressions
+from zbroker.data.queries.scope import Scope
+from zbroker.data.queries.statement import syntax_nodes
+from zbroker.errors import InvalidRequest
+
+MIXED = [{"v": 1.5, "t": "2026-03-02T10:20:00Z"}, {"v": "7", "t": 5}, {"v": "n/a", "t": "never"}, {"v": None}]
+
+
+@pytest.fixture
+def connection():
+    with duckdb.connect() as found:
+        found.execute("set TimeZone = 'Europe/Berlin'")
+        yield found
+
+
+@pytest.fixture
+def topics(connection):
+    return functools.partial(Topics, connection)
+
+
+@pytest.mark.parametrize(
+    ("expression", "expected"),
+    [
+        ("to_char(v, 'FM0.00')", ["1.50", "7.00", None, None]),
+        ("round(v::numeric, 2) || ' V'", ["1.50 V", "7.00 V", None, None]),
+        ("width_bucket(v, 0, 10, 5)", [1, 4, None, None]),
+        ("width_bucket(v, [1, 2])", [1, 2, None, None]),
+        ("format('%s!', v)", ["1.5!", "7!", "n/a!", "!"]),
+        (r"v like 'n\/a'", [False, False, True, None]),
+        ("v = any('{7,n/a}')", [False, True, True, None]),
+        ("to_char(t, 'HH24:MI')", ["11:20", None, None, None]),
+        ("date_bin('1 hour', t, '2026-01-01')::date", [date(2026, 3, 2), None, None, None]),
+        ("date_trunc('year', t, 'UTC')::date", [date(2026, 1, 1), None, None, None]),
+    ],
+)
+def test_an_idiom_takes_the_values_of_its_kind(topics, expression, expected):
+    assert [cell for (cell,) in topics(m=MIXED)(f"select {expression} from m order by _offset")] == expected
+
+
+def test_first_and_last_give_the_values_that_were_sent(topics):
+    ask = topics(m=MIXED[:3])
+    assert ask("select first(v, _timestamp), last(v, _timestamp), first(v order by _offset desc) from m") == [
+        (1.5, "n/a", "n/a")
+    ]
+
+
+def test_duckdbs_own_forms_keep_their_meaning(topics):
+    ask = topics(m=MIXED[:1])
+    assert ask("select format('{}%s', v), len(generate_series(1, 3)), 'ab' similar to '[ab]+' from m") == [
+        ("1.5%s", 3, True)
+    ]
+    assert ask("select unnest(generate_series(1, 2)), v / 2 * 100, regexp_full_match('a%', 'a.') from m") == [
+        (1, 75, True),
+        (2, 75, True),
+    ]
+
+
+def test_a_query_keeps_duckdbs_names(topics):
+    result = topics(m=MIXED).result("select count(*), to_char(1, '0'), max(v) as Top from m order by count")
+    assert result.columns == ["count_star()", "to_char(1, '0')", "Top"]
+
+
+def test_a_misspelt_field_in_an_idiom_is_named(topics):
+    with pytest.raises(duckdb.BinderException, match='column "w" not found'):
+        topics(m=MIXED)("select to_char(w, 'YYYY') from m")
+
+
+def test_date_bin_takes_no_months(topics):
+    with pytest.raises(InvalidRequest, match="write date_trunc"):
+        topics(m=MIXED)("select date_bin(interval 1 month, _timestamp, '2026-01-01') from m")
+
+
+def scope_of(connection, condition):
+    nodes = syntax_nodes(connection, f"select count(*) from m where {condition}")
+    return Scope(nodes, "m", Expressions(connection), is_fetched_now=True)
+
+
+@pytest.mark.parametrize(
+    "limit",
+    [
+        "to_timestamp('2026-06-01 00:00:00.000000', 'YYYY-MM-DD HH24:MI:SS.US')",
+        "to_date('01.06.2026', 'DD.MM.YYYY')",
+        "date_trunc('day', timestamptz '2026-06-01 12:00', 'Africa/Maputo')",
+        "date_bin('1 hour', timestamptz '2026-06-01 00:20', '2026-01-01')",
+    ],
+)
+def test_an_idiom_limits_the_records_that_are_read(connection, limit):
+    midnight = datetime(2026, 5, 31, 22, tzinfo=UTC).timestamp() * 1000
+    assert scope_of(connection, f"_timestamp >= {limit}").find_log_period().since == midnight - 1
+
+
+@pytest.mark.parametrize("condition", [r"_key like 'a\_%'", "_key = any('{a_1}')", "_timestamp::time < '08:00'"])
+def test_notes_count_the_records_that_an_idiom_selects(connection, condition):
+    rows = "from (values ('a_1', timestamptz '2026-06-01 07:00'), ('ab1', '2026-06-01 09:00')) t(_key, _timestamp)"
+    narrowed = scope_of(connection, condition).narrowed(rows)
+    assert connection.execute(f"select _key from ({narrowed.sql})").fetchall() == [("a_1",)]
