@@ -35,8 +35,8 @@ QUERIES_MAX = 4
 """That DuckDB runs at a time, each with one thread. Further queries wait."""
 
 Send = Callable[[bytes], None]
-_Bound = tuple[duckdb.DuckDBPyConnection, duckdb.DuckDBPyRelation, list[str]]
-"""A result, with its connection and the names of its tables."""
+_Bound = tuple[duckdb.DuckDBPyConnection, duckdb.DuckDBPyRelation, list[str], list[str]]
+"""A result, with its connection, the names of its tables, and the names that a client sees for its columns."""
 
 
 class Answers:
@@ -90,11 +90,11 @@ class Answers:
             return self._describe(question, topics, job)
         sql = parameters.with_values(question.text, question.parameter_oids, question.parameters)
         notes: list[str] = []
-        with self._bound(sql, question, topics, job, notes) as (_, result, _):
+        with self._bound(sql, question, topics, job, notes) as (_, result, _, names):
             if question.described is not None:
                 result = rows.as_described(result, question.described)
             count = rows.send_rows(result, question.binary, self._cache.memory, send)
-            return Answer(columns=rows.columns_of(result), row_count=count, notes=notes)
+            return Answer(columns=rows.columns_of(result, names), row_count=count, notes=notes)
 
     def _find_zone(self, name: str) -> str:
         with self._connected() as connection:
@@ -105,11 +105,11 @@ class Answers:
         oids = question.parameter_oids
         bind = functools.partial(self._bound, question=question, topics=topics, job=job, notes=[])
         if parameters.has_open_types(oids):
-            with bind(parameters.with_nulls(question.text, oids)) as (connection, _, tables):
+            with bind(parameters.with_nulls(question.text, oids)) as (connection, _, tables, _):
                 oids = parameters.infer_oids(connection, question.text, oids, tables)
         try:
-            with bind(parameters.with_nulls(question.text, oids)) as (_, result, _):
-                return Answer(columns=rows.columns_of(result), parameter_oids=oids)
+            with bind(parameters.with_nulls(question.text, oids)) as (_, result, _, names):
+                return Answer(columns=rows.columns_of(result, names), parameter_oids=oids)
         except (InvalidRequest, duckdb.BinderException) as error:
             if oids == question.parameter_oids:
                 raise
@@ -125,8 +125,8 @@ class Answers:
             sql = "select table_name as name from information_schema.tables order by 1"
         with self._connected() as connection:
             if catalog.is_asked(sql) and not _names_topic(connection, sql, topics):
-                with self._catalog.bound(sql, question, topics, job) as (own_connection, result):
-                    yield own_connection, result, []
+                with self._catalog.bound(sql, question, topics, job) as (own_connection, result, names):
+                    yield own_connection, result, [], names
                 return
             connection.execute(f"set TimeZone = {literal(question.settings['timezone'])}")
             with job.using(connection):
@@ -140,7 +140,7 @@ class Answers:
                         if bound is not None:
                             query.note_expiry(self._client)
                             notes += query.notes
-                            yield connection, bound, query.view_names()
+                            yield connection, bound, query.view_names(), query.column_names(bound)
                             return
 
     def _check_rights(self, query: TopicQuery) -> None:

@@ -21,7 +21,8 @@ from zbroker.data.queries.session import prepare_connection
 from zbroker.data.queries.statement import literal
 from zbroker.gateways.sql import pg_types
 from zbroker.gateways.sql.channel import Question
-from zbroker.gateways.sql.database import column_names, guard
+from zbroker.gateways.sql.database import guard
+from zbroker.gateways.sql.database.column_names import find_names
 from zbroker.gateways.sql.database.job import Job
 from zbroker.gateways.sql.database.topic_columns import TopicColumns
 from zbroker.gateways.sql.pg_types import PgType
@@ -99,8 +100,8 @@ class PgCatalog:
     @contextlib.contextmanager
     def bound(
         self, sql: str, question: Question, topics: Mapping[str, Topic], job: Job
-    ) -> Iterator[tuple[duckdb.DuckDBPyConnection, duckdb.DuckDBPyRelation]]:
-        """Yields the connection and a question's result, which can be fetched within the block."""
+    ) -> Iterator[tuple[duckdb.DuckDBPyConnection, duckdb.DuckDBPyRelation, list[str]]]:
+        """Yields the connection, a question's result, which can be fetched within the block, and its columns' names."""
         sql = rewrite(sql)
         with job.holding(self._lock), job.using(connection := self._connection):
             nodes = guard.parse_select(connection, sql)
@@ -112,7 +113,8 @@ class PgCatalog:
             readable = self._topic_columns.readable(topics) if lists_columns or _LISTS_TABLES.search(sql) else []
             _fill(connection, "topics", ([self._oid_of(topic), topic.name] for topic in readable))
             _fill(connection, "topic_columns", self._column_rows(readable, job) if lists_columns else [])
-            yield connection, column_names.renamed(connection, connection.sql(sql), sql, nodes)
+            result = connection.sql(sql)
+            yield connection, result, find_names(connection, result.columns, sql, nodes)
 
     @functools.cached_property
     def _connection(self) -> duckdb.DuckDBPyConnection:

@@ -8,25 +8,19 @@ import duckdb
 
 from zbroker.data.queries.idioms.short_names import short_name
 from zbroker.data.queries.sent_values.syntax import Syntax, own_nodes
-from zbroker.data.queries.statement import Node, identifier, syntax_nodes
+from zbroker.data.queries.statement import Node, syntax_nodes
 from zbroker.gateways.sql.sql_text import tokens
 
 _ASCII_LOWER = str.maketrans("ABCDEFGHIJKLMNOPQRSTUVWXYZ", "abcdefghijklmnopqrstuvwxyz")
 """PostgreSQL folds no other letters."""
 
 
-def renamed(
-    connection: duckdb.DuckDBPyConnection, result: duckdb.DuckDBPyRelation, sql: str, nodes: Sequence[Node]
-) -> duckdb.DuckDBPyRelation:
-    """Returns a result with `count` for `count(*)`, and `time` for `as Time`. A field keeps its own spelling."""
-    columns = result.columns
-    names = _names(connection, columns, sql, nodes)
-    if names == columns:
-        return result
-    return result.project(", ".join(f"#{number} as {identifier(name)}" for number, name in enumerate(names, 1)))
+def find_names(connection: duckdb.DuckDBPyConnection, columns: list[str], sql: str, nodes: Sequence[Node]) -> list[str]:
+    """Returns `count` for `count(*)`, and `time` for `as Time`. A field keeps its own spelling.
 
-
-def _names(connection: duckdb.DuckDBPyConnection, columns: list[str], sql: str, nodes: Sequence[Node]) -> list[str]:
+    Args:
+        columns: DuckDB's names for the columns of the query's result.
+    """
     select = next(node for node in nodes if "cte_map" in node)
     while "children" in select:  # a union has its first branch's names
         select = select["children"][0]
@@ -49,12 +43,13 @@ def _is_unnamed(item: Node) -> bool:
 def _folded_aliases(
     connection: duckdb.DuckDBPyConnection, columns: list[str], sql: str, nodes: Sequence[Node], outermost: Node
 ) -> dict[str, str]:
-    """Returns the aliases as PostgreSQL reads them. Only a second parse tells which of them have quotes."""
+    """Returns the aliases as PostgreSQL reads them. Of a name with and without quotes, only a second parse tells."""
     capitals = {name for name in columns if name != name.translate(_ASCII_LOWER)}
     capitals &= {alias for node in nodes for alias in _aliases_in(node)} if capitals else set()
     pieces = list(tokens(sql)) if capitals else []
-    if not any(name in piece.text for name in capitals for piece in pieces if piece.kind == "code"):
-        return {}
+    bare = {name for name in capitals if any(name in piece.text for piece in pieces if piece.kind == "code")}
+    if bare.isdisjoint(piece.text[1:-1] for piece in pieces if piece.kind in ("name", "string")):
+        return {name: name.translate(_ASCII_LOWER) for name in bare}
     lower = "".join(one.text.translate(_ASCII_LOWER) if one.kind == "code" else one.text for one in pieces)
     pairs = zip(nodes, syntax_nodes(connection, lower), strict=False)
     last = sorted(pairs, key=lambda pair: pair[0] is outermost)

@@ -64,12 +64,13 @@ _CELL = r"coalesce(octet_length({0})::integer::bit::blob || {0}, '\xFF\xFF\xFF\x
 _EXACT_TYPES = (pg_types.INT2, pg_types.INT4, pg_types.INT8, pg_types.NUMERIC)
 
 
-def columns_of(result: duckdb.DuckDBPyRelation) -> list[Column]:
-    """Returns a result's columns as a client sees them."""
-    if len(result.columns) > COLUMNS_MAX:
+def columns_of(result: duckdb.DuckDBPyRelation, names: Sequence[str] = ()) -> list[Column]:
+    """Returns a result's columns as a client sees them, with other names if there are any."""
+    names = names or result.columns
+    if len(names) > COLUMNS_MAX:
         raise SqlError(State.TOO_LARGE, f"a result has at most {COLUMNS_MAX:,} columns")
     kinds = (pg_types.type_of(str(kind)) for kind in result.types)
-    return [Column(name, kind.oid) for name, kind in zip(result.columns, kinds, strict=True)]
+    return [Column(name, kind.oid) for name, kind in zip(names, kinds, strict=True)]
 
 
 def as_described(result: duckdb.DuckDBPyRelation, described: Sequence[Column]) -> duckdb.DuckDBPyRelation:

@@ -42,7 +42,8 @@ from zbroker.data.views.readers import Need, Stretch
 from zbroker.data.views.topic_copy import Choice, QueryRows
 from zbroker.errors import InvalidRequest, UnknownTopic, ZBrokerError
 from zbroker.formats.times import now_ms
-from zbroker.gateways.sql.database import column_names, guard
+from zbroker.gateways.sql.database import guard
+from zbroker.gateways.sql.database.column_names import find_names
 from zbroker.gateways.sql.database.copies import Copies, Copy
 from zbroker.gateways.sql.database.job import Job
 from zbroker.gateways.sql.database.rows import ROWS_MAX
@@ -157,7 +158,11 @@ class TopicQuery:
             if result is not None and self._few is not None and len(result) < self._few.rows:
                 self._few = next(self._more, None)
                 result = None
-            yield None if result is None else column_names.renamed(self._connection, result, self._sql, self._nodes)
+            yield result
+
+    def column_names(self, result: duckdb.DuckDBPyRelation) -> list[str]:
+        """Returns the names that a client sees. A relation with these names would cost a further binding."""
+        return find_names(self._connection, result.columns, self._sql, self._nodes)
 
     def view_names(self) -> list[str]:
         """Returns the names of the bound query's tables in SQL."""
