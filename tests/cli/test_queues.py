@@ -17,7 +17,7 @@ from zbroker import Admin, AsyncAdmin, InvalidRequest, InvalidSetting, UnknownPa
 from zbroker.cli.root import cli
 from zbroker.client.admin import queue_operations
 from zbroker.protocol import messages
-from zbroker.testing.nodes import running_node
+from zbroker.testing.nodes import running_node, wait_for
 
 pytestmark = pytest.mark.slow
 
@@ -101,6 +101,27 @@ def test_jobs_are_listed_with_their_records_as_text(run, name):
     assert "there are more than 1 dead job" in done.stderr
     assert json.loads(run("jobs", name, "--state", "delayed", "--json").stdout)["value"] == "later"
     assert json.loads(run("jobs", name, "--state", "leased", "--json").stdout)["worker"]
+
+
+def test_retention_frees_the_disk_behind_a_dead_job_which_is_still_listed_and_redriven(tmp_path):
+    def stored_bytes():
+        return sum(path.stat().st_size for path in tmp_path.rglob("topics/*/*/*.log"))
+
+    with running_node(tmp_path, topics={"fsync": "never"}) as node, Admin(node.servers, PATIENCE) as admin:
+        admin.create_topic("t")
+        admin.declare_queue("q", "t")
+        send(node.servers, "t", b"dead", *[secrets.token_bytes(40_000) for _ in range(50)], key=b"ann")
+        with BareWorker(node.servers, "q") as worker:
+            worker.settle(reject=worker.take(1))
+            assert len(worker.drain(admin)) == 50
+            assert stored_bytes() > 2_000_000
+            admin.alter_topic("t", retention="1s")
+            wait_for(lambda: admin.describe_topic("t").partitions[0].start_offset == 51, PATIENCE, "the retention")
+            wait_for(lambda: stored_bytes() < 100_000, PATIENCE, "the freed bytes")
+            done = CliRunner().invoke(cli, ["queue", "jobs", "q", "--json", "--servers", node.servers])
+            listed = json.loads(done.stdout)
+            assert (listed["key"], listed["value"], "record" in listed, done.stderr) == ("ann", "dead", False, "")
+            assert (admin.redrive("q"), [job.value for job in worker.drain(admin)]) == (1, [b"dead"])
 
 
 def test_a_purge_leaves_leased_and_dead_jobs_and_loses_none(run, admin, servers, name):

@@ -110,6 +110,8 @@ class QueueWorkload:
         self.workers: list[SimulatedWorker] = []
         self._active = True
         self._requests = 0
+        self._put_back: set[Place] = set()
+        """Dead jobs that are released once after their last redrive, so that they need their copies twice."""
         cluster.trace.note("foreman", f"declares {given} on a topic that is {self.cleanup}")
 
         self._topics = QUEUE_TOPICS if profile.churn or rng.random() < 0.4 else (JOBS,)
@@ -164,9 +166,12 @@ class QueueWorkload:
     def _true_time(self) -> int:
         return WALL_START_MS + self.cluster.timeline.now // MS
 
-    def _handle(self, _attempt: Attempt) -> tuple[int, str, int | None]:
+    def _handle(self, attempt: Attempt) -> tuple[int, str, int | None]:
         """See `queue_workers.Handler`. Some jobs take longer than a lease."""
         rng = self.rng
+        if (place := (attempt.job.topic, attempt.job.partition, attempt.job.offset)) in self._put_back:
+            self._put_back.remove(place)
+            return 0, "release", None
         if not self._active:
             return rng.randrange(2 * MS), "ack", None
         takes = rng.choices((0, 20 * MS, 300 * MS, 2 * self.settings.lease * MS), (20, 20, 4, 1))[0]
@@ -314,6 +319,9 @@ class QueueWorkload:
         queue = self.admin.call(messages.DescribeQueue(queue=QUEUE))
         problems = self.observer.unaccounted(queue, dead, kept)
         problems += [f"{worker.name} was told: {error}" for worker in self.workers for error in worker.errors]
+        if not problems and self.cleanup == "aging" and self.settings.holds:
+            cluster.run_until(self._has_expired, DRAIN_SECONDS, "queue-holds: records expire although jobs are dead")
+            self._put_back = {(job.topic, job.partition, job.offset) for job in dead}
         if not problems:
             self._redrive_all(dead)
         for worker in self.alive:

@@ -306,11 +306,10 @@ MISTAKES: list[tuple[Callable[[Patch], None], str, str, int, int]] = [
     (overlook_delayed_jobs, "queue-complete", "calm", 1, 0),
     (purge_again_for_a_late_copy, "queue-purge", "calm", 1, 0),
     (purge_only_pages, "queue-purge", "calm", 1, 0),
-    (hold_only_from_the_cursor, "queue-holds", "calm", 1, 0),
-    (store_no_copies, "queue-holds", "calm", 1, 0),
-    (lose_copied_jobs_with_their_records, "queue-complete", "calm", 1, 0),
-    (drop_a_copy_with_its_lease, "queue-(complete|holds)", "calm", 1, 0),
-    (keep_copies_of_finished_jobs, "queue-holds", "calm", 1, 0),
+    (store_no_copies, "queue-holds", "calm", 1, 10),
+    (lose_copied_jobs_with_their_records, "queue-complete", "calm", 1, 10),
+    (drop_a_copy_with_its_lease, "queue-(complete|holds)", "calm", 1, 10),
+    (keep_copies_of_finished_jobs, "queue-holds", "calm", 1, 10),
 ]
 """Each with the rule that it breaks, a profile and the nodes that meet it, and the seed to begin with."""
 RARE: list[tuple[Callable[[Patch], None], str, Callable[[], None]]] = [

@@ -3,6 +3,9 @@
 import pytest
 from operations.console.visitors import CUT_OFF, HOSTILE, SCREENSHOTS, Visitor
 from support.bare_worker import BareWorker, send
+from support.patience import PATIENCE
+
+from zbroker.testing.nodes import wait_for
 
 pytestmark = pytest.mark.slow
 
@@ -30,6 +33,17 @@ def test_a_page_gets_counts_and_dead_jobs_and_changes_only_what_it_names(visitor
         assert [job["offset"] for job in events.next("dead")] == ["0", "2"]
         admin.delete_queue(topic)
         assert events.next("problem")["error"]["code"] == "unknown_queue"
+
+
+def test_a_dead_job_is_shown_from_its_copy(visitor, admin, servers, topic):
+    kill_jobs(admin, servers, topic, topic)
+    admin.alter_topic(topic, retention="1s")
+    wait_for(lambda: all(job.record for job in admin.jobs(topic)), PATIENCE, "the copies")
+    admin.delete_records(topic, 0, 3)
+    with visitor.stream("queues", name=topic) as events:
+        dead = events.next("dead", lambda jobs: all(job["record"] for job in jobs))
+    assert dead[0]["record"]["value"]["text"] == "cat.jpg"
+    assert visitor.get("record", name=topic, partition=0, offset=0, queue=topic).json["value"][0]["text"] == "cat.jpg"
 
 
 def test_a_visitor_sees_only_queues_with_both_rights(lab, shared):
