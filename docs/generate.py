@@ -56,6 +56,7 @@ SHARED = (
     messages.BridgeDrops,
     messages.BridgeFailure,
     messages.Queue, messages.Failure, messages.LeasedJob, messages.QueueCursor, messages.JobId, messages.JobListing,
+    messages.JobRecord,
 )  # fmt: skip
 
 # Tables ---
