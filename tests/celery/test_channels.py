@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 import uuid
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 
 import celery.exceptions
 import pytest
@@ -114,6 +114,15 @@ def test_a_purge_drops_waiting_and_delayed_tasks_without_a_finding(servers, admi
         assert shop.app.control.purge() == 2
         queue = admin.describe_queue(shop.queue)
         assert (queue.waiting, queue.delayed, queue.lost) == (0, 0, 0)
+
+
+def test_an_eta_without_a_zone_is_utc_and_waits_in_the_cluster(servers, admin, tmp_path):
+    tomorrow = datetime.now(UTC).replace(microsecond=0) + timedelta(days=1)
+    with Shop(servers, tmp_path, timezone="Asia/Tokyo") as shop, shop.app.connection() as connection:
+        shop.press.apply_async(("later",), eta=tomorrow.replace(tzinfo=None))
+        shop.press.delay("now")
+        assert receive(connection, [Queue("celery")], 1)[0].payload[0] == ["now"]
+        assert [job.due for job in admin.jobs(shop.queue, "delayed")] == [tomorrow.timestamp() * 1000]
 
 
 def test_erased_tasks_count_as_discarded_and_never_run(servers, admin, tmp_path):

@@ -69,12 +69,14 @@ def _send_job(namespace: Namespace, queue: str, value: bytes, priority: int, eta
 
 
 def _delay_headers(eta: object) -> list[tuple[str, bytes]]:
-    """Returns the headers that keep a task in the cluster until its `eta`. The worker judges any unclear `eta`."""
+    """Returns the headers that keep a task in the cluster until its `eta`. The worker judges a malformed `eta`."""
     try:
         due = datetime.fromisoformat(str(eta)) if eta else None
     except ValueError:
         return []
-    if due is None or due.tzinfo is None or due.timestamp() <= time.time():
+    if due is not None and due.tzinfo is None:
+        due = due.replace(tzinfo=UTC)  # as Celery's worker reads it
+    if due is None or due.timestamp() <= time.time():
         return []
     return job_headers(not_before=min(due, _LAST_DUE))
 
