@@ -65,6 +65,22 @@ def test_higher_priorities_run_first_even_if_only_the_sender_declares_them(serve
         assert [message.payload for message in receive(other, [Queue("work")], 4)] == [9, 2, 1, 0]
 
 
+def test_a_sender_that_does_not_know_the_highest_priority_uses_the_clusters(servers, admin, namespace, connection):
+    def ends():
+        names = sorted(topic.name for topic in admin.topics() if topic.name.startswith(namespace))
+        return {name.removeprefix(namespace): sum(admin.offsets(name).values()) for name in names}
+
+    Queue("work", max_priority=2)(connection.default_channel).declare()
+    with Connection(f"zbroker://{servers}/{namespace}", transport_options={"delivery_timeout": 60}) as other:
+        for priority in (0, 1, 2, 9):
+            send(other, Queue("work"), priority, priority=priority)
+        send(other, Queue("plain"), 5, priority=5)
+        assert ends() == {".plain": 1, ".work": 1, ".work.p1": 1, ".work.p2": 2}
+        admin.delete_topic(f"{namespace}.work.p2")
+        send(other, Queue("work"), 9, priority=9)
+        assert ends() == {".plain": 1, ".work": 1, ".work.p1": 2}
+
+
 def test_a_new_queue_gets_20_attempts_and_an_existing_one_keeps_its_own(admin, namespace, connection):
     send(connection, Queue("work"), 1)
     assert admin.describe_queue(f"{namespace}.work").settings["attempts"] == 20

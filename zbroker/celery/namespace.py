@@ -13,6 +13,7 @@ import socket
 import threading
 from collections.abc import Callable, Iterator
 from functools import partial, wraps
+from math import inf
 from time import monotonic
 from typing import Any, ParamSpec
 
@@ -25,7 +26,7 @@ from zbroker.celery.options import Options
 from zbroker.celery.shared_topics import Reader, make_shared_topic
 from zbroker.client.admin.admin import Admin
 from zbroker.client.producer.producer import Producer
-from zbroker.client.task_clients import TaskClients, advising_to_prepare, make_queue
+from zbroker.client.task_clients import TaskClients, advising_to_prepare, find_topics, make_queue
 from zbroker.client.worker.worker import QueueWorker
 from zbroker.errors import TopicChanged, UnknownQueue, UnknownTopic, ZBrokerError
 
@@ -33,6 +34,7 @@ PRIORITY_MAX = 9
 _NEW_QUEUE = {"attempts": 20}
 """A killed worker uses an attempt of each task that it had prefetched, and so does a requeue."""
 _FLUSH_SECONDS = 3.0
+_PRIORITIES_SECONDS = 10.0
 _TASK_TIMEOUT_S = 86_400.0
 """How long one attempt of a running task waits for the cluster. Nodes recognise a repeated record for longer."""
 _ESCAPED = re.compile(r"[^A-Za-z0-9._-]|\.(?=p[1-9]\Z)")
@@ -141,6 +143,8 @@ class Process:
         """Shared topics whose last record was dropped, which has been logged."""
         self._made: set[str] = set()
         """Topics that are thought to exist."""
+        self._priorities: dict[str, tuple[float, set[str]]] = {}
+        """By queue: until when the cluster's answer counts, and the topics of the priorities that it has named."""
         self._readers: dict[str, Reader] = {}
         self._readers_lock = threading.Lock()
 
@@ -163,6 +167,19 @@ class Process:
             with self.admin() as admin:
                 make_queue(admin, topics[0], topics, dict(self._options.settings), _NEW_QUEUE)
             self._made.update(topics)
+
+    def existing_priorities(self, queue_name: str, priority: int) -> list[str]:
+        """Returns the topics that the cluster has for a queue's priorities from `priority` down to 1."""
+        if monotonic() >= self._priorities.get(queue_name, (-inf, ()))[0]:
+            self._ask_priorities(queue_name)
+        _, existing = self._priorities[queue_name]
+        return [topic for topic in _topics(queue_name, priority)[:0:-1] if topic in existing]
+
+    @_outlasting_outages
+    def _ask_priorities(self, queue_name: str) -> None:
+        with self.admin() as admin:
+            existing = find_topics(admin, _topics(queue_name, PRIORITY_MAX)[1:])
+        self._priorities[queue_name] = monotonic() + _PRIORITIES_SECONDS, existing
 
     def open_worker(self, topics: list[str]) -> QueueWorker[bytes]:
         """Returns a worker for a queue, which is made if necessary. `topics` are as for `make_queue`."""

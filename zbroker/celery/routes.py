@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import time
 from datetime import UTC, datetime
@@ -15,7 +16,7 @@ from zbroker.celery.failures import NoRoute, Unavailable
 from zbroker.celery.namespace import Namespace
 from zbroker.celery.shared_topics import CONTROL, KINDS, record_key
 from zbroker.client.worker.job import job_headers
-from zbroker.errors import ZBrokerError
+from zbroker.errors import UnknownTopic, ZBrokerError
 
 _LAST_DUE = datetime(2300, 1, 1, tzinfo=UTC)
 """Instead of an `eta` that means "never", such as the year 9999, which would be taken for microseconds."""
@@ -64,8 +65,15 @@ def _work_queues(channel: Any, namespace: Namespace, exchange: str, routing_key:
 
 def _send_job(namespace: Namespace, queue: str, value: bytes, priority: int, eta: object) -> None:
     process, topics = namespace.process, namespace.topics(queue)
+    headers = _delay_headers(eta)
+    if priority and len(topics) == 1:  # only the workers may know the queue's highest priority
+        process.make_queue(topics)
+        for topic in process.existing_priorities(topics[0], priority):
+            with contextlib.suppress(UnknownTopic):  # deleted since
+                process.send(topic, value, lambda: None, headers=headers)
+                return
     topic = topics[min(priority, len(topics) - 1)]
-    process.send(topic, value, partial(process.make_queue, topics), headers=_delay_headers(eta))
+    process.send(topic, value, partial(process.make_queue, topics), headers=headers)
 
 
 def _delay_headers(eta: object) -> list[tuple[str, bytes]]:

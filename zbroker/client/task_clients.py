@@ -17,7 +17,15 @@ from zbroker.client.admin.admin import Admin
 from zbroker.client.admin.partition_history import run_operation
 from zbroker.client.producer.producer import Producer
 from zbroker.client.worker.shared_connection import SharedConnection
-from zbroker.errors import DeliveryTimeout, Forbidden, ServersUnreachable, UnknownQueue, UnknownTopic, ZBrokerError
+from zbroker.errors import (
+    DeliveryTimeout,
+    Forbidden,
+    NotReady,
+    ServersUnreachable,
+    UnknownQueue,
+    UnknownTopic,
+    ZBrokerError,
+)
 from zbroker.shared.security.keys import KeyOption
 
 TASK_RETENTION = "7d"
@@ -76,6 +84,14 @@ def make_queue(
 def check_topic(admin: Admin, topic: str) -> None:
     """Raises `UnknownTopic` unless a topic exists. Unlike `describe_topic`, it asks nothing that a writer may not."""
     run_operation(admin, partial(operations.find_topic, topic, "write"))
+
+
+def find_topics(admin: Admin, names: list[str]) -> set[str]:
+    """Returns those of some topics that exist, and on which the user has a right."""
+    topics = run_operation(admin, partial(operations.metadata, names)).topics
+    if any(topic.error == NotReady.code for topic in topics):
+        raise NotReady("no node with current metadata has answered; try again in a moment")
+    return {topic.name for topic in topics if topic.error is None and topic.name in names}
 
 
 @contextlib.contextmanager
