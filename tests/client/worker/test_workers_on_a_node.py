@@ -493,14 +493,61 @@ def test_a_worker_with_one_thread_that_does_not_hang_goes_on(queue):
         let_go.set()
 
 
+def test_a_handler_that_hangs_in_the_main_thread_is_interrupted(queue):
+    queue.fill(b"")
+    cleaned_up = []
+
+    def handler(_job):
+        try:
+            threading.Event().wait()
+        finally:
+            cleaned_up.append(threading.current_thread())
+
+    with pytest.raises(WorkerFailed, match="all handlers hang"):
+        queue.run(handler, False, job_timeout=0.05)
+    assert cleaned_up == [threading.main_thread()]
+
+
+STUBBORN = """
+import sys, threading
+from zbroker import Producer, QueueWorker
+from zbroker.client.worker import hang_exit
+
+def handler(job):
+    producer.send(sys.argv[2], b"sent before the hang")
+    print("began")
+    while True:
+        try:
+            threading.Event().wait()
+        except Exception:
+            pass
+
+hang_exit.EXIT_GRACE = 0.1
+producer = Producer(sys.argv[1], linger_ms=20_000)
+QueueWorker(sys.argv[1], sys.argv[2], queue=sys.argv[2], job_timeout=1).run(handler)
+"""
+
+
+def test_a_handler_that_ignores_the_interruption_ends_the_process_after_a_flush(queue):
+    queue.fill(b"")
+    command = [sys.executable, "-c", STUBBORN, queue.servers, queue.name]
+    ended = subprocess.run(command, capture_output=True, text=True, timeout=2 * PATIENCE)
+    assert (ended.returncode, ended.stdout) == (1, "began\n")
+    assert "the process exits" in ended.stderr
+    assert sum(queue.admin.offsets(queue.name).values()) == 2
+
+
 @pytest.mark.parametrize(("is_async", "cause"), [(False, "blocks `run`'s thread"), (True, "event loop is blocked")])
-def test_a_handler_that_blocks_the_thread_of_run_is_logged_and_may_still_return(queue, caplog, is_async, cause):
+def test_a_handler_that_blocks_another_thread_or_the_event_loop_is_logged_and_may_still_return(
+    queue, caplog, is_async, cause
+):
     queue.fill(b"")
 
     def handler(_job):
         wait_for(lambda: cause in caplog.text, PATIENCE, "the line in the log")
 
-    queue.run(handler, is_async, job_timeout=0.05)
+    with ThreadPoolExecutor(1) as other:
+        other.submit(queue.run, handler, is_async, job_timeout=0.05).result()
     assert [line for line in caplog.messages if cause in line and f"<Job {queue.name}/0/0, attempt 1>" in line]
 
 

@@ -24,6 +24,7 @@ from zbroker.client.producer.delivery import Delivery, DeliveryGroup
 from zbroker.client.value_type import Value
 from zbroker.client.waiter import run, thread_waiter
 from zbroker.client.worker.base_worker import FAILURE_GRACE, BaseWorker, check_has_run, parts_of
+from zbroker.client.worker.hang_exit import HangExit
 from zbroker.client.worker.job import Job
 from zbroker.client.worker.pools import PoolWatch, is_async_result
 from zbroker.client.worker.prefetch import Prefetch
@@ -111,7 +112,7 @@ class QueueWorker(BaseWorker[Value]):
 
         Args:
             concurrency: how many handlers run at a time, each in its own thread. With 1, the handler runs in the
-                calling thread. A handler that exceeds `job_timeout` cannot be stopped. Its thread takes no other job
+                calling thread. A handler that exceeds `job_timeout` is not stopped then. Its thread takes no other job
                 until the handler returns.
             prefetch: how many extra jobs to lease in advance. The number is for the whole worker, not for each thread.
                 Prefetching makes short jobs several times faster. Prefetched jobs are put back into the queue when you
@@ -123,7 +124,9 @@ class QueueWorker(BaseWorker[Value]):
         Raises:
             WorkerFailed: the handlers of all threads are three times `job_timeout` overdue, or a pool has refused
                 `submit` for two jobs in a row. The worker is then closed, and running jobs end as if their leases had
-                expired. A handler that hangs in the calling thread is only logged.
+                expired. With `concurrency=1` in the main thread, the error is first raised inside the handler. If the
+                handler has not returned 10 seconds later, the producers are flushed and the process exits with status
+                1. With `concurrency=1` in another thread, a handler that hangs is only logged.
             ZBrokerError: any error of `take`. It is raised after the running handlers have returned.
         """
         check_not_client_thread()
@@ -188,6 +191,9 @@ class _Threads:
         self._is_aborted = False
         self._is_waiting_for_work = False
         """With one thread: whether it is in `_wait_for_work`, which it can leave although the work hangs."""
+        self._is_in_handler = False
+        """With one thread: whether it runs the application's code, or waits for its deliveries."""
+        self._hang_exit = HangExit(lambda: self._is_in_handler)
         self._has_failed = False
         self._error: BaseException | None = None
 
@@ -207,6 +213,10 @@ class _Threads:
         error = self._worker._hang_error(self._demand)
         if self._demand.limit > 1 or self._is_waiting_for_work:
             self._fail(error)
+        elif self._hang_exit.is_possible:
+            self._fail(error)
+            if self._has_failed:
+                self._hang_exit.begin(error)
         else:  # if the handler returns after all, the worker can go on
             log.error("the worker takes no jobs, and cannot end, since its handler blocks `run`'s thread: %s", error)
 
@@ -225,7 +235,9 @@ class _Threads:
             threading.Thread(target=self._serve, name=f"zbroker-handler-{number + 1}", daemon=True).start()
         self._worker._ask(self._demand)
         if concurrency == 1:
-            self._serve()
+            can_hang = self._worker._loop.settings.job_timeout is not None
+            with self._hang_exit.watching() if can_hang else contextlib.nullcontext():
+                self._serve()
         while not self._ended.wait(WAIT_MAX):
             pass
         self._wait_for_handlers(FAILURE_GRACE if self._has_failed else inf)
@@ -278,9 +290,13 @@ class _Threads:
             return
         broken_pools = self._pools.broken_pools()
         try:
-            result = self._handler(job) if worker._deserialize(job) else None
-            if result is not None and not self._finish(job, result):
-                return
+            try:
+                self._is_in_handler = True
+                result = self._handler(job) if worker._deserialize(job) else None
+                if result is not None and not self._finish(job, result):
+                    return
+            finally:
+                self._is_in_handler = False
         except BaseException as error:
             exit_if_forked(self._pid, error)
             if not isinstance(error, Exception):
