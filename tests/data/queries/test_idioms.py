@@ -53,6 +53,7 @@ def test_first_and_last_give_the_values_that_were_sent(topics):
     assert ask("select first(v, _timestamp), last(v, _timestamp), first(v order by _offset desc) from m") == [
         (1.5, "n/a", "n/a")
     ]
+    assert ask("select first(v, _offset) over (), last(v, _offset) over () from m") == [(1.5, "n/a")] * 3
 
 
 def test_duckdbs_own_forms_keep_their_meaning(topics):

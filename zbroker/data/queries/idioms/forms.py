@@ -88,8 +88,8 @@ def _call(node: Node, rewriting: Rewriting) -> Node | None:
         return _filled("lower(a0)", [_renamed(node, "hex")], rewriting)
     if name in _RENAMED:
         return _renamed(node, _RENAMED[name])
-    if name in _BY_TIME and len(args) == 2:
-        return _renamed(node, _BY_TIME[name])
+    if len(args) == 2 and (pick := _BY_TIME.get(name.removesuffix("_value"))):  # DuckDB's names in a window
+        return _renamed(node, pick) | ({"type": "WINDOW_AGGREGATE"} if node["class"] == "WINDOW" else {})
     if name == "*" and refusals.is_false_bucket(node):
         raise InvalidRequest(
             f"{rewriting.syntax.text(node)} makes no buckets, because `/` keeps fractions; write floor(x / n) * n, or "
