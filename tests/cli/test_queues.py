@@ -124,6 +124,19 @@ def test_retention_frees_the_disk_behind_a_dead_job_which_is_still_listed_and_re
             assert (admin.redrive("q"), [job.value for job in worker.drain(admin)]) == (1, [b"dead"])
 
 
+def test_erasing_a_job_that_only_its_queue_has_is_allowed_with_a_warning(tmp_path):
+    with running_node(tmp_path, topics={"fsync": "never"}) as node, Admin(node.servers, PATIENCE) as admin:
+        admin.create_topic("t", retention="1s")
+        admin.declare_queue("q", "t")
+        send(node.servers, "t", b"dead", key=b"ann")
+        with BareWorker(node.servers, "q") as worker:
+            worker.settle(reject=worker.take(1))
+        wait_for(lambda: admin.describe_topic("t").partitions[0].start_offset == 1, PATIENCE, "the retention")
+        done = CliRunner().invoke(cli, ["topic", "erase", "t", "--record-key", "ann", "--servers", node.servers])
+        assert (done.exit_code, admin.jobs("q", "dead")) == (0, [])
+        assert "a queue's delayed and dead jobs; these are erased too" in done.stderr
+
+
 def test_a_purge_leaves_leased_and_dead_jobs_and_loses_none(run, admin, servers, name):
     assert "2 jobs dropped" in run("purge", name, "--yes").stderr
     send(servers, name, b"after")

@@ -89,7 +89,11 @@ def _count(topic: messages.Topic, selection: Selection) -> Operation[Tally]:
     if not is_plain and (problem := (yield from _doubt(topic, ends, selection, found))):
         if not _may_have_had_more(topic, ends):
             raise click.ClickException(f"{problem}. Nothing was erased")
-        print_error(f"{problem}. An archive or a backup may have older records, which are erased too", kind="warning")
+        print_error(
+            f"{problem}. An archive or a backup may have older records, and so may a queue's delayed and dead jobs; "
+            "these are erased too",
+            kind="warning",
+        )
     return found
 
 
