@@ -15,7 +15,7 @@ from support.patience import PATIENCE
 
 from zbroker import Admin, Producer
 from zbroker.celery.failures import NoRoute
-from zbroker.celery.shared_topics import SETTINGS
+from zbroker.shared.celery_layout import SETTINGS
 from zbroker.testing.nodes import running_node, wait_for
 
 

@@ -9,8 +9,8 @@ from core.log.world import World
 
 from zbroker.celery import mailboxes
 from zbroker.celery.mailboxes import Binding, Mailboxes
-from zbroker.celery.shared_topics import SETTINGS
 from zbroker.core.broker.partitions.partition import log_settings
+from zbroker.shared.celery_layout import SETTINGS
 from zbroker.shared.topics import TopicSettings, parse_settings
 
 HOUR = 3600

@@ -79,9 +79,8 @@ class Shop(contextlib.ExitStack):
 
     def spawn(self, name, *arguments):
         """Starts the program `celery`, whose output `said` returns."""
-        variables = {
-            "SHOP": json.dumps([self.url, str(self.folder), self.conf]), "PYTHONPATH": str(Path(__file__).parents[1]),
-        }  # fmt: skip
+        path = os.pathsep.join(filter(None, [str(Path(__file__).parents[1]), os.environ.get("PYTHONPATH")]))
+        variables = {"SHOP": json.dumps([self.url, str(self.folder), self.conf]), "PYTHONPATH": path}
         command = [sys.executable, "-m", "celery", "-A", "support.celery_shop", *arguments]
         with (self.folder / f"{name}.log").open("w") as output:
             process = subprocess.Popen(

@@ -10,6 +10,7 @@ the cluster has, of the same name   what happens
 no topic                            it is made and filled
 this topic, restored in part        it gets what it lacks, and is opened
 this topic, restored as a whole     nothing
+one that a Celery worker has made   it is replaced, unless it has had a task
 another topic                       nothing is restored at all, and the error says how to go on
 =================================== =================================================================================
 
@@ -24,11 +25,13 @@ from functools import partial
 from pathlib import Path
 
 import msgspec
+from msgspec.structs import replace
 
 from zbroker.backup.advice import RestoreCall, advise_adding, advise_replacing, find_unwritten
 from zbroker.backup.app_logs import app_of, is_registry
 from zbroker.backup.app_restore import AppRestore
 from zbroker.backup.backup_folder import BackupFolder
+from zbroker.backup.celery_topics import CeleryTopics
 from zbroker.backup.cut_restore import abort_open, is_omitted, note_cuts
 from zbroker.backup.erased_files import restore_erasures, without_erased
 from zbroker.backup.holes import describe_holes
@@ -163,6 +166,8 @@ def restore(
 ) -> RestoreReport:
     """Restores topics as they were at the last backup. The cluster must not have topics with the same names.
 
+    Only the topics that a Celery worker has created are replaced, unless they have had a task.
+
     Records keep their offsets and timestamps, and groups and queues continue from their saved positions. Other clients
     cannot use a topic until it is completely restored. After an interruption, repeat the call to resume.
 
@@ -240,6 +245,7 @@ class _RestoreJob:
             starts = removed_below(manifest, saved)
             for copy in saved.partitions:
                 copy.start_offset = max(copy.start_offset, starts[copy.partition])
+        CeleryTopics(manifest).drop_commands(chosen)
         report.notes = list(_note_incomplete_backup(manifest, chosen))
         report.notes += note_cuts(chosen)
         # An app is saved without holes or not at all, and its copies have other offsets.
@@ -254,6 +260,11 @@ class _RestoreJob:
         try:
             self._client.metadata()
             cluster = self._client.metadata()  # from the controller, which the first answer named
+            celery = CeleryTopics(manifest, cluster.topics)
+            replaced = celery.find_replaceable(
+                self._client, self._servers, cluster.topics, [one.name for one in chosen]
+            )
+            cluster = replace(cluster, topics=[topic for topic in cluster.topics if topic.name not in replaced])
             obstacles = self._describe_obstacles(report, cluster, chosen, offered)
             if obstacles and not wants_users:
                 raise TopicExists(f"the cluster has topics of the same names, and nothing is restored: {obstacles}")
@@ -278,6 +289,10 @@ class _RestoreJob:
             raise
         report.groups, report.queues, report.users = len(groups), len(queues.queues), len(users)
         report.notes += queues.notes
+        if plans and replaced:
+            report.notes.append(
+                f"these new topics of Celery have no task, and are replaced: {join_names(sorted(replaced))}"
+            )
         report.is_other_cluster = cluster.cluster_id != manifest.cluster_id
         if plans and not patterns:
             report.notes += _note_own_topics(cluster, manifest)
@@ -286,7 +301,7 @@ class _RestoreJob:
             report.notes += restore_stops(self._client, manifest, dry_run=dry_run)
         if not dry_run:
             queues.declare()
-            made = {plan.saved.topic_id: self._create_topic(plan, manifest) for plan in plans}
+            made = self._create_topics(plans, manifest, celery, list(replaced))
             self._fill(plans, made, groups, queues, apps)
             self._open_all(plans, made, users, report.notes)
         return report
@@ -493,7 +508,32 @@ class _RestoreJob:
                 )
         self._client.end_restore(topic, wanted)
 
-    def _create_topic(self, plan: _Plan, manifest: Manifest) -> messages.Topic:
+    def _create_topics(
+        self, plans: list[_Plan], manifest: Manifest, celery: CeleryTopics, replaced: list[str]
+    ) -> dict[str, messages.Topic]:
+        """Makes the topics, and returns them by their ids in the backup.
+
+        All `replaced` topics go in one step with the first new one, since only a cluster without topics of its own
+        becomes the continuation of the saved one. A worker then creates the others again, so each may take two tries.
+        """
+
+        def replaceable(names: list[str]) -> dict[str, str]:
+            present = self._client.metadata().topics if names else []
+            return celery.find_replaceable(self._client, self._servers, present, names)
+
+        made: dict[str, messages.Topic] = {}
+        replaces = replaceable(replaced)  # again, since a task may have been sent while the files were checked
+        for plan in plans:
+            try:
+                topic = self._create_topic(plan, manifest, {} if made else replaces)
+            except TopicExists:
+                if not (again := replaceable([plan.saved.name])):
+                    raise
+                topic = self._create_topic(plan, manifest, again)
+            made[plan.saved.topic_id] = topic
+        return made
+
+    def _create_topic(self, plan: _Plan, manifest: Manifest, replaces: dict[str, str]) -> messages.Topic:
         """Makes a topic, or finds the one that was begun. Until it is opened, it accepts its largest saved batch."""
         automatic = _automatic_settings(plan.saved, self._call.replicas)
         settings = {name: value for name, value in plan.topic.settings.items() if name not in automatic}
@@ -502,7 +542,9 @@ class _RestoreJob:
             settings["max_batch"] = largest
         saved = plan.saved
         ancestors = manifest.ancestors_of_restored(saved)
-        return self._client.begin_restore(saved.name, settings, saved.topic_id, saved.kafka_configs, ancestors)
+        return self._client.begin_restore(
+            saved.name, settings, saved.topic_id, saved.kafka_configs, ancestors, replaces
+        )
 
     def _restore_partition(
         self, topic: messages.Topic, copy: SavedPartition, pieces: Iterator[tuple[memoryview, int]]

@@ -26,10 +26,11 @@ from zbroker.celery.mailboxes import Binding, Mailbox
 from zbroker.celery.namespace import Namespace
 from zbroker.celery.refusals import check_durable_queue, check_exchange
 from zbroker.celery.routes import publish
-from zbroker.celery.shared_topics import KINDS, REPLIES
+from zbroker.celery.shared_topics import KINDS
 from zbroker.celery.source import Source
 from zbroker.client.worker.job import Job, error_text
 from zbroker.errors import UnknownQueue
+from zbroker.shared.celery_layout import REPLIES
 
 _MALFORMED = (ValueError, TypeError, KeyError, AttributeError, RecursionError)
 _RESULTS_QUEUE = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")

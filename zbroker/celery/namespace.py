@@ -29,8 +29,8 @@ from zbroker.client.producer.producer import Producer
 from zbroker.client.task_clients import TaskClients, advising_to_prepare, find_topics, make_queue
 from zbroker.client.worker.worker import QueueWorker
 from zbroker.errors import TopicChanged, UnknownQueue, UnknownTopic, ZBrokerError
+from zbroker.shared.celery_layout import PRIORITY_MAX, shared_topic, task_topics
 
-PRIORITY_MAX = 9
 _NEW_QUEUE = {"attempts": 20}
 """A killed worker uses an attempt of each task that it had prefetched, and so does a requeue."""
 _FLUSH_SECONDS = 3.0
@@ -75,11 +75,11 @@ class Namespace:
 
     def topics(self, queue: str) -> list[str]:
         """Returns the topics of one of Celery's queues, by priority from 0 on."""
-        return _topics(self.queue_name(queue), self.priorities.get(queue, 0))
+        return task_topics(self.queue_name(queue), self.priorities.get(queue, 0))
 
     def shared_topic(self, kind: str) -> str:
         """Returns the name of a shared topic."""
-        return f"{self.options.namespace}-{kind}"
+        return shared_topic(self.options.namespace, kind)
 
 
 _namespaces: dict[Options, Namespace] = {}
@@ -121,10 +121,6 @@ def _outlasting_outages(step: Callable[_P, None]) -> Callable[_P, None]:
                 log.warning("a task goes on waiting for the cluster: %s", error)
 
     return repeat
-
-
-def _topics(queue_name: str, priority_max: int) -> list[str]:
-    return [queue_name, *[f"{queue_name}.p{priority}" for priority in range(1, priority_max + 1)]]
 
 
 class Process:
@@ -173,12 +169,12 @@ class Process:
         if monotonic() >= self._priorities.get(queue_name, (-inf, ()))[0]:
             self._ask_priorities(queue_name)
         _, existing = self._priorities[queue_name]
-        return [topic for topic in _topics(queue_name, priority)[:0:-1] if topic in existing]
+        return [topic for topic in task_topics(queue_name, priority)[:0:-1] if topic in existing]
 
     @_outlasting_outages
     def _ask_priorities(self, queue_name: str) -> None:
         with self.admin() as admin:
-            existing = find_topics(admin, _topics(queue_name, PRIORITY_MAX)[1:])
+            existing = find_topics(admin, task_topics(queue_name)[1:])
         self._priorities[queue_name] = monotonic() + _PRIORITIES_SECONDS, existing
 
     def open_worker(self, topics: list[str]) -> QueueWorker[bytes]:
@@ -193,7 +189,7 @@ class Process:
                 with advising_to_prepare(name, topics, _NEW_QUEUE | settings):
                     existing = admin.declare_queue(name, *topics, **_NEW_QUEUE | settings).topics
         # Also priorities that only a sender has declared, or their tasks would wait for ever.
-        urgent_first = [topic for topic in _topics(name, PRIORITY_MAX)[::-1] if topic in {*topics, *existing}]
+        urgent_first = [topic for topic in task_topics(name)[::-1] if topic in {*topics, *existing}]
         return self._usual_clients.workers.worker(
             self._options.servers, *urgent_first, queue=name, settings=settings, wait_for_cluster=True,
             key=self._options.key, client_id=f"celery-{socket.gethostname()}-{os.getpid()}",

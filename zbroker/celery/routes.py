@@ -14,9 +14,10 @@ from kombu.utils.json import dumps
 from zbroker.celery.app_queues import bind_app_queues
 from zbroker.celery.failures import NoRoute, Unavailable
 from zbroker.celery.namespace import Namespace
-from zbroker.celery.shared_topics import CONTROL, KINDS, record_key
+from zbroker.celery.shared_topics import KINDS, record_key
 from zbroker.client.worker.job import job_headers
 from zbroker.errors import UnknownTopic, ZBrokerError
+from zbroker.shared.celery_layout import CONTROL
 
 _LAST_DUE = datetime(2300, 1, 1, tzinfo=UTC)
 """Instead of an `eta` that means "never", such as the year 9999, which would be taken for microseconds."""

@@ -15,11 +15,10 @@ from zbroker.client.admin.admin import Admin
 from zbroker.client.consumer.consumer import Consumer
 from zbroker.client.task_clients import check_topic
 from zbroker.errors import ClientClosed, DataDamaged, InvalidRecord, TopicChanged, UnknownTopic, ZBrokerError
+from zbroker.shared.celery_layout import CONTROL, EVENTS, REPLIES, SETTINGS
 
-CONTROL, REPLIES, EVENTS = "control", "replies", "events"
 KINDS = {"fanout": CONTROL, "direct": REPLIES, "topic": EVENTS}
 """The shared topic for each type of exchange."""
-SETTINGS = {"retention": "1h", "retention_size": "256MiB", "fsync": "interval"}
 _PAUSE_SECONDS = 1.0
 
 log = logging.getLogger("zbroker.celery")

@@ -25,6 +25,8 @@ ERASE_LEVEL = 18
 """From this level on, records can be erased."""
 COPY_LEVEL = 18
 """From this level on, queues copy the records of jobs that are set aside for long."""
+REPLACE_LEVEL = 18
+"""From this level on, a restore can replace topics."""
 
 ADDED: dict[str, int] = {
     "DiskReport": KEEP_LEVEL,
@@ -52,6 +54,7 @@ ADDED: dict[str, int] = {
     "JobListing.record": COPY_LEVEL,
     "ListJobs.saves_records": COPY_LEVEL,
     "QueueFloors.causes": COPY_LEVEL,
+    "CreateTopic.replaces": REPLACE_LEVEL,
 }
 """The level of everything that `MIN_LEVEL` lacks: of a struct by its name, and of a field as `Struct.field`."""
 

@@ -1300,6 +1300,10 @@ class CreateTopic(Message, tag_field="op", tag="create_topic"):
     ] = ""
     kafka_configs: KafkaConfigs = {}
     ancestors: Ancestors = ()
+    replaces: Annotated[
+        dict[TopicName, Id],
+        Meta(description="by name, the ids of topics to delete in the same step; each needs the right to manage it"),
+    ] = {}
 
 
 class CreateTopicReply(Message, tag_field="op", tag="create_topic"):

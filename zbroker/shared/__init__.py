@@ -4,6 +4,6 @@ A module belongs here if both sides have to come to the same answer. It may impo
 below its own:
 
     lag  schemas  security
-    kafka  mqtt  placement  queue_settings
+    celery_layout  kafka  mqtt  placement  queue_settings
     topics
 """

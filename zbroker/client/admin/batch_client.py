@@ -188,12 +188,14 @@ class BatchClient(Admin):
         restored_from: str,
         kafka_configs: dict[str, str] | None = None,
         ancestors: tuple[messages.Ancestor, ...] = (),
+        replaces: dict[str, str] | None = None,
     ) -> messages.Topic:
         """Creates a topic that accepts only the records of a backup. If the topic already exists, returns that topic.
 
         Args:
             restored_from: the topic's id in the backup.
             ancestors: the earlier topics that this topic was restored from.
+            replaces: by name, the ids of topics that are deleted in the same step.
         """
         message = messages.CreateTopic(
             name=name,
@@ -202,6 +204,7 @@ class BatchClient(Admin):
             restored_from=restored_from,
             kafka_configs=kafka_configs or {},
             ancestors=ancestors,
+            replaces=replaces or {},
         )
         return self._run(ask(message, messages.CreateTopicReply)).topic
 

@@ -202,6 +202,9 @@ class Authorizer:
             raise forbidden(user.name, "group", transactional_id)
         if isinstance(request, messages.AddToTransaction):
             self._check_additions(user, request)
+        for replaced in request.replaces if isinstance(request, messages.CreateTopic) else ():
+            if not may(user, "manage", replaced):
+                raise forbidden(user.name, "manage", replaced)
         if isinstance(request, messages.ReportOutcomes) and request.app and not may(user, "group", request.app):
             raise forbidden(user.name, "group", request.app)
         is_of_bridge = isinstance(request, messages.ReportOutcomes) and (request.drops or request.failures)

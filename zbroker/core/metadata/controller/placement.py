@@ -22,17 +22,18 @@ from zbroker.shared.topics import TopicSettings, default_min_insync
 
 
 def place_new(
-    state: ClusterState, name: str, settings: TopicSettings, full_disks: Collection[str] = ()
+    state: ClusterState, name: str, settings: TopicSettings, full_disks: Collection[str] = (), *, is_new: bool = False
 ) -> list[list[str]]:
     """Returns the replicas of a new topic's partitions, or of the partitions that the settings add to a topic.
 
     Args:
         full_disks: nodes that get replicas only if the other usable nodes are on too few machines.
+        is_new: a present topic of that name is being replaced.
 
     Raises:
         NotEnoughReplicas: fewer than `min_insync` nodes are up.
     """
-    topic = state.topic_by_name(name)
+    topic = None if is_new else state.topic_by_name(name)
     present = [] if topic is None else [Partition(each.placement.final, is_fixed=True) for each in topic.partitions]
     partitions = present + [Partition()] * (settings.partitions - len(present))
     machines, racks = state.machines(), state.racks()

@@ -70,7 +70,10 @@ def create_topic(
     name = request.name
     topics.check_name(name)
     existing = state.lowercase_names.get(name.lower())
-    if existing is not None:
+    replaced = {old: old_id for old, old_id in request.replaces.items() if state.topic_ids.get(old) == old_id}
+    for old in replaced:
+        topics.check_not_internal(old)
+    if existing is not None and existing not in replaced:
         topic = state.topics[state.topic_ids[existing]]
         same_request = request.request_id and topic.request_id == request.request_id
         same_backup = request.restored_from and topic.restored_from == request.restored_from
@@ -80,9 +83,10 @@ def create_topic(
         raise TopicExists(f"topic {name!r} exists{differs}")
     defaults = state.topic_defaults or {}
     settings = _new_settings(tuple(request.settings.items()), tuple(defaults.items()), len(state.staying_nodes))
-    replicas = place_new(state, name, settings, full_disks)
+    replicas = place_new(state, name, settings, full_disks, is_new=True)
     configs = {name: parse_config(name, text) for name, text in request.kafka_configs.items()}
     return [
+        *[TopicDeleted(topic_id=old_id, request_id="") for old_id in replaced.values()],
         TopicCreated(
             topic_id=topic_id,
             name=name,

@@ -1,0 +1,75 @@
+"""A worker that starts on a new cluster, before the backup is restored."""
+
+from __future__ import annotations
+
+import shutil
+
+import pytest
+from support.celery_shop import Shop, kill
+from support.patience import PATIENCE
+
+from zbroker import Admin, Producer, TopicExists
+from zbroker.backup import backup, restore
+from zbroker.shared.celery_layout import SETTINGS
+from zbroker.testing.nodes import running_node
+
+OPTIONS = ("--pool=solo", "--without-mingle", "-E")
+
+
+def replace_disk(node):
+    node.kill()
+    shutil.rmtree(node.data)
+    node.start(PATIENCE)
+
+
+def test_a_running_worker_gets_only_the_unfinished_tasks_of_the_backup(tmp_path):
+    with running_node(tmp_path / "node") as node, Shop(node.servers, tmp_path, task_queue_max_priority=1) as shop:
+        first = shop.worker("first", *OPTIONS)
+        shop.press.delay("finished")
+        shop.press.apply_async(("broadcast",), queue="everybody")
+        shop.wait_for_runs("finished")
+        shop.wait_for_runs("broadcast")
+        with Admin(node.servers, PATIENCE) as admin:
+            shop.wait_until_done(admin)
+            origin = admin.cluster().origin
+        kill(first)
+        shop.press.delay("waiting")
+        shop.press.apply_async(("urgent",), priority=1)
+        backup(node.servers, tmp_path / "saved", timeout=PATIENCE)
+        replace_disk(node)
+        second = shop.worker("second", *OPTIONS)
+
+        report = restore(node.servers, tmp_path / "saved", timeout=PATIENCE)
+        assert any("are replaced" in note for note in report.notes)
+        shop.wait_for_runs("waiting")
+        shop.wait_for_runs("urgent")
+        with Admin(node.servers, PATIENCE) as admin:
+            assert admin.cluster().origin == origin
+            control = admin.describe_topic(f"{shop.namespace}-control").partitions[0]
+            assert control.start_offset == control.end_offset > 0
+            shop.wait_until_done(admin)
+        assert sorted(name for name, _ in shop.diary()) == ["broadcast", "finished", "urgent", "waiting"]
+        assert second.poll() is None, shop.said("second")
+
+
+@pytest.mark.parametrize("kept", ["shop.celery", "door-events"])
+def test_a_topic_with_a_task_and_a_topic_that_is_not_celerys_are_in_the_way(tmp_path, kept):
+    def create(admin):
+        admin.create_topics(["shop-control", "door-events"], partitions=1, **SETTINGS)
+        admin.create_topic("shop.celery")
+        admin.declare_queue("shop.celery", "shop.celery")
+
+    with running_node(tmp_path / "node") as node:
+        with Admin(node.servers, PATIENCE) as admin:
+            create(admin)
+        backup(node.servers, tmp_path / "saved", timeout=PATIENCE)
+        replace_disk(node)
+        with Admin(node.servers, PATIENCE) as admin, Producer(node.servers) as producer:
+            create(admin)
+            if kept == "shop.celery":
+                admin.delete_topic("door-events")
+                producer.send(kept, b"task").result()
+            before = {topic.name: topic.id for topic in admin.topics()}
+            with pytest.raises(TopicExists, match=f"nothing is restored: {kept};"):
+                restore(node.servers, tmp_path / "saved", timeout=PATIENCE)
+            assert {topic.name: topic.id for topic in admin.topics()} == before

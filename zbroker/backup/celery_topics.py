@@ -1,0 +1,58 @@
+"""Celery's topics in a restore. A worker that starts on a new cluster creates them, and must not block the restore."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+
+from zbroker.backup.advice import find_unwritten
+from zbroker.backup.manifest import Manifest, SavedTopic
+from zbroker.client.admin.batch_client import BatchClient
+from zbroker.protocol import messages
+from zbroker.protocol.features import REPLACE_LEVEL
+from zbroker.shared.celery_layout import CONTROL, SETTINGS, SHARED_KINDS, possible_namespaces, shared_topic, task_topics
+
+
+class CeleryTopics:
+    """The topics of the namespaces that have a saved queue, and a shared topic with the settings of the transport."""
+
+    def __init__(self, manifest: Manifest, present: Iterable[messages.Topic] = ()) -> None:
+        topics: list[SavedTopic | messages.Topic] = [*manifest.topics, *present]
+        marked = {topic.name for topic in topics if _is_like_shared(topic.settings)}
+        self._saved_ids = {topic.topic_id for topic in manifest.topics}
+        self._controls: set[str] = set()
+        self._shared: set[str] = set()
+        self._for_tasks: set[str] = set()
+        for queue in manifest.queues:
+            for namespace in possible_namespaces(queue.name):
+                shared = {shared_topic(namespace, kind) for kind in SHARED_KINDS}
+                if shared & marked:
+                    self._controls.add(shared_topic(namespace, CONTROL))
+                    self._shared |= shared
+                    self._for_tasks.update(task_topics(queue.name))
+
+    def drop_commands(self, chosen: Iterable[SavedTopic]) -> None:
+        """Leaves out the saved commands and broadcast tasks. A running worker would take them for new ones."""
+        for saved in chosen:
+            if saved.name in self._controls and _is_like_shared(saved.settings):
+                for copy in saved.partitions:
+                    copy.start_offset = copy.end_offset
+
+    def find_replaceable(
+        self, client: BatchClient, servers: str | Sequence[str], present: Iterable[messages.Topic], names: Iterable[str]
+    ) -> dict[str, str]:
+        """Returns, by name, the ids of the cluster's topics with some names that hold nothing to keep."""
+        wanted = (self._shared | self._for_tasks).intersection(names)
+        new = [
+            topic
+            for topic in present
+            if topic.name in wanted and not topic.restored_from and topic.topic_id not in self._saved_ids
+        ]
+        if not new or client.feature_level() < REPLACE_LEVEL:
+            return {}
+        shared = {topic.name for topic in new if topic.name in self._shared and _is_like_shared(topic.settings)}
+        unwritten = find_unwritten(client, servers, [topic for topic in new if topic.name not in shared])
+        return {topic.name: topic.topic_id for topic in new if topic.name in {*shared, *unwritten}}
+
+
+def _is_like_shared(settings: Mapping[str, str | int]) -> bool:
+    return SETTINGS.items() <= settings.items()
