@@ -10,6 +10,8 @@ from support.celery_shop import Shop
 from support.patience import PATIENCE
 
 from zbroker import Forbidden
+from zbroker.protocol.messages import CreateTopic, DescribeQueue, ListTaskQueues, RevokeTasks
+from zbroker.shared.celery_layout import task_digest
 
 
 @pytest.fixture(scope="module")
@@ -62,6 +64,31 @@ def test_the_least_rights_suffice(lab, tmp_path, namespace):
         assert "WARNING" not in worker.said("first")
         assert "ERROR" not in worker.said("first")
         assert lab.node.said().count("forbidden") == refusals
+
+
+def test_the_right_to_send_commands_revokes_only_in_its_own_namespace(lab, tmp_path, namespace):
+    def revoke_directly(queue, **rights):
+        return lab.raw(lab.user(**rights)).ask(RevokeTasks(queue=queue, tasks=[bytes(16)]))
+
+    inner = f"{namespace}.eu"
+    lab.admin.create_topics([f"{inner}-control", f"{inner}.celery"])
+    lab.admin.declare_queue(f"{inner}.celery", f"{inner}.celery")
+    with (
+        shop_of(lab, tmp_path, namespace, write=[".celery"]) as sender,
+        shop_of(lab, tmp_path, namespace, write=["-control"]) as monitor,
+    ):
+        monitor.app.control.revoke(task_id := sender.press.delay("sent").id)
+    described = lab.raw(lab.key).ask(DescribeQueue(queue=sender.queue, include_cursors=True))
+    assert described.revoked == [task_digest(task_id)]
+    assert revoke_directly(sender.queue, write=[sender.queue]).code == "forbidden"
+    assert revoke_directly(f"{inner}.celery", write=[f"{namespace}-control"]).code == "forbidden"
+    assert lab.raw(lab.user(write=[sender.queue])).ask(ListTaskQueues(namespace=namespace)).queues == []
+
+
+def test_replacing_a_topic_needs_the_right_to_manage_it(lab, namespace):
+    other = lab.admin.describe_topic(f"{namespace}-control")
+    request = CreateTopic(name=f"{namespace}.new", replaces={other.name: other.id})
+    assert lab.raw(lab.user(manage=[request.name])).ask(request).code == "forbidden"
 
 
 def test_a_sender_is_told_which_right_it_lacks(lab, tmp_path, namespace):

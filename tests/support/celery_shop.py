@@ -39,12 +39,12 @@ def make_app(url, folder, conf):
         return name + "!"
 
     @app.task(name="jam", bind=True, shared=False)
-    def jam(self, until=None):
+    def jam(self, until=None, countdown=0.1):
         note("jam")
         if until:
             wait_for(Path(folder, until).exists, PATIENCE)
         if self.request.retries < 2:
-            raise self.retry(countdown=0.1)
+            raise self.retry(countdown=countdown)
         return "clear"
 
     @app.task(name="bounce", bind=True, shared=False)

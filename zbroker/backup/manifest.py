@@ -172,6 +172,8 @@ class SavedQueue(msgspec.Struct):
     settings: dict[str, str | int]
     topics: list[SavedJobs] = []
     deleted: bool = False
+    revoked: list[bytes] = []
+    """The digests of the revoked tasks of Celery."""
 
 
 class Manifest(msgspec.Struct):

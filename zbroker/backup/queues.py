@@ -23,7 +23,7 @@ from zbroker.base.text import command_line, format_count
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.errors import ClientClosed, InvalidSetting, UnknownQueue, UnsupportedVersion, ZBrokerError
 from zbroker.protocol import messages
-from zbroker.protocol.features import COPY_LEVEL
+from zbroker.protocol.features import COPY_LEVEL, REVOKE_LEVEL
 
 TIMEOUTS_MAX = 3
 """After this many coordinators in a row have not answered, the remaining queues are skipped."""
@@ -53,12 +53,16 @@ def save_queues(
         known: dict[str, SavedJobs] = {}
         if old and old.queue_id == queue.queue_id:
             known = {jobs.topic_id: jobs for jobs in old.topics}
+            saved.revoked = old.revoked
         wanted = {name: chosen[name] for name in queue.topics if name in chosen}
         try:
             if wanted and len(timeouts) >= TIMEOUTS_MAX:
                 raise timeouts[-1]
             if wanted:
-                known |= _read_jobs(client, queue, wanted)
+                read, revoked = _read_jobs(client, queue, wanted)
+                older = saved.revoked if known.keys() - read.keys() - deleted else []  # for the jobs of earlier runs
+                saved.revoked = list(dict.fromkeys([*revoked, *older]))
+                known |= read
                 timeouts.clear()
         except ClientClosed:
             raise
@@ -81,8 +85,13 @@ def save_queues(
     manifest.queues = queues
 
 
-def _read_jobs(client: BatchClient, queue: messages.Queue, wanted: Mapping[str, str]) -> dict[str, SavedJobs]:
-    """Returns a queue's cursors and jobs by topic id. A topic that is deleted meanwhile is left out."""
+def _read_jobs(
+    client: BatchClient, queue: messages.Queue, wanted: Mapping[str, str]
+) -> tuple[dict[str, SavedJobs], list[bytes]]:
+    """Returns a queue's cursors and jobs by topic id, and its revocations. Omits a topic that is deleted meanwhile.
+
+    A revocation outlives its jobs, so those that come with the first cursors cover all jobs that are saved.
+    """
     saved = {name: SavedJobs(topic_id) for name, topic_id in wanted.items()}
     # A discarded job's mark is removed once the cursor has passed it, which may be just after the cursor was read.
     marks = {_place(job): job for page in client.unfinished_jobs(queue.name) for job in page if job.discarded}
@@ -103,7 +112,8 @@ def _read_jobs(client: BatchClient, queue: messages.Queue, wanted: Mapping[str, 
     for one in first.cursors:
         if (end := ends.get((one.topic_id, one.partition))) is not None:
             cursors.setdefault(one.topic_id, {})[one.partition] = min(one.offset, end)
-    return {one: replace(saved[name], cursors=cursors[one]) for name, one in wanted.items() if one in cursors}
+    read = {one: replace(saved[name], cursors=cursors[one]) for name, one in wanted.items() if one in cursors}
+    return read, first.revoked
 
 
 def _place(job: messages.JobListing) -> tuple[str, int, int]:
@@ -181,7 +191,7 @@ class QueueRestore:
         Raises:
             InvalidSetting: an existing queue has a different `order`.
             Forbidden: the user lacks a right on a queue.
-            UnsupportedVersion: the cluster cannot store the copies of records that jobs have.
+            UnsupportedVersion: the cluster cannot store the copies of records that jobs have, or revocations.
         """
         self._client = client
         self._topics = {topic.topic_id: topic for topic in topics}
@@ -199,6 +209,11 @@ class QueueRestore:
                 raise UnsupportedVersion(
                     f"jobs of queue {queue.name} have copies of their records, which this cluster cannot store yet; "
                     "upgrade its nodes, and run `zbroker cluster finish-upgrade`"
+                )
+            if parts and queue.revoked and client.feature_level() < REVOKE_LEVEL:
+                raise UnsupportedVersion(
+                    f"queue {queue.name} has revoked tasks, which this cluster would run; upgrade its nodes, and run "
+                    "`zbroker cluster finish-upgrade`"
                 )
             if parts or (every and not queue.deleted and queue.name not in present):
                 self.queues.append(replace(queue, topics=parts))
@@ -254,6 +269,8 @@ class QueueRestore:
                 ]
                 record_ends = {one.partition: one.end_offset for one in copies}
                 self._client.restore_jobs(queue.name, cursors, _jobs_to_restore(saved, ends, record_ends))
+            if queue.topics:  # only now, or the coordinator would find no job for them, and remove them
+                self._client.revoke_tasks(queue.name, queue.revoked)
 
 
 def _jobs_to_restore(

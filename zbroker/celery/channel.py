@@ -25,6 +25,7 @@ from zbroker.celery.failures import connection_errors
 from zbroker.celery.mailboxes import Binding, Mailbox
 from zbroker.celery.namespace import Namespace
 from zbroker.celery.refusals import check_durable_queue, check_exchange
+from zbroker.celery.revocations import Repeater, note_if_revoked
 from zbroker.celery.routes import publish
 from zbroker.celery.shared_topics import KINDS
 from zbroker.celery.source import Source
@@ -68,6 +69,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         """The consumers by their tags, with the one that was served last at the end."""
         self._sources: dict[str, Source] = {}
         self._held: dict[str, Job[bytes] | _Letter] = {}
+        self._repeater = Repeater(self._namespace)
 
     def _mailbox(self, queue: str) -> Mailbox | None:
         return self._namespace.process.mailboxes.get(queue)
@@ -238,6 +240,8 @@ class Channel(virtual.Channel):  # type: ignore[misc]
                 if self._turns.pop(tag, None) is not None:
                     self._turns[tag] = consumer
                 consumer.callback(message)
+                if mailbox is not None:
+                    self._repeater.hear(message)
                 return True
         return False
 
@@ -248,6 +252,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]
 
     def ask(self) -> float:
         """Asks each work queue for as many jobs as Celery has room for; returns when to call again at the latest."""
+        self._repeater.repeat()
         sources = [self._sources[each.queue] for each in list(self._turns.values()) if each.mailbox is None]
         if not sources:
             return inf
@@ -287,6 +292,8 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         properties["delivery_info"]["redelivered"] = isinstance(taken, Job) and taken.attempt > 1
         if not isinstance(raw.get("headers") or {}, dict):
             raise TypeError("expected a map as `headers`")
+        if isinstance(taken, Job):
+            note_if_revoked(taken, raw.get("headers") or {})
         return self.Message(raw, channel=self)
 
     # Settling ---

@@ -26,10 +26,10 @@ from zbroker.celery.options import Options
 from zbroker.celery.shared_topics import Reader, make_shared_topic
 from zbroker.client.admin.admin import Admin
 from zbroker.client.producer.producer import Producer
-from zbroker.client.task_clients import TaskClients, advising_to_prepare, find_topics, make_queue
+from zbroker.client.task_clients import TaskClients, advising_to_prepare, find_topics, make_queue, revoke_tasks
 from zbroker.client.worker.worker import QueueWorker
-from zbroker.errors import TopicChanged, UnknownQueue, UnknownTopic, ZBrokerError
-from zbroker.shared.celery_layout import PRIORITY_MAX, shared_topic, task_topics
+from zbroker.errors import TopicChanged, UnknownOperation, UnknownQueue, UnknownTopic, UnsupportedVersion, ZBrokerError
+from zbroker.shared.celery_layout import PRIORITY_MAX, shared_topic, task_digest, task_topics
 
 _NEW_QUEUE = {"attempts": 20}
 """A killed worker uses an attempt of each task that it had prefetched, and so does a requeue."""
@@ -141,6 +141,7 @@ class Process:
         """Topics that are thought to exist."""
         self._priorities: dict[str, tuple[float, set[str]]] = {}
         """By queue: until when the cluster's answer counts, and the topics of the priorities that it has named."""
+        self._is_warned_of_level = False
         self._readers: dict[str, Reader] = {}
         self._readers_lock = threading.Lock()
 
@@ -194,6 +195,20 @@ class Process:
             self._options.servers, *urgent_first, queue=name, settings=settings, wait_for_cluster=True,
             key=self._options.key, client_id=f"celery-{socket.gethostname()}-{os.getpid()}",
         )  # fmt: skip
+
+    @_outlasting_outages
+    def revoke(self, task_ids: list[str]) -> None:
+        """Has all queues of the namespace store revocations. Only warns if the cluster is too old for that."""
+        try:
+            with self.admin() as admin:
+                revoke_tasks(admin, self._options.namespace, [task_digest(task_id) for task_id in task_ids])
+        except (UnknownOperation, UnsupportedVersion):
+            if not self._is_warned_of_level:
+                self._is_warned_of_level = True
+                log.warning(
+                    "this cluster cannot store revocations, so a revoked task runs once the workers have forgotten "
+                    "it; upgrade all nodes, and run `zbroker cluster finish-upgrade`"
+                )
 
     # Sending ---
 

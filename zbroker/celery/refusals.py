@@ -16,6 +16,8 @@ _OLDEST = (5, 7)
 _PRIVATE_PARTS = (
     "celery._state:_get_active_apps",
     "celery.worker.consumer.mingle:Mingle.compatible_transports.add",
+    "celery.worker.state:requests",
+    "celery.worker.state:revoked.add",
     "kombu.transport.base:to_rabbitmq_queue_arguments",
     "kombu.transport.virtual:Channel._get_message_priority",
     "kombu.transport.virtual:Channel._inplace_augment_message",
@@ -75,7 +77,7 @@ def check_durable_queue(name: str, arguments: Mapping[str, Any]) -> None:
     if name.endswith(".pidbox") or name.startswith("celeryev."):
         raise ImproperlyConfigured(
             "zbroker has no durable queues for commands and events; remove control_queue_durable and "
-            "event_queue_durable, and keep revokes with `--statedb`"
+            "event_queue_durable. The work queues store revocations"
         )
     for argument, instead in _QUEUE_ARGUMENTS.items():
         if arguments.get(argument) is not None:

@@ -14,6 +14,7 @@ from kombu.utils.json import dumps
 from zbroker.celery.app_queues import bind_app_queues
 from zbroker.celery.failures import NoRoute, Unavailable
 from zbroker.celery.namespace import Namespace
+from zbroker.celery.revocations import store_revocations
 from zbroker.celery.shared_topics import KINDS, record_key
 from zbroker.client.worker.job import job_headers
 from zbroker.errors import UnknownTopic, ZBrokerError
@@ -46,6 +47,8 @@ def publish(channel: Any, namespace: Namespace, message: dict[str, Any], exchang
             _send_job(namespace, queue, value, channel._get_message_priority(message), message["headers"].get("eta"))
         if is_broadcast or not (is_task or (queues and not exchange)):
             _send_shared(namespace, KINDS[channel.typeof(exchange).type], value, exchange, routing_key)
+        if not is_task:
+            store_revocations(channel, namespace, message, exchange)
     except Unavailable as error:
         if is_task and isinstance(error.__cause__, ZBrokerError) and error.__cause__.outcome_unknown:
             name, task_id = message["headers"]["task"], message["headers"].get("id")

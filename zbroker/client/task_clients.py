@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any
 
 from zbroker.base.text import command_line
-from zbroker.client.admin import operations
+from zbroker.client.admin import operations, queue_operations
 from zbroker.client.admin.admin import Admin
 from zbroker.client.admin.partition_history import run_operation
 from zbroker.client.producer.producer import Producer
@@ -92,6 +92,11 @@ def find_topics(admin: Admin, names: list[str]) -> set[str]:
     if any(topic.error == NotReady.code for topic in topics):
         raise NotReady("no node with current metadata has answered; try again in a moment")
     return {topic.name for topic in topics if topic.error is None and topic.name in names}
+
+
+def revoke_tasks(admin: Admin, namespace: str, tasks: list[bytes]) -> None:
+    """Returns once all queues of a namespace of Celery have committed the revocations."""
+    run_operation(admin, partial(queue_operations.revoke_tasks, namespace, tasks))
 
 
 @contextlib.contextmanager

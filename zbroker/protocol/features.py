@@ -27,6 +27,8 @@ COPY_LEVEL = 18
 """From this level on, queues copy the records of jobs that are set aside for long."""
 REPLACE_LEVEL = 18
 """From this level on, a restore can replace topics."""
+REVOKE_LEVEL = 18
+"""From this level on, queues store the revocations of Celery's tasks."""
 
 ADDED: dict[str, int] = {
     "DiskReport": KEEP_LEVEL,
@@ -55,6 +57,11 @@ ADDED: dict[str, int] = {
     "ListJobs.saves_records": COPY_LEVEL,
     "QueueFloors.causes": COPY_LEVEL,
     "CreateTopic.replaces": REPLACE_LEVEL,
+    "ListTaskQueues": REVOKE_LEVEL,
+    "ListTaskQueuesReply": REVOKE_LEVEL,
+    "RevokeTasks": REVOKE_LEVEL,
+    "RevokeTasksReply": REVOKE_LEVEL,
+    "DescribeQueueReply.revoked": REVOKE_LEVEL,
 }
 """The level of everything that `MIN_LEVEL` lacks: of a struct by its name, and of a field as `Struct.field`."""
 

@@ -45,6 +45,7 @@ KafkaConfigs = Annotated[
 GroupName = Annotated[str, Meta(description="the group's name", max_length=255)]
 QueueName = Annotated[str, Meta(description="the queue's name", max_length=255)]
 Receipt = Annotated[bytes, Meta(description="names one lease of one job", max_length=32)]
+TaskDigest = Annotated[bytes, Meta(max_length=16)]
 JobOffset = Annotated[Uint, Meta(description="the offset of the job's record")]
 JobState = Literal["delayed", "leased", "dead"]
 RestoredFrom = Annotated[
@@ -1177,6 +1178,7 @@ class DescribeQueueReply(Message, tag_field="op", tag="describe_queue", kw_only=
     lost: Annotated[int, Meta(description="jobs whose records were deleted or unreadable, since it was declared")] = 0
     incomplete: Annotated[bool, Meta(description="a partition's leader has not answered: more may be waiting")] = False
     cursors: Annotated[list[QueueCursor], Meta(description="of all partitions, where they were asked for")] = []
+    revoked: Annotated[list[TaskDigest], Meta(description="with `cursors`: the tasks that are revoked")] = []
 
 
 class JobId(msgspec.Struct, omit_defaults=True, kw_only=True):
@@ -1276,6 +1278,35 @@ class PurgeQueueReply(Message, tag_field="op", tag="purge_queue"):
 
     ticket: Annotated[int, Meta(description="to send next; 0: the purge is complete")] = 0
     count: Annotated[int, Meta(description="how many jobs the purge has dropped at this coordinator")] = 0
+
+
+class ListTaskQueues(Message, tag_field="op", tag="list_task_queues"):
+    """Asks for the queues of a namespace of Celery in which the user may revoke tasks."""
+
+    namespace: Annotated[TopicName, Meta(description="the queues' names begin with it and a dot")] = ""
+
+
+class ListTaskQueuesReply(Message, tag_field="op", tag="list_task_queues"):
+    """The queues, by metadata that are as new as the request."""
+
+    queues: Annotated[list[str], Meta(description="their names")] = []
+
+
+class RevokeTasks(Message, tag_field="op", tag="revoke_tasks"):
+    """Revokes tasks of Celery; only the coordinator takes it. It may be repeated.
+
+    Their jobs are due at once, and are leased with the header `zbroker-revoked`. The right to write to the namespace's
+    topic for commands suffices.
+    """
+
+    queue: QueueName = ""
+    tasks: Annotated[
+        list[TaskDigest], Meta(description="of each task's id in UTF-8, the BLAKE2b hash of 16 bytes")
+    ] = []
+
+
+class RevokeTasksReply(Message, tag_field="op", tag="revoke_tasks"):
+    """The revocations are committed. It does not tell whether the queue has the tasks."""
 
 
 # Administration ---
@@ -1965,6 +1996,7 @@ Request = (
     | FindCoordinator | GroupHeartbeat | CommitOffsets | FetchOffsets
     | DescribeGroup | ListGroups | DeleteGroup | DescribeUsers | AlterUsers
     | ProduceIf | DeclareQueue | DeleteQueue | Work | DescribeQueue | ListJobs | AlterJobs | PurgeQueue
+    | ListTaskQueues | RevokeTasks
     | AddToTransaction | EndTransaction | ListTransactions | DescribeTransaction | AbortTransaction | DescribeProducers
     | DescribeServices | RestartService | StopService | StartService | ReportOutcomes | ReserveProducerId | PauseCommits
 )  # fmt: skip
@@ -1978,7 +2010,7 @@ Reply = (
     | FindCoordinatorReply | GroupHeartbeatReply | CommitOffsetsReply | FetchOffsetsReply
     | DescribeGroupReply | ListGroupsReply | DeleteGroupReply | DescribeUsersReply | AlterUsersReply
     | ProduceIfReply | DeclareQueueReply | DeleteQueueReply | WorkReply | DescribeQueueReply | ListJobsReply
-    | AlterJobsReply | PurgeQueueReply
+    | AlterJobsReply | PurgeQueueReply | ListTaskQueuesReply | RevokeTasksReply
     | AddToTransactionReply | EndTransactionReply | ListTransactionsReply | DescribeTransactionReply
     | AbortTransactionReply | DescribeProducersReply | DescribeServicesReply | RestartServiceReply
     | StopServiceReply | StartServiceReply | ReportOutcomesReply | ReserveProducerIdReply | PauseCommitsReply

@@ -1,11 +1,32 @@
-"""The names and settings by which the transport for Celery, nodes and restores know a namespace. Imports no Celery."""
+"""How the transport for Celery, nodes and restores know a namespace and a task. Imports no Celery."""
 
 from __future__ import annotations
+
+from collections.abc import Container
+from hashlib import blake2b
+
+import msgspec
+
+from zbroker.protocol.batch import DECODE_ERRORS
 
 CONTROL, REPLIES, EVENTS = SHARED_KINDS = "control", "replies", "events"
 SETTINGS = {"retention": "1h", "retention_size": "256MiB", "fsync": "interval"}
 """The settings of a shared topic."""
 PRIORITY_MAX = 9
+REVOKED_HEADER = "zbroker-revoked"
+"""A coordinator adds this header to a job whose task is revoked."""
+
+
+class _Headers(msgspec.Struct, gc=False):
+    id: str
+    task: str
+
+
+class _Task(msgspec.Struct, gc=False):
+    headers: _Headers
+
+
+_decode_task = msgspec.json.Decoder(_Task).decode
 
 
 def shared_topic(namespace: str, kind: str) -> str:
@@ -25,3 +46,27 @@ def possible_namespaces(queue_name: str) -> list[str]:
     ['shop.eu', 'shop']
     """
     return [queue_name[:at] for at in range(len(queue_name) - 1, 0, -1) if queue_name[at] == "."]
+
+
+def namespace_of_queue(queue_name: str, topics: Container[str]) -> str | None:
+    """Returns the namespace whose commands reach a work queue in a cluster with these topics, or None.
+
+    >>> namespace_of_queue("shop.eu.celery", {"shop.eu.celery", "shop-control", "shop.eu-control"})
+    'shop.eu'
+    """
+    if queue_name not in topics:
+        return None
+    return next((each for each in possible_namespaces(queue_name) if shared_topic(each, CONTROL) in topics), None)
+
+
+def task_digest(task_id: str) -> bytes:
+    """Returns what stands for a task's id in requests and in the stored state, so it must never change."""
+    return blake2b(task_id.encode(errors="surrogatepass"), digest_size=16).digest()
+
+
+def task_in(value: bytes | None) -> bytes | None:
+    """Returns the digest of the task in a record's value, or None if the value is no task of Celery."""
+    try:
+        return task_digest(_decode_task(value or b"").headers.id)
+    except (*DECODE_ERRORS, RecursionError):
+        return None

@@ -22,7 +22,16 @@ from zbroker.testing.nodes import wait_for
 pytestmark = pytest.mark.slow
 
 NEEDS: dict[str, list[type[Any]]] = {
-    "known": [m.Hello, m.Status, m.Metadata, m.FindCoordinator, m.InitProducerId, m.ListGroups, m.ListTransactions],
+    "known": [
+        m.Hello,
+        m.Status,
+        m.Metadata,
+        m.FindCoordinator,
+        m.InitProducerId,
+        m.ListGroups,
+        m.ListTransactions,
+        m.ListTaskQueues,
+    ],
     "read": [m.Fetch, m.ListOffsets, m.Stats, m.DescribeProducers],
     "write": [m.Produce, m.ProduceIf, m.ReportOutcomes, m.CompactTopic],
     "manage": [
@@ -48,6 +57,7 @@ NEEDS: dict[str, list[type[Any]]] = {
         m.ListJobs,
         m.AlterJobs,
         m.PurgeQueue,
+        m.RevokeTasks,
         m.AddToTransaction,
         m.EndTransaction,
         m.DescribeTransaction,

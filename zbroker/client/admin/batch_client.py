@@ -357,8 +357,15 @@ class BatchClient(Admin):
         for some in split_list(jobs):
             self._ask_queue(messages.AlterJobs(queue=queue, action="restore", restored=some), messages.AlterJobsReply)
 
+    def revoke_tasks(self, queue: str, tasks: Iterable[bytes]) -> None:
+        """Revokes tasks of Celery in one queue. They are given as `queue_cursors` has returned them."""
+        for part in split_list(tasks):
+            self._ask_queue(messages.RevokeTasks(queue=queue, tasks=part), messages.RevokeTasksReply)
+
     def _ask_queue(
-        self, message: messages.DescribeQueue | messages.ListJobs | messages.AlterJobs, kind: type[Kind]
+        self,
+        message: messages.DescribeQueue | messages.ListJobs | messages.AlterJobs | messages.RevokeTasks,
+        kind: type[Kind],
     ) -> Kind:
         return retry_if_suspended(lambda: self._run(ask(message, kind, QueueCoordinator(message.queue))), self._timeout)
 

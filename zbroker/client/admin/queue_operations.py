@@ -143,6 +143,22 @@ def purge_queue(name: str) -> Operation[int]:
     return reply.count
 
 
+def revoke_tasks(namespace: str, tasks: list[bytes]) -> Operation[None]:
+    """Revokes tasks, given by `task_digest`, in all queues of a namespace of Celery. Tries all before it raises."""
+    names = (yield from ask(messages.ListTaskQueues(namespace=namespace), messages.ListTaskQueuesReply)).queues
+    requests = [
+        AdminRequest(messages.RevokeTasks(queue=name, tasks=part), QueueCoordinator(name))
+        for part in split_list(tasks)
+        for name in names
+    ]
+    outcomes = []
+    for first in range(0, len(requests), DESCRIBED_TOGETHER):
+        outcomes += yield requests[first : first + DESCRIBED_TOGETHER]
+    for outcome in outcomes:
+        if not isinstance(outcome, UnknownQueue):
+            expect_reply(outcome, messages.RevokeTasksReply)
+
+
 def _check_partitions(jobs: list[messages.JobId]) -> Operation[None]:
     """Refuses a partition that does not exist. A coordinator's refusal would be retried until the timeout."""
     highest: dict[str, int] = {}

@@ -60,6 +60,7 @@ _FOR_QUEUE_COORDINATORS = (
     messages.ListJobs,
     messages.AlterJobs,
     messages.PurgeQueue,
+    messages.RevokeTasks,
 )
 
 

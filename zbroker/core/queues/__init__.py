@@ -13,6 +13,8 @@ were looked at. A job before the cursor is leased to a worker, or is set aside i
 `chunks`      records that were read from a leader
 `reader`      which reads are made, and what follows if a log has lost records
 `copier`      when a record is copied, and what an erasure does to copies
+`revocations` which tasks of Celery are revoked
+`revoker`     finds their jobs, and removes revocations without a job
 `dispatch`    which jobs a request gets
 `workers`     leases and outcomes
 `coordinator` one queue: loads it, and lets the parts above act in turn

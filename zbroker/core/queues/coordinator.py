@@ -5,7 +5,8 @@ a limited budget of work. While the queue `is_busy`, the caller should run furth
 
 If the node fails, only a prefix of a step's records may be stored. They are written as pages, then workers, then
 cursors, so that no prefix loses a job: loading drops jobs at or after a cursor, and leases that contradict a page. New
-copies come before all these, and removed copies after them, so that no stored job lacks its copy.
+copies come before all these, and removed copies after them, so that no stored job lacks its copy. Revocations come
+last, so that none is removed while its job is still stored.
 """
 
 from __future__ import annotations
@@ -23,6 +24,8 @@ from zbroker.core.queues.erased import ErasedJobs, erased_below
 from zbroker.core.queues.ledger import SLICE_US, Ledger, Requester
 from zbroker.core.queues.reader import AWAIT_MS, RETRY_MS, EndCheck, Reader, Source, Topic
 from zbroker.core.queues.records import StoredQueue
+from zbroker.core.queues.revocations import Revocations
+from zbroker.core.queues.revoker import Revoker
 from zbroker.core.queues.workers import Worker, Workers
 from zbroker.errors import NotReady, UnknownQueue, UnknownTopic
 from zbroker.protocol.batch import EncodedRecord
@@ -105,7 +108,9 @@ class QueueCoordinator:
         self.workers = Workers(self.ledger, self.sources)
         self.reader = Reader(self.ledger, self.tasks.append, self.workers.drop_leases)
         self.copier = Copier(self.ledger, self.reader, self.tasks.append)
-        self._dispatcher = Dispatcher(self.ledger, self.reader, self.workers)
+        self.revocations = Revocations(self.ledger, stored.revoked)
+        self._revoker = Revoker(self.ledger, self.reader, self.revocations, self.sources, self.tasks.append)
+        self._dispatcher = Dispatcher(self.ledger, self.reader, self.workers, self.revocations)
         self._demands: dict[Worker, Demand] = {}
         self._overdue: dict[Worker, Demand] = {}
         self._silent: list[Worker] = []
@@ -199,6 +204,8 @@ class QueueCoordinator:
         if view is None:
             for requester in self.take_waiting():
                 ledger.answers.append((requester, UnknownQueue(f"queue {ledger.name!r} was deleted")))
+            if self.revocations.tasks:
+                self.tasks.append(self._revoker.remove_all())
             self._silent = []
             for worker in list(self.workers.by_id.values()):
                 self.workers.remove(worker, "")
@@ -330,6 +337,8 @@ class QueueCoordinator:
             return
         if ledger.moment.now >= self._next_upkeep:
             self._keep_up()
+        if self.revocations.tasks and self.view is not None:
+            self._revoker.look_after()
         if self._until_empty:
             self._look_for_empty()
         for requester, waits in list(self.held.items()):
@@ -464,6 +473,7 @@ class QueueCoordinator:
         self.workers.write(records)
         for source in changed:
             source.write_cursor(records)
+        self.revocations.write(records)
         changed.clear()
         return records
 

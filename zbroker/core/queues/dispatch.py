@@ -12,9 +12,11 @@ from zbroker.core.queues.chunks import Chunk, Gap, TooManyHeaders
 from zbroker.core.queues.ledger import Ledger, Requester
 from zbroker.core.queues.reader import Reader, Source, Topic
 from zbroker.core.queues.records import BY_RUN_TIME, BY_WALL, EXPIRED, Lease, hash_key
+from zbroker.core.queues.revocations import Revocations
 from zbroker.core.queues.workers import Worker, Workers
 from zbroker.protocol.batch import MAX_INT64, BatchHeader, Headers, PayloadRecord
 from zbroker.protocol.messages import JobRecord, LeasedJob, Work
+from zbroker.shared.celery_layout import REVOKED_HEADER
 
 REPLY_BYTES_MAX = 4 << 20
 JOB_BYTES = 100
@@ -74,7 +76,8 @@ class Demand:
 class Dispatcher:
     """Leases jobs to requests."""
 
-    def __init__(self, ledger: Ledger, reader: Reader, workers: Workers) -> None:
+    def __init__(self, ledger: Ledger, reader: Reader, workers: Workers, revocations: Revocations) -> None:
+        self._revocations = revocations
         self._ledger = ledger
         self._reader = reader
         self._workers = workers
@@ -236,7 +239,7 @@ class Dispatcher:
         except ValueError as error:
             source.bury(offset, 0, key, str(error), ledger.moment.stamp)
             return True
-        if due <= ledger.reached[kind]:
+        if due <= ledger.reached[kind] or self._revocations.find_in(record.value):
             if key not in source.keys:
                 return False
             kind = BY_RUN_TIME
@@ -280,6 +283,8 @@ class Dispatcher:
             attempt=attempts + 1,
             suspect=receipt == demand.worker.suspect,
         )
+        if self._revocations.tasks and self._revocations.find_in(record.value):
+            job.headers = (*job.headers, (REVOKED_HEADER, b""))
         demand.jobs.append(job)
         return True
 

@@ -1,4 +1,4 @@
-"""What operators ask of a queue: its counts, lists of its jobs, and to redrive, discard or restore jobs."""
+"""What operators ask of a queue: its counts, lists of its jobs, and to redrive, discard, revoke or restore jobs."""
 
 from __future__ import annotations
 
@@ -30,6 +30,8 @@ from zbroker.protocol.messages import (
     ListJobsReply,
     Queue,
     QueueCursor,
+    RevokeTasks,
+    RevokeTasksReply,
 )
 from zbroker.shared.queue_settings import FOREVER
 
@@ -115,6 +117,7 @@ def describe(queue: QueueCoordinator, requester: Requester, request: DescribeQue
                 for each in _in_order(queue)
                 if (cursor := each.cursor) is not None
             ]
+            reply.revoked = list(queue.revocations.tasks)
         ledger.answers.append((requester, reply))
 
     ask_leaders(is_last=False)
@@ -252,6 +255,18 @@ def alter_jobs(queue: QueueCoordinator, requester: Requester, request: AlterJobs
             return
         steps = (_alter(source, offset, request.action) for source, offset in named)
     _count_and_answer(queue, requester, steps)
+
+
+def revoke_tasks(queue: QueueCoordinator, requester: Requester, request: RevokeTasks) -> None:
+    """Stores revocations, and answers.
+
+    Raises:
+        ZBrokerError: it is refused, and nothing has changed.
+    """
+    if queue.ledger.moment.refusal is not None:
+        raise queue.ledger.moment.refusal
+    queue.revocations.add(request.tasks)
+    queue.ledger.answers.append((requester, RevokeTasksReply()))
 
 
 def _count_and_answer(queue: QueueCoordinator, requester: Requester, steps: Iterator[int]) -> None:

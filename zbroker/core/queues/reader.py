@@ -47,10 +47,10 @@ AWAIT_MS = 1000
 HELD_BACK_MS = 5000
 """How long a partition waits at an open transaction before workers are told."""
 
-Kind = Literal["begin", "ahead", "again", "peek", "confirm", "audit", "erased", "stable", "copy"]
+Kind = Literal["begin", "ahead", "again", "peek", "confirm", "audit", "erased", "stable", "copy", "revoked"]
 """What a read is for: the first cursor, new records, a job that was set aside, the log's start and end, the same from a
 confirmed leader, to find the jobs whose records compaction or an erasure has removed, the last stable offset with its
-epoch, or the records to copy."""
+epoch, the records to copy, or to find the jobs of revoked tasks."""
 
 
 class Uncopied(NamedTuple):
@@ -108,6 +108,7 @@ class Source(PartitionJobs):
         awaited: for each kind of read, the time since which a worker has been waiting for it.
         audit_from: the offset at which the audit continues. It cycles through the jobs that are set aside.
         audit_at: the time of the audit's next read.
+        cut_at: the log is known to have no records before this offset, although leased jobs may lie there.
         uncopied: the job at which copying has last stopped.
         unreported: how many jobs were lost since that was last logged, and why.
     """
@@ -123,6 +124,7 @@ class Source(PartitionJobs):
         self.retry_at = 0
         self.audit_from = 0
         self.audit_at = 0
+        self.cut_at = 0
         self.erased = ErasedJobs()
         self.uncopied: Uncopied | None = None
         self.heard_at = -PEEK_MS
@@ -246,6 +248,7 @@ class Reader:
         outbox: reads to send. The caller clears it.
         asked_at: when a worker last asked for jobs.
         on_copy_read: is given the chunk of each `read_for_copy`, and the offset that was asked for.
+        on_revoked_read: the same for `read_for_revoked`.
     """
 
     def __init__(
@@ -259,6 +262,7 @@ class Reader:
         self.outbox: list[Read] = []
         self.asked_at = -CACHE_MS
         self.on_copy_read: Callable[[Source, Chunk, int], None] = lambda _source, _chunk, _first: None
+        self.on_revoked_read: Callable[[Source, Chunk, int], None] = self.on_copy_read
         self._ledger = ledger
         self._start_task = start_task
         self._drop_leases = drop_leases
@@ -349,6 +353,10 @@ class Reader:
             read = self._send(source, "copy", offset, -1, REREAD_BYTES)
             if read is not None:
                 self._large.add(read)
+
+    def read_for_revoked(self, source: Source, offset: int) -> bool:
+        """Reads the records from an offset on. Returns whether a read was sent."""
+        return "revoked" not in source.reads and self._send(source, "revoked", offset, -1, READ_BYTES) is not None
 
     def check_ends(self, sources: list[Source]) -> EndCheck:
         """Asks the leaders for the end offsets of partitions, and returns the pending check."""
@@ -597,6 +605,7 @@ class Reader:
                     source.count_lost(source.count_unread(start), why)
                 source.advance(source.cursor, start, -1)
 
+        source.cut_at = start
         self._repair(source, steps())
 
     def _on_diverged(self, source: Source, end: int, epoch: int | None) -> None:
@@ -623,6 +632,7 @@ class Reader:
         """Drops the jobs from a new cursor on (all jobs for None), and sets the cursor. Pause reads meanwhile."""
         first = 0 if cursor is None else cursor.offset
         source.end = first
+        source.cut_at = 0
         source.erased = ErasedJobs(source.erased.below)
         self._drop_leases(source, first)
         for offsets in source.walk(first):
@@ -681,6 +691,9 @@ class Reader:
             return
         if read.kind == "copy":
             self.on_copy_read(source, chunk, request.offset)
+            return
+        if read.kind == "revoked":
+            self.on_revoked_read(source, chunk, request.offset)
             return
         if read.kind == "erased":
             if not source.erased.is_busy and request.offset >= source.erased.searched_to:  # else it was repeated

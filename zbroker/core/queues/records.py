@@ -9,6 +9,7 @@ MessagePack. The key is an array that begins with the record's kind and the queu
 `["error", queue id, topic id, partition, offset]`      `ErrorValue`
 `["discard", queue id, topic id, partition, offset]`    `DiscardValue`
 `["copy", queue id, topic id, partition, offset]`       `CopyValue`
+`["revoke", queue id, digest in hex]`                   `RevocationValue`
 `["worker", queue id, worker id]`                       `WorkerValue`, with the worker's first group of leases
 `["leases", queue id, worker id, group]`                `WorkerValue`, with a further group
 `["traces"]`                                            `Traces`, which belongs to no queue
@@ -121,6 +122,10 @@ class CopyValue(msgspec.Struct, gc=False):
     record: JobRecord | None
 
 
+class RevocationValue(msgspec.Struct, gc=False):
+    """A task of Celery is revoked."""
+
+
 class Traces(msgspec.Struct, frozen=True):
     """Which topics' records a partition of `__queues` has ever copied.
 
@@ -181,6 +186,8 @@ class StoredQueue(msgspec.Struct):
 
     partitions: dict[tuple[str, int], StoredPartition] = {}
     workers: dict[tuple[str, int], WorkerValue] = {}
+    revoked: dict[bytes, bool] = {}
+    """By the task's digest."""
 
 
 encode_value = _encode = msgspec.msgpack.Encoder().encode
@@ -225,7 +232,7 @@ def replay(queues: dict[str, StoredQueue], record: EncodedRecord) -> None:
             f"{QUEUES_TOPIC} has a record that this version does not understand ({error}); start the version that "
             "wrote it, or a newer one"
         ) from None
-    if not (queue.partitions or queue.workers):
+    if not (queue.partitions or queue.workers or queue.revoked):
         del queues[str(queue_id)]
 
 
@@ -235,6 +242,10 @@ def _apply(queue: StoredQueue, kind: str | int, place: list[Any], value: bytes |
             place = [*place, 0]
         worker_id, group = place
         _put(queue.workers, (worker_id, group), value and _decode_worker(value))
+        return
+    if kind == "revoke":
+        (digest,) = place
+        _put(queue.revoked, bytes.fromhex(str(digest)), bool(value))
         return
     topic_id, number, *within = place
     partition = queue.partitions.get((topic_id, number)) or StoredPartition()

@@ -28,10 +28,19 @@ from zbroker.core.queues.workers import STALL_MS
 from zbroker.errors import ZBrokerError
 from zbroker.protocol.batch import Buffer, EncodedRecord
 from zbroker.protocol.features import COPY_LEVEL
-from zbroker.protocol.messages import AlterJobs, DescribeQueue, Fetch, ListJobs, ListOffsets, PurgeQueue, Work
+from zbroker.protocol.messages import (
+    AlterJobs,
+    DescribeQueue,
+    Fetch,
+    ListJobs,
+    ListOffsets,
+    PurgeQueue,
+    RevokeTasks,
+    Work,
+)
 
 AskLeader = Callable[[str, Fetch | ListOffsets, bool, Callable[[Response, Buffer, int], None], int], None]
-QueueRequest = Work | DescribeQueue | ListJobs | AlterJobs | PurgeQueue
+QueueRequest = Work | DescribeQueue | ListJobs | AlterJobs | PurgeQueue | RevokeTasks
 Floors = dict[tuple[str, int], tuple[int, int]]
 FIRST_SERIALS = 2**62
 COPIES_BYTES_MAX = 64 << 20
@@ -111,6 +120,8 @@ class QueueShard:
             queue.ledger.answers.append((requester, operations.list_jobs(queue, request)))
         elif isinstance(request, PurgeQueue):
             purges.purge(queue, requester, request)
+        elif isinstance(request, RevokeTasks):
+            operations.revoke_tasks(queue, requester, request)
         else:
             operations.alter_jobs(queue, requester, request)
         queue.advance()

@@ -13,6 +13,7 @@ a request's    before its handler                                   when it is a
 `group`        the right on the group; topics are narrowed to those the same again; other topics are left out
                that the user may read
                for a queue: the same right, and `check_queue`       the same again
+               to revoke tasks: that, or `may_command`
                for a transactional id: the same right, in every     the same again; other ids, topics and groups are
                request that names one; and those on what it adds    left out
 `admin`        the user is an administrator                         a change is logged
@@ -39,6 +40,7 @@ from zbroker.protocol.batch import producer_id_in
 from zbroker.protocol.frames import Frame
 from zbroker.protocol.messages import GroupOffset, TopicPartitions, User
 from zbroker.protocol.view_notes import is_view_note
+from zbroker.shared.celery_layout import CONTROL, namespace_of_queue, shared_topic
 from zbroker.shared.security.rights import (
     ADMIN,
     ANONYMOUS,
@@ -63,6 +65,7 @@ _AUDITED_FIELDS = ("name", "topic", "group", "queue", "transactional_id", "node"
 _ALWAYS_SENT = (
     ZBrokerError, messages.DeleteGroupReply, messages.DeclareQueueReply, messages.DeleteQueueReply,
     messages.AlterJobsReply, messages.EndTransactionReply, messages.AbortTransactionReply, messages.PurgeQueueReply,
+    messages.RevokeTasksReply,
 )  # fmt: skip
 
 
@@ -193,6 +196,9 @@ class Authorizer:
         return is_of_view or app_registry(request.group) in topics or request.group.endswith(NOTIFY_FOLLOWED_SUFFIX)
 
     def _check(self, user: User, request: Any, need: Need) -> None:
+        is_for_revoking = isinstance(request, messages.FindCoordinator | messages.RevokeTasks)
+        if is_for_revoking and not getattr(request, "transactional_id", "") and self.may_command(user, request.queue):
+            return
         if isinstance(request, messages.FindCoordinator) and request.queue and not may(user, "group", request.queue):
             raise forbidden(user.name, "group", request.queue)  # its answer tells whether the queue exists
         if user.admin:
@@ -226,6 +232,11 @@ class Authorizer:
                 name = ""  # the id is that of another topic
         if not allowed:
             raise forbidden(user.name, need, name or "")
+
+    def may_command(self, user: User, queue: str) -> bool:
+        """Returns whether a user may send commands to the Celery workers of a queue, and so may revoke its tasks."""
+        namespace = namespace_of_queue(queue, self._metadata().topic_ids)
+        return namespace is not None and may(user, "write", shared_topic(namespace, CONTROL))
 
     def _check_producer(self, user: User, batch: Frame) -> None:
         """Raises `Forbidden` for a batch that would pass for a batch of the MQTT server."""

@@ -1,4 +1,4 @@
-"""Clients' requests to declare and to delete queues, on their way to the controller.
+"""Clients' requests to declare and to delete queues, on their way to the controller, and to list Celery's.
 
 Each is first decided here, on metadata that are as new as the request. So the rights go by what the queue is now.
 """
@@ -17,9 +17,10 @@ from zbroker.core.broker.requests.authorizer import Authorizer
 from zbroker.core.metadata.controller import queues
 from zbroker.core.metadata.quorum import MetadataQuorum
 from zbroker.errors import NotReady, ZBrokerError
-from zbroker.protocol.messages import DeclareQueue, DeclareQueueReply, DeleteQueue
+from zbroker.protocol.messages import DeclareQueue, DeclareQueueReply, DeleteQueue, ListTaskQueues, ListTaskQueuesReply
 from zbroker.protocol.peer_messages import ControllerRequest
-from zbroker.shared.security.rights import describable
+from zbroker.shared.celery_layout import namespace_of_queue
+from zbroker.shared.security.rights import describable, may
 
 
 class QueueChanges:
@@ -59,6 +60,21 @@ class QueueChanges:
                 self._ask(to, request, partial(self._answer, to, request, now), now)
 
         self._controller_channel.when_caught_up(partial(self._go_on, to, change), now)
+
+    def list_task_queues(self, to: RequestContext, request: ListTaskQueues, now: int, _wall: int) -> None:
+        """Answers once the metadata have the queue of every task that was sent before."""
+
+        def answer() -> None:
+            state, user = self._quorum.cluster_state, self._authorizer.as_of_now(to.principal)
+            names = [
+                name
+                for name in state.queues
+                if namespace_of_queue(name, state.topic_ids) == request.namespace
+                and (may(user, "group", name) or self._authorizer.may_command(user, name))
+            ]
+            self._reply(to, ListTaskQueuesReply(queues=sorted(names)))
+
+        self._controller_channel.when_caught_up(partial(self._go_on, to, answer), now)
 
     def _ask(self, to: RequestContext, request: ControllerRequest, then: Callable[[], None], now: int) -> None:
         def decided(result: ControllerResult) -> None:

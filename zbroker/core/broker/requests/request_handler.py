@@ -207,6 +207,8 @@ class RequestHandler:
             messages.ListJobs: Api("group", queues.handle),
             messages.AlterJobs: Api("group", queues.handle),
             messages.PurgeQueue: Api("group", queues.handle),
+            messages.RevokeTasks: Api("group", queues.handle),
+            messages.ListTaskQueues: Api("known", changes.list_task_queues),
             # The node and the cluster as they are ---
             messages.Hello: Api("known", admin.hello),
             messages.Status: Api("known", admin.status),
