@@ -8,6 +8,8 @@ import threading
 
 HANG_UP: int | None = getattr(signal, "SIGHUP", None)
 """What a terminal that closes sends, usually twice: once by the system, and once by the shell."""
+SPARE_SIGNALS: list[int] = [signal.SIGURG] if hasattr(signal, "SIGURG") else []
+"""Programs rarely use these, and they are ignored by default, so one that arrives late does no harm."""
 STOP_SIGNALS: list[int] = [signal.SIGINT, signal.SIGTERM, *([HANG_UP] if HANG_UP else [])]
 """Ctrl-C, a supervisor's request to stop, and a closed terminal."""
 CAN_HANDLE_TERMINATION = sys.platform != "win32"

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import contextlib
 import os
-import signal
 import sys
 import threading
 from collections.abc import Callable, Iterator
 
 from zbroker.base.signals import handling_signals, not_handled
+from zbroker.base.system.signals import SPARE_SIGNALS, signal_main_thread
 from zbroker.client.base_client import finish_clients
 from zbroker.client.logger import log
 from zbroker.errors import WorkerFailed
@@ -21,8 +21,6 @@ from zbroker.errors import WorkerFailed
 EXIT_GRACE = 10.0
 """Seconds that an interrupted handler has to clean up and return."""
 FLUSH_SECONDS = 1.0
-_SIGNALS = [signal.SIGURG] if hasattr(signal, "SIGURG") else []
-"""Programs rarely use it, and by default it is ignored, so one that arrives after `run` does no harm."""
 
 
 class HangExit:
@@ -35,7 +33,6 @@ class HangExit:
     def __init__(self, is_in_handler: Callable[[], bool]) -> None:
         self.is_possible = threading.current_thread() is threading.main_thread()
         self._is_in_handler = is_in_handler
-        self._thread_id = threading.get_ident()
         self._signals: list[int] = []
         self._error: WorkerFailed | None = None
         self._has_returned = threading.Event()
@@ -43,7 +40,7 @@ class HangExit:
     @contextlib.contextmanager
     def watching(self) -> Iterator[None]:
         """Allows `begin` during a block that calls the handler."""
-        self._signals = not_handled(_SIGNALS)
+        self._signals = not_handled(SPARE_SIGNALS)
         try:
             with handling_signals(self._signals, self._on_signal):
                 yield
@@ -54,7 +51,7 @@ class HangExit:
         """Interrupts the handler, and ends the process unless the block ends soon. Never waits."""
         self._error = error
         for number in self._signals:
-            signal.pthread_kill(self._thread_id, number)
+            signal_main_thread(number)
         threading.Thread(target=self._exit_unless_returned, name="zbroker-hang-exit", daemon=True).start()
 
     def _on_signal(self, _number: int) -> None:
