@@ -320,6 +320,19 @@ def test_a_discarded_job_stays_so_if_a_worker_passes_it_during_the_backup(old, n
     assert sorted(new.drain()) == [b"last", b"leased", b"new"]
 
 
+def test_a_topic_that_has_left_its_queue_is_pruned_and_comes_back_without_jobs(old, new, saved):
+    old.fill()
+    old.create_topic("u")
+    old.declare_queue("q", "u")
+    backup(old.servers, saved)
+    old.remove_from_queue("q", "t")
+    old.delete_records("t", 0, 3)
+    backup(old.servers, saved, prune=True)
+    restore(new.servers, saved)
+    assert (new.describe_queue("q").topics, new.drain()) == (("u",), [])
+    assert new.describe_topic("t").partitions[0].start_offset == 3
+
+
 # Jobs whose records retention has deleted ---
 
 

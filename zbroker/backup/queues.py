@@ -74,7 +74,8 @@ def save_queues(
         known = {one: SavedJobs(one) for one in wanted.values()} | known
         # In the queue's order, which is the priority for workers that name no topics; then the deleted topics.
         saved.topics = [known.pop(ids[name]) for name in queue.topics if ids.get(name) in known]
-        saved.topics += known.values()
+        # A chosen topic that is not listed has left the queue, and its jobs with it.
+        saved.topics += [one for one in known.values() if one.topic_id not in chosen.values()]
         if saved.topics or not queue.topics:
             queues.append(saved)
     for old in before.values():
