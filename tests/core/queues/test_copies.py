@@ -243,6 +243,19 @@ def test_an_erasure_reaches_copies(hears):
     assert (world.counts(), stored_copies(world)) == ({"dead": 1}, [1])
 
 
+def test_the_search_for_erased_jobs_spares_a_copied_job_in_a_hole_of_the_log():
+    world = aging(lease="1h")
+    world.produce(b"slow")
+    world["other"].take()
+    bury(world, b"stays", key=b"bob")
+    bury(world, b"secret", key=b"alice")
+    world.tick(RETENTION)
+    world.log.compact(1, 2)  # as in a restored log, where retention had deleted records between two backups
+    erase(world, b"alice")
+    world.tick(1000)
+    assert [job.record.value for job in world.jobs()] == [b"stays"]
+
+
 def test_an_erased_copy_is_neither_listed_nor_leased_before_the_search_reaches_it(monkeypatch):
     world = aging()
     bury(world, b"secret", key=b"alice")

@@ -667,6 +667,8 @@ class Reader:
                 break
             if offset < source.cursor.offset and offset not in source.leases and not source.entry(offset):
                 continue
+            if offset in source.copies:  # only the copy tells, since the log may have a hole where retention has been
+                continue
             while isinstance(found := chunk.record(offset, self._ledger), Gap) and found.stop == offset:
                 yield
             self._ledger.budget -= JOB_US // 2
