@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 import uuid
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 
 import celery.exceptions
 import pytest
@@ -15,7 +15,7 @@ from support.patience import PATIENCE
 
 from zbroker import Admin, Producer
 from zbroker.celery.failures import NoRoute
-from zbroker.celery.shared_topics import SETTINGS
+from zbroker.shared.celery_layout import SETTINGS
 from zbroker.testing.nodes import running_node, wait_for
 
 
@@ -63,6 +63,22 @@ def test_higher_priorities_run_first_even_if_only_the_sender_declares_them(serve
     send(connection, Queue("work.p3"), "another queue's")
     with Connection(f"zbroker://{servers}/{namespace}", transport_options={"delivery_timeout": 60}) as other:
         assert [message.payload for message in receive(other, [Queue("work")], 4)] == [9, 2, 1, 0]
+
+
+def test_a_sender_that_does_not_know_the_highest_priority_uses_the_clusters(servers, admin, namespace, connection):
+    def ends():
+        names = sorted(topic.name for topic in admin.topics() if topic.name.startswith(namespace))
+        return {name.removeprefix(namespace): sum(admin.offsets(name).values()) for name in names}
+
+    Queue("work", max_priority=2)(connection.default_channel).declare()
+    with Connection(f"zbroker://{servers}/{namespace}", transport_options={"delivery_timeout": 60}) as other:
+        for priority in (0, 1, 2, 9):
+            send(other, Queue("work"), priority, priority=priority)
+        send(other, Queue("plain"), 5, priority=5)
+        assert ends() == {".plain": 1, ".work": 1, ".work.p1": 1, ".work.p2": 2}
+        admin.delete_topic(f"{namespace}.work.p2")
+        send(other, Queue("work"), 9, priority=9)
+        assert ends() == {".plain": 1, ".work": 1, ".work.p1": 2}
 
 
 def test_a_new_queue_gets_20_attempts_and_an_existing_one_keeps_its_own(admin, namespace, connection):
@@ -114,6 +130,15 @@ def test_a_purge_drops_waiting_and_delayed_tasks_without_a_finding(servers, admi
         assert shop.app.control.purge() == 2
         queue = admin.describe_queue(shop.queue)
         assert (queue.waiting, queue.delayed, queue.lost) == (0, 0, 0)
+
+
+def test_an_eta_without_a_zone_is_utc_and_waits_in_the_cluster(servers, admin, tmp_path):
+    tomorrow = datetime.now(UTC).replace(microsecond=0) + timedelta(days=1)
+    with Shop(servers, tmp_path, timezone="Asia/Tokyo") as shop, shop.app.connection() as connection:
+        shop.press.apply_async(("later",), eta=tomorrow.replace(tzinfo=None))
+        shop.press.delay("now")
+        assert receive(connection, [Queue("celery")], 1)[0].payload[0] == ["now"]
+        assert [job.due for job in admin.jobs(shop.queue, "delayed")] == [tomorrow.timestamp() * 1000]
 
 
 def test_erased_tasks_count_as_discarded_and_never_run(servers, admin, tmp_path):

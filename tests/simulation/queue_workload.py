@@ -11,6 +11,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from simulation.queue_copies import committed_copies
 from simulation.queue_invariants import Place, QueueObserver, SentJob
 from simulation.queue_purges import Purger
 
@@ -109,6 +110,8 @@ class QueueWorkload:
         self.workers: list[SimulatedWorker] = []
         self._active = True
         self._requests = 0
+        self._put_back: set[Place] = set()
+        """Dead jobs that are released once after their last redrive, so that they need their copies twice."""
         cluster.trace.note("foreman", f"declares {given} on a topic that is {self.cleanup}")
 
         self._topics = QUEUE_TOPICS if profile.churn or rng.random() < 0.4 else (JOBS,)
@@ -149,7 +152,8 @@ class QueueWorkload:
         is_owed = is_declared or self.settings.start == "earliest"
         for _ in range(rng.choice((1, 1, 2, 3, 8))):
             key = b"k%d" % rng.randrange(4) if topic.settings.compacts or rng.random() < 0.7 else None
-            wait = rng.choice((50, 400, 1500, 4000))
+            # The longest delay outlasts retention and the way of a floor, so its job runs from a copy.
+            wait = rng.choice((50, 400, 1500, 12_000 if self.cleanup == "aging" else 4000))
             (facts,) = rng.choices(
                 ({}, {"delay": wait}, {"not_before": self._true_time() + wait}, {"is_malformed": True}), (40, 4, 2, 1)
             )
@@ -162,9 +166,12 @@ class QueueWorkload:
     def _true_time(self) -> int:
         return WALL_START_MS + self.cluster.timeline.now // MS
 
-    def _handle(self, _attempt: Attempt) -> tuple[int, str, int | None]:
+    def _handle(self, attempt: Attempt) -> tuple[int, str, int | None]:
         """See `queue_workers.Handler`. Some jobs take longer than a lease."""
         rng = self.rng
+        if (place := (attempt.job.topic, attempt.job.partition, attempt.job.offset)) in self._put_back:
+            self._put_back.remove(place)
+            return 0, "release", None
         if not self._active:
             return rng.randrange(2 * MS), "ack", None
         takes = rng.choices((0, 20 * MS, 300 * MS, 2 * self.settings.lease * MS), (20, 20, 4, 1))[0]
@@ -312,12 +319,17 @@ class QueueWorkload:
         queue = self.admin.call(messages.DescribeQueue(queue=QUEUE))
         problems = self.observer.unaccounted(queue, dead, kept)
         problems += [f"{worker.name} was told: {error}" for worker in self.workers for error in worker.errors]
+        if not problems and self.cleanup == "aging" and self.settings.holds:
+            cluster.run_until(self._has_expired, DRAIN_SECONDS, "queue-holds: records expire although jobs are dead")
+            self._put_back = {(job.topic, job.partition, job.offset) for job in dead}
         if not problems:
             self._redrive_all(dead)
         for worker in self.alive:
             worker.leave("release")
         if self.cleanup == "aging" and not problems:
             cluster.run_until(self._has_expired, DRAIN_SECONDS, "queue-holds: records expire once their jobs are done")
+            if left := committed_copies(cluster, self._invariants, QUEUE):
+                problems.append(f"queue-holds: copies outlast their jobs: {sorted(left)[:3]}")
         return problems
 
     def _wait_until_empty(self) -> None:

@@ -39,12 +39,12 @@ def make_app(url, folder, conf):
         return name + "!"
 
     @app.task(name="jam", bind=True, shared=False)
-    def jam(self, until=None):
+    def jam(self, until=None, countdown=0.1):
         note("jam")
         if until:
             wait_for(Path(folder, until).exists, PATIENCE)
         if self.request.retries < 2:
-            raise self.retry(countdown=0.1)
+            raise self.retry(countdown=countdown)
         return "clear"
 
     @app.task(name="bounce", bind=True, shared=False)
@@ -79,9 +79,8 @@ class Shop(contextlib.ExitStack):
 
     def spawn(self, name, *arguments):
         """Starts the program `celery`, whose output `said` returns."""
-        variables = {
-            "SHOP": json.dumps([self.url, str(self.folder), self.conf]), "PYTHONPATH": str(Path(__file__).parents[1]),
-        }  # fmt: skip
+        path = os.pathsep.join(filter(None, [str(Path(__file__).parents[1]), os.environ.get("PYTHONPATH")]))
+        variables = {"SHOP": json.dumps([self.url, str(self.folder), self.conf]), "PYTHONPATH": path}
         command = [sys.executable, "-m", "celery", "-A", "support.celery_shop", *arguments]
         with (self.folder / f"{name}.log").open("w") as output:
             process = subprocess.Popen(

@@ -13,6 +13,7 @@ import socket
 import threading
 from collections.abc import Callable, Iterator
 from functools import partial, wraps
+from math import inf
 from time import monotonic
 from typing import Any, ParamSpec
 
@@ -25,14 +26,15 @@ from zbroker.celery.options import Options
 from zbroker.celery.shared_topics import Reader, make_shared_topic
 from zbroker.client.admin.admin import Admin
 from zbroker.client.producer.producer import Producer
-from zbroker.client.task_clients import TaskClients, advising_to_prepare, make_queue
+from zbroker.client.task_clients import TaskClients, advising_to_prepare, find_topics, make_queue, revoke_tasks
 from zbroker.client.worker.worker import QueueWorker
-from zbroker.errors import TopicChanged, UnknownQueue, UnknownTopic, ZBrokerError
+from zbroker.errors import TopicChanged, UnknownOperation, UnknownQueue, UnknownTopic, UnsupportedVersion, ZBrokerError
+from zbroker.shared.celery_layout import PRIORITY_MAX, shared_topic, task_digest, task_topics
 
-PRIORITY_MAX = 9
 _NEW_QUEUE = {"attempts": 20}
 """A killed worker uses an attempt of each task that it had prefetched, and so does a requeue."""
 _FLUSH_SECONDS = 3.0
+_PRIORITIES_SECONDS = 10.0
 _TASK_TIMEOUT_S = 86_400.0
 """How long one attempt of a running task waits for the cluster. Nodes recognise a repeated record for longer."""
 _ESCAPED = re.compile(r"[^A-Za-z0-9._-]|\.(?=p[1-9]\Z)")
@@ -73,11 +75,11 @@ class Namespace:
 
     def topics(self, queue: str) -> list[str]:
         """Returns the topics of one of Celery's queues, by priority from 0 on."""
-        return _topics(self.queue_name(queue), self.priorities.get(queue, 0))
+        return task_topics(self.queue_name(queue), self.priorities.get(queue, 0))
 
     def shared_topic(self, kind: str) -> str:
         """Returns the name of a shared topic."""
-        return f"{self.options.namespace}-{kind}"
+        return shared_topic(self.options.namespace, kind)
 
 
 _namespaces: dict[Options, Namespace] = {}
@@ -121,10 +123,6 @@ def _outlasting_outages(step: Callable[_P, None]) -> Callable[_P, None]:
     return repeat
 
 
-def _topics(queue_name: str, priority_max: int) -> list[str]:
-    return [queue_name, *[f"{queue_name}.p{priority}" for priority in range(1, priority_max + 1)]]
-
-
 class Process:
     """The clients and mailboxes of one process. Thread-safe."""
 
@@ -141,6 +139,9 @@ class Process:
         """Shared topics whose last record was dropped, which has been logged."""
         self._made: set[str] = set()
         """Topics that are thought to exist."""
+        self._priorities: dict[str, tuple[float, set[str]]] = {}
+        """By queue: until when the cluster's answer counts, and the topics of the priorities that it has named."""
+        self._is_warned_of_level = False
         self._readers: dict[str, Reader] = {}
         self._readers_lock = threading.Lock()
 
@@ -164,6 +165,19 @@ class Process:
                 make_queue(admin, topics[0], topics, dict(self._options.settings), _NEW_QUEUE)
             self._made.update(topics)
 
+    def existing_priorities(self, queue_name: str, priority: int) -> list[str]:
+        """Returns the topics that the cluster has for a queue's priorities from `priority` down to 1."""
+        if monotonic() >= self._priorities.get(queue_name, (-inf, ()))[0]:
+            self._ask_priorities(queue_name)
+        _, existing = self._priorities[queue_name]
+        return [topic for topic in task_topics(queue_name, priority)[:0:-1] if topic in existing]
+
+    @_outlasting_outages
+    def _ask_priorities(self, queue_name: str) -> None:
+        with self.admin() as admin:
+            existing = find_topics(admin, task_topics(queue_name)[1:])
+        self._priorities[queue_name] = monotonic() + _PRIORITIES_SECONDS, existing
+
     def open_worker(self, topics: list[str]) -> QueueWorker[bytes]:
         """Returns a worker for a queue, which is made if necessary. `topics` are as for `make_queue`."""
         name, settings = topics[0], dict(self._options.settings)
@@ -176,11 +190,25 @@ class Process:
                 with advising_to_prepare(name, topics, _NEW_QUEUE | settings):
                     existing = admin.declare_queue(name, *topics, **_NEW_QUEUE | settings).topics
         # Also priorities that only a sender has declared, or their tasks would wait for ever.
-        urgent_first = [topic for topic in _topics(name, PRIORITY_MAX)[::-1] if topic in {*topics, *existing}]
+        urgent_first = [topic for topic in task_topics(name)[::-1] if topic in {*topics, *existing}]
         return self._usual_clients.workers.worker(
             self._options.servers, *urgent_first, queue=name, settings=settings, wait_for_cluster=True,
             key=self._options.key, client_id=f"celery-{socket.gethostname()}-{os.getpid()}",
         )  # fmt: skip
+
+    @_outlasting_outages
+    def revoke(self, task_ids: list[str]) -> None:
+        """Has all queues of the namespace store revocations. Only warns if the cluster is too old for that."""
+        try:
+            with self.admin() as admin:
+                revoke_tasks(admin, self._options.namespace, [task_digest(task_id) for task_id in task_ids])
+        except (UnknownOperation, UnsupportedVersion):
+            if not self._is_warned_of_level:
+                self._is_warned_of_level = True
+                log.warning(
+                    "this cluster cannot store revocations, so a revoked task runs once the workers have forgotten "
+                    "it; upgrade all nodes, and run `zbroker cluster finish-upgrade`"
+                )
 
     # Sending ---
 

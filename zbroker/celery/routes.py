@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import time
 from datetime import UTC, datetime
@@ -13,9 +14,11 @@ from kombu.utils.json import dumps
 from zbroker.celery.app_queues import bind_app_queues
 from zbroker.celery.failures import NoRoute, Unavailable
 from zbroker.celery.namespace import Namespace
-from zbroker.celery.shared_topics import CONTROL, KINDS, record_key
+from zbroker.celery.revocations import store_revocations
+from zbroker.celery.shared_topics import KINDS, record_key
 from zbroker.client.worker.job import job_headers
-from zbroker.errors import ZBrokerError
+from zbroker.errors import UnknownTopic, ZBrokerError
+from zbroker.shared.celery_layout import CONTROL
 
 _LAST_DUE = datetime(2300, 1, 1, tzinfo=UTC)
 """Instead of an `eta` that means "never", such as the year 9999, which would be taken for microseconds."""
@@ -44,6 +47,8 @@ def publish(channel: Any, namespace: Namespace, message: dict[str, Any], exchang
             _send_job(namespace, queue, value, channel._get_message_priority(message), message["headers"].get("eta"))
         if is_broadcast or not (is_task or (queues and not exchange)):
             _send_shared(namespace, KINDS[channel.typeof(exchange).type], value, exchange, routing_key)
+        if not is_task:
+            store_revocations(channel, namespace, message, exchange)
     except Unavailable as error:
         if is_task and isinstance(error.__cause__, ZBrokerError) and error.__cause__.outcome_unknown:
             name, task_id = message["headers"]["task"], message["headers"].get("id")
@@ -64,17 +69,26 @@ def _work_queues(channel: Any, namespace: Namespace, exchange: str, routing_key:
 
 def _send_job(namespace: Namespace, queue: str, value: bytes, priority: int, eta: object) -> None:
     process, topics = namespace.process, namespace.topics(queue)
+    headers = _delay_headers(eta)
+    if priority and len(topics) == 1:  # only the workers may know the queue's highest priority
+        process.make_queue(topics)
+        for topic in process.existing_priorities(topics[0], priority):
+            with contextlib.suppress(UnknownTopic):  # deleted since
+                process.send(topic, value, lambda: None, headers=headers)
+                return
     topic = topics[min(priority, len(topics) - 1)]
-    process.send(topic, value, partial(process.make_queue, topics), headers=_delay_headers(eta))
+    process.send(topic, value, partial(process.make_queue, topics), headers=headers)
 
 
 def _delay_headers(eta: object) -> list[tuple[str, bytes]]:
-    """Returns the headers that keep a task in the cluster until its `eta`. The worker judges any unclear `eta`."""
+    """Returns the headers that keep a task in the cluster until its `eta`. The worker judges a malformed `eta`."""
     try:
         due = datetime.fromisoformat(str(eta)) if eta else None
     except ValueError:
         return []
-    if due is None or due.tzinfo is None or due.timestamp() <= time.time():
+    if due is not None and due.tzinfo is None:
+        due = due.replace(tzinfo=UTC)  # as Celery's worker reads it
+    if due is None or due.timestamp() <= time.time():
         return []
     return job_headers(not_before=min(due, _LAST_DUE))
 

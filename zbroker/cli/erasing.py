@@ -49,7 +49,11 @@ def erase(admin: Admin, name: str, selection: Selection, *, yes: bool) -> None:
     count = found.count - (found.tombstones if _is_compacted(topic) else 0)
     records = ("" if found.is_complete else "at least ") + format_count(count, "record")
     if doubt:
-        print_error(f"{doubt}. An archive or a backup may have older records, which are erased too", kind="warning")
+        print_error(
+            f"{doubt}. An archive or a backup may have older records, and so may a queue's delayed and dead jobs; "
+            "these are erased too",
+            kind="warning",
+        )
     if found.loads and selection.once is None:
         print_info(
             f"these records include rows of {_join(sorted(found.loads))}, which `produce --once` will not load "

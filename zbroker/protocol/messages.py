@@ -45,6 +45,7 @@ KafkaConfigs = Annotated[
 GroupName = Annotated[str, Meta(description="the group's name", max_length=255)]
 QueueName = Annotated[str, Meta(description="the queue's name", max_length=255)]
 Receipt = Annotated[bytes, Meta(description="names one lease of one job", max_length=32)]
+TaskDigest = Annotated[bytes, Meta(max_length=16)]
 JobOffset = Annotated[Uint, Meta(description="the offset of the job's record")]
 JobState = Literal["delayed", "leased", "dead"]
 RestoredFrom = Annotated[
@@ -1177,6 +1178,7 @@ class DescribeQueueReply(Message, tag_field="op", tag="describe_queue", kw_only=
     lost: Annotated[int, Meta(description="jobs whose records were deleted or unreadable, since it was declared")] = 0
     incomplete: Annotated[bool, Meta(description="a partition's leader has not answered: more may be waiting")] = False
     cursors: Annotated[list[QueueCursor], Meta(description="of all partitions, where they were asked for")] = []
+    revoked: Annotated[list[TaskDigest], Meta(description="with `cursors`: the tasks that are revoked")] = []
 
 
 class JobId(msgspec.Struct, omit_defaults=True, kw_only=True):
@@ -1185,6 +1187,16 @@ class JobId(msgspec.Struct, omit_defaults=True, kw_only=True):
     topic: Annotated[TopicName, Meta(description="the topic's name")] = ""
     partition: PartitionField = 0
     offset: JobOffset = 0
+
+
+class JobRecord(msgspec.Struct, omit_defaults=True, gc=False):
+    """A queue's own copy of a job's record. Retention may have deleted the original."""
+
+    timestamp: Annotated[int, Meta(description="the record's, ms since the epoch")]
+    key: Annotated[bytes | None, Meta(description="the record's key")] = None
+    value: Annotated[bytes | None, Meta(description="the record's value")] = None
+    headers: Annotated[tuple[tuple[str, bytes | None], ...], Meta(description="the record's headers")] = ()
+    epoch: Annotated[int, Meta(description="the record's leader epoch, for erasures; -1 after a restore")] = -1
 
 
 class JobListing(JobId, omit_defaults=True, kw_only=True):
@@ -1203,6 +1215,7 @@ class JobListing(JobId, omit_defaults=True, kw_only=True):
     discarded: Annotated[
         bool, Meta(description="with the state `all`: it lies after the cursor, and was discarded; `state` is void")
     ] = False
+    record: Annotated[JobRecord | None, Meta(description="nil if the queue has no copy of the record")] = None
 
 
 class ListJobs(Message, tag_field="op", tag="list_jobs"):
@@ -1214,6 +1227,9 @@ class ListJobs(Message, tag_field="op", tag="list_jobs"):
     ] = "dead"
     start: Annotated[JobId | None, Meta(description="`next` of the page before; nil: from the first")] = None
     limit: Annotated[Uint, Meta(description="the most jobs in the page; the coordinator may give fewer")] = 1000
+    saves_records: Annotated[
+        bool, Meta(description="the client keeps each job's `record`; without this, `all` is refused if any has one")
+    ] = False
 
 
 class ListJobsReply(Message, tag_field="op", tag="list_jobs"):
@@ -1264,6 +1280,35 @@ class PurgeQueueReply(Message, tag_field="op", tag="purge_queue"):
     count: Annotated[int, Meta(description="how many jobs the purge has dropped at this coordinator")] = 0
 
 
+class ListTaskQueues(Message, tag_field="op", tag="list_task_queues"):
+    """Asks for the queues of a namespace of Celery in which the user may revoke tasks."""
+
+    namespace: Annotated[TopicName, Meta(description="the queues' names begin with it and a dot")] = ""
+
+
+class ListTaskQueuesReply(Message, tag_field="op", tag="list_task_queues"):
+    """The queues, by metadata that are as new as the request."""
+
+    queues: Annotated[list[str], Meta(description="their names")] = []
+
+
+class RevokeTasks(Message, tag_field="op", tag="revoke_tasks"):
+    """Revokes tasks of Celery; only the coordinator takes it. It may be repeated.
+
+    Their jobs are due at once, and are leased with the header `zbroker-revoked`. The right to write to the namespace's
+    topic for commands suffices.
+    """
+
+    queue: QueueName = ""
+    tasks: Annotated[
+        list[TaskDigest], Meta(description="of each task's id in UTF-8, the BLAKE2b hash of 16 bytes")
+    ] = []
+
+
+class RevokeTasksReply(Message, tag_field="op", tag="revoke_tasks"):
+    """The revocations are committed. It does not tell whether the queue has the tasks."""
+
+
 # Administration ---
 
 
@@ -1286,6 +1331,10 @@ class CreateTopic(Message, tag_field="op", tag="create_topic"):
     ] = ""
     kafka_configs: KafkaConfigs = {}
     ancestors: Ancestors = ()
+    replaces: Annotated[
+        dict[TopicName, Id],
+        Meta(description="by name, the ids of topics to delete in the same step; each needs the right to manage it"),
+    ] = {}
 
 
 class CreateTopicReply(Message, tag_field="op", tag="create_topic"):
@@ -1947,6 +1996,7 @@ Request = (
     | FindCoordinator | GroupHeartbeat | CommitOffsets | FetchOffsets
     | DescribeGroup | ListGroups | DeleteGroup | DescribeUsers | AlterUsers
     | ProduceIf | DeclareQueue | DeleteQueue | Work | DescribeQueue | ListJobs | AlterJobs | PurgeQueue
+    | ListTaskQueues | RevokeTasks
     | AddToTransaction | EndTransaction | ListTransactions | DescribeTransaction | AbortTransaction | DescribeProducers
     | DescribeServices | RestartService | StopService | StartService | ReportOutcomes | ReserveProducerId | PauseCommits
 )  # fmt: skip
@@ -1960,7 +2010,7 @@ Reply = (
     | FindCoordinatorReply | GroupHeartbeatReply | CommitOffsetsReply | FetchOffsetsReply
     | DescribeGroupReply | ListGroupsReply | DeleteGroupReply | DescribeUsersReply | AlterUsersReply
     | ProduceIfReply | DeclareQueueReply | DeleteQueueReply | WorkReply | DescribeQueueReply | ListJobsReply
-    | AlterJobsReply | PurgeQueueReply
+    | AlterJobsReply | PurgeQueueReply | ListTaskQueuesReply | RevokeTasksReply
     | AddToTransactionReply | EndTransactionReply | ListTransactionsReply | DescribeTransactionReply
     | AbortTransactionReply | DescribeProducersReply | DescribeServicesReply | RestartServiceReply
     | StopServiceReply | StartServiceReply | ReportOutcomesReply | ReserveProducerIdReply | PauseCommitsReply

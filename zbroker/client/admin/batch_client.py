@@ -39,6 +39,7 @@ from zbroker.errors import Forbidden, NotReady, UnknownQueue, UnknownTopic, ZBro
 from zbroker.protocol import messages
 from zbroker.protocol.chunks import Batch, joined
 from zbroker.protocol.erasures import last_erasure_id
+from zbroker.protocol.features import COPY_LEVEL
 from zbroker.protocol.markers import is_blank
 from zbroker.shared.security.read_probes import read_probes, refused_topics
 from zbroker.shared.security.rights import forbidden
@@ -187,12 +188,14 @@ class BatchClient(Admin):
         restored_from: str,
         kafka_configs: dict[str, str] | None = None,
         ancestors: tuple[messages.Ancestor, ...] = (),
+        replaces: dict[str, str] | None = None,
     ) -> messages.Topic:
         """Creates a topic that accepts only the records of a backup. If the topic already exists, returns that topic.
 
         Args:
             restored_from: the topic's id in the backup.
             ancestors: the earlier topics that this topic was restored from.
+            replaces: by name, the ids of topics that are deleted in the same step.
         """
         message = messages.CreateTopic(
             name=name,
@@ -201,6 +204,7 @@ class BatchClient(Admin):
             restored_from=restored_from,
             kafka_configs=kafka_configs or {},
             ancestors=ancestors,
+            replaces=replaces or {},
         )
         return self._run(ask(message, messages.CreateTopicReply)).topic
 
@@ -319,8 +323,10 @@ class BatchClient(Admin):
         Jobs in all states are listed together, so a job is not missed if its state changes during the iteration.
         """
         start = None
+        has_copies = self.feature_level() >= COPY_LEVEL
         while True:
-            page = self._ask_queue(messages.ListJobs(queue=queue, state="all", start=start), messages.ListJobsReply)
+            message = messages.ListJobs(queue=queue, state="all", start=start, saves_records=has_copies)
+            page = self._ask_queue(message, messages.ListJobsReply)
             yield page.jobs
             if (start := page.next) is None:
                 return
@@ -351,8 +357,15 @@ class BatchClient(Admin):
         for some in split_list(jobs):
             self._ask_queue(messages.AlterJobs(queue=queue, action="restore", restored=some), messages.AlterJobsReply)
 
+    def revoke_tasks(self, queue: str, tasks: Iterable[bytes]) -> None:
+        """Revokes tasks of Celery in one queue. They are given as `queue_cursors` has returned them."""
+        for part in split_list(tasks):
+            self._ask_queue(messages.RevokeTasks(queue=queue, tasks=part), messages.RevokeTasksReply)
+
     def _ask_queue(
-        self, message: messages.DescribeQueue | messages.ListJobs | messages.AlterJobs, kind: type[Kind]
+        self,
+        message: messages.DescribeQueue | messages.ListJobs | messages.AlterJobs | messages.RevokeTasks,
+        kind: type[Kind],
     ) -> Kind:
         return retry_if_suspended(lambda: self._run(ask(message, kind, QueueCoordinator(message.queue))), self._timeout)
 

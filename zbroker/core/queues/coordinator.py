@@ -4,7 +4,9 @@ One step is `ledger.begin`, then a request, a leader's answer or a tick, then `a
 a limited budget of work. While the queue `is_busy`, the caller should run further steps.
 
 If the node fails, only a prefix of a step's records may be stored. They are written as pages, then workers, then
-cursors, so that no prefix loses a job: loading drops jobs at or after a cursor, and leases that contradict a page.
+cursors, so that no prefix loses a job: loading drops jobs at or after a cursor, and leases that contradict a page. New
+copies come before all these, and removed copies after them, so that no stored job lacks its copy. Revocations come
+last, so that none is removed while its job is still stored.
 """
 
 from __future__ import annotations
@@ -16,15 +18,18 @@ from typing import NamedTuple
 
 import msgspec
 
+from zbroker.core.queues.copier import Copier, erase_copies
 from zbroker.core.queues.dispatch import Demand, Dispatcher
 from zbroker.core.queues.erased import ErasedJobs, erased_below
 from zbroker.core.queues.ledger import SLICE_US, Ledger, Requester
 from zbroker.core.queues.reader import AWAIT_MS, RETRY_MS, EndCheck, Reader, Source, Topic
 from zbroker.core.queues.records import StoredQueue
+from zbroker.core.queues.revocations import Revocations
+from zbroker.core.queues.revoker import Revoker
 from zbroker.core.queues.workers import Worker, Workers
 from zbroker.errors import NotReady, UnknownQueue, UnknownTopic
 from zbroker.protocol.batch import EncodedRecord
-from zbroker.protocol.erasures import last_erasure_id
+from zbroker.protocol.erasures import last_erasure_id, rules_for
 from zbroker.protocol.messages import Erasure, ListOffsetsReply, QueueCursor, Work, WorkReply
 from zbroker.shared.queue_settings import QueueSettings
 
@@ -42,6 +47,7 @@ class TopicView(NamedTuple):
         latest: how many of its first partitions begin at their end.
         leaders: of each partition, the node and its leader epoch.
         stored_id: stands for the topic in the stored records, if that is not its id.
+        retention: after how many ms it deletes records, or None.
     """
 
     topic_id: str
@@ -52,6 +58,7 @@ class TopicView(NamedTuple):
     compacts: bool = False
     stored_id: str = ""
     erasures: tuple[Erasure, ...] = ()
+    retention: int | None = None
 
 
 class QueueView(NamedTuple):
@@ -100,7 +107,10 @@ class QueueCoordinator:
         self.tasks: deque[Iterator[None]] = deque([self._load(stored)])
         self.workers = Workers(self.ledger, self.sources)
         self.reader = Reader(self.ledger, self.tasks.append, self.workers.drop_leases)
-        self._dispatcher = Dispatcher(self.ledger, self.reader, self.workers)
+        self.copier = Copier(self.ledger, self.reader, self.tasks.append)
+        self.revocations = Revocations(self.ledger, stored.revoked)
+        self._revoker = Revoker(self.ledger, self.reader, self.revocations, self.sources, self.tasks.append)
+        self._dispatcher = Dispatcher(self.ledger, self.reader, self.workers, self.revocations)
         self._demands: dict[Worker, Demand] = {}
         self._overdue: dict[Worker, Demand] = {}
         self._silent: list[Worker] = []
@@ -137,6 +147,7 @@ class QueueCoordinator:
             yield from self._source(stored_id, number).load(partition)
         yield from self.workers.load(stored.workers)
         for source in self.sources.values():
+            yield from source.drop_stray_copies()
             for number in list(source.numbers):
                 source.review(number)
                 yield
@@ -170,6 +181,10 @@ class QueueCoordinator:
             erasure = last_erasure_id(seen.erasures)
             for number, leader in enumerate(seen.leaders):
                 source = self._source(stored_id, number)
+                if source.topic.erasure != erasure:
+                    source.copies.rules = rules_for(seen.erasures, number)
+                    if source.copies.masks:
+                        self.tasks.append(erase_copies(source))
                 if (source.leader, source.topic.restoring, source.topic.erasure) != (leader, seen.restoring, erasure):
                     source.leader = leader
                     source.erased = ErasedJobs(erased_below(seen.erasures, number), ledger.moment.now)
@@ -181,6 +196,7 @@ class QueueCoordinator:
             topic.restoring = seen.restoring
             topic.compacts = seen.compacts
             topic.erasure = erasure
+            topic.retention = seen.retention
         self.named = {topic.name: topic for topic in self.topics.values()}
         for demand in self._demands.values():
             demand.topics = self._topics_of(demand.request)
@@ -188,6 +204,8 @@ class QueueCoordinator:
         if view is None:
             for requester in self.take_waiting():
                 ledger.answers.append((requester, UnknownQueue(f"queue {ledger.name!r} was deleted")))
+            if self.revocations.tasks:
+                self.tasks.append(self._revoker.remove_all())
             self._silent = []
             for worker in list(self.workers.by_id.values()):
                 self.workers.remove(worker, "")
@@ -319,6 +337,8 @@ class QueueCoordinator:
             return
         if ledger.moment.now >= self._next_upkeep:
             self._keep_up()
+        if self.revocations.tasks and self.view is not None:
+            self._revoker.look_after()
         if self._until_empty:
             self._look_for_empty()
         for requester, waits in list(self.held.items()):
@@ -404,6 +424,7 @@ class QueueCoordinator:
         pause = UPKEEP_MS
         for source in self.sources.values():
             self.reader.look_after(source)
+            self.copier.look_after(source)
             if source.cursor is None and not source.topic.restoring:
                 pause = RETRY_MS // 2
             jobs, why = source.unreported
@@ -452,6 +473,7 @@ class QueueCoordinator:
         self.workers.write(records)
         for source in changed:
             source.write_cursor(records)
+        self.revocations.write(records)
         changed.clear()
         return records
 
