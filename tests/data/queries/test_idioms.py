@@ -67,6 +67,27 @@ def test_duckdbs_own_forms_keep_their_meaning(topics):
     ]
 
 
+@pytest.mark.parametrize(
+    ("expression", "expected"),
+    [
+        ("sum(v) / count(distinct v) * count(v)", 6),
+        ("avg(v) / 100 * 100", 1.5),
+        ("max(v)::float / 100 * 100", 1.5),
+        ("max(v) * 1.0 / 100 * 100", 1.5),
+        ("max(v) / 0.5 * 0.5", 1.5),
+        ("max(v) / 4::numeric * 4", 1.5),
+        ("max(v) / if(max(v) > 1, 2, 4) * if(max(v) < 1, 2, 4)", 3),
+    ],
+)
+def test_a_product_that_makes_no_buckets_in_postgresql_is_not_refused(topics, expression, expected):
+    assert topics(m=[{"v": 1.5}] * 2)(f"select {expression} from m") == [(expected,)]
+
+
+def test_a_false_bucket_has_a_cure_that_keeps_the_fraction(topics):
+    with pytest.raises(InvalidRequest, match=r"to keep the fraction, x::float8 / n \* n"):
+        topics(m=MIXED)("select v / 100::int * 100 from m")
+
+
 def test_a_query_keeps_duckdbs_names(topics):
     result = topics(m=MIXED).result("select count(*), to_char(1, '0'), max(v) as Top from m order by count")
     assert result.columns == ["count_star()", "to_char(1, '0')", "Top"]

@@ -93,7 +93,7 @@ def _call(node: Node, rewriting: Rewriting) -> Node | None:
     if name == "*" and refusals.is_false_bucket(node):
         raise InvalidRequest(
             f"{rewriting.syntax.text(node)} makes no buckets, because `/` keeps fractions; write floor(x / n) * n, or "
-            "x // n * n"
+            "x // n * n, or to keep the fraction, x::float8 / n * n"
         )
     if name in LIKES and any("\\" in (_text_of(one, rewriting) or "") for one in own_nodes(args[1:])):
         rewriting.redefine(node, "a backslash escapes the next character of a `like` pattern", "two backslashes")

@@ -6,6 +6,7 @@ import re
 from collections.abc import Sequence
 
 from zbroker.data.queries.expressions import arguments_of, function_of
+from zbroker.data.queries.sent_values.syntax import shape_of
 from zbroker.data.queries.statement import Node, literal, nodes_in
 from zbroker.errors import InvalidRequest
 
@@ -52,6 +53,7 @@ _MOMENTS = {"now": "now()", "today": "current_date", "yesterday": "current_date 
 _AMBIGUOUS_ZONE = r"(?!(?:utc|uct|gmt|z|zulu|est|mst|hst|am|pm|ad|bc)$)(?:[a-z]{3,4}|[a-z]*[-+](?![0:]+$)[\d:]+)"
 _ZONE_IN_TIME = re.compile(r"\d{4}-\d\d-\d\d[ T][\d:.]+ ([a-z]\S*)", re.IGNORECASE)
 _INTEGERS = re.compile(r"(small|big)?int(eger|[248])?", re.IGNORECASE)
+_FRACTIONS = re.compile(r"float[48]?|double|real|dec(imal)?|numeric", re.IGNORECASE)
 
 
 def check_exists(name: str) -> None:
@@ -108,7 +110,9 @@ def _undoes(quotient: Node, factor: Node) -> bool:
     dividend, divisor = arguments_of(quotient)
     if is_rounded and not _is_cast_to_integer(dividend):  # PostgreSQL rounds a fraction too
         return False
-    if _words(divisor) == _words(factor):
+    if _has_fraction(quotient):
+        return False
+    if _shape(divisor) == _shape(factor):
         return True
     number = divisor.get("literal", {}).get("text", "")
     is_interval = function_of(factor).startswith("to_") or _type_of(factor).lower() == "interval"
@@ -116,10 +120,17 @@ def _undoes(quotient: Node, factor: Node) -> bool:
     return is_interval and number.isdigit() and [re.findall(r"[\d.]+", one) for one in texts] == [[number]]
 
 
-def _words(expression: Node) -> list[object]:
-    """Returns what tells an expression from others, apart from its casts."""
-    keys = ("function_name", "column_names", "identifier", "text")
-    return [one[key] for one in nodes_in(expression) for key in keys if key in one]
+def _has_fraction(node: Node) -> bool:
+    """Returns whether the SQL itself shows that a number is not whole, so that PostgreSQL's `/` keeps fractions too."""
+    if function_of(node) in ("+", "-", "*", "/"):
+        return any(map(_has_fraction, arguments_of(node)))
+    has_point = "." in str(node.get("literal", {}).get("text", ""))
+    return has_point or function_of(node) == "avg" or _FRACTIONS.fullmatch(_type_of(node)) is not None
+
+
+def _shape(node: Node) -> str:
+    """Returns what tells an expression from others, apart from the casts around it."""
+    return _shape(node["child"]) if node["class"] == "CAST" else shape_of(node)
 
 
 def _type_of(node: Node) -> str:
