@@ -40,6 +40,7 @@ def topics(connection):
         (r"v like 'n\/a'", [False, False, True, None]),
         ("v = any('{7,n/a}')", [False, True, True, None]),
         ("to_char(t, 'HH24:MI')", ["11:20", None, None, None]),
+        ("to_char(t, 'DD.MM. HH24:00')", ["02.03. 11:00", None, None, None]),
         ("date_bin('1 hour', t, '2026-01-01')::date", [date(2026, 3, 2), None, None, None]),
         ("date_trunc('year', t, 'UTC')::date", [date(2026, 1, 1), None, None, None]),
     ],

@@ -17,8 +17,9 @@ _DIGITS_MAX = 37
 
 
 def is_number_format(pattern: str) -> bool:
-    """Returns whether a format has places for digits."""
-    return re.search("[90]", re.sub('"[^"]*"', "", pattern)) is not None
+    """Returns whether a format has places for digits, unlike the fixed zeros in 'HH24:00'."""
+    bare = re.sub('"[^"]*"', "", pattern)
+    return bool(re.search("[90]", bare)) and not re.search("YY|MM|MON|DD|DA?Y|HH", bare, re.IGNORECASE)
 
 
 def formatted_number(number: str, pattern: str) -> str:
