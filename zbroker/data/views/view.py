@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 import duckdb
 
-from zbroker.client.periods import ALWAYS, Period
+from zbroker.client.periods import ALWAYS, EARLIEST, Period
 from zbroker.data.queries.session import explaining_errors
 from zbroker.data.views import rules
 from zbroker.data.views.definition import Definition
@@ -268,10 +268,11 @@ class View:
         return rows
 
     def _check_keys_stay(self, rows: Rows) -> None:
-        """Raises `InvalidRequest` if the same SQL may give other keys than the rows of an earlier version have."""
+        """Raises `InvalidRequest` if the same SQL may give other keys than an earlier version's final rows have."""
         note = self.progress.note
         is_older = note is not None and self.progress.is_stored and not note.has_idioms
-        if is_older and (change := self._runs.describe_redefined_key(rows)):
+        may_have_final_rows = self._definition.each and self._periods.final_before() > EARLIEST
+        if is_older and may_have_final_rows and (change := self._runs.describe_redefined_key(rows)):
             raise InvalidRequest(
                 f"the view's keys may change, because in this version of zbroker, {change}. To accept new keys, edit "
                 "the SQL in any other way, as with a comment"
