@@ -82,3 +82,11 @@ def test_an_older_view_goes_on_if_its_keys_have_no_such_idiom(site, monkeypatch)
     with_a_final_day(site, monkeypatch, sql)
     site.refresh(sql, each="day")
     assert totals(site) == ["4 W", "8 W"]
+
+
+def test_an_older_view_goes_on_if_a_cast_to_a_date_keeps_its_keys(site, monkeypatch):
+    sql = """select _timestamp::date as day, date_trunc('month', _timestamp::date)::date as month, count(*) as total
+        from T group by all"""
+    with_a_final_day(site, monkeypatch, sql)
+    site.refresh(sql, each="day")
+    assert totals(site) == [1, 2]

@@ -172,6 +172,8 @@ class Operands:
             value = functions.spelt(value, node, self._rewriting)
         elif target == "TIME" and value.type == functions.INSTANT:
             value = Value(f"({value.sql}::timestamp)", "TIMESTAMP")
+        elif target == "DATE" and function_of(node["child"]) == "date_trunc":  # the day is the same with a zone
+            self._rewriting.redefined.pop(node["child"].get("query_location"), None)
         result = casts.cast(value, target, word)
         self._rewriting.noting(result.sql, plain)
         return result
