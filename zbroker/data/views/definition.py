@@ -72,7 +72,7 @@ class Note(msgspec.Struct, frozen=True, omit_defaults=True, tag_field="kind", ta
         worker: whether the nodes should expect reports. A newer version may have further states.
         basis: with `--each`, the digest of what all rows rest on at these offsets. Empty while any period is due.
         is_numbered: whether no column identifies a row.
-        has_idioms: whether the keys come from PostgreSQL's meaning of the SQL's idioms. Up to 0.27, it was DuckDB's.
+        has_idioms: whether the keys come from PostgreSQL's meaning of the SQL's idioms. Before 0.27, it was DuckDB's.
     """
 
     definition: Definition
