@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import math
 import random
 from datetime import UTC, datetime
 
@@ -90,6 +91,21 @@ def test_a_view_equals_the_query(site, clock, state_folder, monkeypatch, number,
         for file in sorted(state_folder.rglob("*.parquet")):
             if chance.random() < 0.1:
                 file.unlink()
+
+
+def test_idioms_have_subtotals_and_leave_out_a_nan(site):
+    sql = """select to_char(_timestamp, 'YYYY') as year, width_bucket(x, 0, 8, 2) as bucket, count(*) as n,
+        first(x, _offset) as first, last(x, _offset) as last, round(avg(x)::numeric, 2) || ' W' as mean,
+        epoch(sum(_offset * interval '1 second')) as seconds from T group by 1, 2"""
+    site.create()
+    site.send({"x": 1})
+    running = site.start(sql)
+    for x in (2.5, math.nan, 6, math.inf, "n/a", "7"):
+        site.send({"x": x})
+        catch_up(site, running)
+        assert as_texts(site.rows()) == as_texts(site.query(sql)), x
+        assert has_subtotals(running, site.v)
+    assert {row["bucket"]: row["mean"] for row in site.rows()} == {1: "1.75 W", 2: "6.50 W", None: None}
 
 
 def test_a_refresh_reads_only_the_new_records(site, monkeypatch):
