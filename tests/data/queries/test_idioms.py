@@ -89,6 +89,14 @@ def test_a_false_bucket_has_a_cure_that_keeps_the_fraction(topics):
         topics(m=MIXED)("select v / 100::int * 100 from m")
 
 
+def test_regexp_matches_is_a_condition_and_a_column_has_a_cure(topics):
+    ask = topics(m=[{"s": "oven-2"}, {"s": "hall"}])
+    assert ask("select s from m where regexp_matches(s, '[0-9]')") == [("oven-2",)]
+    with pytest.raises(InvalidRequest, match="x ~ pattern"):
+        ask("select regexp_matches(s, '[0-9]') as has_digit from m")
+    assert ask("select s ~ '[0-9]' from m order by _offset") == [(True,), (False,)]
+
+
 def test_a_query_keeps_duckdbs_names(topics):
     result = topics(m=MIXED).result("select count(*), to_char(1, '0'), max(v) as Top from m order by count")
     assert result.columns == ["count_star()", "to_char(1, '0')", "Top"]

@@ -46,6 +46,7 @@ watts::numeric(10,2), watts::numeric(10,2)::text, watts::real, watts::numeric(10
 ok::text, ok::int, ok || ''
 name::varchar(3)
 name::char(3)
+name::character varying, name::char  varying, name::varchar
 greatest(watts, 0), least(watts, null), nullif(n, 1), coalesce(watts, 0)
 name like 'a\_%', name ilike 'A\_%', name not like '%\%%'
 name like '%\\%'

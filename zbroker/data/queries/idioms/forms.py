@@ -32,6 +32,11 @@ _ARRAY = re.compile(rf"\{{(?:{_ARRAY_ITEM}(?:,{_ARRAY_ITEM})*)?\}}")
 _BRACES = re.compile(r"\{\w*(:[^{}]*)?\}")
 _PERCENT_FIELD = re.compile(r"%(\d+\$)?-?\d*[sIL]")
 _TAKE_EACH_ROW = frozenset((*"+-*/", "date_trunc", "date_part", "timezone", "to_char", "to_timestamp", "date"))
+_BARE_CHAR = re.compile(rb"char(acter)?\b(?!\s+varying)", re.IGNORECASE)
+_MATCHES_AS_VALUE = (
+    "databases disagree on the result of regexp_matches; for the match, write regexp_extract(x, pattern, 1), and for "
+    "whether there is one, x ~ pattern"
+)
 
 
 def translated(node: Node, rewriting: Rewriting) -> Node:
@@ -44,16 +49,21 @@ def translated(node: Node, rewriting: Rewriting) -> Node:
         case "SUBQUERY":
             found = _any(node, rewriting)
         case "OPERATOR" if node["type"] == "ARRAY_EXTRACT" and function_of(node["children"][0]) == "regexp_matches":
-            raise InvalidRequest(
-                "regexp_matches only tells whether a text matches; write regexp_extract(x, pattern, 1)"
-            )
+            raise InvalidRequest(_MATCHES_AS_VALUE)
         case _:
             return node
     rewriting.is_changed |= found is not None
     return found or node
 
 
-def with_series_as_rows(item: Node, rewriting: Rewriting) -> Node:
+def translated_item(item: Node, rewriting: Rewriting) -> Node:
+    """Returns an item of a select list, where some functions give rows in PostgreSQL. Raises `InvalidRequest`."""
+    if function_of(item) == "regexp_matches" == rewriting.word_at(item):  # `~` has the same name in the tree
+        raise InvalidRequest(_MATCHES_AS_VALUE)
+    return _with_series_as_rows(item, rewriting)
+
+
+def _with_series_as_rows(item: Node, rewriting: Rewriting) -> Node:
     """Returns an item of a select list in which `generate_series` gives rows, unless something takes it as a list."""
     if function_of(item) == "generate_series":
         rewriting.is_changed = True
@@ -62,11 +72,11 @@ def with_series_as_rows(item: Node, rewriting: Rewriting) -> Node:
     if not any(function_of(one) == "generate_series" for one in own_nodes(item)):
         return item
     if item["class"] == "CAST" and item.get("type_expr", {}).get("type_name", "").lower() not in ("list", "json"):
-        return item | {"child": with_series_as_rows(item["child"], rewriting)}
+        return item | {"child": _with_series_as_rows(item["child"], rewriting)}
     if function_of(item) in _TAKE_EACH_ROW:
         given = item["arguments"]
         return item | {
-            "arguments": [one | {"expression": with_series_as_rows(one["expression"], rewriting)} for one in given]
+            "arguments": [one | {"expression": _with_series_as_rows(one["expression"], rewriting)} for one in given]
         }
     return item
 
@@ -104,6 +114,11 @@ def _call(node: Node, rewriting: Rewriting) -> Node | None:
         whole = "millisecond" if unit["milli"] else "second"
         rewriting.redefine(node, f"the {whole}s of a time have their fraction", f"{whole}(t)")
         return _filled(f"date_part('microseconds', a1) / {1000 if unit['milli'] else 1000000}", args, rewriting)
+    if name in ("substr", "substring") and len(args) > 1 and _is_negative(args[1]):
+        raise InvalidRequest(
+            f"databases disagree on a negative start of {name}; for a text's end, write right(x, n), and for its "
+            "beginning, left(x, n)"
+        )
     if name == "substring" and len(args) == 2 and texts[1] is not None and not re.fullmatch(r"-?\d+", texts[1]):
         group = int(re.search(r"\((?!\?)", re.sub(r"\\.|\[[^]]*\]", "", texts[1])) is not None)
         return _filled(f"case when regexp_matches(a0, a1) then regexp_extract(a0, a1, {group}) end", args, rewriting)
@@ -116,6 +131,12 @@ def _call(node: Node, rewriting: Rewriting) -> Node | None:
         inner = "json_extract(" * (len(args) - 2) + "a0" + "".join(f", a{at})" for at in range(1, len(args) - 1))
         return _filled(f"json_extract{'_string' if path[1] else ''}({inner}, a{len(args) - 1})", args, rewriting)
     return None
+
+
+def _is_negative(node: Node) -> bool:
+    """Returns whether a number is written with a minus sign."""
+    has_sign = function_of(node) == "-" and len(arguments_of(node)) == 1
+    return has_sign or re.fullmatch(r"-\d+", str(node.get("literal", {}).get("text"))) is not None
 
 
 def _check_similar(pattern: str | None) -> None:
@@ -149,11 +170,16 @@ def _cast(node: Node, rewriting: Rewriting) -> Node | None:
     kind = node.get("type_expr") or {}
     name, sizes = kind.get("type_name", "").lower(), kind.get("children")
     text = _text_of(node["child"], rewriting)
+    place = min(kind.get("query_location", len(rewriting.source)), len(rewriting.source))
     if name == "jsonb":
         return node | {"type_expr": _filled("a0::json", [node], rewriting)["type_expr"]}
     if name == "varchar" and sizes and "literal" in sizes[0]:
         rewriting.redefine(node, "a cast to varchar(n) cuts the text", "x::varchar")
         return _filled("left(a0::varchar, a1)", [node["child"], sizes[0]], rewriting)
+    if name == "varchar" and not sizes and _BARE_CHAR.match(rewriting.source, place):
+        raise InvalidRequest(
+            "databases disagree on char without a length; write x::text, or for the first character, left(x, 1)"
+        )
     if name == "list" and (items := _array_items(text)) is not None:
         return node | {"child": _filled(f"[{', '.join(items)}]", [], rewriting)}
     if name.startswith(("timestamp", "date")):

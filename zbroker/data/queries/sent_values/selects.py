@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from zbroker.data.queries.idioms.forms import with_series_as_rows
+from zbroker.data.queries.idioms.forms import translated_item
 from zbroker.data.queries.idioms.short_names import short_name
 from zbroker.data.queries.sent_values import parts
 from zbroker.data.queries.sent_values.call_site import is_aggregate
@@ -92,7 +92,7 @@ class Select:
     def _item_value(self, number: int) -> Value:
         earlier = {one["alias"].casefold(): one for one in self._items[:number]}
         aliases = {name: item for name, item in earlier.items() if name in self._scope.aliases}
-        item = with_series_as_rows(self._items[number], self._rewriting)
+        item = translated_item(self._items[number], self._rewriting)
         return Operands(self._rewriting, replace(self._scope, aliases=aliases)).value(item)
 
     def _item_number(self, key: Node, *, prefers_columns: bool = False) -> int | None:
