@@ -107,6 +107,13 @@ def test_a_misspelt_field_in_an_idiom_is_named(topics):
         topics(m=MIXED)("select to_char(w, 'YYYY') from m")
 
 
+def test_a_text_without_the_format_has_a_cure_that_leaves_it_out(topics):
+    ask = topics(m=[{"t": "02.03.2026"}, {"t": "n/a"}])
+    with pytest.raises(duckdb.InvalidInputException, match=r"try_strptime\(x, '%d.%m.%Y'\)"):
+        ask("select to_date(t, 'DD.MM.YYYY') from m")
+    assert ask("select try_strptime(t, '%d.%m.%Y')::date from m order by _offset") == [(date(2026, 3, 2),), (None,)]
+
+
 def test_date_bin_takes_no_months(topics):
     with pytest.raises(InvalidRequest, match="write date_trunc"):
         topics(m=MIXED)("select date_bin(interval 1 month, _timestamp, '2026-01-01') from m")

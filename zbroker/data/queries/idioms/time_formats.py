@@ -105,6 +105,7 @@ def parsed_time(text: str, pattern: str, *, is_constant: bool) -> str:
     codes = [_CODES.get(one.name, "%z") if one.name else one.text.replace("%", "%%") for one in pieces]
     ends = [at for at in range(len(pieces) - 1, 0, -1) if pieces[at - 1].name and not pieces[at].name]
     formats = [re.sub("%z:?%z", "%z", "".join(codes[:end])) for end in (len(codes), *ends)]
+    lenient = f"try_strptime(x, {literal(formats[0])})"
     if not names.isdisjoint(_OF_ZONE):
         formats = formats[:1]  # DuckDB would take UTC for a text without its zone
     elif not names.isdisjoint({"HH", "HH12"}) and names.isdisjoint({"AM", "PM"}):
@@ -112,7 +113,10 @@ def parsed_time(text: str, pattern: str, *, is_constant: bool) -> str:
     listed = f"[{', '.join(map(literal, formats))}]"
     if is_constant:
         return f"strptime({text}, {listed})"
-    advice = literal(f" does not have the format {pattern}; correct the format, or write x::timestamptz for ISO 8601")
+    advice = literal(
+        f" does not have the format {pattern}; correct the format, or write x::timestamptz for ISO 8601, or "
+        f"{lenient} to get null for such a text"
+    )
     return let(text, lambda name: f"coalesce(try_strptime({name}, {listed}), error({name} || {advice}))")
 
 
