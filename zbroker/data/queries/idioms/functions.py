@@ -15,7 +15,6 @@ from zbroker.data.queries.statement import Node
 from zbroker.errors import InvalidRequest
 
 INSTANT = "TIMESTAMP WITH TIME ZONE"
-JOIN_TEXTS = ("||", "concat", "concat_ws")
 
 _MONTHS = re.compile(r"to_(months|years)\(\D*[1-9]|[1-9]\d* *(mon|y)", re.IGNORECASE)
 _BELOW_A_DAY = re.compile(r"(hour|minute|(milli|micro)?second)s?", re.IGNORECASE)

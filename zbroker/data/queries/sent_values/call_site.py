@@ -63,7 +63,7 @@ class CallSite:
             return self._place.step(*args)
         if node["distinct"] and node["class"] == "FUNCTION" and (listed := self._sorted_later(node, args)):
             return listed
-        if name in functions.JOIN_TEXTS and not any(one.is_list for one in args):
+        if name in calls.CONCATENATIONS and not any(one.is_list for one in args):
             args = [functions.spelt(one, written, self._rewriting) for one in args]
         places = functions.places_of(name, args)
         args, once = self._shortened(name, args)

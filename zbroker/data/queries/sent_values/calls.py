@@ -10,7 +10,7 @@ from zbroker.data.queries.sent_values.call import Call
 from zbroker.data.queries.sent_values.parts import SENT, Kind, let
 from zbroker.data.queries.sent_values.values import CONTAINERS, TEXTS, UNKNOWN_TYPE, NeedsCast, Takes, Value
 
-_JOINS_TEXTS = ("||", "concat", "concat_ws")
+CONCATENATIONS = ("||", "concat", "concat_ws")
 _MAKES_JSON = re.compile(r"(row_|array_)?to_json|json_(object|array|quote|group_array|group_object)")
 _READS_JSON = re.compile(r"->>?|(from_)?json\w*")
 _OF_CONTAINERS = ("json_keys", "json_array_length")
@@ -109,7 +109,7 @@ def _extreme(call: Call) -> Value | str:
 
 def _of_texts(call: Call) -> str | None:
     name, first = call.name, call.args[0]
-    if name in _JOINS_TEXTS:
+    if name in CONCATENATIONS:
         if any(one.is_list for one in call.args):
             return call.render(*(one.sql for one in comparisons.merged(call.args)))
         return call.render(*(one.spelt for one in call.args))
