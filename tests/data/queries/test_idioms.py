@@ -40,6 +40,7 @@ def topics(connection):
         (r"v like 'n\/a'", [False, False, True, None]),
         ("v = any('{7,n/a}')", [False, True, True, None]),
         ("to_char(t, 'HH24:MI')", ["11:20", None, None, None]),
+        ("to_char(t, 'DD.MM. HH24:00')", ["02.03. 11:00", None, None, None]),
         ("date_bin('1 hour', t, '2026-01-01')::date", [date(2026, 3, 2), None, None, None]),
         ("date_trunc('year', t, 'UTC')::date", [date(2026, 1, 1), None, None, None]),
     ],
@@ -67,6 +68,35 @@ def test_duckdbs_own_forms_keep_their_meaning(topics):
     ]
 
 
+@pytest.mark.parametrize(
+    ("expression", "expected"),
+    [
+        ("sum(v) / count(distinct v) * count(v)", 6),
+        ("avg(v) / 100 * 100", 1.5),
+        ("max(v)::float / 100 * 100", 1.5),
+        ("max(v) * 1.0 / 100 * 100", 1.5),
+        ("max(v) / 0.5 * 0.5", 1.5),
+        ("max(v) / 4::numeric * 4", 1.5),
+        ("max(v) / if(max(v) > 1, 2, 4) * if(max(v) < 1, 2, 4)", 3),
+    ],
+)
+def test_a_product_that_makes_no_buckets_in_postgresql_is_not_refused(topics, expression, expected):
+    assert topics(m=[{"v": 1.5}] * 2)(f"select {expression} from m") == [(expected,)]
+
+
+def test_a_false_bucket_has_a_cure_that_keeps_the_fraction(topics):
+    with pytest.raises(InvalidRequest, match=r"to keep the fraction, x::float8 / n \* n"):
+        topics(m=MIXED)("select v / 100::int * 100 from m")
+
+
+def test_regexp_matches_is_a_condition_and_a_column_has_a_cure(topics):
+    ask = topics(m=[{"s": "oven-2"}, {"s": "hall"}])
+    assert ask("select s from m where regexp_matches(s, '[0-9]')") == [("oven-2",)]
+    with pytest.raises(InvalidRequest, match="x ~ pattern"):
+        ask("select regexp_matches(s, '[0-9]') as has_digit from m")
+    assert ask("select s ~ '[0-9]' from m order by _offset") == [(True,), (False,)]
+
+
 def test_a_query_keeps_duckdbs_names(topics):
     result = topics(m=MIXED).result("select count(*), to_char(1, '0'), max(v) as Top from m order by count")
     assert result.columns == ["count_star()", "to_char(1, '0')", "Top"]
@@ -75,6 +105,13 @@ def test_a_query_keeps_duckdbs_names(topics):
 def test_a_misspelt_field_in_an_idiom_is_named(topics):
     with pytest.raises(duckdb.BinderException, match='column "w" not found'):
         topics(m=MIXED)("select to_char(w, 'YYYY') from m")
+
+
+def test_a_text_without_the_format_has_a_cure_that_leaves_it_out(topics):
+    ask = topics(m=[{"t": "02.03.2026"}, {"t": "n/a"}])
+    with pytest.raises(duckdb.InvalidInputException, match=r"try_strptime\(x, '%d.%m.%Y'\)"):
+        ask("select to_date(t, 'DD.MM.YYYY') from m")
+    assert ask("select try_strptime(t, '%d.%m.%Y')::date from m order by _offset") == [(date(2026, 3, 2),), (None,)]
 
 
 def test_date_bin_takes_no_months(topics):
