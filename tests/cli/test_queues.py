@@ -124,17 +124,34 @@ def test_retention_frees_the_disk_behind_a_dead_job_which_is_still_listed_and_re
             assert (admin.redrive("q"), [job.value for job in worker.drain(admin)]) == (1, [b"dead"])
 
 
-def test_erasing_a_job_that_only_its_queue_has_is_allowed_with_a_warning(tmp_path):
+def test_an_erasure_counts_the_jobs_whose_records_only_queues_have(tmp_path, monkeypatch):
+    def erase(key):
+        return CliRunner().invoke(cli, ["topic", "erase", "t", "--record-key", key, "--servers", node.servers])
+
     with running_node(tmp_path, topics={"fsync": "never"}) as node, Admin(node.servers, PATIENCE) as admin:
-        admin.create_topic("t", retention="1s")
-        admin.declare_queue("q", "t")
-        send(node.servers, "t", b"dead", key=b"ann")
-        with BareWorker(node.servers, "q") as worker:
-            worker.settle(reject=worker.take(1))
-        wait_for(lambda: admin.describe_topic("t").partitions[0].start_offset == 1, PATIENCE, "the retention")
-        done = CliRunner().invoke(cli, ["topic", "erase", "t", "--record-key", "ann", "--servers", node.servers])
-        assert (done.exit_code, admin.jobs("q", "dead")) == (0, [])
-        assert "a queue's delayed and dead jobs; these are erased too" in done.stderr
+        admin.create_topic("t")
+        for key in b"ann", b"bob", b"ann":
+            send(node.servers, "t", b"dead", key=key)
+        for queue in "qr":
+            admin.declare_queue(queue, "t")
+            with BareWorker(node.servers, queue) as worker:
+                worker.settle(reject=worker.take(3))
+        admin.alter_topic("t", retention="1s")
+        wait_for(lambda: admin.describe_topic("t").partitions[0].start_offset == 3, PATIENCE, "the retention")
+        done = erase("ann")
+        assert (done.exit_code, [job.offset for queue in "qr" for job in admin.jobs(queue, "dead")]) == (0, [1, 1])
+        assert done.stderr.startswith("zbroker: erased 2 records of t")
+
+        declared = queue_operations.declared
+        admin.delete_queue("q")
+
+        def with_a_deleted_queue():
+            return [messages.Queue(name="q", topics=["t"]), *(yield from declared())]
+
+        monkeypatch.setattr(queue_operations, "declared", with_a_deleted_queue)
+        done = erase("bob")
+        assert "cannot count the jobs of queue q" in done.stderr
+        assert "erased 1 record of t" in done.stderr
 
 
 def test_a_purge_leaves_leased_and_dead_jobs_and_loses_none(run, admin, servers, name):

@@ -12,10 +12,10 @@ from zbroker.base.text import format_count
 from zbroker.cli.errors import error_sentence
 from zbroker.cli.formatting import format_timestamp
 from zbroker.cli.terminal import confirm, print_error, print_info, progress_bar
-from zbroker.client.admin import erase_operations, group_operations
+from zbroker.client.admin import erase_operations, group_operations, queue_operations
 from zbroker.client.admin.erase_operations import SetAside
 from zbroker.client.admin.operations import Operation, Result, ask
-from zbroker.client.admin.requests import AdminRequest, GroupCoordinator
+from zbroker.client.admin.requests import AdminRequest, GroupCoordinator, QueueCoordinator
 from zbroker.client.admin.selected_records import Ends, Selection, Tally, list_ends, offsets_below, scan, tally
 from zbroker.client.periods import ALWAYS
 from zbroker.errors import ZBrokerError
@@ -103,12 +103,38 @@ def _count(topic: messages.Topic, selection: Selection) -> Operation[tuple[Tally
             show("counting", done, total)
 
         found = yield from tally(topic, offsets, selection, advance)
+    yield from _count_copied_jobs(topic, ends, found)
     unseen = set(selection.keys).difference(*found.keys.values())
     is_plain = not found.is_complete or (found.count and not unseen)
     doubt = "" if is_plain else (yield from _doubt(topic, ends, selection, found))
     if doubt and not _may_have_had_more(topic, ends):
         raise click.ClickException(f"{doubt}. Nothing was erased")
     return found, doubt
+
+
+def _count_copied_jobs(topic: messages.Topic, ends: Ends, found: Tally) -> Operation[None]:
+    """Adds the records that the topic has deleted, and that queues have copied for their jobs."""
+    starts = {number: end.log_start_offset for number, end in enumerate(ends) if end.log_start_offset}
+    counted: set[tuple[int, int]] = set()
+    for queue in (yield from queue_operations.declared()) if starts else ():
+        try:
+            for number in starts if topic.name in queue.topics else ():
+                at: messages.JobId | None = messages.JobId(topic=topic.name, partition=number)
+                while (
+                    at is not None and (at.topic, at.partition) == (topic.name, number) and at.offset < starts[number]
+                ):
+                    message = messages.ListJobs(queue=queue.name, state="all", start=at, saves_records=True)
+                    page = yield from ask(message, messages.ListJobsReply, QueueCoordinator(queue.name))
+                    for job in page.jobs:
+                        place, copy = (job.partition, job.offset), job.record
+                        is_deleted = job.topic == topic.name and job.offset < starts.get(job.partition, 0)
+                        if copy is not None and is_deleted and place not in counted:
+                            counted.add(place)
+                            row = PayloadRecord(0, copy.key, copy.value, copy.headers)
+                            found.add(job.partition, [copy.timestamp], [row])
+                    at = page.next
+        except ZBrokerError as error:  # the erasure needs neither a right on the queue nor its coordinator
+            print_error(f"cannot count the jobs of queue {queue.name}: {error_sentence(error)}", kind="warning")
 
 
 def _doubt(topic: messages.Topic, ends: Ends, selection: Selection, found: Tally) -> Operation[str]:
