@@ -143,3 +143,9 @@ def test_notes_count_the_records_that_an_idiom_selects(connection, condition):
     rows = "from (values ('a_1', timestamptz '2026-06-01 07:00'), ('ab1', '2026-06-01 09:00')) t(_key, _timestamp)"
     narrowed = scope_of(connection, condition).narrowed(rows)
     assert connection.execute(f"select _key from ({narrowed.sql})").fetchall() == [("a_1",)]
+
+
+def test_a_limit_that_cuts_a_text_loses_no_records(connection):
+    midnight = datetime(2026, 5, 31, 22, tzinfo=UTC).timestamp() * 1000
+    scope = scope_of(connection, "_timestamp >= '2026-06-01 12:00'::varchar(10)::timestamptz")
+    assert scope.find_log_period().since <= midnight

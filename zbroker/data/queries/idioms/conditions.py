@@ -38,8 +38,10 @@ def without_idioms(condition: Node, expressions: Expressions) -> Node | None:
 
 
 def _is_idiom(node: Node) -> bool:
-    is_time = node.get("type_expr", {}).get("type_name", "").lower() == "time"
-    return is_time or (function_of(node), len(arguments_of(node))) in _CALLS or node.get("subquery_type") == "ANY"
+    kind = node.get("type_expr", {})
+    name = kind.get("type_name", "").lower()
+    is_cast = name == "time" or (name == "varchar" and bool(kind["children"]))
+    return is_cast or (function_of(node), len(arguments_of(node))) in _CALLS or node.get("subquery_type") == "ANY"
 
 
 def _no_subquery(_node: Node, _scope: Scope) -> NoReturn:
