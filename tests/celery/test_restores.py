@@ -8,8 +8,9 @@ import pytest
 from support.celery_shop import Shop, kill
 from support.patience import PATIENCE
 
-from zbroker import Admin, Producer, TopicExists
+from zbroker import Admin, Producer, TopicExists, ZBrokerError
 from zbroker.backup import backup, restore
+from zbroker.client.admin.batch_client import BatchClient
 from zbroker.shared.celery_layout import SETTINGS
 from zbroker.testing.nodes import running_node
 
@@ -74,3 +75,63 @@ def test_a_topic_with_a_task_and_a_topic_that_is_not_celerys_are_in_the_way(tmp_
             with pytest.raises(TopicExists, match=f"nothing is restored: {kept};"):
                 restore(node.servers, tmp_path / "saved", timeout=PATIENCE)
             assert {topic.name: topic.id for topic in admin.topics()} == before
+
+
+@pytest.fixture
+def new_cluster(tmp_path):
+    """Yields a node on which a worker has made its topics again, the backup's folder, and an `Admin`."""
+
+    def create(admin):
+        admin.create_topic("shop-control", partitions=1, **SETTINGS)
+        admin.create_topic("shop.celery")
+        admin.declare_queue("shop.celery", "shop.celery")
+
+    with running_node(tmp_path / "node") as node:
+        with Admin(node.servers, PATIENCE) as admin:
+            create(admin)
+        backup(node.servers, tmp_path / "saved", timeout=PATIENCE)
+        replace_disk(node)
+        with Admin(node.servers, PATIENCE) as admin:
+            create(admin)
+            yield node, tmp_path / "saved", admin
+
+
+def before_first_call(monkeypatch, name, step):
+    method = getattr(BatchClient, name)
+
+    def call(*args):
+        monkeypatch.setattr(BatchClient, name, method)
+        step()
+        return method(*args)
+
+    monkeypatch.setattr(BatchClient, name, call)
+
+
+def test_no_task_is_acknowledged_between_the_last_check_and_the_replacement(new_cluster, monkeypatch):
+    node, saved, _ = new_cluster
+
+    def send():
+        with Producer(node.servers, delivery_timeout=1) as producer, pytest.raises(ZBrokerError):
+            producer.send("shop.celery", b"task").result()
+
+    before_first_call(monkeypatch, "begin_restore", send)
+    assert any("are replaced" in note for note in restore(node.servers, saved, timeout=PATIENCE).notes)
+
+
+def test_a_task_that_arrives_before_the_last_check_leaves_all_topics_as_they_were(new_cluster, monkeypatch):
+    node, saved, admin = new_cluster
+    before = {topic.name: (topic.id, False) for topic in admin.topics()}
+    with Producer(node.servers) as producer:
+        before_first_call(monkeypatch, "close_topic", lambda: producer.send("shop.celery", b"task").result())
+        with pytest.raises(TopicExists, match=r"shop\.celery has got a task"):
+            restore(node.servers, saved, timeout=PATIENCE)
+    assert {topic.name: (topic.id, topic.restoring) for topic in admin.topics()} == before
+    assert sum(admin.offsets("shop.celery").values()) == 1
+
+
+def test_a_repeated_restore_replaces_the_topics_that_a_killed_one_has_closed(new_cluster):
+    node, saved, admin = new_cluster
+    with BatchClient(node.servers, PATIENCE) as client:
+        client.close_topic(next(topic for topic in client.metadata().topics if topic.name == "shop.celery"))
+    restore(node.servers, saved, timeout=PATIENCE)
+    assert [topic.restoring for topic in admin.topics()] == [False, False]

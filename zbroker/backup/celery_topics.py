@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+import contextlib
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from zbroker.backup.advice import find_unwritten
 from zbroker.backup.manifest import Manifest, SavedTopic
 from zbroker.client.admin.batch_client import BatchClient
+from zbroker.errors import TopicExists, ZBrokerError
 from zbroker.protocol import messages
 from zbroker.protocol.features import REPLACE_LEVEL
 from zbroker.shared.celery_layout import CONTROL, SETTINGS, SHARED_KINDS, possible_namespaces, shared_topic, task_topics
@@ -39,8 +41,8 @@ class CeleryTopics:
 
     def find_replaceable(
         self, client: BatchClient, servers: str | Sequence[str], present: Iterable[messages.Topic], names: Iterable[str]
-    ) -> dict[str, str]:
-        """Returns, by name, the ids of the cluster's topics with some names that hold nothing to keep."""
+    ) -> list[messages.Topic]:
+        """Returns the cluster's topics with some names that seem to hold nothing to keep. `closing` decides that."""
         wanted = (self._shared | self._for_tasks).intersection(names)
         new = [
             topic
@@ -48,10 +50,39 @@ class CeleryTopics:
             if topic.name in wanted and not topic.restored_from and topic.topic_id not in self._saved_ids
         ]
         if not new or client.feature_level() < REPLACE_LEVEL:
-            return {}
-        shared = {topic.name for topic in new if topic.name in self._shared and _is_like_shared(topic.settings)}
-        unwritten = find_unwritten(client, servers, [topic for topic in new if topic.name not in shared])
-        return {topic.name: topic.topic_id for topic in new if topic.name in {*shared, *unwritten}}
+            return []
+        unwritten = find_unwritten(client, servers, [topic for topic in new if not self._is_shared(topic)])
+        # A restore that was killed may have left a topic closed.
+        return [topic for topic in new if self._is_shared(topic) or topic.restoring or topic.name in unwritten]
+
+    @contextlib.contextmanager
+    def closing(self, client: BatchClient, topics: list[messages.Topic]) -> Iterator[dict[str, str]]:
+        """Closes topics for a block that replaces them, and yields their ids by name. Opens them again after an error.
+
+        A leader tells a restore its log's end only once it refuses producers, so no task can follow this check.
+
+        Raises:
+            TopicExists: a task topic has a record.
+        """
+        try:
+            for topic in topics:
+                client.close_topic(topic)
+            for topic in topics:
+                numbers = () if self._is_shared(topic) else range(len(topic.partitions))
+                if any(client.restore(topic, number, b"", 0) for number in numbers):
+                    raise TopicExists(
+                        f"topic {topic.name} has got a task meanwhile, and is not replaced; stop the programs that "
+                        "send tasks, and repeat the restore, which then says how to go on"
+                    )
+            yield {topic.name: topic.topic_id for topic in topics}
+        except ZBrokerError:
+            for topic in topics:
+                with contextlib.suppress(ZBrokerError):  # it is replaced already, or the next restore finds it closed
+                    client.end_restore(topic, {})
+            raise
+
+    def _is_shared(self, topic: messages.Topic) -> bool:
+        return topic.name in self._shared and _is_like_shared(topic.settings)
 
 
 def _is_like_shared(settings: Mapping[str, str | int]) -> bool:

@@ -264,7 +264,7 @@ class _RestoreJob:
             replaced = celery.find_replaceable(
                 self._client, self._servers, cluster.topics, [one.name for one in chosen]
             )
-            cluster = replace(cluster, topics=[topic for topic in cluster.topics if topic.name not in replaced])
+            cluster = replace(cluster, topics=[topic for topic in cluster.topics if topic not in replaced])
             obstacles = self._describe_obstacles(report, cluster, chosen, offered)
             if obstacles and not wants_users:
                 raise TopicExists(f"the cluster has topics of the same names, and nothing is restored: {obstacles}")
@@ -290,9 +290,8 @@ class _RestoreJob:
         report.groups, report.queues, report.users = len(groups), len(queues.queues), len(users)
         report.notes += queues.notes
         if plans and replaced:
-            report.notes.append(
-                f"these new topics of Celery have no task, and are replaced: {join_names(sorted(replaced))}"
-            )
+            names = join_names(sorted(topic.name for topic in replaced))
+            report.notes.append(f"these new topics of Celery have no task, and are replaced: {names}")
         report.is_other_cluster = cluster.cluster_id != manifest.cluster_id
         if plans and not patterns:
             report.notes += _note_own_topics(cluster, manifest)
@@ -301,7 +300,7 @@ class _RestoreJob:
             report.notes += restore_stops(self._client, manifest, dry_run=dry_run)
         if not dry_run:
             queues.declare()
-            made = self._create_topics(plans, manifest, celery, list(replaced))
+            made = self._create_topics(plans, manifest, celery, replaced)
             self._fill(plans, made, groups, queues, apps)
             self._open_all(plans, made, users, report.notes)
         return report
@@ -509,27 +508,24 @@ class _RestoreJob:
         self._client.end_restore(topic, wanted)
 
     def _create_topics(
-        self, plans: list[_Plan], manifest: Manifest, celery: CeleryTopics, replaced: list[str]
+        self, plans: list[_Plan], manifest: Manifest, celery: CeleryTopics, replaced: list[messages.Topic]
     ) -> dict[str, messages.Topic]:
         """Makes the topics, and returns them by their ids in the backup.
 
         All `replaced` topics go in one step with the first new one, since only a cluster without topics of its own
         becomes the continuation of the saved one. A worker then creates the others again, so each may take two tries.
         """
-
-        def replaceable(names: list[str]) -> dict[str, str]:
-            present = self._client.metadata().topics if names else []
-            return celery.find_replaceable(self._client, self._servers, present, names)
-
         made: dict[str, messages.Topic] = {}
-        replaces = replaceable(replaced)  # again, since a task may have been sent while the files were checked
         for plan in plans:
-            try:
-                topic = self._create_topic(plan, manifest, {} if made else replaces)
-            except TopicExists:
-                if not (again := replaceable([plan.saved.name])):
-                    raise
-                topic = self._create_topic(plan, manifest, again)
+            with celery.closing(self._client, [] if made else replaced) as replaces:
+                try:
+                    topic = self._create_topic(plan, manifest, replaces)
+                except TopicExists:
+                    present = self._client.metadata().topics
+                    if not (new := celery.find_replaceable(self._client, self._servers, present, [plan.saved.name])):
+                        raise
+                    with celery.closing(self._client, new) as again:
+                        topic = self._create_topic(plan, manifest, replaces | again)
             made[plan.saved.topic_id] = topic
         return made
 

@@ -57,6 +57,8 @@ ADDED: dict[str, int] = {
     "ListJobs.saves_records": COPY_LEVEL,
     "QueueFloors.causes": COPY_LEVEL,
     "CreateTopic.replaces": REPLACE_LEVEL,
+    "AlterTopic.restoring": REPLACE_LEVEL,
+    "TopicAltered.restoring": REPLACE_LEVEL,
     "ListTaskQueues": REVOKE_LEVEL,
     "ListTaskQueuesReply": REVOKE_LEVEL,
     "RevokeTasks": REVOKE_LEVEL,

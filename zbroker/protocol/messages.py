@@ -1333,7 +1333,9 @@ class CreateTopic(Message, tag_field="op", tag="create_topic"):
     ancestors: Ancestors = ()
     replaces: Annotated[
         dict[TopicName, Id],
-        Meta(description="by name, the ids of topics to delete in the same step; each needs the right to manage it"),
+        Meta(
+            description="by name, the ids of closed topics to delete in the same step; needs the right to manage them"
+        ),
     ] = {}
 
 
@@ -1371,6 +1373,10 @@ class AlterTopic(Message, tag_field="op", tag="alter_topic"):
     remove_schema: Annotated[bool, Meta(description="the topic is to have no schema")] = False
     protobuf: Annotated[ProtobufSchema | None, Meta(description="the new schema, in place of `schema`")] = None
     disk_usage: Annotated[DiskUsage | None, Meta(description="for a change of `replicas`; nil checks no disk")] = None
+    restoring: Annotated[
+        bool,
+        Meta(description="only closes the topic to other clients until `restored`, so that a restore can replace it"),
+    ] = False
 
 
 class AlterTopicReply(Message, tag_field="op", tag="alter_topic"):

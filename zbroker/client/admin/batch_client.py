@@ -195,7 +195,7 @@ class BatchClient(Admin):
         Args:
             restored_from: the topic's id in the backup.
             ancestors: the earlier topics that this topic was restored from.
-            replaces: by name, the ids of topics that are deleted in the same step.
+            replaces: by name, the ids of topics that are deleted in the same step, if `close_topic` has closed them.
         """
         message = messages.CreateTopic(
             name=name,
@@ -207,6 +207,13 @@ class BatchClient(Admin):
             replaces=replaces or {},
         )
         return self._run(ask(message, messages.CreateTopicReply)).topic
+
+    def close_topic(self, topic: messages.Topic) -> None:
+        """Has a topic refuse other clients as during a restore, until it is replaced or `end_restore` opens it."""
+        message = messages.AlterTopic(
+            name=topic.name, topic_id=topic.topic_id, request_id=new_request_id(), restoring=True
+        )
+        self._run(ask(message, messages.AlterTopicReply))
 
     def end_restore(
         self, topic: messages.Topic, settings: dict[str, str | int], schema: messages.TopicSchema | None = None

@@ -92,7 +92,8 @@ class TopicAltered(msgspec.Struct, tag_field="kind", tag="topic_altered", frozen
     """A topic's new settings, and the replicas of its new partitions.
 
     With `restored`, the restore of a backup into the topic has finished, and all clients may use the topic. For
-    `pending_min_insync` see `TopicState`. `chosen` has the automatic settings that a user has now set.
+    `pending_min_insync` see `TopicState`. `chosen` has the automatic settings that a user has now set. With
+    `restoring`, the topic is closed to other clients, since a restore is about to replace it.
     """
 
     topic_id: str
@@ -101,6 +102,7 @@ class TopicAltered(msgspec.Struct, tag_field="kind", tag="topic_altered", frozen
     restored: bool = False
     pending_min_insync: int = 0
     chosen: tuple[str, ...] = ()
+    restoring: bool = False
 
 
 class KafkaConfigsChanged(msgspec.Struct, tag_field="kind", tag="kafka_configs_changed", frozen=True):

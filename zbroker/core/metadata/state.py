@@ -437,7 +437,7 @@ class ClusterState:
         topic.settings = record.settings
         added = [PartitionState(list(replicas)) for replicas in record.added_replicas]
         topic.partitions = [*topic.partitions, *added]
-        topic.restoring = topic.restoring and not record.restored
+        topic.restoring = (topic.restoring or record.restoring) and not record.restored
         topic.pending_min_insync = record.pending_min_insync
         topic.automatic = tuple(name for name in topic.automatic if name not in record.chosen)
         for partition in topic.partitions:

@@ -34,6 +34,10 @@ def alter_topic(state: ClusterState, request: AlterTopic, full_disks: Collection
     """
     topics.check_not_internal(request.name)
     topic = find_topic(state, request.name, request.topic_id)
+    if request.restoring:
+        return [
+            TopicAltered(topic.topic_id, topic.settings, pending_min_insync=topic.pending_min_insync, restoring=True)
+        ]
     changes_schema = request.schema or request.protobuf or request.remove_schema
     if not (request.settings or request.restored or request.kafka_configs or changes_schema):
         raise InvalidSetting(f"no setting of topic {request.name!r} was named to change")

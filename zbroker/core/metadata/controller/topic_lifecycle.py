@@ -70,9 +70,12 @@ def create_topic(
     name = request.name
     topics.check_name(name)
     existing = state.lowercase_names.get(name.lower())
-    replaced = {old: old_id for old, old_id in request.replaces.items() if state.topic_ids.get(old) == old_id}
-    for old in replaced:
-        topics.check_not_internal(old)
+    # A request may come late, when its restore has given up and has opened the topics again.
+    replaced = {
+        old: old_id
+        for old, old_id in request.replaces.items()
+        if state.topic_ids.get(old) == old_id and state.topics[old_id].restoring
+    }
     if existing is not None and existing not in replaced:
         topic = state.topics[state.topic_ids[existing]]
         same_request = request.request_id and topic.request_id == request.request_id
