@@ -22,11 +22,18 @@ def send(producer, topic, values):
     producer.flush()
 
 
-def as_the_port_sends(expected):
-    """Returns the rows with one type in each column: numbers if all other cells say "no reading", and else text."""
+def as_the_port_sends(expected, values):
+    """Returns the rows with one type in each column: numbers if all other cells say "no reading", and else text.
+
+    Args:
+        values: those of the field. They decide for a column in which every cell says "no reading".
+    """
+
+    def kinds_of(cells):
+        return {type(cell) for cell in cells if cell is not None and cell not in NO_READING}
 
     def column(cells):
-        kinds = {type(cell) for cell in cells if cell is not None and cell not in NO_READING}
+        kinds = kinds_of(cells) or kinds_of(values)
         if OneOf in kinds:
             return [OneOf((cell, None)) if cell in NO_READING else cell for cell in cells]
         if kinds and kinds <= {int, float}:
@@ -50,7 +57,7 @@ def test_a_warm_panel_equals_the_oracle(seed, db, producer, topic):
         send(producer, topic, new)
         for question, path in questions:
             sql = question.replace("V", path).replace("from t", f"from {topic}")
-            expected = as_the_port_sends(expected_rows(question, path, sent))
+            expected = as_the_port_sends(expected_rows(question, path, sent), [value_at(one, path) for one in sent])
             assert wrong_rows(db.execute(sql).fetchall(), expected, is_same) == {}, sql
 
 
@@ -64,6 +71,12 @@ def test_a_panel_with_no_reading_among_numbers_still_draws(path, db, producer, t
     assert shown(f"{path}::varchar") == ["9", "2.5", *NO_READING]
     assert shown(path, "E17") == ["9", "2.5", *NO_READING, "E17"]
     assert shown(f"{path}::double") == [9, 2.5, *[None] * len(NO_READING), None]
+
+
+@pytest.mark.parametrize(("other", "shown"), [(9, None), ("on", "n/a")])
+def test_a_column_without_any_reading_has_the_type_of_the_fields_other_values(other, shown, db, producer, topic):
+    send(producer, topic, [{"v": other}, {"v": "n/a"}])
+    assert db.execute(f"select last(v order by _offset) from {topic}").fetchall() == [(shown,)]
 
 
 def test_grafanas_time_filter_reads_a_fields_offsets(db, producer, topic):
