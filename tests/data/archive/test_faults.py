@@ -179,8 +179,20 @@ def test_s3_has_nested_and_mixed_fields(seaweed, archive, topic, admin):
     archive.catch_up()
     admin.delete_records(topic, 0, 2)
     archive.send({"id": 17, "air": {"c": 100.5}, "tags": ["c"]})
-    rows = archive.query("select id, max(air.c), sum(len(tags)) from T group by id order by id")
+    rows = archive.query("select id, max(air.c::double), sum(len(tags)) from T group by id order by id")
     assert rows == [("17", 100.5, 3), ("A-17", None, 0)]
+
+
+def test_s3_has_a_nan_in_one_of_many_files(seaweed, archive, topic, admin):
+    archive.root = seaweed.location
+    days = 40
+    for day in range(days):
+        archive.send(b'{"v": NaN}' if day == 7 else {"v": 2.5}, timestamp=1_772_496_000_000 + day * 86_400_000)
+    archive.catch_up()
+    admin.delete_records(topic, 0, days)
+    sql = "select avg(v), max(v), count(v) from T"
+    assert archive.query(sql) == [(2.5, 2.5, days)]
+    assert archive.query(sql, start="2026-03-13T00:00Z") == [(2.5, 2.5, days - 10)]
 
 
 def test_s3_loses_erased_records(seaweed, archive, topic, admin):
