@@ -47,8 +47,8 @@ class Checkpoint(msgspec.Struct, frozen=True):
         topic_id: differs from the topic's id after a restore.
         offsets_sum: of the group's offsets. A backup that lacks records lowers the offsets.
         key_spelling: of keys such as `1.0`. The default is for the checkpoints of 0.15.0 and before.
-        writer: the load's producer id, which an erasure leaves in its batches; -1 up to 0.25.
-        sent_row, sent_crc: the number of the last row that was sent, and its `key_and_time_crc`; 0 up to 0.25.
+        writer: the load's producer id, which an erasure leaves in its batches; -1 up to 0.26.
+        sent_row, sent_crc: the number of the last row that was sent, and its `key_and_time_crc`; 0 up to 0.26.
     """
 
     rows: int = 0
