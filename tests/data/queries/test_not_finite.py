@@ -43,6 +43,15 @@ def test_it_is_shown_and_counted_but_not_computed_with(odd, others, path, connec
     assert ask("count(*)", "_offset < 4 group by V order by 1") == [(1,), (1,), (2,)]
 
 
+@pytest.mark.parametrize("member", ["o->'v'", "json_extract(o, '$.v')"])
+@pytest.mark.parametrize("others", [[], ["off"]], ids=len)
+def test_a_cast_behind_an_arrow_leaves_it_out(member, others, connections):
+    objects = [{"v": one} for one in (math.nan, math.inf, 1.5, "4.5", "n/a", None)]
+    topics = Topics(connections[1], t=[{"o": one} for one in (*objects, *others)])
+    sql = "select avg(V), max(V), count_if(isnan(V)), count_if(isinf(V)) from t"
+    assert topics(sql.replace("V", f"({member})::double")) == [(3, 4.5, 1, 1)]
+
+
 def test_too_many_digits_in_quotes_are_no_number(connections):
     topics = Topics(connections[1], t=[{"v": str(10**400)}, {"v": "2"}])
     assert topics("select avg(v), max(v) from t") == [(2, "2")]

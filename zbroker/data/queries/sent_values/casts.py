@@ -16,8 +16,11 @@ from zbroker.data.queries.statement import identifier, literal
 
 def cast(value: Value, target: str, word: str) -> Value:
     """Returns a cast. `word` is `cast` or `try_cast`."""
-    result = Value(f"({converted(value, target, word)})", target)
     unfiltered = value.double if value.is_sent else value.unfiltered
+    if target in FLOATS and value.is_from_field and value.type == "JSON":  # as after `->`
+        unfiltered = f"try_cast({value.sql} as double)"
+        value = Value(f"json_extract_string({value.sql}, '$')", "VARCHAR", is_from_field=True)
+    result = Value(f"({converted(value, target, word)})", target)
     if target in FLOATS and unfiltered is not None:
         return result.but(unfiltered=f"coalesce({result.sql}, {unfiltered})")
     return result.but(is_exact=result.is_decimal)
