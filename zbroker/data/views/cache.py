@@ -103,6 +103,7 @@ class Cache:
                 "temp_directory": str(self.folder / "spilled"),
                 "max_temp_directory_size": f"{SPILL_BYTES}B",
                 "threads": 1,  # the calling thread does all the work, so its CPU time sets the pace
+                "async_threads": 0,  # also the reads of files, which cost more in eight further threads
             }
         )
         self._connections = {self.connection: ""}
