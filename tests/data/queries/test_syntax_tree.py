@@ -10,6 +10,7 @@ import pytest
 
 from zbroker.data.queries.sent_values.aggregates import AGGREGATES
 from zbroker.data.queries.sent_values.syntax import Syntax, without_locations
+from zbroker.data.queries.statement import syntax_tree
 
 COLUMN = {"class": "COLUMN_REF"}
 EXPRESSIONS = {
@@ -96,3 +97,9 @@ def test_the_list_of_aggregates_is_duckdbs(syntax):
     while found := {name for name, called in calls if name not in names and not names.isdisjoint(called)}:
         names |= found
     assert names == AGGREGATES
+
+
+def test_a_tree_that_a_caller_has_changed_is_not_given_to_the_next():
+    with duckdb.connect() as connection:
+        syntax_tree(connection, "select a, b")["statements"][0]["node"]["select_list"].clear()
+        assert len(syntax_tree(connection, "select a, b")["statements"][0]["node"]["select_list"]) == 2

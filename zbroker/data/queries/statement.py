@@ -22,6 +22,11 @@ Node = dict[str, Any]
 _PART = r'"(?:[^"]|"")+"|\w+'
 _NAME = re.compile(rf"--.*|/\*(?s:.*?)\*/|'(?:[^']|'')*'|((?:{_PART})(?:\.(?:{_PART}))*)")
 _QUERIES = (duckdb.StatementType.SELECT, duckdb.StatementType.EXPLAIN, duckdb.StatementType.MULTI)
+_TREES_MAX = 20
+_TREE_SIZE_MAX = 100_000
+
+_last_trees: dict[str, str] = {}
+"""As JSON, by their SQL. Several steps of one query need its tree."""
 
 
 def table_paths(connection: duckdb.DuckDBPyConnection, sql: str, topics: Collection[str]) -> list[TablePath]:
@@ -49,8 +54,14 @@ def syntax_nodes(connection: duckdb.DuckDBPyConnection, sql: str) -> list[dict[s
 
 
 def syntax_tree(connection: duckdb.DuckDBPyConnection, sql: str) -> Any:
-    """Returns a query's syntax tree."""
-    return json.loads(connection.execute("select json_serialize_sql(?)", [sql]).fetchall()[0][0])
+    """Returns a query's syntax tree, which the caller may change."""
+    if (tree := _last_trees.get(sql)) is None:
+        tree = connection.execute("select json_serialize_sql(?)", [sql]).fetchall()[0][0]
+        if len(_last_trees) >= _TREES_MAX:
+            _last_trees.clear()
+        if len(sql) + len(tree) <= _TREE_SIZE_MAX:
+            _last_trees[sql] = tree
+    return json.loads(tree)
 
 
 def nodes_in(tree: Any) -> Iterator[Node]:
