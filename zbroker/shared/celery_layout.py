@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Container
-from hashlib import blake2b
 
 import msgspec
 
@@ -61,7 +60,9 @@ def namespace_of_queue(queue_name: str, topics: Container[str]) -> str | None:
 
 def task_digest(task_id: str) -> bytes:
     """Returns what stands for a task's id in requests and in the stored state, so it must never change."""
-    return blake2b(task_id.encode(errors="surrogatepass"), digest_size=16).digest()
+    import hashlib  # it loads OpenSSL, which costs a node without revocations 3 MiB
+
+    return hashlib.blake2b(task_id.encode(errors="surrogatepass"), digest_size=16).digest()
 
 
 def task_in(value: bytes | None) -> bytes | None:
