@@ -65,6 +65,14 @@ def test_a_period_converts_only_its_surroundings(state, servers, topic):
     assert (numbers(servers, topic), state.converted < 96) == (list(range(90)), True)
 
 
+def test_a_mixed_field_needs_no_join_which_would_lose_the_order(servers, admin, name):
+    admin.create_topic(name)
+    fill(servers, name, [json.dumps({"v": value}) for value in ({"a": 1}, 2, "n/a", [3], True)])
+    session = QuerySession(None, topic_table.Selection(), time_zone="UTC", memory=None, note=print, on_progress=print)
+    with contextlib.closing(session), BatchClient(servers, 60) as client:
+        assert "Join" not in session.run(client, f"select v from {name}", keeps_variants=True).explain()
+
+
 QUERIES = [
     "select * from T",
     "select * exclude (_raw) from T limit 4",

@@ -206,7 +206,8 @@ def of_json(name: str, add_column: Callable[[str, str], str] | None = None) -> P
     first = f"ascii({name})"
     k = f"case {first} when 34 then 1 when 116 then 2 when 102 then 2 when 91 then 3 when 123 then 4 else 0 end"
     k = when(f"{name} is not null", f"{k}::tinyint")
-    is_number = f"{first} not in (34, 116, 102, 91, 123)"
+    # DuckDB makes a join of a list of five, and a join loses the order of the rows.
+    is_number = f"({first} not in (34, 116, 102) and {first} not in (91, 123))"
     bare = f"try_cast({name} as double)"
     bare = add_column(when(is_number, bare), "DOUBLE") if add_column else bare
     string = rf"if(contains({name}, '\'), json_extract_string({name}, '$'), {name}[2:-2])"
