@@ -73,6 +73,22 @@ def test_a_mixed_field_needs_no_join_which_would_lose_the_order(servers, admin, 
         assert "Join" not in session.run(client, f"select v from {name}", keeps_variants=True).explain()
 
 
+@pytest.mark.parametrize(
+    ("sql", "expected"),
+    [
+        ("select first(n), last(n) from T", (0, 29)),
+        ("select first(n), last(n) from T where n between 2 and 27 group by _partition", (2, 27)),
+        ("select list(n) from (select n from T)", (list(range(30)),)),
+        ("select string_agg(n, '') from T", ("".join(map(str, range(30))),)),
+        ("pivot (select n, _partition from T) on _partition using last(n)", (29,)),
+    ],
+)
+def test_an_aggregate_without_an_order_gets_the_records_in_the_logs_order(state, servers, topic, sql, expected):
+    # Files whose types differ are parts of a union.
+    fill(servers, topic, [json.dumps({"n": n, "state": "on" if n // 3 % 2 else 1}) for n in range(30)])
+    assert ask(servers, sql.replace("T", topic)).fetchall() == [expected]
+
+
 QUERIES = [
     "select * from T",
     "select * exclude (_raw) from T limit 4",

@@ -30,6 +30,13 @@ def test_a_view_and_a_query_convert_a_record_once(site, state):
     assert (site.rows(), state.converted) == (site.query(SUMS), 9)
 
 
+def test_last_without_an_order_takes_the_newest_record_of_all_files(site, state):
+    site.create(retention="forever")
+    site.send(*({"n": n, "state": "on" if n // 3 % 2 else 1} for n in range(11)))
+    site.refresh("select _key, first(n) as oldest, last(n) as newest from T group by all")
+    assert site.rows() == [{"_key": "a", "oldest": 0, "newest": 10}]
+
+
 @pytest.mark.parametrize("seed", range(10))
 def test_deleted_and_damaged_files_change_no_row(site, state, seed):
     chance = random.Random(seed)

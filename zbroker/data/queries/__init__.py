@@ -4,7 +4,7 @@
 |---|---|
 | `query`, `session` | a query's steps, from its text to its result and its notes |
 | `statement`, `expressions`, `scope`, `joins` | what the SQL names, and which records it asks for |
-| `few_rows` | the few records that answer `limit 5` |
+| `few_rows`, `row_order` | the few records that answer `limit 5`; the order in which `last(x)` gets records |
 | `instants`, `needed_columns` | whether a time depends on the zone; whether a period has the query's columns |
 | `topic_table`, `log_parts` | a topic's archive and its log as one table; the log's parts from `data.columns` |
 | `table_contents`, `stored_fields` | what is known about that table, and which columns it has |

@@ -19,6 +19,7 @@ from zbroker.data.queries.column_types.topic_fields import SAMPLE_ROWS, Fraction
 from zbroker.data.queries.expressions import Expressions, column_of, table_names
 from zbroker.data.queries.joins import names_of_others
 from zbroker.data.queries.pasted import without_semicolon
+from zbroker.data.queries.row_order import in_order, takes_row_order
 from zbroker.data.queries.scope import Scope
 from zbroker.data.queries.sent_values import results
 from zbroker.data.queries.sent_values.arithmetic import FACTOR_PLACES
@@ -246,8 +247,10 @@ class Binder:
             is_used: Callable[[str], bool] = lambda name, text=text: uses_all or may_use(text, name)  # type: ignore[misc]  # noqa: E731
             self._fields[topic] = TopicFields(self._connection, source, is_used, self._fractions)
             self.views[topic] = self._fields[topic].view
+        is_ordered = takes_row_order(sql, nodes)
         for path, topic in self._paths.items():
-            self._catalog.add(path, self.views[topic])
+            view = self.views[topic]
+            self._catalog.add(path, view._replace(rows=in_order(view.rows)) if is_ordered else view)
 
     def _add_null_columns(self, nodes: Sequence[Node]) -> bool:
         """Adds the named columns that have no value yet, and returns whether there are any."""
