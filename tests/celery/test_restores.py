@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 
 import pytest
@@ -9,7 +10,7 @@ from support.celery_shop import Shop, kill
 from support.patience import PATIENCE
 
 from zbroker import Admin, Producer, TopicExists, ZBrokerError
-from zbroker.backup import backup, restore
+from zbroker.backup import backup, manifest, restore
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.shared.celery_layout import SETTINGS
 from zbroker.testing.nodes import running_node
@@ -38,6 +39,8 @@ def test_a_running_worker_gets_only_the_unfinished_tasks_of_the_backup(tmp_path)
         shop.press.apply_async(("urgent",), priority=1)
         shop.press.apply_async(("revoked",), countdown=86_400).revoke()
         backup(node.servers, tmp_path / "saved", timeout=PATIENCE)
+        saved = json.loads((tmp_path / "saved" / "manifest.json").read_text())["backup"]
+        assert saved["format"] == manifest.FORMAT_WITH_ERASURES, "an earlier release would run the revoked task"
         replace_disk(node)
         second = shop.worker("second", *OPTIONS)
 

@@ -29,8 +29,8 @@ TOPICS = "topics"
 FORMAT = 7
 """The format that is written. Each earlier format has a part of its contents, and is read in the same way."""
 FORMAT_WITH_ERASURES = 8
-"""Written instead once a topic has an erasure, or a job has a copy of its record. Earlier releases would restore erased
-records or refuse their packs, and would drop the copies."""
+"""Written instead once a topic has an erasure, a job has a copy of its record, or a task is revoked. Earlier releases
+would restore erased records or refuse their packs, drop the copies, and run the revoked tasks."""
 
 OUTSIDE_CUT = -1
 """The `cut` of a partition whose copy does not end at a cut, and so may contain part of a transaction."""
@@ -213,7 +213,8 @@ class Manifest(msgspec.Struct):
     def raise_format(self) -> None:
         """Gives a backup of an earlier format the present one. `BackupFolder.save` calls this."""
         has_copies = any(jobs.has_records for queue in self.queues for jobs in queue.topics)
-        wanted = FORMAT_WITH_ERASURES if has_copies or any(topic.erasures for topic in self.topics) else FORMAT
+        has_removals = any(topic.erasures for topic in self.topics) or any(queue.revoked for queue in self.queues)
+        wanted = FORMAT_WITH_ERASURES if has_copies or has_removals else FORMAT
         if self.format != wanted:
             self.format, self.software = wanted, __version__
 
