@@ -309,7 +309,16 @@ def _view(metadata: ClusterState, queue: QueueState) -> QueueView:
     for topic_id, latest in queue.topics.items():
         topic = metadata.topics[topic_id]
         leaders = tuple((each.leader, each.epoch) for each in topic.partitions)
-        compacts, stored_id = topic.settings.compacts, queue.stored_id(topic_id)
-        seen = TopicView(topic_id, topic.name, latest, topic.restoring, leaders, compacts, stored_id, topic.erasures)
-        topics.append(seen._replace(retention=topic.settings.retention))
+        view = TopicView(
+            topic_id,
+            topic.name,
+            latest,
+            topic.restoring,
+            leaders,
+            topic.settings.compacts,
+            queue.stored_id(topic_id),
+            topic.erasures,
+            topic.settings.retention,
+        )
+        topics.append(view)
     return QueueView(queue.name, queue.settings, tuple(topics))
