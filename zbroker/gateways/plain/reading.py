@@ -14,7 +14,7 @@ from zbroker.gateways.plain.client import UserClient
 from zbroker.gateways.plain.leaders import Leaders, check_elected
 from zbroker.gateways.plain.members import Membership, new_member_id
 from zbroker.gateways.plain.reads import Read, Reader, Reads, place_of, wake
-from zbroker.gateways.plain.replies import Frames, record_frames, warning
+from zbroker.gateways.plain.replies import Frames, add_records, warning
 from zbroker.gateways.plain.requests import Consume
 from zbroker.gateways.plain.tokens import Cursor, Member, format_token
 from zbroker.gateways.reading.partitions import for_each
@@ -179,7 +179,7 @@ def _warn_of_parts(cursor: Cursor, spans: Sequence[Span]) -> Frames | None:
     """Returns the warning for a reader of the short form, before its first record with further parts."""
     if cursor.is_long or cursor.is_warned:
         return None
-    records = (entry.record for span in spans for entry in span.entries[: cursor.records_max])
+    records = (entry.record for span in spans for entry in span.entries[: cursor.records_max] if entry.record.headers)
     sentence = describe_omission(records, "the short form", f"with form=long, they are the headers {FRAME_HEADER}")
     if not sentence:
         return None
@@ -214,19 +214,11 @@ def _collect(cursor: Cursor, own: Sequence[Read], reads: Reads) -> Frames:
     if reply := _warn_of_parts(cursor, [span for _, span in spans]):
         return reply
     frames: Frames = []
-    room = cursor.records_max
-    size = 0
+    room, room_bytes = cursor.records_max, REPLY_BYTES
     for read, span in spans:
-        taken = 0
-        for entry in span.entries[:room]:
-            record = record_frames(entry.record, cursor.is_long)
-            frames += record
-            taken += 1
-            size += sum(map(len, record))
-            if size >= REPLY_BYTES:
-                break
+        taken, room_bytes = add_records(frames, span.entries[:room], cursor.is_long, room_bytes)
         advance(read, span, taken)
         room -= taken
-        if not room or size >= REPLY_BYTES:
+        if not room or room_bytes <= 0:
             break
     return [b"ok", format_token(cursor), *frames]

@@ -11,9 +11,10 @@ from typing import TypeVar
 
 from zbroker.gateways.plain.client import UserClient
 from zbroker.gateways.plain.tokens import PositionFields
+from zbroker.gateways.reading.client import ITEM_BYTES
 from zbroker.gateways.reading.partitions import PartitionReader
 from zbroker.gateways.reading.positions import Position
-from zbroker.gateways.reading.spans import Span
+from zbroker.gateways.reading.spans import ENTRY_BYTES, Span
 from zbroker.protocol.erasures import last_erasure_id
 from zbroker.protocol.messages import Topic
 
@@ -111,7 +112,7 @@ class Reads:
                 span = await read.reader.read(position, size, wait=True)
                 if span.gaps or span.position != position:
                     read.result = span
-                    read.size = sum(entry.size for entry in span.entries)
+                    read.size = span.fetched_size + (ENTRY_BYTES - ITEM_BYTES) * len(span.entries)
                 elif not read.waiters:
                     break
         except Exception as error:  # the next request raises it

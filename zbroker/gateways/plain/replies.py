@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from urllib.parse import quote
 
-from zbroker.client.records import Record
+from zbroker.client.records import Headers
 from zbroker.errors import InternalError, UnknownTopic, ZBrokerError
+from zbroker.gateways.reading.spans import Entry
 
 Frames = list[bytes]
 
@@ -30,13 +32,26 @@ def warning(token: bytes, code: str, sentence: str) -> Frames:
     return [b"warning", token, code.encode(), sentence.encode(errors="replace")]
 
 
-def record_frames(record: Record, is_long: bool) -> tuple[bytes, ...]:
-    """Returns the frames of a record that was read."""
-    about = b"%d %d %d" % (record.partition, record.offset, record.timestamp)
-    if record.value is None:
-        about += b" deleted"
-    frames = about, record.key or b"", record.value or b""
-    if not is_long:
-        return frames
-    pairs = (quote(name) if value is None else f"{quote(name)}={quote(value)}" for name, value in record.headers)
-    return *frames, "&".join(pairs).encode()
+def add_records(frames: Frames, entries: Iterable[Entry], is_long: bool, room: int) -> tuple[int, int]:
+    """Appends the frames of records until they fill `room` bytes. Returns the number of these records, and the rest."""
+    count = 0
+    for entry in entries:
+        record = entry.record
+        about = b"%d %d %d" % (record.partition, record.offset, record.timestamp)
+        key, value = record.key or b"", record.value
+        if value is None:
+            about, value = about + b" deleted", b""
+        frames += about, key, value
+        room -= len(about) + len(key) + len(value)
+        if is_long:
+            frames.append(_header_frame(record.headers))
+            room -= len(frames[-1])
+        count += 1
+        if room <= 0:
+            break
+    return count, room
+
+
+def _header_frame(headers: Headers) -> bytes:
+    pairs = (quote(name) if value is None else f"{quote(name)}={quote(value)}" for name, value in headers)
+    return "&".join(pairs).encode()

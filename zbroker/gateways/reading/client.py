@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import NamedTuple
 
@@ -150,7 +150,7 @@ def _decode(
                 if work > DECODED_BYTES_MAX and first > offset:
                     return Chunk(records, first, reply.high_watermark, size)
                 records += to_records(header, place.topic, place.partition, offsets, rows)
-                size += (weight := sum(map(_size_of, rows)))
+                size += (weight := _size_of(rows))
                 work += max(weight, min(header.uncompressed_size, SLICE_BYTES))
                 first = offsets[-1] + 1 if offsets else first
         except InvalidRecord as error:
@@ -160,8 +160,10 @@ def _decode(
     return Chunk(records, reply.next_offset, reply.high_watermark, size)
 
 
-def _size_of(row: PayloadRecord) -> int:
-    size = ITEM_BYTES + len(row.key or b"") + len(row.value or b"")
-    return (
-        size + sum(ITEM_BYTES + len(name) + len(value or b"") for name, value in row.headers) if row.headers else size
-    )
+def _size_of(rows: Sequence[PayloadRecord]) -> int:
+    size = ITEM_BYTES * len(rows)
+    for row in rows:
+        size += len(row.key or b"") + len(row.value or b"")
+        if row.headers:
+            size += sum(ITEM_BYTES + len(name) + len(value or b"") for name, value in row.headers)
+    return size

@@ -152,7 +152,7 @@ class PartitionReader:
         epoch = fetched.last_epoch if self._keeps_epochs or position.fingerprint == NONE else NONE
         entries = [Entry(record, epoch, position.excused_below) for record in chunk.records]
         position = position.moved_to(chunk.next_offset, epoch)
-        return Span(entries, position, is_last=chunk.next_offset >= chunk.high_watermark)
+        return Span(entries, position, is_last=chunk.next_offset >= chunk.high_watermark, fetched_size=chunk.size)
 
     async def _has_record_before(self, position: Position) -> bool:
         """Returns False if the log is known to lack what was read before a position."""

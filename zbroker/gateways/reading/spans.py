@@ -15,18 +15,15 @@ ENTRY_BYTES = 200
 """What a record counts as, beside its key and value."""
 
 
-class Entry:
+class Entry(msgspec.Struct, eq=False, gc=False):
     """A record, which is encoded once however many streams send it."""
 
-    __slots__ = ("epoch", "excused_below", "json", "position_text", "record", "schema")
-
-    def __init__(self, record: Record, epoch: int = NONE, excused_below: int = 0) -> None:
-        self.record = record
-        self.schema: TopicSchema | None = None
-        self.epoch = epoch
-        self.excused_below = excused_below
-        self.json = b""
-        self.position_text = b""
+    record: Record
+    epoch: int = NONE
+    excused_below: int = 0
+    schema: TopicSchema | None = None
+    json: bytes = b""
+    position_text: bytes = b""
 
     @property
     def position(self) -> Position:
@@ -48,12 +45,14 @@ class Span(msgspec.Struct, frozen=True):
         position: behind the span.
         gaps: they come before the entries.
         is_last: whether the partition had no further records.
+        fetched_size: about how much memory the records of its fetch took, in bytes.
     """
 
     entries: list[Entry]
     position: Position
     gaps: tuple[Gap, ...] = ()
     is_last: bool = False
+    fetched_size: int = 0
 
     def starting_at(self, offset: int) -> Span:
         """Returns the span without the records before an offset."""
