@@ -8,7 +8,7 @@ import json
 import os
 import random
 import threading
-from datetime import datetime
+from datetime import datetime, timedelta
 
 import pytest
 
@@ -665,6 +665,23 @@ def test_many_times_at_once_are_those_of_one_at_a_time(zone):
             for hour in (0, 1, 4, 5) * 20
         ]
         assert reader.read_all(texts, None, range(80), {}) == [reader.read(text) for text in texts]
+
+
+@pytest.mark.parametrize("zone", ["UTC", "Europe/Berlin", "America/Santiago", "Australia/Lord_Howe"])
+def test_a_years_times_are_read_at_once_but_for_those_in_doubt(zone, monkeypatch):
+    reader, certain, in_doubt = TimeReader(ReadOptions(time_zone=zone)), {}, []
+    for hour in range(8760):
+        text = str(datetime(2026, 1, 1, 0, 15) + timedelta(hours=hour))
+        try:
+            certain[text] = reader.read(text)
+        except ValueError:
+            in_doubt.append(text)
+    assert bool(in_doubt) == (zone != "UTC")
+    for text in in_doubt:
+        reader.read_all(["2026-01-01 00:15:00", text], None, [1, 2], problems := {})
+        assert list(problems) == [2]
+    monkeypatch.delattr(TimeReader, "read")
+    assert reader.read_all(list(certain), None, range(8760), {}) == list(certain.values())
 
 
 def test_the_order_of_each_key_decides_the_hour_that_repeats():

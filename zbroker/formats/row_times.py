@@ -7,6 +7,8 @@ from collections.abc import Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta, timezone
 from decimal import Decimal
+from functools import cache, partial
+from operator import add
 
 from zbroker.formats.datetimes import AmbiguousDate, DateOrder, parse_written
 from zbroker.formats.rows import DIGITS_AS_ZEROS, ReadOptions, shown
@@ -69,6 +71,7 @@ class TimeReader:
         self._zone = parse_zone(options.time_zone) if options.time_zone else None
         self._repeated: dict[bytes | None, datetime] = {}
         """Each key's last time in an hour that the clocks repeat."""
+        self._offset_on = cache(partial(self._offset_from, length=timedelta(days=1)))
         self._order = DateOrder()
         self._postpones = False
         self._has_postponed = False
@@ -88,7 +91,7 @@ class TimeReader:
         return self._has_postponed or self._order.is_mixed
 
     def _usual(self, texts: Sequence[str]) -> list[datetime] | None:
-        """The moments, if all are plain ISO times with a zone, or between which the clocks were not changed."""
+        """Returns the moments, if all are plain ISO times that have a zone, or that the clocks showed exactly once."""
         joined = "\n".join(texts) + "\n"
         try:
             if self._options.time_format or joined.count("\n") != len(texts):
@@ -99,19 +102,22 @@ class TimeReader:
             if _ALL_WITH_ZONE.fullmatch(shapes):
                 return list(map(datetime.fromisoformat, texts))
             if self._options.time_zone and _ALL_WITHOUT_ZONE.fullmatch(shapes):
-                naive = list(map(datetime.fromisoformat, texts))
-                ends = min(naive), max(naive)
-                offsets = {
-                    end.replace(tzinfo=UTC).timestamp() - seconds
-                    for end in ends
-                    for seconds in both_readings(end, self._zone)
-                }
-                if len(offsets) == 1 and (ends[1] - ends[0]).days < 7:
-                    zone = datetime.fromtimestamp(0, timezone(timedelta(seconds=round(offsets.pop())))).isoformat()[19:]
-                    return list(map(datetime.fromisoformat, joined.replace("\n", zone + "\n").splitlines()))
+                offsets = [self._offset_on(text[:10]) or self._offset_from(text) for text in texts]
+                if all(offsets):
+                    return list(map(datetime.fromisoformat, map(add, texts, offsets)))
         except ValueError:
             pass  # such as the 30th of February, which `read` names
         return None
+
+    def _offset_from(self, text: str, length: timedelta = timedelta()) -> str:
+        """Returns the zone's offset from a time on, such as `+01:00`. It is empty if the clocks are changed then."""
+        start = datetime.fromisoformat(text)
+        offset, *others = {
+            round(end.replace(tzinfo=UTC).timestamp() - seconds)
+            for end in (start, start + length)
+            for seconds in both_readings(end, self._zone)
+        }
+        return "" if others else datetime.fromtimestamp(0, timezone(timedelta(seconds=offset))).isoformat()[19:]
 
     def _usual_numbers(self, texts: Sequence[str]) -> list[int] | None:
         """The times, if all are whole seconds or ms of the years 2001 to 2033."""
