@@ -70,10 +70,9 @@ class AsyncDelivery:
 
     def __await__(self) -> Generator[Any, None, Any]:
         delivery = self._delivery
-        batches = (delivery._batch,) if isinstance(delivery, Delivery) else delivery.batches()
         with Wait() as wait:
             delivery._watch(wait)
-            late = yield from _wait_settled(self._bridge, batches, monotonic(), None).__await__()
+            late = yield from _wait_settled(self._bridge, delivery._unsettled(), monotonic(), None).__await__()
             if late is not None:
                 what = "the record was" if isinstance(delivery, Delivery) else "some records were"
                 raise still_being_sent(late.owner, what, None)
@@ -86,8 +85,8 @@ class AsyncDelivery:
 async def _wait_settled(
     bridge: Bridge, batches: Iterable[ProducerBatch], began: float, timeout: float | None
 ) -> ProducerBatch | None:
-    """Waits until every record of these batches has its outcome. If the call's time is up, returns a batch without."""
-    for batch in unsettled(batches):
+    """Waits until each of these batches is settled. If the call's time is up, returns a batch that is not."""
+    for batch in batches:
         for pause in batch.pauses(began, timeout):
             await _wait_for_batch(bridge, batch, pause)
             if batch.settled():
@@ -396,7 +395,7 @@ class AsyncProducer:
                 await asyncio.wait_for(self._order.wait(topics), limit)
             except TimeoutError:
                 raise producer._timed_out(timeout) from None
-        if await _wait_settled(self._bridge, producer._accumulator.expedite_all(), began, timeout):
+        if await _wait_settled(self._bridge, unsettled(producer._accumulator.expedite_all()), began, timeout):
             raise producer._timed_out(timeout)
         if self._transactions is not None:
             is_closing = producer._closed_reason is not None

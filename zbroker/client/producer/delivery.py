@@ -476,6 +476,11 @@ class Delivery(msgspec.Struct, gc=False, eq=False):
             batch, index = batch.moved_to[index]
         return batch, index
 
+    def _unsettled(self) -> Iterator[ProducerBatch]:
+        """Yields the batch that has the record, for the caller to wait for, until the record has its outcome."""
+        while not (batch := self._locate()[0]).done:
+            yield batch
+
     def _wait(self, timeout: float | None) -> tuple[ProducerBatch, int]:
         check_timeout(timeout)
         batch, index = self._locate()
@@ -532,17 +537,13 @@ class DeliveryGroup:
     def __len__(self) -> int:
         return self._total
 
-    def batches(self) -> Iterable[ProducerBatch]:
-        """Returns the batches that contain the records."""
-        return dict.fromkeys(batch for batch, _, _ in self._parts)
-
     def accepted(self) -> int:
         """Returns the number of records that the producer has accepted."""
         return sum(len(positions) for _, _, positions in self._parts)
 
     def done(self) -> bool:
         """Returns whether every record is delivered or has failed."""
-        return next(unsettled(self.batches()), None) is None
+        return next(self._unsettled(), None) is None
 
     def result(self, timeout: float | None = None) -> list[RecordMetadata]:
         """Waits up to `timeout` seconds for all records, and returns their metadata.
@@ -553,10 +554,19 @@ class DeliveryGroup:
         began = monotonic()
         with Wait() as wait:
             self._watch(wait)
-            for batch in unsettled(self.batches()):
+            for batch in self._unsettled():
                 if not batch.wait_in_call(began, timeout):
                     raise still_being_sent(batch.owner, "some records were", timeout)
             return self._collect()
+
+    def _unsettled(self) -> Iterator[ProducerBatch]:
+        """Yields the batches that have the records, for the caller to wait for. Other records' batches do not count."""
+        for batch, first, positions in self._parts:
+            if not batch.settled():
+                yield batch
+            if batch.moved_to is not None:
+                for index in range(first, first + len(positions)):
+                    yield from Delivery(batch, index)._unsettled()
 
     def _watch(self, wait: Wait) -> None:
         """Notes that a call waits for all records."""
