@@ -29,6 +29,8 @@ REPLACE_LEVEL = 18
 """From this level on, a restore can replace topics."""
 REVOKE_LEVEL = 18
 """From this level on, queues store the revocations of Celery's tasks."""
+LOG_VERSION_LEVEL = 18
+"""From this level on, every leader checks the log version of a conditional write."""
 
 ADDED: dict[str, int] = {
     "DiskReport": KEEP_LEVEL,
@@ -64,6 +66,9 @@ ADDED: dict[str, int] = {
     "RevokeTasks": REVOKE_LEVEL,
     "RevokeTasksReply": REVOKE_LEVEL,
     "DescribeQueueReply.revoked": REVOKE_LEVEL,
+    "ListOffsetsReply.log_version": LOG_VERSION_LEVEL,
+    "ProduceIf.log_version": LOG_VERSION_LEVEL,
+    "ProduceIfReply.is_stamped": LOG_VERSION_LEVEL,
 }
 """The level of everything that `MIN_LEVEL` lacks: of a struct by its name, and of a field as `Struct.field`."""
 

@@ -463,10 +463,17 @@ class ProduceIf(Message, tag_field="op", tag="produce_if"):
             "has a key of the batch"
         ),
     ] = False
+    log_version: Annotated[
+        Id, Meta(description="from `list_offsets`, which the leader must still have; empty: any")
+    ] = ""
 
 
 class ProduceIfReply(ProduceReply, tag="produce_if"):
     """The batch's offset and durability."""
+
+    is_stamped: Annotated[
+        bool, Meta(description="for a request with `log_version`: a new batch has got `append_time` as its timestamp")
+    ] = False
 
 
 class RestoreRecords(Message, tag_field="op", tag="restore_records"):
@@ -602,6 +609,10 @@ class ListOffsetsReply(Message, tag_field="op", tag="list_offsets"):
     replicated_end: ReplicatedEnd = -1
     removed_until: RemovedUntil = None
     erasure: Annotated[Id, Meta(description="the id of the topic's last erasure that the leader knows")] = ""
+    log_version: Annotated[
+        Id,
+        Meta(description="of a compacted topic: changes with the leader's process, its epoch, and the log's start"),
+    ] = ""
 
 
 # Groups ---

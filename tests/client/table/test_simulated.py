@@ -12,7 +12,7 @@ from simulation.scenario import Scenario
 from zbroker.client.admin.operations import ask
 from zbroker.client.table.writer import ABSENT
 from zbroker.core.broker.partitions.partition import partition_folder
-from zbroker.core.broker.requests import conditional_produce
+from zbroker.core.broker.requests import conditional_produce, request_handler
 from zbroker.errors import (
     Conflict,
     Forbidden,
@@ -23,6 +23,7 @@ from zbroker.errors import (
 )
 from zbroker.protocol import messages
 from zbroker.protocol.batch import encode_batch
+from zbroker.protocol.features import FEATURE_LEVEL
 from zbroker.testing.simulator.clients import SimulatedAdmin
 from zbroker.testing.simulator.cluster import SimulatedCluster
 
@@ -270,6 +271,83 @@ def test_deleted_records_are_gone_for_old_readers_too():
     assert (table.items(), watcher.changes()) == ({b"b": b"2"}, [(b"a", None)])
     admin.call(messages.DeleteRecords(topic="t", before_offset=2))
     assert table.put(b"b", b"3", ABSENT) == 2
+
+
+def with_log_version(cluster, value=b"1"):
+    """Returns a table whose next conditional write does not ask first, and the revision of its key `k`."""
+    table = SimulatedTable(cluster)
+    revision = table.put(b"k", value, ABSENT)
+    assert table.reader.copy.log_version
+    return table, revision
+
+
+@pytest.mark.parametrize("timestamp", ["create", "append"])
+def test_a_series_of_conditional_writes_takes_one_request_each(timestamp):
+    cluster, admin = one_node()
+    table, revision = with_log_version(cluster)
+    admin.call(messages.AlterTopic(name="t", settings={"timestamp": timestamp}))
+    before = table.reader.answers
+    for value in (b"2", b"3", b"4"):
+        revision = table.put(b"k", value, revision)
+    assert table.reader.answers == before + 3
+    other = SimulatedTable(cluster)
+    other.items()
+    assert (table.reader.copy.records, table.reader.copy.last) == (other.reader.copy.records, other.reader.copy.last)
+
+
+def test_a_copy_that_is_behind_neither_accepts_an_old_revision_nor_refuses_the_new_one():
+    cluster, _ = one_node()
+    table, old = with_log_version(cluster)
+    rival = SimulatedTable(cluster)
+    new = rival.put(b"k", b"2")
+    with pytest.raises(Conflict) as refused:
+        table.put(b"k", b"stale", old)
+    assert refused.value.details["revision"] == new
+    table.items()
+    table.put(b"k", b"4", rival.put(b"k", b"3"))
+    assert rival.items() == {b"k": b"4"}
+
+
+def test_a_write_behind_another_keys_record_does_not_skip_that_record():
+    cluster, _ = one_node()
+    table, old = with_log_version(cluster)
+    SimulatedTable(cluster).put(b"other", b"1")
+    table.put(b"k", b"2", old)
+    with pytest.raises(Conflict):
+        table.put(b"k", b"stale", old)
+    assert table.items() == {b"k": b"2", b"other": b"1"}
+
+
+def test_a_revision_that_was_just_deleted_is_refused():
+    cluster, admin = one_node()
+    table, revision = with_log_version(cluster)
+    admin.call(messages.DeleteRecords(topic="t", before_offset=revision + 1))
+    with pytest.raises(Conflict, match="has no value"):
+        table.put(b"k", b"stale", revision)
+
+
+def test_a_log_version_does_not_return_with_an_old_disk_image():
+    cluster, _ = one_node()
+    machine, versions = cluster.machines["n1"], []
+    SimulatedTable(cluster).put(b"other", b"1")
+    image = machine.copy_folder()
+    for _ in range(2):
+        machine.kill()
+        machine.restore_folder(image)
+        machine.start()
+        table = SimulatedTable(cluster)
+        table.items()
+        versions.append(table.reader.copy.log_version)
+    assert all(versions)
+    assert versions[0] != versions[1]
+
+
+def test_a_cluster_that_may_have_older_nodes_gives_no_log_version(monkeypatch):
+    monkeypatch.setattr(request_handler, "LOG_VERSION_LEVEL", FEATURE_LEVEL + 1)
+    table = SimulatedTable(one_node()[0])
+    revision = table.put(b"k", b"1", ABSENT)
+    assert not table.reader.copy.log_version
+    assert table.put(b"k", b"2", revision) == revision + 1
 
 
 def test_a_topic_that_is_made_again_is_a_new_table():

@@ -54,6 +54,9 @@ class Copy(msgspec.Struct):
             yet, and those that replace them may lie anywhere before this offset.
         compaction: the leader epoch and `tombstones_removed_below` of the first fetch. What those tombstones deleted
             was gone from that leader's log by then, so they are not missed.
+        log_version: the leader's, when the copy was last up to date. A conditional write that names it need not ask
+            first. It is empty if the leader has none, and after each check of the topic, so that a client that was
+            idle, or may no longer read, asks before it writes.
     """
 
     topic_id: str = ""
@@ -63,6 +66,7 @@ class Copy(msgspec.Struct):
     last: Position | None = None
     complete_at: int = -1
     compaction: tuple[int, int] | None = None
+    log_version: str = ""
     records: dict[bytes, Record] = {}
 
 
@@ -102,6 +106,7 @@ class TableReader:
         """Finds out which topic has the name now, and that it is a table."""
         if self.clock() < self._checked_at + CHECK_INTERVAL:
             return
+        self.copy.log_version = ""
         name = self.topic.name
         create = "`zbroker topic create {} --partitions 1 --set cleanup=compact`".format
         try:
@@ -152,12 +157,15 @@ class TableReader:
         while self.clock() < deadline:
             yield from self.check_topic()
             copy = self.copy
+            copy.log_version = version = ""
             try:
                 if copy is not known or end <= copy.position:
                     ends = yield from self.ask(messages.ListOffsets, messages.ListOffsetsReply)
+                    version = ends.log_version
                     yield from self._verify()
                     if (end := ends.offset) == copy.position and ends.last_fetched_epoch == copy.epoch:
                         self._check_start(ends.log_start_offset)
+                        copy.log_version = version
                         return
                     if copy.position < 0:
                         copy.start = copy.position = ends.log_start_offset
@@ -167,6 +175,7 @@ class TableReader:
                     end = max(end, copy.complete_at)
                     if copy.position >= end:
                         self.revisions.on_caught_up(copy.records, copy.position)
+                        copy.log_version = version
                         return
                     if copy.position > before:
                         deadline = self.clock() + self.timeout
@@ -224,6 +233,13 @@ class TableReader:
         copy.compaction = copy.compaction or compaction
         if reply.tombstones_removed_below > copy.position and compaction != copy.compaction:
             raise Diverged("tombstones were removed before they were read")
+        if len(fetched) < reply.next_offset - copy.position:
+            copy.complete_at = reply.high_watermark
+        return self.apply(fetched, reply.next_offset, reply.last_fetched_epoch)
+
+    def apply(self, fetched: list[Record], position: int, epoch: int) -> list[Record]:
+        """Moves the copy behind the records that follow it in the log, and returns those with the prefix."""
+        copy = self.copy
         # Records that are older than `cleanup=compact` may have no key.
         records = [record for record in fetched if record.key is not None and record.key.startswith(self._prefix)]
         for record in records:
@@ -231,11 +247,9 @@ class TableReader:
                 copy.records.pop(record.key, None)
             else:
                 copy.records[record.key] = record
-        if len(fetched) < reply.next_offset - copy.position:
-            copy.complete_at = reply.high_watermark
         if fetched:
             copy.last = Position(copy.topic_id, fetched[-1].offset + 1, digest_of(fetched[-1]), fetched[-1].timestamp)
-        copy.position, copy.epoch = reply.next_offset, reply.last_fetched_epoch
+        copy.position, copy.epoch = position, epoch
         return records
 
     def _check_start(self, start: int) -> None:

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from zbroker.base.units import parse_size
 from zbroker.client.admin.operations import Operation, ask
 from zbroker.client.network.routed_request import ATTEMPT_TIMEOUT
+from zbroker.client.records import Record
 from zbroker.client.table.reader import TableReader
 from zbroker.errors import (
     Conflict,
@@ -61,12 +62,11 @@ class TableWriter:
             yield from reader.check_topic("write")
             if self.sequence is None:
                 yield from self._begin_epoch()
-            if expected is not None:
+            # The leader checks what a copy with a log version lacks, but only a copy that is up to date may refuse.
+            if expected is not None and (not reader.copy.log_version or self._find_conflict(key, expected)):
                 yield from reader.catch_up(end)
-                found = reader.copy.records.get(key)
-                revision = ABSENT if found is None else found.offset
-                if revision != expected or reader.revisions.is_reused(found):
-                    raise _conflict(reader.topic.name, key, revision, expected)
+                if refusal := self._find_conflict(key, expected):
+                    raise refusal
             deadline, end = deadline or reader.clock() + reader.timeout, -1
             try:
                 return (yield from self._append(key, value, conditional=expected is not None))
@@ -82,6 +82,14 @@ class TableWriter:
             "written; try again",
             outcome_unknown=False,
         )
+
+    def _find_conflict(self, key: bytes, expected: int) -> Conflict | None:
+        """Returns the error if the copy does not have the key at the expected revision."""
+        found = self._reader.copy.records.get(key)
+        revision = ABSENT if found is None else found.offset
+        if revision != expected or self._reader.revisions.is_reused(found):
+            return _conflict(self._reader.topic.name, key, revision, expected)
+        return None
 
     def _begin_epoch(self) -> Operation[None]:
         if self._epoch < EPOCH_MAX:
@@ -106,10 +114,7 @@ class TableWriter:
         self.sequence = None
         try:
             if conditional:
-                reply = yield from reader.ask(
-                    messages.ProduceIf, messages.ProduceIfReply, {"body": batch}, timeout=timeout,
-                    expected_end_offset=reader.copy.position, last_fetched_epoch=reader.copy.epoch, by_key=True,
-                )  # fmt: skip
+                reply = yield from self._append_if(batch, timeout, key, value, now)
             else:
                 reply = yield from reader.ask(messages.Produce, messages.ProduceReply, {"body": batch}, timeout=timeout)
         except Conflict:
@@ -119,6 +124,23 @@ class TableWriter:
         self.sequence = sequence + 1
         self.append_time = reply.append_time
         return reply.base_offset
+
+    def _append_if(
+        self, batch: bytes, timeout: int, key: bytes, value: bytes | None, timestamp: int
+    ) -> Operation[messages.ProduceReply]:
+        """Appends a batch unless its key has changed behind the copy. The copy takes the record if it is the next."""
+        reader, copy = self._reader, self._reader.copy
+        version, copy.log_version = copy.log_version, ""  # after any other outcome, the copy has to catch up
+        reply = yield from reader.ask(
+            messages.ProduceIf, messages.ProduceIfReply, {"body": batch}, timeout=timeout,
+            expected_end_offset=copy.position, last_fetched_epoch=copy.epoch, by_key=True, log_version=version,
+        )  # fmt: skip
+        if version and not reply.duplicate and reply.base_offset == copy.position:
+            timestamp = reply.append_time if reply.is_stamped else timestamp
+            record = Record(*reader.partition, copy.position, timestamp, key, value, (), reply.append_time)
+            reader.apply([record], copy.position + 1, reply.leader_epoch)
+            copy.log_version = version
+        return reply
 
 
 def _conflict(table: str, key: bytes, revision: int, expected: int) -> Conflict:

@@ -2,6 +2,9 @@
 
 With `by_key`, records of other keys may have followed, as far as the leader's `RecentKeys` know.
 
+With a *log version*, the producer need not ask first whether the log still has what it has read. Under one version,
+a log only grows at its end. No version ever returns, not even from an old disk image, so a refusal stays true.
+
 `conflict` is final for every attempt of a write, also for one that is still on its way. So it is answered only once the
 records that contradict the request are committed, and only by a leader that is confirmed. While a transaction is open,
 nobody can read to the log's end, and the producer is told to repeat.
@@ -22,13 +25,24 @@ from zbroker.core.broker.request_channel import RequestChannel
 from zbroker.core.broker.requests.produce_handler import check_keys, produce, unpacking_cost
 from zbroker.core.broker.requests.record_check import check_records
 from zbroker.errors import Conflict, NotReady, ZBrokerError
-from zbroker.protocol.batch import Buffer, read_header, validate_batch
+from zbroker.protocol.batch import APPEND_TIME, Buffer, read_header, validate_batch
 from zbroker.protocol.frames import Frame, to_error_reply
 from zbroker.protocol.messages import ProduceIf, ProduceIfReply, ProduceReply
 
 
+def log_version(incarnation: int, leader_epoch: int, log_start_offset: int) -> str:
+    """Returns the version of a leader's log."""
+    return f"{incarnation:x}.{leader_epoch:x}.{log_start_offset:x}"
+
+
 def produce_if(
-    partition: Partition, request: ProduceIf, batch: Frame, deadline: int, channel: RequestChannel, to: RequestContext
+    partition: Partition,
+    request: ProduceIf,
+    batch: Frame,
+    deadline: int,
+    channel: RequestChannel,
+    to: RequestContext,
+    incarnation: int,
 ) -> Generator[int, None, int]:
     """Yields the cost of each step of one request, and returns how many records were appended.
 
@@ -37,7 +51,8 @@ def produce_if(
 
     def as_own_reply(response: Response) -> Response:
         if isinstance(response, ProduceReply):
-            response = ProduceIfReply(**msgspec.structs.asdict(response))
+            is_stamped = bool(request.log_version and intake.attributes & APPEND_TIME)
+            response = ProduceIfReply(**msgspec.structs.asdict(response), is_stamped=is_stamped)
         return response if to.screen is None else to.screen(response)
 
     yield from check_records(partition, batch, partition.settings.max_batch)
@@ -48,7 +63,9 @@ def produce_if(
     producers = partition.log.producers
     if producers.transactions and producers.open_transactions() and _is_new(partition, batch):
         raise NotReady(f"a transaction is open in {partition.name}; try again when it has ended")
-    if _condition_holds(partition, request, batch, intake.leader.epoch) or not _is_new(partition, batch):
+    epoch = intake.leader.epoch
+    has_version = request.log_version in ("", log_version(incarnation, epoch, partition.log.start_offset))
+    if (has_version and _condition_holds(partition, request, batch, epoch)) or not _is_new(partition, batch):
         records = produce(intake, batch, "all", deadline, msgspec.structs.replace(to, screen=as_own_reply), compacts)
         intake.end()
         return records
@@ -84,7 +101,7 @@ def _is_new(partition: Partition, batch: Frame) -> bool:
 
 def _refuse_once_committed(partition: Partition, request: ProduceIf, deadline: int, respond: Respond) -> None:
     end, expected = partition.log.end_offset, request.expected_end_offset
-    found = f"not at {expected}" if end != expected else f"but not with leader epoch {request.last_fetched_epoch}"
+    found = f"not at {expected}" if end != expected else "but has changed since it was read"
     conflict = Conflict(f"{partition.name} ends at offset {end}, {found}; read on and try again", end=end)
 
     def on_committed(response: Response, body: Buffer | None = None) -> None:

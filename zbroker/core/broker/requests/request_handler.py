@@ -25,7 +25,7 @@ from zbroker.core.broker.coordinator.group_service import GroupService
 from zbroker.core.broker.coordinator.queue_service import QueueService
 from zbroker.core.broker.coordinator.transaction_service import TransactionService
 from zbroker.core.broker.first_release import FirstReleaseClients
-from zbroker.core.broker.interfaces import BrokerSettings, RequestContext
+from zbroker.core.broker.interfaces import BrokerSettings, RequestContext, Response
 from zbroker.core.broker.partitions.intake import Intake
 from zbroker.core.broker.partitions.partition import FLOW_TICK_MS, Partition
 from zbroker.core.broker.partitions.purgatory import HeldBatch
@@ -33,7 +33,7 @@ from zbroker.core.broker.partitions.replica_manager import ReplicaManager
 from zbroker.core.broker.request_channel import RequestChannel
 from zbroker.core.broker.requests.admin_handler import AdminHandler
 from zbroker.core.broker.requests.authorizer import Authorizer, Need
-from zbroker.core.broker.requests.conditional_produce import produce_if
+from zbroker.core.broker.requests.conditional_produce import log_version, produce_if
 from zbroker.core.broker.requests.fetch_handler import PendingFetch, list_offsets
 from zbroker.core.broker.requests.produce_handler import (
     check_keys,
@@ -77,8 +77,8 @@ from zbroker.errors import (
 )
 from zbroker.protocol import frames as wire
 from zbroker.protocol import messages, peer_messages
-from zbroker.protocol.batch import TRANSACTIONAL
-from zbroker.protocol.features import level_of
+from zbroker.protocol.batch import TRANSACTIONAL, Buffer
+from zbroker.protocol.features import LOG_VERSION_LEVEL, level_of
 from zbroker.protocol.frames import Frame
 from zbroker.protocol.loaded_history import is_sign_of_life
 from zbroker.protocol.messages import DeleteRecords, Fetch, ListOffsets, Produce, RecoverQuorum, RestoreRecords
@@ -612,7 +612,9 @@ class RequestHandler:
 
         def steps() -> Job:
             yield from checks
-            records = yield from produce_if(partition, request, batch, now + request.timeout, self._request_channel, to)
+            records = yield from produce_if(
+                partition, request, batch, now + request.timeout, self._request_channel, to, self._settings.incarnation
+            )
             self._clients.on_write(to.client, partition.topic, records, partition.now)
 
         self._add_job(to, partition, len(batch), steps(), now, wall, wants_reply=True)
@@ -638,8 +640,15 @@ class RequestHandler:
             PendingFetch(partition, request, client=to.client, quota=quota, respond=respond).start(now)
 
     def _list_offsets(self, to: RequestContext, request: ListOffsets, now: int, wall: int) -> None:
-        respond, quota = partial(self._request_channel.reply, to), self._replica_manager.fetch_quota
-        list_offsets(self._find_partition(request, now), request, respond, client=to.client, quota=quota, wall=wall)
+        partition, quota = self._find_partition(request, now), self._replica_manager.fetch_quota
+        is_versioned = partition.settings.compacts and self._quorum.cluster_state.feature_level >= LOG_VERSION_LEVEL
+
+        def respond(reply: Response, body: Buffer | None = None) -> None:
+            if is_versioned and isinstance(reply, messages.ListOffsetsReply):
+                reply.log_version = log_version(self._settings.incarnation, reply.leader_epoch, reply.log_start_offset)
+            self._request_channel.reply(to, reply, body)
+
+        list_offsets(partition, request, respond, client=to.client, quota=quota, wall=wall)
 
     def _delete_records(self, to: RequestContext, request: DeleteRecords, now: int, _: int) -> None:
         partition = self._find_partition(request, now)
