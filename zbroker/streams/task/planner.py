@@ -59,7 +59,6 @@ def plan_stage(
     time_rules = {planned.prefix: rules[planned.prefix] for planned in stage.steps if planned.step.is_time_window}
     added = added_grace(stage, progress.fingerprint) or {}
     counts_updates = progress.first_format < 6
-    is_before_0_27 = progress.first_format < 7
     has_one_stage = len(stage.pipeline.stages) == 1
     lags: dict[int, int] = defaultdict(int)
 
@@ -81,7 +80,7 @@ def plan_stage(
         held_back = added.get(planned.prefix, 0)
         lead = int(follows_window and step.is_join and step.timed)  # the end of a window counts as the ms before it
         replaces_updates = update_rules.replaces_updates(
-            stage, planned, counts_updates, warnings.append, keeps_former_last=is_before_0_27
+            stage, planned, counts_updates, warnings.append, keeps_former_last=progress.began_before_0_27
         )
         repeats_rows = replaces_updates and update_rules.repeats_rows(stage, planned)
         plan = StepPlan(
@@ -109,8 +108,8 @@ def plan_stage(
             gets_rows=step.is_join and step.keeps_rows and update_rules.passes_rows(stage, planned),
             reads_compacted=step.is_alarm and lineage.has_only_topics(step.inputs[0], compacted),
             feeds_alarm=step.is_window and any(one.is_alarm for one in later),
-            keeps_former_last=is_before_0_27 and step.is_running and step.takes_each_update,
-            keeps_former_sets=is_before_0_27,
+            keeps_former_last=progress.began_before_0_27 and step.is_running and step.takes_each_update,
+            keeps_former_sets=progress.began_before_0_27,
             refuses_repeats=update_rules.refuses_repeats(step),
             keeps_float_keys=progress.first_format < 2,
             has_early_results=progress.first_format < 3 and planned.feeds_window,

@@ -336,6 +336,11 @@ class Progress(msgspec.Struct):
     absent: dict[str, Position] = {}
     may_count_versions: bool = True
 
+    @property
+    def began_before_0_27(self) -> bool:
+        """Whether the state was begun with the earlier rules for `last` and `distinct`, which it then keeps."""
+        return self.first_format < 7
+
 
 class InputOffset(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """An offset in an input partition. The fields are the first four of a `Position`, which decodes as this type."""

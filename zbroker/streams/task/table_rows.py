@@ -116,7 +116,7 @@ class TableReader:
         self._counts_updates = counts_updates
         self._stage = stage
         self._topic = planned.topic
-        self._takes_rows = can_read_rows(stage, planned, keeps_former_last=progress.first_format < 7)
+        self._takes_rows = can_read_rows(stage, planned, keeps_former_last=progress.began_before_0_27)
         self._all_rows = self._takes_rows and planned.source is not None and planned.source.is_rows
         self._name = name.encode() + b" "
         if self._all_rows:  # these ids may reach a table's headers, and stay the same if a key changes its partition
