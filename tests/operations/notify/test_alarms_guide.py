@@ -132,6 +132,20 @@ def test_a_weak_inverter_stays_through_night_and_silence_until_it_works(error, t
     assert alarms_of("weak", day + hour(60, 20, 21, 19), tmp_path) == []
 
 
+@pytest.mark.parametrize(
+    ("kw", "strays"),
+    [
+        (20, [("inv-0", 65_535, 40, 0)]),
+        (20, [("inv-0", 0, 40, -15 * n) for n in range(96, 106)]),
+        (0, [(f"inv-{n}", 100, 40, -3000) for n in (0, 1)]),
+    ],
+    ids=["a wild value", "a correction by day", "corrections at night"],
+)
+def test_no_inverter_is_weak_because_of_a_wild_value_or_a_correction(kw, strays, tmp_path):
+    live = [(f"inv-{n}", value, age, 0) for n in range(3) for value, age in ((20, 600), (kw, 40))]
+    assert alarms_of("weak", live + strays, tmp_path) == []
+
+
 @pytest.mark.parametrize("error", [0, 60, -600])
 def test_a_warm_freezer_stays_through_silence_and_old_readings_until_it_is_cold(error, tmp_path):
     cold, door, warm = ("f", -20, 300, error), ("f", -5, 290, error), ("f", -5, 270, error)
