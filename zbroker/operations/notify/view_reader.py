@@ -101,6 +101,7 @@ class ViewReader:
         return []
 
     def _take(self, look: Look) -> None:
-        if look.refusal and look.refusal != self._last[1].refusal:
+        # A new view often starts together with this command. If it stays missing, that is reported as a problem.
+        if look.refusal not in ("", MISSING, self._last[1].refusal):
             self._context.warn(f"topic {self._view} cannot be read: {look.refusal}")
         self._last = (monotonic(), look)
