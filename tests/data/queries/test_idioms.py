@@ -114,6 +114,38 @@ def test_a_text_without_the_format_has_a_cure_that_leaves_it_out(topics):
     assert ask("select try_strptime(t, '%d.%m.%Y')::date from m order by _offset") == [(date(2026, 3, 2),), (None,)]
 
 
+@pytest.mark.parametrize("others", [[], [{"n": "n/a"}], [{"n": 0.5}]], ids=str)
+def test_a_computed_start_of_substr_never_counts_from_the_end(topics, others):
+    ask = topics(m=[*({"n": n, "o": {"n": n}} for n in (-5, -1, 0, 2, None)), *others])
+    sql = "select substr('abcde', n), substring('abcde' from o.n for 4), substr('abcde', n - 1, 4) from m"
+    assert ask(f"{sql} where _offset < 5 order by _offset") == [
+        ("abcde", "", ""),
+        ("abcde", "ab", "a"),
+        ("abcde", "abc", "ab"),
+        ("bcde", "bcde", "abcd"),
+        (None, None, None),
+    ]
+
+
+@pytest.mark.parametrize("others", [[], [{"b": "n/a"}], [{"b": "n/a"}] * 9], ids=len)
+def test_concat_spells_a_boolean_with_one_letter(topics, others):
+    ask = topics(m=[*({"b": b, "o": {"b": b}, "s": "true"} for b in (True, False, None)), *others])
+    sql = "select concat(b, s), concat_ws('-', o.b, _offset > 0), format('%s', b), b || '', concat(b::text) from m"
+    assert ask(f"{sql} where _offset < 3 order by _offset") == [
+        ("ttrue", "t-f", "t", "true", "true"),
+        ("ftrue", "f-t", "f", "false", "false"),
+        ("true", "t", "", None, ""),
+    ]
+
+
+def test_two_digits_are_a_year_from_1970_to_2069(topics):
+    ask = topics(m=[{"t": one} for one in ("31.12.68", "01.01.69", "31.12.69", "01.01.70")])
+    sql = "select year(to_date(t, 'DD.MM.YY')), year(to_timestamp('69', 'YY')) from m order by _offset"
+    assert ask(sql) == [(2068, 2069), (2069, 2069), (2069, 2069), (1970, 2069)]
+    with pytest.raises(InvalidRequest, match=r"write try_strptime\(x, '%d.%m.%y %z'\)"):
+        ask("select to_timestamp(t, 'DD.MM.YY OF') from m")
+
+
 def test_date_bin_takes_no_months(topics):
     with pytest.raises(InvalidRequest, match="write date_trunc"):
         topics(m=MIXED)("select date_bin(interval 1 month, _timestamp, '2026-01-01') from m")

@@ -52,6 +52,14 @@ def test_a_cast_behind_an_arrow_leaves_it_out(member, others, connections):
     assert topics(sql.replace("V", f"({member})::double")) == [(3, 4.5, 1, 1)]
 
 
+@pytest.mark.parametrize("text", ["v::text", "o.v::text", "trim(v::text)", "coalesce(v::text, '0')", "spelt"])
+@pytest.mark.parametrize("others", [[], ["2"]], ids=len)
+def test_a_cast_by_way_of_text_leaves_it_out(text, others, connections):
+    topics = Topics(connections[1], t=[{"v": one, "o": {"v": one}} for one in (math.nan, math.inf, 1.5, 4.5, *others)])
+    sql = "select avg(V), max(V), count_if(isnan(V)) from (select *, v::text as spelt from t where _offset < 4)"
+    assert topics(sql.replace("V", f"({text})::double")) == [(3, 4.5, 1)]
+
+
 def test_too_many_digits_in_quotes_are_no_number(connections):
     topics = Topics(connections[1], t=[{"v": str(10**400)}, {"v": "2"}])
     assert topics("select avg(v), max(v) from t") == [(2, "2")]

@@ -98,6 +98,18 @@ def test_casts_of_constants_keep_their_digits_unless_they_name_a_size(topics):
     assert ask(sized) == [(Decimal("1.235"), 16_777_216, 16_777_216)]
 
 
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "select sum(case when price > 0 then price::decimal(18, 2) else null::numeric end) from t",
+        "select sum(x) from (select price::decimal(18, 2) as x from t union all select null::numeric)",
+        "select list_sum([0.1, 0.2, null::numeric])",
+    ],
+)
+def test_a_numeric_null_keeps_the_decimals_beside_it_exact(sql, topics):
+    assert topics(t=[{"price": 0.1}, {"price": 0.2}])(sql) == [(Decimal("0.3"),)]
+
+
 @pytest.mark.parametrize("path", ["n", "o.n"])
 @pytest.mark.parametrize("strays", [[], [0.5], ["n/a"]], ids=str)
 def test_whole_numbers_are_divided_as_whole_numbers(strays, path, topics):

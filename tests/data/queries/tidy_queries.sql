@@ -4,7 +4,7 @@ select n, i + 1, i - x, i * 2, i / 2, i // 2, i % 3, -i, i ** 2, abs(i), round(x
 select n, air.p // 2, air.p % 3, air.p + l[1], round(air.c, 1), sqrt(abs(air.p)), air.p & 1 from t where OK
 select n, i & 3, i << 1, gcd(i, 6), repeat('a', i), left(s, i), epoch_ms(i), to_days(i::int) from t where OK and i > 0
 select n, i::varchar, i::int, x::decimal(9, 2), b::int, try_cast(s as int), day::date from t where OK
-select n, upper(s), s || i, concat(s, b), len(s), s like 'a%', s ilike '%B', s ~ 'a.*', substr(s, 2) from t where OK
+select n, upper(s), s || i, concat(s, b::text), s || b, len(s), s like 'a%', s ilike '%B', s ~ 'a.*', substr(s, 2) from t where OK
 select n, printf('%d %.1f %s', i, x, s), format('{} {}', i, s), split_part(s, ' ', 1), md5(s) from t where OK
 select n, not b, b and i > 2, b or x < 1, b is true, b = true, if(b, i, -i) from t where OK
 select n from t where OK and b

@@ -68,6 +68,8 @@ array_length(string_to_array(name, ' '), 1), array_to_string(array[1,2], ',')
 cardinality(array[1,2])
 format('%s: %s', name, n)
 concat_ws('-', name, n), name || null, concat(name, null)
+concat(n > 2, name), concat_ws('-', n > 2, n), format('%s', n > 2), (n > 2) || name
+substr(name, (n - 5)::int), substr(name, (n - 5)::int, 4), to_date('01.01.69', 'DD.MM.YY')
 overlay(name placing 'x' from 1)
 doc->'a'->>'b', (doc->'a'->>'b')::int, doc->'tags'->>0, doc->'tags'->>-1
 doc->'a'

@@ -119,6 +119,10 @@ def _call(node: Node, rewriting: Rewriting) -> Node | None:
             f"databases disagree on a negative start of {name}; for a text's end, write right(x, n), and for its "
             "beginning, left(x, n)"
         )
+    if name in ("substr", "substring") and len(args) in (2, 3) and texts[1] is None and "literal" not in args[1]:
+        # In PostgreSQL, the places before the first are empty. DuckDB would count them from the text's end.
+        length = ", case when a1 >= 0 then a2 when a1 + a2 < 1 then 0 else a1 + a2 - 1 end" if args[2:] else ""
+        return _filled(f"{name}(a0, case when a1 < 0 then 1 else a1 end{length})", args, rewriting)
     if name == "substring" and len(args) == 2 and texts[1] is not None and not re.fullmatch(r"-?\d+", texts[1]):
         group = int(re.search(r"\((?!\?)", re.sub(r"\\.|\[[^]]*\]", "", texts[1])) is not None)
         return _filled(f"case when regexp_matches(a0, a1) then regexp_extract(a0, a1, {group}) end", args, rewriting)

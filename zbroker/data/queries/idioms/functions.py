@@ -41,6 +41,19 @@ def spelt(value: Value, use: Node, rewriting: Rewriting) -> Value:
     return value
 
 
+def with_short_booleans(value: Value, use: Node, rewriting: Rewriting) -> Value:
+    """Returns an operand of `concat`, where PostgreSQL spells a boolean t or f."""
+    if parts.Kind.BOOLEAN not in value.kinds:
+        return value
+    if value.is_sent:
+        rewriting.is_changed = True
+        sql = f"if(({value.parts.k}) = {parts.Kind.BOOLEAN:d}, left({value.parts.t}, 1), {value.text})"
+    else:
+        rewriting.redefine(use, "a boolean is t or f in concat", "x::text")
+        sql = f"left({value.sql}::varchar, 1)"
+    return Value(sql, "VARCHAR", is_from_field=value.is_from_field)
+
+
 def with_dates_as_instants(call: Node, args: list[Value], rewriting: Rewriting) -> list[Value]:
     """Returns a call's operands. For a date, `date_trunc` and `generate_series` give a time with a zone."""
     number = {("date_trunc", 2): 1, ("generate_series", 3): 0}.get((function_of(call), len(args)))

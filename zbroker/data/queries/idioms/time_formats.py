@@ -107,17 +107,24 @@ def parsed_time(text: str, pattern: str, *, is_constant: bool) -> str:
     formats = [re.sub("%z:?%z", "%z", "".join(codes[:end])) for end in (len(codes), *ends)]
     lenient = f"try_strptime(x, {literal(formats[0])})"
     if not names.isdisjoint(_OF_ZONE):
+        if "YY" in names:  # the instant does not tell the end of 69 from the start of 70
+            raise InvalidRequest(f"a format with a zone needs YYYY; if 69 means 1969, write {lenient}")
         formats = formats[:1]  # DuckDB would take UTC for a text without its zone
     elif not names.isdisjoint({"HH", "HH12"}) and names.isdisjoint({"AM", "PM"}):
         text, formats = f"({text} || ' AM')", [f"{one} %p" for one in formats]
     listed = f"[{', '.join(map(literal, formats))}]"
-    if is_constant:
-        return f"strptime({text}, {listed})"
     advice = literal(
         f" does not have the format {pattern}; correct the format, or write x::timestamptz for ISO 8601, or "
         f"{lenient} to get null for such a text"
     )
-    return let(text, lambda name: f"coalesce(try_strptime({name}, {listed}), error({name} || {advice}))")
+    if is_constant:
+        time = f"strptime({text}, {listed})"
+    else:
+        time = let(text, lambda name: f"coalesce(try_strptime({name}, {listed}), error({name} || {advice}))")
+    if "YY" not in names:
+        return time
+    # Two digits mean 1970 to 2069 in PostgreSQL, and 1969 to 2068 in DuckDB.
+    return let(time, lambda name: f"if(year({name}) = 1969, {name} + interval 100 year, {name})")
 
 
 def _pieces(pattern: str, known: Collection[str]) -> Iterator[_Piece]:

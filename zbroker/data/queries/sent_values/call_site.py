@@ -65,6 +65,8 @@ class CallSite:
             return listed
         if name in calls.CONCATENATIONS and not any(one.is_list for one in args):
             args = [functions.spelt(one, written, self._rewriting) for one in args]
+            if name != "||":
+                args = [functions.with_short_booleans(one, written, self._rewriting) for one in args]
         places = functions.places_of(name, args)
         args, once = self._shortened(name, args)
         clauses: list[str] = []
@@ -85,6 +87,7 @@ class CallSite:
         if not isinstance(found, Value):
             value = value.but(
                 is_from_field=any(one.is_from_field for one in args),
+                is_field_text=any(one.is_field_text for one in args),
                 is_exact=any(one.is_exact for one in args),
                 is_padded=any(one.is_padded for one in args),
                 row=tuple(args) if name == "row" else (),

@@ -21,6 +21,10 @@ def cast(value: Value, target: str, word: str) -> Value:
         unfiltered = f"try_cast({value.sql} as double)"
         value = Value(f"json_extract_string({value.sql}, '$')", "VARCHAR", is_from_field=True)
     result = Value(f"({converted(value, target, word)})", target)
+    if target == "VARCHAR":
+        return result.but(is_field_text=value.is_from_field or value.is_sent or value.is_field_text)
+    if target in FLOATS and value.is_field_text and value.type == "VARCHAR" and not value.is_open:
+        return Value(f"({let(result.sql, lambda x: when(f'isfinite({x})', x))})", target, unfiltered=result.sql)
     if target in FLOATS and unfiltered is not None:
         return result.but(unfiltered=f"coalesce({result.sql}, {unfiltered})")
     return result.but(is_exact=result.is_decimal)
@@ -72,6 +76,8 @@ def number_cast(value: Value, target: str, word: str) -> str:
 
 def with_all_digits(value: Value, word: str) -> Value:
     """Returns `value::numeric`. DuckDB would round to three places, where PostgreSQL keeps the number as it is."""
+    if value.is_null:  # as a double, it would round the decimals in the other branches of a `case` or a `union`
+        return cast(value, "DECIMAL(18,0)", word)
     if value.constant is not None and re.fullmatch(NUMBER_TEXT, value.constant):
         places = len(value.constant.partition(".")[2])
         if len(value.constant) <= 38:

@@ -237,6 +237,7 @@ def one_of(sql: str, values: Sequence[Value], type_of: Callable[[str], str]) -> 
         given[0].type if has_one_type else type_of,
         origin=origins.pop() if len(origins) == 1 else None,
         is_from_field=any(one.is_from_field for one in given),
+        is_field_text=any(one.is_field_text for one in given),
         is_exact=any(one.is_exact for one in given),
         is_padded=any(one.is_padded for one in given),
         has_digits=has_one_type and any(one.has_digits for one in given),

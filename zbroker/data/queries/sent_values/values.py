@@ -100,6 +100,7 @@ class Value:
         constant: a literal's text.
         origin: the field whose values it has unchanged. For a list, the origin of its items.
         is_from_field: whether a field's stored type may have decided its type. A cast ends that.
+        is_field_text: whether it comes from a field's cast to text, and so may spell a NaN that was sent.
         is_exact: whether the user has asked for decimals in it.
         is_padded: whether it is a decimal with places that whole numbers would not have needed.
         has_digits: whether it is a VARCHAR whose digits sort as numbers.
@@ -115,6 +116,7 @@ class Value:
     constant: str | None = None
     origin: Origin | None = None
     is_from_field: bool = False
+    is_field_text: bool = False
     is_exact: bool = False
     is_padded: bool = False
     has_digits: bool = False
