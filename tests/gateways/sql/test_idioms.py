@@ -162,8 +162,7 @@ NULL_AND_1 = "x from (values (null), (1)) t(x) order by x desc"
         ("3 / 2", [1], [1.5], "3 // 2"),
         (NULL_AND_1, [None, 1], [1, None], f"{NULL_AND_1} nulls first"),
         ("round(2.5::float8)", [2], [3], "round_even(2.5::float8, 0)"),
-        ("substr('oven', 1 - 3)", ["oven"], ["en"], "substr('oven', greatest(1 - 3, 1))"),
-        ("concat(true, array[1, 2]::text)", ["t{1,2}"], ["true[1, 2]"], None),
+        ("array[1, 2]::text", ["{1,2}"], ["[1, 2]"], None),
     ],
 )
 def test_the_differences_are_those_of_the_manual(db, postgres, idiom, in_postgresql, at_the_port, instead):
