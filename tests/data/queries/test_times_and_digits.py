@@ -87,7 +87,19 @@ def test_a_day_that_is_subtracted_is_still_a_calendar_day(topics):
 def test_a_bare_numeric_keeps_its_digits(cast, path, topics):
     ask = topics(t=[{"kwh": 0.0425, "o": {"kwh": 0.0425}}] * 1000)
     [(total, rounded)] = ask("select sum(C), round(max(C), 4) from t".replace("C", cast.replace("V", path)))
-    assert (float(total), float(rounded)) == (pytest.approx(42.5, abs=1e-9), 0.0425)
+    assert (float(total), float(rounded)) == (42.5, 0.0425)
+
+
+@pytest.mark.parametrize("others", [[], [{"v": "n/a", "o": {"v": "n/a"}}]], ids=len)
+@pytest.mark.parametrize("field", ["v", "o.v"])
+@pytest.mark.parametrize(
+    ("values", "total"),
+    [([0.0425] * 1000, 42.5), ([0.1, 0.2], 0.3), ([100.1, -100], 0.1), ([1e-12, 2e-12], 3e-12), ([0.5, -0.5], 0)],
+)
+def test_a_sum_of_numerics_has_no_digits_from_rounding(topics, others, field, values, total):
+    ask = topics(t=[*({"v": one, "o": {"v": one}, "qty": 10} for one in values), *others])
+    sql = "select sum(V::numeric), sum(qty * V::numeric), sum(V::numeric) filter (qty = 0) from t"
+    assert ask(sql.replace("V", field)) == [(total, float(Decimal(str(total)) * 10), None)]
 
 
 def test_casts_of_constants_keep_their_digits_unless_they_name_a_size(topics):

@@ -108,6 +108,18 @@ def test_idioms_have_subtotals_and_leave_out_a_nan(site):
     assert {row["bucket"]: row["mean"] for row in site.rows()} == {1: "1.75 W", 2: "6.50 W", None: None}
 
 
+def test_a_sum_of_numerics_has_subtotals_and_no_digits_from_rounding(site):
+    site.create(retention="forever")
+    site.send({"x": 100.1})
+    running = site.start("select _key, sum(x::numeric) as x from T group by all")
+    for x, total in ((0.2, 100.3), (-100, 0.3), ("n/a", 0.3)):
+        running.settle()
+        site.send({"x": x})
+        catch_up(site, running)
+        assert site.rows() == [{"_key": "a", "x": total}]
+    assert has_subtotals(running, site.v)
+
+
 def test_a_refresh_reads_only_the_new_records(site, monkeypatch):
     site.create()
     site.send(*[{"x": 1}] * 5)

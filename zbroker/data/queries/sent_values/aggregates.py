@@ -71,6 +71,8 @@ def rewritten(call: Call) -> Value | str | None:
         return call.with_first(first.number().sql if name == "histogram" and others else first.text)
     if name == "sum" and not first.is_native_number:
         return _sum(call)
+    if name == "sum" and first.is_exact and first.type == "DOUBLE":
+        return _total(call, first.sql)
     if _OF_NUMBERS.fullmatch(name):
         return call.with_first(first.number().sql)
     return None
@@ -149,4 +151,15 @@ def _sum(call: Call) -> Value | None:
         truth = f"case {first.parts.t} when 'true' then 1 when 'false' then 0 end"
         total = f"coalesce({total}, {call.render(truth)})"
     exact = when(f"{call.render(whole, name='count')} = {call.render(number, name='count')}", total)
-    return arithmetic.exact_number(exact, f"coalesce(({exact})::double, {call.render(number)})")
+    return arithmetic.exact_number(exact, f"coalesce(({exact})::double, {_total(call, number)})")
+
+
+def _total(call: Call, number: str) -> str:
+    """Returns a sum of doubles. If they stand for decimals, as after `::numeric`, it has no digits from rounding.
+
+    A compensated sum is right to 15 digits of the sum of the magnitudes.
+    """
+    if not call.args[0].is_exact:
+        return call.render(number)
+    places = f"14 - floor(log10(least(greatest({call.render(f'abs({number})')}, 1e-200), 1e14)))"
+    return f"format('{{:.{{}}f}}', {call.render(number, name='fsum')}, ({places})::integer)::double"

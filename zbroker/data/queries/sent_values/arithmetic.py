@@ -55,8 +55,10 @@ def calculated(operator: str, left: Value, right: Value) -> Value | str | None:
     double = f"({_of_numbers(operator, f'{a.sql}::double', b.sql, is_whole=False, divisor=right)})"
     whole = _of_numbers(operator, f"({left.parts.whole})", f"({right.parts.whole})", is_whole=True, divisor=right)
     if operator == "*":
-        return exact_number(when(f"abs({double}) < {WHOLE_MAX}", whole), double)
-    return exact_number(whole, f"coalesce(({whole})::double, {double})")
+        result = exact_number(when(f"abs({double}) < {WHOLE_MAX}", whole), double)
+    else:
+        result = exact_number(whole, f"coalesce(({whole})::double, {double})")
+    return result.but(is_exact=left.is_exact or right.is_exact)
 
 
 def _of_numbers(operator: str, x: str, y: str, *, is_whole: bool, divisor: Value) -> str:
