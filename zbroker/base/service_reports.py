@@ -43,19 +43,27 @@ class Wait(NamedTuple):
 
 
 class Report(NamedTuple):
-    """What a bridge says of itself. `has_moved` counts since its last report, and `wait` is None if it works."""
+    """What a bridge says of itself. `has_moved` counts since its last report, and `wait` is None if it works.
+
+    Attributes:
+        reads, writes: its topic or pattern in the node's cluster; empty if that end is something else.
+    """
 
     bridge: str
     has_moved: bool
     wait: Wait | None
     group: str = ""
+    reads: str = ""
+    writes: str = ""
 
 
-def encode_report(bridge: str, *, has_moved: bool, wait: Wait | None = None, group: str = "") -> bytes:
+def encode_report(
+    bridge: str, *, has_moved: bool, wait: Wait | None = None, group: str = "", reads: str = "", writes: str = ""
+) -> bytes:
     """Returns the line of a `Report`."""
-    fields = [bridge, "", "", group]
+    fields = [bridge, "", "", group, "", "", reads, writes]
     if wait is not None:
-        fields = [bridge, str(wait.seconds), wait.cause[:CAUSE_MAX], group, *wait.reason]
+        fields = [bridge, str(wait.seconds), wait.cause[:CAUSE_MAX], group, *wait.reason, reads, writes]
     text = "\t".join(" ".join(field.split()) for field in fields).rstrip("\t")
     return b"%b%b %b\n" % (MARK, b"moved" if has_moved else b"exists", text.encode(errors="replace"))
 
@@ -64,17 +72,17 @@ def decode_report(line: bytes) -> Report | None:
     """Returns the report in a line; None for any other line.
 
     >>> decode_report(encode_report("hall 1", has_moved=True).rstrip()), decode_report(b"hello")
-    (Report(bridge='hall 1', has_moved=True, wait=None, group=''), None)
+    (Report(bridge='hall 1', has_moved=True, wait=None, group='', reads='', writes=''), None)
     """
     if not line.startswith(MARK):
         return None
     event, _, text = line.removeprefix(MARK).decode(errors="replace").partition(" ")
     # A line may have fewer fields, and a newer process may write more.
-    bridge, seconds, cause, group, kind, place, *_ = text.split("\t") + [""] * 5
+    bridge, seconds, cause, group, kind, place, reads, writes, *_ = text.split("\t") + [""] * 7
     wait = None
     if seconds.isdecimal() and len(seconds) < 12:
         wait = Wait(int(seconds), cause, Reason(kind, place))
-    return Report(bridge, event == "moved", wait, group)
+    return Report(bridge, event == "moved", wait, group, reads, writes)
 
 
 def encode_certificate_report(problem: str) -> bytes:

@@ -562,6 +562,10 @@ class ServiceDescription(msgspec.Struct, frozen=True):
     """The same reasons in the words of a finding, without the errors' own texts."""
     groups: dict[str, str] = {}
     """The group of each bridge that reads in a group."""
+    reads: dict[str, str] = {}
+    """The topic or pattern that each running bridge reads in this cluster."""
+    writes: dict[str, str] = {}
+    """The topic that each running bridge writes in this cluster."""
 
 
 class ClusterOverview(msgspec.Struct, frozen=True):

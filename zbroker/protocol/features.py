@@ -64,6 +64,8 @@ ADDED: dict[str, int] = {
     "RevokeTasks": REVOKE_LEVEL,
     "RevokeTasksReply": REVOKE_LEVEL,
     "DescribeQueueReply.revoked": REVOKE_LEVEL,
+    "ServiceCopy.reads": 18,  # only clients get these, and older clients ignore them
+    "ServiceCopy.writes": 18,
 }
 """The level of everything that `MIN_LEVEL` lacks: of a struct by its name, and of a field as `Struct.field`."""
 

@@ -1754,6 +1754,8 @@ class ServiceCopy(msgspec.Struct, omit_defaults=True, kw_only=True):
     waiting_causes: Annotated[dict[str, str], Meta(description="why each of those bridges waits, for people")] = {}
     waiting_reasons: Annotated[dict[str, str], Meta(description="the same in a finding's words; may be empty")] = {}
     groups: Annotated[dict[str, str], Meta(description="the group of each bridge or URL that reads in one")] = {}
+    reads: Annotated[dict[str, str], Meta(description="the topic or pattern that each running bridge reads")] = {}
+    writes: Annotated[dict[str, str], Meta(description="the topic that each running bridge writes")] = {}
     stop: Annotated[str, Meta(description="after `stop_service`: `stopping`, then `stopped`; overrides `state`")] = ""
 
     @property

@@ -21,7 +21,16 @@ from zbroker.base.units import parse_servers
 from zbroker.base.working_folder import working_folder
 from zbroker.cli.errors import error_sentence
 from zbroker.cli.help import SectionedCommand, epilog
-from zbroker.cli.parsing import SECONDS, START, GroupName, ParsedText, TopicName, WholeNumber, client_options
+from zbroker.cli.parsing import (
+    DEFAULT_SERVERS,
+    SECONDS,
+    START,
+    GroupName,
+    ParsedText,
+    TopicName,
+    WholeNumber,
+    client_options,
+)
 from zbroker.cli.terminal import log_to_stderr, print_error, print_info
 from zbroker.formats.escapes import unescape
 from zbroker.formats.times import now_ms, parse_time
@@ -357,11 +366,24 @@ def _report_to_node(jobs: Mapping[str, BridgeRun], reported: dict[str, tuple[int
         if reported.get(job.name) != (messages, wait):
             messages_before, _ = reported.get(job.name, (0, None))
             reported[job.name] = (messages, wait)
-            line = encode_report(
-                job.name, has_moved=messages > messages_before, wait=wait, group=job.settings.group or ""
-            )
+            reads, writes = _topics_in_own_cluster(job.settings)
+            group = job.settings.group or ""
+            has_moved = messages > messages_before
+            line = encode_report(job.name, has_moved=has_moved, wait=wait, group=group, reads=reads, writes=writes)
             with contextlib.suppress(OSError):
                 os.write(1, line)
+
+
+def _topics_in_own_cluster(settings: BridgeSettings) -> tuple[str, str]:
+    """Returns the topics that a service's bridge reads and writes in its node's cluster. Either may be empty."""
+    own = set(parse_servers(os.environ.get("ZBROKER_SERVERS") or DEFAULT_SERVERS))
+    is_own = settings.servers is None or not own.isdisjoint(parse_servers(settings.servers))
+    if settings.to_servers:
+        writes_own = not own.isdisjoint(parse_servers(settings.to_servers))
+    else:  # the file of --to-key may name another cluster
+        writes_own = is_own and settings.to_key is None
+    reads = settings.source.address if is_own and settings.source.kind == "topic" else ""
+    return reads, settings.sink.address if writes_own and settings.sink.kind == "topic" else ""
 
 
 def _report(jobs: Mapping[str, BridgeRun], failures: Mapping[str, Exception]) -> int:

@@ -176,6 +176,8 @@ def _describe(copy: messages.ServiceCopy, node: str) -> ServiceDescription:
         waiting_causes=copy.waiting_causes,
         waiting_reasons=copy.waiting_reasons,
         groups=copy.groups,
+        reads=copy.reads,
+        writes=copy.writes,
     )
 
 

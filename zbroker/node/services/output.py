@@ -40,6 +40,7 @@ class Output:
     Attributes:
         bridges: when each bridge of the service last moved a message; None if it has moved none.
         groups: the group of each bridge that reads in one.
+        reads, writes: the topics that the running process's bridges read and write in this cluster.
         is_flooding: whether the last data had more lines than the log takes.
         certificate_problem: what the running process has last said of its certificate.
     """
@@ -47,6 +48,8 @@ class Output:
     def __init__(self, service: str, report: ReportEvent) -> None:
         self.bridges: dict[str, float | None] = {}
         self.groups: dict[str, str] = {}
+        self.reads: dict[str, str] = {}
+        self.writes: dict[str, str] = {}
         self.is_flooding = False
         self.certificate_problem = ""
         self._waits: dict[str, Wait | None] = {}
@@ -128,6 +131,8 @@ class Output:
         if self._unfinished:
             self.feed(b"\n", now)
         self._waits.clear()
+        self.reads.clear()
+        self.writes.clear()
         self._silence_s = None
         self.certificate_problem = ""
         self._report_dropped()
@@ -166,12 +171,16 @@ class Output:
         report = decode_report(line[:LINE_MAX])
         if report is None:
             return False
-        bridge, has_moved, wait, group = report
+        bridge, has_moved, wait, group, reads, writes = report
         if bridge in self.bridges or len(self.bridges) < BRIDGES_MAX:
             self.bridges[bridge] = now if has_moved else self.bridges.get(bridge)
             self._waits[bridge] = wait
             if group:
                 self.groups[bridge] = group
+            if reads:
+                self.reads[bridge] = reads
+            if writes:
+                self.writes[bridge] = writes
         return True
 
     def _drop(self, lines: bytes, now: float) -> None:

@@ -155,6 +155,8 @@ class Service:
             copy.waiting_causes[bridge] = escape_text(wait.cause)
             copy.waiting_reasons[bridge] = wait.reason.sentence
         copy.groups = self._output.groups.copy()
+        copy.reads = self._output.reads.copy()
+        copy.writes = self._output.writes.copy()
         if include_output:
             copy.output = self._output.last_lines()
         return copy
