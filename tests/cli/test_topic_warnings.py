@@ -1,14 +1,16 @@
 """What `topic delete` and `topic alter` say of the programs and records that they affect."""
 
 import pytest
+from operations.console.stored_views import store_view
 from operations.console.test_flow import VIEW_NOTE, AppFacts, Facts, PipelineFacts, group, queue, topics, writer
 from support.command_line import CommandLine
 from support.patience import PATIENCE
 
 from zbroker import Producer
-from zbroker.cli.topic_warnings import stopped_views
 from zbroker.client.records import TopicDescription
 from zbroker.data.views.definition import Definition, encode_note
+from zbroker.operations.consequences.losses import affected_views
+from zbroker.operations.consequences.settings import KEYS_CHECKED
 from zbroker.operations.console.dependents import dependents_of
 from zbroker.operations.console.flow import Flow
 from zbroker.testing.nodes import running_node
@@ -65,7 +67,7 @@ def test_only_the_views_that_need_more_than_the_new_retention_stop(changes, stop
         view("apart", "orders", start="-3d"),
         group("program", "sales"),
     ]
-    sentences = stopped_views(views, TopicDescription("sales", "id", settings, ()), settings | changes)
+    sentences = affected_views(views, TopicDescription("sales", "id", settings, ()), settings | changes)
     assert [sentence.split()[2] for sentence in sentences] == stopped
 
 
@@ -80,6 +82,7 @@ def test_delete_lists_writers_and_readers_and_deletes_nothing_if_a_name_is_misty
         "zbroker: there is no topic gone",
         "zbroker: warning: topic jobs is written by: writer oven-1",
         "zbroker: warning: topic jobs is read by: queue rework",
+        "zbroker: warning: the queue rework loses 1 waiting job",
         "zbroker: deleted topic jobs",
         "zbroker: deleted topic unused",
     ]
@@ -120,3 +123,41 @@ def test_alter_asks_on_a_terminal_only_if_records_would_go(node, monkeypatch):
     zbroker("topic alter empty precious --set retention_size=1MiB --yes --servers", node.servers)
     assert len(questions) == 1
     assert node.admin.describe_topic("precious").settings["retention_size"] == "1MiB"
+
+
+@pytest.mark.parametrize("place", ["oldest", "newest"])
+def test_records_without_keys_keep_a_topic_from_being_compacted_until_they_are_deleted(node, tmp_path, place):
+    name, file = f"keyless-{place}", tmp_path / "resources.yaml"
+    node.admin.create_topic(name, 2)
+    file.write_text(f"topics: {{{name}: {{cleanup: compact}}}}")
+    keys = [b"k"] * (KEYS_CHECKED + 1)
+    with Producer(node.servers) as producer:
+        for key in [None, *keys] if place == "oldest" else [*keys, None]:
+            producer.send(name, b"1", key, partition=1)
+    for command in (f"topic alter {name} --set cleanup=compact,delete --yes", f"apply {file} --yes"):
+        said = zbroker(f"{command} --servers", node.servers, status=1)
+        assert f"{name} has records without a key" in said
+        assert f"zbroker topic delete-records {name} --before" in said
+        assert node.admin.describe_topic(name).settings["cleanup"] == "delete"
+    zbroker(f"topic delete-records {name} --before latest --servers", node.servers)
+    zbroker(f"topic alter {name} --set cleanup=compact --servers", node.servers)
+
+
+def test_alter_and_apply_say_the_same_of_a_compaction(node, tmp_path):
+    node.admin.create_topic("stock")
+    node.admin.declare_queue("refill", "stock")
+    store_view(node.servers, node.admin, "shelves", "stock")
+    (file := tmp_path / "resources.yaml").write_text("topics: {stock: {cleanup: compact}}")
+    with Producer(node.servers, client_id="scanner") as producer:
+        producer.send_many("stock", [b"1", b"2"], [b"nut", b"nut"]).result(PATIENCE)
+        planned = zbroker(f"apply {file} --dry-run --servers", node.servers)
+        said = zbroker("topic alter stock --set cleanup=compact --servers", node.servers)
+    for sentence in (
+        "of the 2 records of stock, compaction deletes all but the newest of each key",
+        "the view shelves then sees only the newest record of each key",
+        "stop if they send a record without a key: scanner",
+        "the queue refill then drops a job",
+    ):
+        assert (sentence in planned, sentence in said) == (True, True), sentence
+    assert "the view shelves stops" in zbroker("topic alter shelves --set cleanup=delete --servers", node.servers)
+    assert "the progress of the view shelves" in zbroker("group delete shelves --servers", node.servers)

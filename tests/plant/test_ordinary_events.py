@@ -138,5 +138,5 @@ def test_a_plant_at_work_neither_warns_nor_repeats_a_line(plant):
     at_start = log_lines(plant)
     with shared_console(plant) as visitor:
         keep_feeding(plant, QUIET_S)
-        assert [part for part in visitor.get("flow").json["parts"] if part.get("mark", "gone") != "gone"] == []
+        assert [part for part in visitor.flow()["parts"] if part.get("mark", "gone") != "gone"] == []
     assert noise(log_lines(plant), at_start) == []

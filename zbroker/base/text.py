@@ -1,4 +1,4 @@
-"""Users' text in logs, on terminals and in suggested commands, where it has to stay text; and counts. Pure."""
+"""Users' text in logs, on terminals and in suggested commands, where it has to stay text; counts and sizes. Pure."""
 
 from __future__ import annotations
 
@@ -115,3 +115,19 @@ def format_count(number: int, noun: str) -> str:
     """
     plural = "es" if noun.endswith("ch") else "s"
     return f"{number:,} {noun}{'' if number == 1 else plural}"
+
+
+def format_size(size: float) -> str:
+    """A size in bytes, to three digits.
+
+    >>> format_size(512), format_size(1536), format_size(17_500_000)
+    ('512 B', '1.50 KiB', '16.7 MiB')
+    """
+    if size < 1024:
+        return f"{size:.0f} B"
+    for unit in ("KiB", "MiB", "GiB", "TiB"):
+        size /= 1024
+        if size < 1000 or unit == "TiB":
+            break
+    digits = 2 if size < 10 else 1 if size < 100 else 0
+    return f"{size:.{digits}f} {unit}"

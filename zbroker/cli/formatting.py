@@ -10,6 +10,7 @@ import click
 
 from zbroker.base.text import escape_text as escape_text
 from zbroker.base.text import format_count as format_count
+from zbroker.base.text import format_size as format_size
 
 if TYPE_CHECKING:
     from rich.table import Table
@@ -19,22 +20,6 @@ Row = Sequence[str]
 
 
 # Numbers and times --------------------------------------------------------------------------------
-
-
-def format_size(size: float) -> str:
-    """A size in bytes, to three digits.
-
-    >>> format_size(512), format_size(1536), format_size(17_500_000)
-    ('512 B', '1.50 KiB', '16.7 MiB')
-    """
-    if size < 1024:
-        return f"{size:.0f} B"
-    for unit in ("KiB", "MiB", "GiB", "TiB"):
-        size /= 1024
-        if size < 1000 or unit == "TiB":
-            break
-    digits = 2 if size < 10 else 1 if size < 100 else 0
-    return f"{size:.{digits}f} {unit}"
 
 
 def format_seconds(seconds: float) -> str:

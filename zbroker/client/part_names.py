@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 APP_PREFIX = "zbroker-app-"
 VIEW_PREFIX = "zbroker-view-"
+MQTT_SERVER = "zbroker-mqtt"
 NOTIFY = "zbroker-notify"
 BRIDGE = "zbroker-bridge"
 """Also the whole id of a bridge that reads without a group."""

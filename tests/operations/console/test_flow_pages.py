@@ -92,7 +92,7 @@ def test_a_person_finds_out_why_a_number_has_stopped(person, console, servers, a
         page.goto(f"{console.url}/topic?name=scrap")
         person.press("Delete")
         person.sees(
-            re.compile(r"written by: quality appIt is read by: (quality app|wall view){2}These depend.*wall topic"),
+            re.compile(r"written by: quality app.* read by: (quality app|wall view){2}These depend.*wall topic"),
             "dialog",
         )
 
@@ -106,7 +106,7 @@ def test_a_person_finds_out_why_a_number_has_stopped(person, console, servers, a
         assert page.locator(".troubled").bounding_box()["y"] < page.locator(".picture").bounding_box()["y"]
 
         def arrows():
-            return {(one["source"].partition(":")[0], one["target"]) for one in visitor.get("flow").json["arrows"]}
+            return {(one["source"].partition(":")[0], one["target"]) for one in visitor.flow()["arrows"]}
 
         visitor = Visitor(console).sign_in()
         needed = {("writer", "topic:strokes"), ("topic", "group:wall")}
@@ -143,12 +143,12 @@ def test_a_visitor_sees_only_the_parts_that_its_key_may_see(lab, shared):
         admin.reset_group("mine", "earliest", [own, secret])
         admin.reset_group("hidden", "earliest", [own])
         admin.declare_queue("hidden", own)
-        answers = [Visitor(shared).sign_in(one).get("flow") for one in (key, lab.key)]
-    seen, everything = ({(one["kind"], one["name"]) for one in answer.json["parts"]} for answer in answers)
+        answers = [Visitor(shared).sign_in(one).flow() for one in (key, lab.key)]
+    seen, everything = ({(one["kind"], one["name"]) for one in answer["parts"]} for answer in answers)
     assert seen == {("topic", own), ("writer", "mine"), ("group", "mine")}
     assert everything - seen >= {("topic", secret), ("writer", "hidden"), ("group", "hidden"), ("queue", "hidden")}
-    assert not re.search(b"secret|hidden", answers[0].body)
-    assert [answer.json["only_own"] for answer in answers] == [True, False]
+    assert not re.search("secret|hidden", str(answers[0]))
+    assert [answer["only_own"] for answer in answers] == [True, False]
 
 
 def test_a_tall_plant_of_20_parts_fits_a_laptops_window(person, tmp_path):
@@ -168,21 +168,3 @@ def test_a_tall_plant_of_20_parts_fits_a_laptops_window(person, tmp_path):
         overflow = "one => [one.scrollWidth - one.clientWidth, one.scrollHeight - one.clientHeight]"
         assert [page.locator(one).evaluate(overflow) for one in (".picture", "html")] == [[0, 0], [0, 0]]
         page.goto("about:blank")  # before its console ends
-
-
-def test_a_views_page_shows_a_row_that_many_changes_of_other_rows_follow(person, console, servers, admin):
-    admin.create_topics(["inverters"], exist_ok=True)
-    with Producer(servers, serializer="json") as producer:
-        producer.send("inverters", {"kw": 0}, "dead").result()
-        sql = "select _key as inverter, min(kw) as kw from inverters group by all"
-        command = [sys.executable, "-m", "zbroker", "view", "run", "weak", sql, "--until-end", "--servers", servers]
-        subprocess.run(command, check=True, timeout=PATIENCE)
-        for kw in range(500):
-            producer.send("weak", {"inverter": "flickering", "kw": kw}, "flickering")
-        producer.flush()
-        person.page.goto(console.link().replace("/#", "/view?name=weak#"))
-        person.sees(re.compile(r"flickering\s*499.*dead\s*0", re.DOTALL), "[role=rowgroup]")
-        producer.send("weak", None, "flickering").result()
-        wait_for(lambda: person.page.locator("[role=rowgroup] .record").count() == 1, PATIENCE, "one row")
-    admin.delete_topic("weak")
-    admin.delete_topic("inverters")

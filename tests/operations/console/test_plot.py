@@ -97,7 +97,7 @@ def test_without_a_choice_a_measurement_is_plotted_for_a_period_that_has_records
     choices = choices_in(
         [record(0, {"n": 1, "at": NOW, "oven": "a", "air": {"c": 20}}), record(0, {"air": {"c": 0.5}})]
     )
-    assert choices == Choices(["air.c", "n"], ["at"], ["oven", "n"])
+    assert choices == Choices(["air.c", "n"], ["at"], ["oven", "n"], ["oven"])
     assert with_defaults(PlotQuery(), choices, NOW - 5000, NOW) == PlotQuery("air.c", period="1h")
     assert with_defaults(PlotQuery(), choices, NOW - 10**7, NOW).period == "all"
 

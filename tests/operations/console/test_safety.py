@@ -83,7 +83,7 @@ def test_the_link_leads_only_to_the_consoles_own_socket(monkeypatch: pytest.Monk
 
 
 def test_nothing_is_read_without_both_secrets(visitor: Visitor, topic: str) -> None:
-    for what in ("stream", "flow", "record", "export"):
+    for what in ("stream", "deletion", "record", "export"):
         for missing in ("Cookie", "X-Zbroker-Console"):
             path = f"/api/{what}?page=mesh&name={topic}&partition=0&offset=0"
             assert visitor.ask("GET", path, **{missing: None}).status == 401

@@ -14,6 +14,7 @@ from urllib.parse import urlencode
 from support.patience import PATIENCE
 
 from zbroker.testing.console import ConsoleProcess
+from zbroker.testing.nodes import wait_for
 
 HOSTILE = ("<img src=x onerror=alert(1)>", "</script><script>alert(1)</script>")
 SCREENSHOTS = Path(__file__).parents[3] / "screenshots"
@@ -95,6 +96,10 @@ class Visitor:
             assert response.status == 200, response.read()
             yield Events(response)
 
+    def flow(self) -> Any:
+        with self.stream("flow") as events:
+            return events.next("flow")
+
     def records(self, topic: str, **query: Any) -> contextlib.AbstractContextManager[Events]:
         return self.stream("topic", name=topic, records="true", **query)
 
@@ -121,6 +126,16 @@ class Person:
     def front(self) -> Any:
         """The open dialog, or else the page."""
         return self.page.locator("dialog[open], body:not(:has(dialog[open]))")
+
+    def visit(self, console: ConsoleProcess, path: str) -> None:
+        self.page.goto(console.link().replace("/#", f"{path}#"))
+
+    def look(self, name: str) -> None:
+        """Checks that the page fits a phone and a laptop, and keeps a screenshot of each."""
+        for width in (360, 1280):
+            self.page.set_viewport_size({"width": width, "height": 800})
+            wait_for(lambda: not self.page.evaluate(CUT_OFF), PATIENCE, "the page to fit its window")
+            self.page.screenshot(path=SCREENSHOTS / f"{name}-{width}.png")
 
     def reach(self, target: Any) -> None:
         way = """one => one === document.activeElement ? "" :

@@ -3,13 +3,13 @@
 from msgspec.structs import replace
 
 from zbroker import Record, TopicSchema
-from zbroker.client.admin import schema_operations
+from zbroker.client.admin import sampling, schema_operations
 from zbroker.errors import OffsetOutOfRange
 from zbroker.protocol.messages import Topic
 
 
 def test_the_kept_records_are_read_if_retention_has_just_deleted_the_first():
-    operation = schema_operations._read(Topic(name="readings"), 0, 0, 10, [].append)
+    operation = sampling._read(Topic(name="readings"), 0, 0, 10, [].append)
     next(operation)
     (request,) = operation.send([OffsetOutOfRange("deleted", start=4, end=10)])
     assert request.message.offset == 4

@@ -29,6 +29,7 @@ from zbroker.cli.terminal import (
     can_ask,
     confirm,
     on_terminal,
+    print_error,
     print_info,
     print_json,
     print_json_line,
@@ -350,8 +351,12 @@ def _print_changes(changes: list[OffsetChange]) -> None:
 def delete(admin: Admin, name: str, topics: tuple[str, ...], yes: bool) -> None:
     """Delete a group and its offsets.
 
-    The group must not have members. On a terminal, the command asks first.
+    The group must not have members. The command warns if it belongs to a view or an app. On a terminal, it asks first.
     """
+    from zbroker.operations.consequences.groups import group_deletion_warnings
+
+    for sentence in () if topics else group_deletion_warnings(admin.describe_group(name)):
+        print_error(sentence, "warning")
     what = f"offsets of group {name} in {', '.join(topics)}" if topics else f"group {name}"
     confirm(lambda: f"delete {what}? Consumers that join it later would start without offsets", yes=yes)
     if topics:

@@ -59,6 +59,7 @@ from zbroker.formats.times import Start
 if TYPE_CHECKING:
     from zbroker.client.admin.admin import Admin
     from zbroker.client.records import ClusterDescription, PartitionDescription, TopicDescription
+    from zbroker.operations.console.deletion import Deletion
     from zbroker.shared.topics import TopicSettings
 
 Settings = dict[str, Any]
@@ -347,26 +348,28 @@ def alter(
     If you change the number of replicas, the topic stays in use while new replicas are copied. min_insync changes with
     it, unless you have set it yourself: from one replica to three, it becomes 2 as soon as two replicas are in sync.
 
-    If you shorten the retention, the command says what that deletes and which views it stops. On a terminal, it
-    asks before it deletes records.
+    If you shorten the retention or turn compaction on, the command says what that deletes, and which writers and views
+    it affects. On a terminal, it asks first. It refuses to compact a topic whose records lack keys.
     """
-    from zbroker.cli.topic_warnings import retention_warnings
+    from zbroker.client.admin.batch_client import BatchClient
+    from zbroker.operations.consequences.settings import consequences_of_settings
 
     settings = _merge_settings(pairs, partitions=partitions, replicas=replicas)
     if not settings:
         raise click.UsageError("nothing to change: give --set KEY=VALUE, --partitions N or --replicas N")
     log_to_stderr()
-    warnings = {name: retention_warnings(*_connection(), name, settings) for name in dict.fromkeys(names)}
-    if deleted := [sentence for each in warnings.values() for sentence in each.records]:
-        confirm(lambda: f"{'; '.join(deleted)}. Go on?", yes=yes)
-    for name, (records, views) in warnings.items():
+    with BatchClient(*_connection()) as client:
+        warnings = {name: consequences_of_settings(client, name, settings) for name in dict.fromkeys(names)}
+    if sentences := [sentence for each in warnings.values() for sentence in each]:
+        confirm(lambda: f"{'; '.join(sentences)}. Go on?", yes=yes)
+    for name, own in warnings.items():
         changed = admin.alter_topic(name, **settings)
         now = {**settings, **_implied_changes(changed, settings)}
         print_info(f"changed topic {name}: {', '.join(f'{key}={now[key]}' for key in now)}")
         if {"partitions", "replicas"} & settings.keys():
             _print_pending_replicas(admin, changed)
         _print_setting_hints(changed, settings)
-        for sentence in records + views:
+        for sentence in own:
             print_error(sentence, "warning")
 
 
@@ -455,11 +458,9 @@ def find_ineffective_settings(settings: TopicSettings, given: Iterable[str]) -> 
 def delete(admin: Admin, names: tuple[str, ...], if_exists: bool, yes: bool) -> None:
     """Delete topics and all their records.
 
-    This cannot be undone. The command lists the writers and readers, and all that depends on those readers. On a
-    terminal, it then asks.
+    This cannot be undone. The command lists the writers and readers, all that depends on those readers, and the
+    jobs that queues lose. On a terminal, it then asks.
     """
-    from zbroker.cli.topic_warnings import deletion_warnings
-
     # The list needs no partition's leader, and a mistyped name is refused before any topic is deleted.
     existing = {one.name for one in admin.topics(internal=True)}
     chosen = []
@@ -468,9 +469,10 @@ def delete(admin: Admin, names: tuple[str, ...], if_exists: bool, yes: bool) -> 
             chosen.append(name if name in existing else admin.describe_topic(name).name)
     if not chosen:
         return
-    for sentence in deletion_warnings(admin, *_connection(), chosen):
-        print_error(sentence, "warning")
-    confirm(lambda: f"delete {', '.join(_describe_content(admin, name) for name in chosen)} for good?", yes=yes)
+    deletion = _plan_deletion(chosen)
+    for notice in deletion.notices:
+        print_error(str(notice), "warning")
+    confirm(lambda: f"delete {deletion.content} for good?", yes=yes)
     for name in chosen:
         with _skipping_unknown(name, if_exists=if_exists):
             admin.delete_topic(name)
@@ -498,12 +500,20 @@ def _skipping_unknown(name: str, *, if_exists: bool) -> Iterator[None]:
         print_info(f"there is no topic {name}")
 
 
-def _describe_content(admin: Admin, name: str) -> str:
-    """Names a topic with the number of its records, if all its leaders answer."""
-    parts = admin.describe_topic(name).partitions
-    if any(part.high_watermark is None for part in parts):
-        return f"topic {name} with all its records"
-    return f"topic {name} with {format_count(_count_records(parts), 'record')}"
+def _plan_deletion(names: Sequence[str]) -> Deletion:
+    import asyncio
+
+    from zbroker.operations.console.client import CLIENT_ID, ConsoleClient
+    from zbroker.operations.console.deletion import consequences_of_deletion
+    from zbroker.shared.security.keys import find_key
+
+    servers, timeout = _connection()
+
+    async def plan() -> Deletion:
+        async with ConsoleClient(servers.split(","), timeout, find_key(None), CLIENT_ID) as client:
+            return await consequences_of_deletion(client, names)
+
+    return asyncio.run(plan())
 
 
 @topic.command("purge-deleted", epilog=epilog("zbroker topic purge-deleted readings --archive /mnt/nas/plant"))

@@ -30,11 +30,12 @@ from zbroker.client.admin.operations import (
 from zbroker.client.admin.past_ends import past_end
 from zbroker.client.admin.requests import AdminRequest, AdminRequests, GroupCoordinator, QueueCoordinator, target_of
 from zbroker.client.admin.right_probes import PROBE_PASSED, manage_probe, write_probe
+from zbroker.client.admin.sampling import sample_records
 from zbroker.client.admin.suspension import retry_if_suspended
 from zbroker.client.network.network_client import Body, ReplyOrError
 from zbroker.client.network.request_size import split_list
 from zbroker.client.periods import ALWAYS, Period
-from zbroker.client.records import TopicPartition
+from zbroker.client.records import Record, TopicPartition
 from zbroker.errors import Forbidden, NotReady, UnknownQueue, UnknownTopic, ZBrokerError, error_from_code
 from zbroker.protocol import messages
 from zbroker.protocol.chunks import Batch, joined
@@ -147,6 +148,10 @@ class BatchClient(Admin):
         return retry_if_suspended(
             lambda: self._run(read_batches(topic, partition, offset, epoch, size, period, packs)), self._timeout
         )
+
+    def sample(self, topic: messages.Topic, count: int, take: Callable[[Record], None], *, oldest: bool) -> None:
+        """Calls `take` with the records of a topic's last `count` offsets, or of its first."""
+        self._run(sample_records(topic, count, take, oldest=oldest), timeout_each_step=True)
 
     def restore(self, topic: messages.Topic, partition: int, batches: bytes | memoryview, after: int) -> int:
         """Appends batches of a backup to a topic that is being restored. Batches that the log already has are skipped.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import heapq
 import os
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal, get_args
 
@@ -12,16 +12,14 @@ import msgspec
 
 from zbroker.base.text import escape_text
 from zbroker.client.admin import operations
-from zbroker.client.admin.fetching import fetch_batches
 from zbroker.client.admin.operations import Operation, ask, find_topic, new_request_id
+from zbroker.client.admin.sampling import sample_records
 from zbroker.client.base_client import require
-from zbroker.client.batch_records import records_of
 from zbroker.client.logger import log
 from zbroker.client.records import Record, SchemaCheck, SchemaMisfit
-from zbroker.errors import ConfigError, InvalidSchema, OffsetOutOfRange, ZBrokerError
+from zbroker.errors import ConfigError, InvalidSchema, ZBrokerError
 from zbroker.protocol import messages
 from zbroker.protocol.messages import ProtobufSchema, SchemaEncoding, SchemaMode, TopicSchema
-from zbroker.protocol.unreadable import find_gap
 from zbroker.shared.schemas import inference
 from zbroker.shared.schemas.checker import VALUE_BYTES_MAX, Checker, checker_of, parse_document
 from zbroker.shared.schemas.encodings import has_packed_numbers
@@ -230,43 +228,6 @@ class Sample:
 
 def _recent_records(topic: messages.Topic) -> Operation[list[Record]]:
     """Returns a `Sample` of the last `RECENT_RECORDS` offsets, to which all partitions contribute alike."""
-    starts = yield from operations.offsets(topic.name, "earliest", None)
-    ends = yield from operations.offsets(topic.name, "latest", None, "committed")
-    numbers = sorted(starts)
-    shares = _shares([max(0, ends[number] - starts[number]) for number in numbers], RECENT_RECORDS)
     sample = Sample()
-    for number, share in zip(numbers, shares, strict=True):
-        yield from _read(topic, number, ends[number] - share, ends[number], sample.add)
+    yield from sample_records(topic, RECENT_RECORDS, sample.add)
     return sample.records
-
-
-def _shares(sizes: Sequence[int], total: int) -> list[int]:
-    """Divides a total evenly, but gives nobody more than its size.
-
-    >>> _shares([900, 10, 900], 100)
-    [45, 10, 45]
-    """
-    shares = [0] * len(sizes)
-    for done, index in enumerate(sorted(range(len(sizes)), key=sizes.__getitem__)):
-        shares[index] = min(sizes[index], total // (len(sizes) - done))
-        total -= shares[index]
-    return shares
-
-
-def _read(
-    topic: messages.Topic, partition: int, offset: int, end: int, take: Callable[[Record], None]
-) -> Operation[None]:
-    while offset < end:
-        message = messages.Fetch(topic=topic.name, topic_id=topic.topic_id, partition=partition, offset=offset)
-        try:
-            reply, batches = yield from fetch_batches(message)
-        except OffsetOutOfRange as error:  # retention has just deleted records
-            offset = gap.offsets.stop if (gap := find_gap(error, offset)) else end
-            continue
-        for batch in batches:
-            for record in records_of(batch, topic.name, partition, offset):
-                if record.offset < end:
-                    take(record)
-        if reply.next_offset <= offset:
-            break
-        offset = reply.next_offset

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 from typing import Annotated, Any, ClassVar, Literal
 
 import msgspec
 
+from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.operations import VoterAction
 from zbroker.client.aio.producer import AsyncProducer
 from zbroker.errors import InvalidRequest
 from zbroker.gateways.http.parameters import parse_number
+from zbroker.operations.consequences.settings import consequences_of_settings
 from zbroker.operations.console.client import CLIENT_ID, ConsoleClient
 from zbroker.operations.console.forms import STRUCTURE_BYTES_MAX, Encoding, to_bytes
 from zbroker.shared.topics import check_name, parse_settings
@@ -41,11 +44,21 @@ class CreateTopic(Action):
 
 
 class AlterTopic(Action):
-    settings: dict[str, Any]
+    """Returns the change's consequences. If it has any, it is made only if they are `accepted`."""
 
-    async def run(self, client: ConsoleClient) -> Any:
-        parse_settings(self.settings)
-        return await client.alter_topic(self.name, **self.settings)
+    settings: dict[str, Any]
+    accepted: bool = False
+
+    async def run(self, client: ConsoleClient) -> dict[str, Any]:
+        consequences = await asyncio.to_thread(self._consequences, client)
+        if is_changed := self.accepted or not consequences:
+            await client.alter_topic(self.name, **self.settings)
+        return {"is_changed": is_changed, "consequences": consequences}
+
+    def _consequences(self, client: ConsoleClient) -> list[str]:
+        with BatchClient(client.servers, client.timeout, key=client.key, client_id=CLIENT_ID) as admin:
+            admin.check_manage_right(self.name)  # before the visitor is asked to accept anything
+            return consequences_of_settings(admin, self.name, self.settings)
 
 
 class DeleteTopic(Action):

@@ -45,15 +45,13 @@ from zbroker.gateways.reading.reading import aside
 from zbroker.operations.console import forms, reading
 from zbroker.operations.console.access import Visit, Visits
 from zbroker.operations.console.actions import ACTIONS, Name
-from zbroker.operations.console.apps import reading_apps
 from zbroker.operations.console.client import Clients
 from zbroker.operations.console.dead_jobs import read_job
-from zbroker.operations.console.dependents import dependents_of
+from zbroker.operations.console.deletion import consequences_of_deletion
 from zbroker.operations.console.feed import Feed, Subscription, problem_of
-from zbroker.operations.console.flow_reader import FlowReader
 from zbroker.operations.console.plot import PlotQuery
 from zbroker.operations.console.query import Query
-from zbroker.operations.console.views import ClusterView, to_json
+from zbroker.operations.console.views import to_json
 from zbroker.shared.security.keys import KeyFile, parse_key
 from zbroker.shared.topics import SETTINGS
 
@@ -134,7 +132,7 @@ class Console:
             *(Route(path, self._file) for path in (*PAGES, "/static/{name}")),
             Route("/api/session", self._session),
             Route("/api/stream", self._stream),
-            Route("/api/flow", self._flow),
+            Route("/api/deletion", self._deletion),
             Route("/api/record", self._record),
             Route("/api/export", self._export),
             Route("/api/sign-in", self._sign_in, methods=["POST"]),
@@ -254,16 +252,9 @@ class Console:
 
         return LongResponse(visit, feed, {"content-type": "text/event-stream", "x-accel-buffering": "no"})
 
-    async def _flow(self, request: Request) -> Response:
-        visit = self._visit(request)
-        async with self._clients.open(visit.key) as client, reading_apps(client) as apps:
-            reader = FlowReader(client, apps, ClusterView(visit.meter), visit.meter.ends)
-            with contextlib.closing(reader):
-                await reader.look(with_readers=True)
-        flow = reader.describe()
-        if topic := request.query_params.get("topic"):
-            flow["dependents"] = dependents_of(topic, flow["parts"], flow["arrows"])
-        return _json(flow)
+    async def _deletion(self, request: Request) -> Response:
+        async with self._clients.open(self._visit(request).key) as client:
+            return _json(await consequences_of_deletion(client, [request.query_params.get("topic", "")]))
 
     async def _record(self, request: Request) -> Response:
         visit, at = self._visit(request), _parameters(request, RecordAddress)

@@ -8,7 +8,7 @@ history   new events of the time line; with `first`, all of them
 groups    the consumer groups
 apps      the stream apps, or the one that is named
 view      the definition and the progress of the view that is named
-present   all rows of that view, unless it has too many
+present   one page of that view's rows, and how many rows it has
 flow      the parts that write, keep and read records, their arrows, and the boxes into which they fold
 queues    the queues, or the one that is named
 dead      that queue's dead jobs, whenever they change
@@ -20,6 +20,7 @@ begin     the page drops its records or its plot. For a search, the event's id h
 page      the search's records so far, and which offsets it has read
 tail      new records. The event's id has the position in each partition
 note      a sentence about offsets that cannot be read
+alive     nothing. A page that hears no event for a while counts as offline
 problem   the error of one `source` of these events, or null when it works again
 ========= ==============================================================================================
 
@@ -33,7 +34,7 @@ import contextlib
 import itertools
 from collections.abc import Awaitable, Callable
 from time import monotonic
-from typing import Any, Literal
+from typing import Annotated, Any, Literal
 
 import msgspec
 
@@ -52,7 +53,7 @@ from zbroker.operations.console.dead_jobs import DeadJobs
 from zbroker.operations.console.flow_reader import FlowReader
 from zbroker.operations.console.plot import PlotQuery
 from zbroker.operations.console.plot_reader import PlotReader
-from zbroker.operations.console.present_rows import follow_rows
+from zbroker.operations.console.present_rows import RowReader
 from zbroker.operations.console.query import Query, parse_positions
 from zbroker.operations.console.reading import TailReader, event_id, open_scans, read_page
 from zbroker.operations.console.users import describe_clients
@@ -67,11 +68,17 @@ APPS_PAUSE_S = {"app": 2.0, "groups": 5.0, "mesh": 30.0, "topics": 60.0}
 GROUPS_EVERY = {"groups": 2, "topics": 8}
 """The pages that show groups, and with which look at the figures they ask for them again."""
 CLIENTS_PAUSE_S = QUEUES_PAUSE_S = 2.0
-SERVICES_PAUSE_S = VIEW_PAUSE_S = 2.0
+SERVICES_PAUSE_S = 2.0
+VIEW_PAUSE_S = 1.0
+ALIVE_PAUSE_S = 3.0
 
 
 class Subscription(msgspec.Struct, frozen=True):
-    """What a page shows. `name` is its topic, app, view, group or queue, and `live` asks for the tail."""
+    """What a page shows. `name` is its topic, app, view, group or queue, and `live` asks for the tail.
+
+    Attributes:
+        rows: which page of a view's rows, from 0.
+    """
 
     page: Literal[
         "mesh", "flow", "topics", "topic", "app", "view", "groups", "queues", "services", "clients", "cluster"
@@ -80,6 +87,7 @@ class Subscription(msgspec.Struct, frozen=True):
     records: bool = False
     live: bool = False
     plot: bool = False
+    rows: Annotated[int, msgspec.Meta(ge=0)] = 0
 
 
 def problem_of(error: ZBrokerError) -> dict[str, Any]:
@@ -116,13 +124,14 @@ class Feed:
         """Sends events until it is cancelled. Raises the errors after which its client is of no more use."""
         self._last_id, self._has_page = last_id, bool(last_id)
         sources: dict[str, Callable[[], Awaitable[None]]] = {"changes": self._changes, "figures": self._figures}
+        sources["alive"] = self._alive
         if self._wanted.page in ("flow", "app", "view"):  # an app's page and a view's page show their part's mark
             sources["figures"] = self._flow
         if self._wanted.page == "app" or (self._wanted.page in APPS_PAUSE_S and not self._wanted.name):
             sources["apps"] = self._apps
         if self._wanted.page == "view":
             sources["view"] = self._one_view
-            sources["present"] = lambda: follow_rows(self._client, self._wanted.name, self._emit)
+            sources["present"] = self._present_rows
         if self._wanted.page == "clients":
             sources["clients"] = self._users_and_clients
         if self._wanted.page == "queues":
@@ -164,6 +173,11 @@ class Feed:
         await self._emit("cluster", self._view.describe(self._wanted.name if self._wanted.page == "topic" else ""))
         async with self._changed:
             self._changed.notify_all()
+
+    async def _alive(self) -> None:
+        while True:
+            await asyncio.sleep(ALIVE_PAUSE_S)
+            await self._emit("alive", None)
 
     async def _changes(self) -> None:
         cluster_id = ""
@@ -249,6 +263,13 @@ class Feed:
             await self._emit("view", describe_view(await self._client.describe_group(self._wanted.name)))
             await self._works("view")
             await asyncio.sleep(VIEW_PAUSE_S)
+
+    async def _present_rows(self) -> None:
+        async def emit(name: str, data: Any, new_id: str = "") -> None:
+            await self._emit(name, data, new_id)
+            await self._works("present")
+
+        await RowReader(self._client, await self._client.find(self._wanted.name), emit).run(self._wanted.rows)
 
     async def _flow(self) -> None:
         async def send() -> None:

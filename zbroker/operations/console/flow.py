@@ -5,8 +5,8 @@ part      is known from                                          has stopped if
 ========= ====================================================== ==============================================
 writer    the nodes' memory of who has written where             it has no connection. It is then `gone`
 app       its group's offsets, and its tasks' last commits       its group has no member, or a task has failed
-view      its group's offsets, which carry its definition        its writer has no connection
-bridge    the client id of its writer, or of its group's members its group has no member; else, as a writer
+view      its group, whose offsets carry its definition          its writer has no connection
+bridge    its clients' ids, or its service                       its group has no member; else, as a writer
 group     its offsets                                            it has had members, and has none
 queue     its declaration                                        jobs wait, and it has no worker
 ========= ====================================================== ==============================================
@@ -35,15 +35,14 @@ from zbroker.client.records import (
     ServiceDescription,
     TopicDescription,
 )
-from zbroker.client.topic_patterns import is_pattern
+from zbroker.client.topic_patterns import is_pattern, matches
 from zbroker.operations.console.flow_facts import AppFacts, Facts, Position
 from zbroker.operations.console.flow_notify import is_notifier, without_helper_groups
 from zbroker.operations.console.forms import visible
 from zbroker.operations.console.progress import BEHIND_S, Writer
 from zbroker.operations.console.views import is_bookkeeping
 from zbroker.protocol.messages import NO_TOPICS
-from zbroker.protocol.view_notes import is_view_note, summarize_notes
-from zbroker.shared.lag import LOAD_PREFIX
+from zbroker.protocol.view_notes import is_final_rows_note, is_view_note, summarize_notes
 from zbroker.shared.security.rights import ADMIN, ANONYMOUS
 from zbroker.shared.topics import NOTIFY_TOPIC_PREFIX
 
@@ -55,7 +54,7 @@ TOPIC_FINDINGS = ("no_leader", "schema_violations")
 NOT_CONNECTED = "It is connected to no node."
 BEHIND = f"It has been behind for at least {BEHIND_S} s."
 MISSING = "The topic does not exist. Restore it or create it again, or change the parts that need it."
-_MISSING_INPUT = re.compile(r"The cause: the topic (\S+) was deleted or lost")
+_MISSING_INPUT = re.compile(r"The cause: (?:the topic (?=\S+ was deleted or lost)|there is no topic ')([\w.-]+)")
 """Only its finding names a view's deleted input, since the view's offsets and its SQL were deleted with that topic."""
 
 
@@ -125,7 +124,7 @@ class Flow:
         """The ids of the parts that have a connected writer."""
         self._subjects: dict[tuple[str, str], set[str]] = defaultdict(set)
         """The ids of the parts that a finding means, by the kind of finding and its subject."""
-        readers = without_helper_groups([group for group in facts.groups if not group.name.startswith(LOAD_PREFIX)])
+        readers = without_helper_groups(facts.groups)
         groups = {group.name: group for group in readers}
         for topic in self._topics.values():
             self._add_topic(topic)
@@ -135,6 +134,8 @@ class Flow:
             self._add_group(group)
         for queue in facts.queues:
             self._add_queue(queue)
+        for name in self._views_without_offsets(facts, readers):
+            self._add_view(name)
         self._add_writers(facts.writers)
         if facts.is_whole:
             self._note_missing_writers(facts.writers)
@@ -220,10 +221,26 @@ class Flow:
         self._add_lags(part, offsets)
         self._add_if_missing(part, inputs=subscribed)
         if kind == "view":
-            for topic in self._shown([group.name]):
-                self._arrow(part.id, topic)
+            self._add_view(group.name)
         elif not group.members and group.epoch > 0:  # some readers commit without ever joining
             part.set_mark("stopped", "No member of its group is running.")
+
+    def _add_view(self, name: str) -> None:
+        part = self._add(f"group:{name}", "view", name)
+        for topic in self._shown([name]):
+            self._arrow(part.id, topic)
+
+    def _views_without_offsets(self, facts: Facts, groups: Iterable[GroupDescription]) -> list[str]:
+        """Returns the views whose offsets were deleted with their inputs. Their findings and their groups stay."""
+        failing = [finding.subject for finding in facts.findings if finding.code == "view_failing"]
+        compacted = {name for name, topic in self._topics.items() if topic.settings.get("cleanup") == "compact"}
+        # A view's group has the name of the view's topic, and nobody ever joins it.
+        emptied = [
+            group.name
+            for group in groups
+            if group.name in compacted and not (group.epoch or group.members or group.hides_offsets)
+        ]
+        return [name for name in (*failing, *emptied) if f"group:{name}" not in self.parts]
 
     def _inputs(self, group: GroupDescription) -> list[GroupOffset]:
         """Returns a group's offsets in the topics that are drawn. A view's offset in its own topic is no input."""
@@ -366,20 +383,31 @@ class Flow:
     # Services ---
 
     def _add_service(self, copy: ServiceDescription) -> None:
-        """Ties a service to the parts of its bridges, and says why they wait."""
+        """Ties a service to the parts of its bridges, draws their arrows, and says why they wait."""
         for bridge in sorted({*copy.bridges, *copy.groups}):
             part_ids = self._subjects.get(("bridge", bridge), set())
             if (reader := f"group:{copy.groups.get(bridge, '')}") in self.parts:
                 part_ids = {reader}
-            if not part_ids and bridge in copy.waiting:  # it has never got far enough to leave a trace
+            if not part_ids and (bridge in copy.waiting or bridge in copy.reads or bridge in copy.writes):
+                # It has left no other trace, perhaps because its other end has been down from the start.
                 part_ids = {self._add(f"service:{copy.name} {bridge}", "bridge", bridge).id}
             self._subjects["service", copy.name].update(part_ids)
             for part in map(self.parts.__getitem__, part_ids):
                 if part.kind == "group" and bridge in copy.bridges:  # its group has no member that would tell
                     part.kind = "bridge"
+                self._add_ends(part, copy.reads.get(bridge), copy.writes.get(bridge))
                 if bridge in copy.waiting:
                     part.mark = "waiting"  # this explains any other mark
                     part.why = _describe_wait(copy, bridge)
+
+    def _add_ends(self, part: Part, reads: str | None, writes: str | None) -> None:
+        inputs, outputs = [reads] if reads else [], [writes] if writes else []
+        for topic in self._shown(name for name in self._topics if inputs and matches(inputs, name)):
+            self._arrow(topic, part.id)
+        for topic in self._shown(outputs):
+            self._arrow(part.id, topic)
+        if self._is_whole:
+            self._add_if_missing(part, inputs=inputs, outputs=outputs)
 
     # What is missing ---
 
@@ -461,4 +489,4 @@ def _is_archive(group: GroupDescription) -> bool:
 
 def _is_view(group: GroupDescription) -> bool:
     """Returns whether a group has a view's offsets."""
-    return any(is_view_note(one.note) for one in group.offsets)
+    return any(is_view_note(one.note) or is_final_rows_note(one.note) for one in group.offsets)

@@ -1,4 +1,4 @@
-"""Tells what `zbroker notify` keeps for itself from the one group that stands for it in the flow. Pure."""
+"""Tells the groups that loads and `zbroker notify` keep for themselves from the readers in the flow. Pure."""
 
 from __future__ import annotations
 
@@ -7,17 +7,21 @@ from collections.abc import Sequence
 
 from zbroker.client.part_names import NOTIFY
 from zbroker.client.records import GroupDescription
+from zbroker.shared.lag import LOAD_PREFIX
 from zbroker.shared.topics import NOTIFY_FOLLOWED_SUFFIX
 
 _HELPER = re.compile(rf"(.+)(?:{re.escape(NOTIFY_FOLLOWED_SUFFIX)}|\.[0-9a-f]{{12}})", re.DOTALL)
 
 
 def without_helper_groups(groups: Sequence[GroupDescription]) -> list[GroupDescription]:
-    """Leaves out each URL's group, and `NAME.followed`. The group of `--group` has the offsets of the slowest URL."""
+    """Leaves out the groups of loads, and each URL's group and `NAME.followed` of `zbroker notify`.
+
+    A load reads nothing. The group of notify's `--group` has the offsets of the slowest URL.
+    """
     names = {group.name for group in groups}
     # A stopped command has no members that would tell.
     notifiers = {group.name for group in groups if is_notifier(group) or group.name + NOTIFY_FOLLOWED_SUFFIX in names}
-    return [group for group in groups if not _is_helper(group, notifiers)]
+    return [group for group in groups if not (group.name.startswith(LOAD_PREFIX) or _is_helper(group, notifiers))]
 
 
 def is_notifier(group: GroupDescription) -> bool:

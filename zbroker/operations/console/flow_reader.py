@@ -59,12 +59,12 @@ class FlowReader:
         self._ends = ends
         self._meter = WriterMeter()
         self._arrivals = Arrivals(client)
-        self._facts = Facts()
+        self.facts = Facts()
         self._described: dict[str, _DescribedApp] = {}
         self._details: asyncio.Task[None] | None = None
         self._app_names: list[str] = []
         self._silent_nodes: list[str] = []
-        self._only_own = self._groups_missing = self._queues_missing = False
+        self._only_own = self.groups_missing = self._queues_missing = False
 
     async def run(self, send: Callable[[], Awaitable[None]]) -> None:
         """Looks at the cluster until it is cancelled, and calls `send` whenever `describe` has news."""
@@ -79,7 +79,7 @@ class FlowReader:
             self._details.cancel()
 
     def _pause(self) -> float:
-        facts = self._facts
+        facts = self.facts
         writes = sum(len(writer.writes) for writer in facts.writers)
         return PAUSES * self._view.pause + len(facts.groups) / 20 + len(facts.queues) / 4 + writes / 1000
 
@@ -90,17 +90,17 @@ class FlowReader:
         self._view.on_figures(found, now)
         has_keys, statuses = await self._client.client_lists(with_writes=True)
         writers = self._meter.measure(statuses, monotonic())
-        self._facts = replace(self._facts, topics=self._view.topics(), writers=writers, findings=found.cluster.findings)
+        self.facts = replace(self.facts, topics=self._view.topics(), writers=writers, findings=found.cluster.findings)
         self._silent_nodes = sorted(node for node, status in statuses.items() if status is None)
         self._only_own = has_keys and found.cluster.can_lose is None  # only administrators are told that
         if not with_readers:
             return
         # Old lags must not be held against newer ends.
         before_pauses = {pause: self._ends.earlier(now, pause) for pause in map(pause_of, found.groups) if pause}
-        self._facts = replace(
-            self._facts, groups=found.groups, earlier_ends=self._ends.earlier(now), ends_before_pauses=before_pauses
+        self.facts = replace(
+            self.facts, groups=found.groups, earlier_ends=self._ends.earlier(now), ends_before_pauses=before_pauses
         )
-        self._groups_missing = found.groups_missing
+        self.groups_missing = found.groups_missing
         self._app_names = app_names(found.topics)  # with the groups, or a new app would seem to have no worker
         if self._details is not None and self._details.done():
             self._details.result()
@@ -120,9 +120,9 @@ class FlowReader:
             queues = await self._client.queues()
             self._queues_missing = False
         except ZBrokerError:
-            queues = [replace(queue, incomplete=True) for queue in self._facts.queues]
-        self._facts = replace(self._facts, queues=queues)
-        members = {group.name: tuple(one.id for one in group.members) for group in self._facts.groups}
+            queues = [replace(queue, incomplete=True) for queue in self.facts.queues]
+        self.facts = replace(self.facts, queues=queues)
+        members = {group.name: tuple(one.id for one in group.members) for group in self.facts.groups}
         for name in self._app_names:
             known = self._described.get(name)
             present = members.get(name, ())
@@ -133,25 +133,25 @@ class FlowReader:
         if not self._only_own:
             with contextlib.suppress(ZBrokerError):  # the findings still name the long waits
                 services = await self._client.services()
-        self._facts = replace(self._facts, services=services)
-        await self._arrivals.look(Flow(self._facts).overdue)
+        self.facts = replace(self.facts, services=services)
+        await self._arrivals.look(Flow(self.facts).overdue)
 
     def describe(self) -> dict[str, Any]:
         """Returns the data of the event `flow`."""
         # A key may see an app's group without the app's internal topics.
-        grouped = [group.name for group in self._facts.groups if any(one.note in APP_NOTES for one in group.offsets)]
+        grouped = [group.name for group in self.facts.groups if any(one.note in APP_NOTES for one in group.offsets)]
         apps = dict.fromkeys([*self._app_names, *grouped], AppFacts())
         apps |= {name: known.facts for name, known in self._described.items() if name in apps}
-        is_whole = not (self._only_own or self._silent_nodes or self._groups_missing)
+        is_whole = not (self._only_own or self._silent_nodes or self.groups_missing)
         waited_s = {position: time() - at for position, at in self._arrivals.times.items() if at is not None}
-        flow = Flow(replace(self._facts, apps=apps, is_whole=is_whole, waited_s=waited_s))
+        flow = Flow(replace(self.facts, apps=apps, is_whole=is_whole, waited_s=waited_s))
         return {
             "parts": [*flow.parts.values()],
             "arrows": [*flow.arrows.values()],
             "boxes": fold(flow),
             "silent_nodes": self._silent_nodes,
             "only_own": self._only_own,
-            "readers_missing": self._groups_missing or self._queues_missing,
+            "readers_missing": self.groups_missing or self._queues_missing,
             "apps_missing": any(name not in self._described for name in self._app_names),
         }
 

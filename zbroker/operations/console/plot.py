@@ -57,6 +57,8 @@ HOUR = 3_600_000
 Name = Annotated[str, msgspec.Meta(max_length=fields.NAME_MAX)]
 _UNITS = {"s": 1000, "m": 60_000, "h": HOUR, "d": 24 * HOUR}
 _OTHERS = object()
+_KINDS = ("null", "text", "whole", "float", "time")
+"""A field has the last of these that any of its values has, so "n/a" among numbers does not make it text."""
 
 
 class PlotQuery(msgspec.Struct, frozen=True):
@@ -75,11 +77,16 @@ class PlotQuery(msgspec.Struct, frozen=True):
 
 
 class Choices(msgspec.Struct):
-    """The names of the fields that can be a plot's `field`, `time` and `by`."""
+    """The names of the fields that can be a plot's `field`, `time` and `by`.
+
+    Attributes:
+        others: the fields that have no number in the newest records. They may have numbers in older records.
+    """
 
     numbers: list[str]
     times: list[str]
     labels: list[str]
+    others: list[str]
 
 
 def choices_in(records: Iterable[Record], schema: TopicSchema | None = None) -> Choices:
@@ -92,18 +99,22 @@ def choices_in(records: Iterable[Record], schema: TopicSchema | None = None) -> 
                 break
             if len(name) > fields.NAME_MAX or visible(name) != name or not name:
                 continue
-            number = fields.as_number(value)
-            if fields.time_in(name, value) is not None or (isinstance(value, str) and fields.parse_time(value)):
-                kinds[name] = "time"
-            elif isinstance(number, float):
-                kinds[name] = "float"
-            elif number is not None or isinstance(value, bool | str):
-                kinds.setdefault(name, "text" if number is None and isinstance(value, str) else "whole")
+            if kind := _kind_of(name, value):
+                kinds[name] = max(kind, kinds.get(name, kind), key=_KINDS.index)
 
     def named(*wanted: str) -> list[str]:
         return [name for kind in wanted for name in kinds if kinds[name] == kind]
 
-    return Choices(named("float", "whole"), named("time"), named("text", "whole"))
+    return Choices(named("float", "whole"), named("time"), named("text", "whole"), named("text", "null"))
+
+
+def _kind_of(name: str, value: Any) -> str | None:
+    number = fields.as_number(value)
+    if fields.time_in(name, value) is not None or (isinstance(value, str) and fields.parse_time(value)):
+        return "time"
+    if number is not None or isinstance(value, bool):
+        return "float" if isinstance(number, float) else "whole"
+    return "text" if isinstance(value, str) else "null" if value is None else None
 
 
 def with_defaults(query: PlotQuery, choices: Choices, newest: int, now: float) -> PlotQuery:

@@ -17,6 +17,7 @@ from zbroker.base.certificates import renewing_context
 from zbroker.base.heap import HeapKeeper
 from zbroker.base.system.descriptors import raise_descriptor_limit
 from zbroker.client.admin.cluster import Cluster
+from zbroker.client.part_names import MQTT_SERVER
 from zbroker.gateways.mqtt.limits import Limits
 from zbroker.gateways.mqtt.process.host import LoopHost, logger
 from zbroker.gateways.mqtt.server import Server
@@ -38,7 +39,7 @@ def run_server(settings: MqttSettings, listeners: list[socket.socket], tls_liste
     key = find_key(settings.key)
 
     async def serve() -> BaseException | None:
-        with contextlib.closing(Cluster("zbroker-mqtt", settings.servers, key, REQUEST_TIMEOUT_S)) as cluster:
+        with contextlib.closing(Cluster(MQTT_SERVER, settings.servers, key, REQUEST_TIMEOUT_S)) as cluster:
             loop = asyncio.get_running_loop()
             host = LoopHost(cluster)
             loop.set_exception_handler(lambda _loop, facts: _on_exception(host, facts))

@@ -1,7 +1,7 @@
 // Stream apps: a card for each on the page "Groups", and one app's page with its pipelines.
 import { html, useState } from "./preact.js";
 import { count, exactTime, isInternal, number, rate, size, sum } from "./format.js";
-import { AppLink, Badge, Card, Empty, Figure, Heading, List, Problem, Sentence, Table, Time, TopicLink } from "./parts.js";
+import { AppLink, Badge, Card, Empty, Figure, Heading, List, Problem, Table, Time, TopicLink } from "./parts.js";
 import { address, state, useFeed } from "./store.js";
 import { TroubleOf, flowAddress } from "./flow.js";
 
@@ -37,8 +37,8 @@ function AppState({ app: { workers, tasks } }) {
 
 const Tasks = ({ tasks }) => html`
   ${tasks.map((one) => html`
-    ${one.error && html`<p class="notice ${one.stopped ? "bad" : "warn"}"><b>Latest error of ${taskName(one)}:</b> <${Sentence} text=${one.error} /></p>`}
-    ${one.waiting && (one.worker || one.lag == null) && html`<p class="notice"><b>${taskName(one)}</b> waits for <${Sentence} text=${one.waiting} /></p>`}`)}
+    ${one.error && html`<p class="notice ${one.stopped ? "bad" : "warn"}"><b>Latest error of ${taskName(one)}:</b> ${one.error}</p>`}
+    ${one.waiting && (one.worker || one.lag == null) && html`<p class="notice"><b>${taskName(one)}</b> waits for ${one.waiting}</p>`}`)}
   <${Table} rows=${tasks} keyOf=${taskName} empty="The app has no tasks." columns=${{
     Task: (one) => html`<b>${taskName(one)}</b>`,
     Worker: (one) => one.worker ?? "–",

@@ -3,7 +3,7 @@ import { html } from "./preact.js";
 import { count, duration, number, size, sum } from "./format.js";
 import { Badge, Card, Change, Empty, Finding, Form, Heading, Table } from "./parts.js";
 import { MovesCard, SharesCard } from "./moves.js";
-import { post, state, toast, useFeed } from "./store.js";
+import { post, state, toast, useFeed, whyOffline } from "./store.js";
 
 export const offline = (topic) => sum(topic.leaders, (leader) => !leader);
 
@@ -12,6 +12,7 @@ export function health({ topics, nodes, controller, findings, can_lose }) {
   const [without, behind] = [sum(topics, offline), sum(topics, (one) => one.under_replicated)];
   const down = nodes.find((one) => !one.alive || one.silent);
   const degraded = (note) => ({ tone: "warn", title: "Degraded", note });
+  if (whyOffline()) return { tone: "bad", title: "Unknown", note: "the page is offline" };
   if (!controller) return { tone: "bad", title: "Failing", note: "no controller answers" };
   if (without) return { tone: "bad", title: "Failing", note: `no leader for ${count(without, "partition")}` };
   if (down) return degraded(`${down.name} ${down.alive ? "does not answer" : "is down"}`);
@@ -26,7 +27,7 @@ export function NodeState({ node }) {
     [!node.alive, "bad", "down"], [node.silent, "warn", "no answer"], [node.disk_full, "bad", "disk full"],
     [node.leaving, "warn", "leaving"], [node.drained, "warn", "drained"], [true, "good", "up"],
   ].find(([holds]) => holds);
-  return html`<${Badge} tone="dot ${tone}">${text}<//>`;
+  return html`<${Badge} tone="dot ${tone}" isKnown=${!whyOffline()}>${text}<//>`;
 }
 
 function NodeActions({ node: { name, drained, voter } }) {
@@ -66,7 +67,7 @@ export function ClusterPage({ query }) {
       <div class="body">
         ${findings.map((one) => html`<${Finding} finding=${one} isChosen=${isChosen(one)} />`)}
         ${!cluster.findings.length && tone !== "good" && html`<p class="notice ${tone}">${note}</p>`}
-        <p>${isAdmin
+        <p hidden=${!!whyOffline()}>${isAdmin
           ? html`The cluster can lose <b>${cluster.can_lose > 0 ? count(cluster.can_lose, "machine") : "no machine"}</b> now: ${cluster.limited_by}.`
           : "Only administrators see the cluster's findings and settings."}</p>
       </div>

@@ -1,8 +1,8 @@
 // How records flow: the parts that need a look, the picture, and below it the chosen part with all that feeds it and all that depends on it.
 import { html, useEffect, useLayoutEffect, useMemo, useRef, useState } from "./preact.js";
 import { count, duration, number, rate, sum } from "./format.js";
-import { Badge, Card, Empty, Finding, Heading, Input, List, Problem, Sentence, Table } from "./parts.js";
-import { address, get, navigate, useFeed } from "./store.js";
+import { Badge, Card, Empty, Finding, Heading, Input, Problem, Table } from "./parts.js";
+import { address, navigate, useFeed } from "./store.js";
 import { Graph, LABEL, layOut, worstFirst } from "./graph.js";
 
 // Each mark has a word and a sign besides its colour.
@@ -19,7 +19,7 @@ export const flowAddress = (id) => address("/flow", { part: id });
 const Mark = ({ mark, children }) => mark && html`
   <${Badge} tone="mark ${MARKS[mark][0]}"><span aria-hidden="true">${MARKS[mark][1]} </span>${children}${mark}<//>`;
 
-const PartLink = ({ part }) => html`
+export const PartLink = ({ part }) => html`
   <span><a class="name" href=${flowAddress(part.id)}><bdi>${part.name}</bdi></a> <small>${part.kind}</small></span>`;
 
 function Box({ box: { id, kind, name, members, ...figures }, place: { x, y, width, height }, isChosen, isFaded }) {
@@ -94,12 +94,12 @@ const repeatsWhy = (finding, part) => part.mark === "waiting" && finding.code ==
 
 const State = ({ part }) => html`
   <${Mark} mark=${part.mark} />${" "}
-  ${whyOf(part) && html`<${Sentence} text=${whyOf(part)} />${" "}`}
+  ${whyOf(part) && `${whyOf(part)} `}
   ${part.findings?.map((one) => html`
-    <a href=${findingAddress(one)}><code>${one.code}</code></a>${!repeatsWhy(one, part) && html`: <${Sentence} text=${one.sentence} />`}${" "}`)}`;
+    <a href=${findingAddress(one)}><code>${one.code}</code></a>${!repeatsWhy(one, part) && `: ${one.sentence}`}${" "}`)}`;
 
 const Trouble = ({ part }) => html`
-  ${whyOf(part) && html`<p class="notice ${MARKS[part.mark][0]}"><${Mark} mark=${part.mark} /> <${Sentence} text=${whyOf(part)} /></p>`}
+  ${whyOf(part) && html`<p class="notice ${MARKS[part.mark][0]}"><${Mark} mark=${part.mark} /> ${whyOf(part)}</p>`}
   ${part.findings?.map((one) => html`<${Finding} finding=${one}>${" "}<a href=${findingAddress(one)}>See all findings</a><//>`)}`;
 
 // For the page of an app or a view: what is wrong with it, as the flow shows it.
@@ -194,30 +194,4 @@ export function FlowPage({ query: { part: chosenId } }) {
     ${chosenId && !traces && html`<p class="notice">The chosen part is not in the picture.</p>`}
     ${traces ? html`<${Chosen} members=${members} traces=${traces} />`
       : gone.length > 0 && html`<${Parts} title="Writers that are gone" parts=${gone} />`}`;
-}
-
-// For the dialog that deletes a topic: who writes and reads it, and what depends on those readers.
-export function Users({ topic }) {
-  const [{ flow, error }, set] = useState({});
-  useEffect(() => {
-    get("flow", { topic }).then((flow) => set({ flow }), (error) => set({ error }));
-  }, []);
-  if (error) return html`<${Problem} error=${{ message: `its writers and readers are not known: ${error.message}` }} />`;
-  if (!flow) return html`<p role="status">Looking for its writers and readers…</p>`;
-  const { writers, readers, indirect } = flow.dependents;
-  const listed = (label, some) => some.length > 0 && html`
-    <p>${label} <${List}>${some.map((one) => html`<${PartLink} key=${one.id} part=${one} />`)}<//></p>`;
-  return html`
-    <div class="notice ${readers.length || writers.length ? "warn" : ""} users" role="status">
-      ${listed("It is written by:", writers)}
-      ${!readers.length && html`<p>No group, app, view or queue is known to read it.</p>`}
-      ${listed("It is read by:", readers)}
-      ${listed("These depend on its readers:", indirect)}
-      <small>
-        Readers without a group are not known.
-        ${flow.readers_missing && " A coordinator does not answer, so other readers may be missing too."}
-        ${flow.apps_missing && " Some apps have not been described yet, so an app that writes it may be missing."}
-        ${flow.only_own && " You see only the readers on which you have a right."}
-      </small>
-    </div>`;
 }

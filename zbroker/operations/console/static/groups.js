@@ -1,7 +1,7 @@
 // Consumer groups with their lag.
 import { html, useRef, useState } from "./preact.js";
 import { count, digits, duration, number, parseTime, rate, zone } from "./format.js";
-import { Badge, Bar, Card, Change, Empty, Field, Figure, Form, GroupLink, Heading, Input, List, Select, Table, TopicLink } from "./parts.js";
+import { Badge, Bar, Card, Change, Empty, Field, Figure, Form, GroupLink, Heading, Input, List, Select, Table, TopicLink, Warnings } from "./parts.js";
 import { address, navigate, post, state, toast, useFeed } from "./store.js";
 import { AppCard } from "./apps.js";
 
@@ -11,7 +11,10 @@ const placeOf = (one) => `${one.topic}/${one.partition}`;
 // The ids of Kafka's classic members begin with their names.
 const shortId = ({ id, instance, client }) => (id.startsWith(`${instance || client}-`) ? id.slice(-8) : id.slice(0, 8));
 const memberName = (member) => member.instance || member.client || shortId(member);
-const GroupState = ({ group }) => html`<${Badge} tone="dot ${STATES[group.state][0]}">${STATES[group.state][1]}<//>`;
+// A view's worker commits without joining, so its group's state says nothing.
+const ViewLink = ({ name, children }) => html`<a href=${address("/view", { name })}>${children}</a>`;
+const GroupState = ({ group }) => (group.is_view ? html`<${ViewLink} name=${group.name}>view<//>`
+  : html`<${Badge} tone="dot ${STATES[group.state][0]}">${STATES[group.state][1]}<//>`);
 
 function catchUp({ lag, deleted, pace }) {
   if (Number(deleted)) return `missed ${count(deleted, "deleted record")}`;
@@ -61,6 +64,17 @@ function Reset({ group: { name, topics }, onDone }) {
       <//>`}`;
 }
 
+const Members = ({ group }) => html`
+  <${Card} title="Members" aside=${html`<${GroupState} group=${group} />`}>
+    <${Table} rows=${group.members} keyOf=${(one) => one.id} empty="No consumer of this group is running." columns=${{
+      Member: (one) => html`<b><bdi>${memberName(one)}</bdi></b> <small class="mono">${shortId(one)}</small>`,
+      State: (one) => one.state,
+      Subscription: (one) => one.topics.join(", "),
+      ">Partitions": (one) => one.assignment.length,
+      ">Last heartbeat": (one) => `${duration(one.heard)} ago`,
+    }} />
+  <//>`;
+
 function Group({ group, refresh }) {
   const { name, members, offsets } = group;
   const largest = Math.max(...offsets.map((one) => one.lag));
@@ -72,16 +86,20 @@ function Group({ group, refresh }) {
   const link = (one) => address("/topic", { name: one.topic, partition: one.partition, seek: "offset", at: one.offset ?? "0" });
   return html`
     <${Heading} title=${name} above=${html`<a href="/groups">Groups</a>`}>
-      <${Change} label="Reset offsets"><${Reset} group=${group} onDone=${refresh} /><//>
+      ${!group.is_view && html`<${Change} label="Reset offsets"><${Reset} group=${group} onDone=${refresh} /><//>`}
       <${Change} label="Delete" title="Delete the group">
-        <${Form} submit="Delete for good" tone="danger" run=${remove}><p>This deletes <b><bdi>${name}</bdi></b> and its committed offsets. The records stay.</p><//>
+        <${Form} submit="Delete for good" tone="danger" run=${remove}>
+          <p>This deletes <b><bdi>${name}</bdi></b> and its committed offsets. The records stay.</p>
+          <${Warnings} sentences=${group.deletion_warnings} />
+        <//>
       <//>
     <//>
     <dl class="figures">
-      <${Figure} label="Lag" note="records">${number(group.lag)}<//>
+      <${Figure} label="Lag" note="records, as of the last commit">${number(group.lag)}<//>
       <${Figure} label="Up to date">${catchUp(group)}<//>
       <${Figure} label="Reads">${rate(group.pace?.rate)}<//>
-      <${Figure} label="Members" note="coordinated by ${group.coordinator}">${members.length}<//>
+      ${group.is_view ? html`<${Figure} label="Belongs to" note="whose page shows if it runs"><${ViewLink} name=${name}>the view<//><//>`
+        : html`<${Figure} label="Members" note="coordinated by ${group.coordinator}">${members.length}<//>`}
     </dl>
     <${Card} title="Partitions" aside=${html`<small>A partition's link shows the records that the group reads next.</small>`}>
       <${Table} rows=${offsets} keyOf=${placeOf} empty="The group has read nothing yet." columns=${{
@@ -94,15 +112,7 @@ function Group({ group, refresh }) {
         "Up to date": catchUp,
       }} />
     <//>
-    <${Card} title="Members" aside=${html`<${GroupState} group=${group} />`}>
-      <${Table} rows=${members} keyOf=${(one) => one.id} empty="No consumer of this group is running." columns=${{
-        Member: (one) => html`<b><bdi>${memberName(one)}</bdi></b> <small class="mono">${shortId(one)}</small>`,
-        State: (one) => one.state,
-        Subscription: (one) => one.topics.join(", "),
-        ">Partitions": (one) => one.assignment.length,
-        ">Last heartbeat": (one) => `${duration(one.heard)} ago`,
-      }} />
-    <//>`;
+    ${!group.is_view && html`<${Members} group=${group} />`}`;
 }
 
 export function GroupsPage({ query: { name } }) {
@@ -117,11 +127,11 @@ export function GroupsPage({ query: { name } }) {
     <${Heading} title="Groups" />
     ${missing}
     <${Card} title="Consumer groups">
-      <${Table} rows=${state.groups.groups} empty=${html`There are no groups yet. <code>zbroker consume TOPIC --group NAME</code> starts one.`} columns=${{
+      <${Table} rows=${state.groups.groups} empty=${missing ? "No group is known." : html`There are no groups yet. <code>zbroker consume TOPIC --group NAME</code> starts one.`} columns=${{
         Group: (one) => html`<${GroupLink} name=${one.name} />`,
         State: (one) => html`<${GroupState} group=${one} />`,
         Topics: (one) => html`<${List}>${one.topics.map((topic) => html`<${TopicLink} key=${topic} name=${topic} />`)}<//>`,
-        ">Members": (one) => number(one.member_count),
+        ">Members": (one) => number(one.is_view ? null : one.member_count),
         ">Lag": (one) => number(one.lag),
         ">Rate": (one) => rate(one.pace?.rate),
         "Up to date": catchUp,

@@ -1,7 +1,7 @@
 // The frame around the pages, and signing in.
 import { html, render, useEffect, useErrorBoundary, useLayoutEffect, useState } from "./preact.js";
 import { Badge, Field, Form, Problem } from "./parts.js";
-import { get, navigate, post, signedOut, state, update } from "./store.js";
+import { get, lacksQuorum, navigate, post, signedOut, state, update, whyOffline } from "./store.js";
 import { AppPage } from "./apps.js";
 import { ClientsPage } from "./clients.js";
 import { ClusterPage } from "./cluster.js";
@@ -66,7 +66,8 @@ const Header = ({ section, stale }) => html`
       ${state.cluster?.user && html`<${Badge}>${state.cluster.user}<//>`}
       <button class="quiet" title="Switch between local time and UTC" onClick=${toggleUtc}>${state.utc ? "UTC" : "Local time"}</button>
       ${state.session.shared && html`<button class="quiet" onClick=${() => post("sign-out").then(signedOut)}>Sign out</button>`}
-      <${Badge} tone="dot ${stale ? "bad" : state.connection === "live" ? "good" : ""}">${stale ? "offline" : state.connection}<//>
+      ${stale || lacksQuorum() ? html`<${Badge} tone="dot bad">${stale ? "offline" : "no controller"}<//>`
+        : html`<${Badge} tone="dot ${state.connection === "live" ? "good" : ""}">${state.connection}<//>`}
     </span>
   </header>`;
 
@@ -90,12 +91,17 @@ function App() {
   }, [place]);
   if (!state.session) return null;
   if (!state.session.signed_in) return html`<${SignIn} />`;
-  const stale = state.problems.stream ?? state.problems.figures ?? state.problems.changes;
+  const stale = whyOffline();
   return html`
     <button class="skip" onClick=${focusMain}>Skip to the content</button>
     <${Header} section=${section} stale=${stale} />
     <main tabindex="-1" class=${stale ? "stale" : ""}>
       <${Problem} error=${stale}>${state.cluster && html`<br />The page shows the last known state, and keeps trying.`}<//>
+      ${!stale && lacksQuorum() && html`
+        <p class="notice bad" role="alert">
+          The cluster has no controller. Until a majority of its voters elects one, writes may wait, and leaders and replicas are shown as they last were.
+          ${path !== "/cluster" && html`${" "}<a href="/cluster">See what to do</a>`}
+        </p>`}
       <${Guarded} key=${place}><${PAGES[path]} query=${query} /><//>
     </main>
     <div class="toast" role="status">${state.toast || null}</div>`;

@@ -2,7 +2,7 @@
 import { html, useLayoutEffect, useRef, useState } from "./preact.js";
 import { count, isInternal, number, rate, size, sum } from "./format.js";
 import { Badge, Card, Check, Empty, Figure, Sparkline, Time, TopicLink, topicColor } from "./parts.js";
-import { state, useFeed } from "./store.js";
+import { state, useFeed, whyOffline } from "./store.js";
 import { SetAside } from "./apps.js";
 import { NodeState, health } from "./cluster.js";
 import { describeMoves } from "./moves.js";
@@ -140,7 +140,7 @@ export function MeshPage() {
     <h1 class="unseen">Mesh</h1>
     <dl class="figures">
       <${Figure} label="Health" note=${note}><a href="/cluster" class="verdict ${tone}">${title}</a><//>
-      <${Figure} label="Nodes up" note=${cluster.controller ? `controller: ${cluster.controller}` : "no controller"}>
+      <${Figure} label="Nodes up" note=${whyOffline() ? "when last heard" : cluster.controller ? `controller: ${cluster.controller}` : "no controller"}>
         ${sum(cluster.nodes, isUp)} of ${cluster.nodes.length}
       <//>
       <${Figure} label="Records in" note=${html`<${Sparkline} of="all" />`}>${rate(sum(cluster.nodes, (one) => one.rate))}<//>

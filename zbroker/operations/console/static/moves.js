@@ -1,7 +1,7 @@
 // Each node's share of the replicas, and the partitions that move between nodes.
 import { html } from "./preact.js";
 import { count, duration, number, size, sum } from "./format.js";
-import { Badge, Bar, Card, List, Sentence, Table } from "./parts.js";
+import { Badge, Bar, Card, List, Table } from "./parts.js";
 import { address } from "./store.js";
 
 const change = (now, after) => (now === after ? now : `${now} → ${after}`);
@@ -37,7 +37,7 @@ export function SharesCard({ cluster: { nodes, moves, hint } }) {
   const percent = (share, field) => `${Math.round(100 * part(share, field))}%`;
   return nodes.length > 1 && html`
     <${Card} title="Shares" aside=${moves && html`<small>now → after the moves</small>`}>
-      ${hint && !moves && html`<div class="body"><p><${Sentence} text=${hint} />.</p></div>`}
+      ${hint && !moves && html`<div class="body"><p>${hint}.</p></div>`}
       <${Table} rows=${nodes} columns=${{
         Node: (node) => html`<b>${node.name}</b>`,
         ">Replicas": ({ share }) => change(number(share.replicas), number(share.replicas_after)),

@@ -1,22 +1,25 @@
 // The parts that pages are made of.
 import { html, useLayoutEffect, useRef, useState } from "./preact.js";
 import { ago, exactTime, isInternal } from "./format.js";
-import { address, state, toast } from "./store.js";
+import { address, isCurrent, state, toast } from "./store.js";
 
 export const fieldsOf = (form) => Object.fromEntries(new FormData(form));
-export const Badge = ({ tone = "", children }) => html`<span class="badge ${tone}">${children}</span>`;
+// Good news needs a current page, so that no page looks healthy during an outage. Bad news stays.
+export const Badge = ({ tone = "", isKnown = isCurrent(), children }) =>
+  (tone.includes("good") && !isKnown ? html`<span class="badge dot">unknown</span>` : html`<span class="badge ${tone}">${children}</span>`);
 export const Empty = ({ children }) => html`<p class="empty">${children}</p>`;
 export const Time = ({ ms }) => html`<span class="time"><time>${exactTime(ms)}</time> <small>${ago(ms)}</small></span>`;
-export const Sentence = ({ text }) => text.split("`").map((part, index) => (index % 2 ? html`<code>${part}</code>` : part));
+// A sentence that begins with a setting, such as retention=1d, keeps its spelling.
+export const capitalized = (text) => text.replace(/^[a-z](?=[a-z]* )/, (letter) => letter.toUpperCase());
 
 export const Problem = ({ error, children }) => error && html`
   <p class="notice bad" role="alert">
-    <${Sentence} text=${error.message} />${error.outcome_unknown && " — it may have taken effect all the same"}${children}
+    ${error.message}${error.outcome_unknown && " — it may have taken effect all the same"}${children}
   </p>`;
 
 export const Finding = ({ finding: { unhealthy, sentence, command }, isChosen, children }) => html`
   <div class="notice ${unhealthy ? "bad" : "warn"}" aria-current=${isChosen ? "true" : null}>
-    <${Sentence} text=${sentence} />${children}${command && html`<pre>${command}</pre>`}
+    ${sentence}${children}${command && html`<pre>${command}</pre>`}
   </div>`;
 
 export const Heading = ({ title, above, children }) => html`
@@ -28,8 +31,11 @@ export const Card = ({ title, aside, children }) => html`
 export const Figure = ({ label, note, children }) => html`
   <div class="card"><dt>${label}</dt><dd>${children}</dd>${note && html`<dd class="note">${note}</dd>`}</div>`;
 
+// Only for the console's own texts. The cluster's sentences quote keys, SQL and errors, so nothing in them is markup.
+const withCode = (text) => text.split("`").map((part, index) => (index % 2 ? html`<code>${part}</code>` : part));
+
 export const Field = ({ label, hint, wide, children }) => html`
-  <label class="field ${wide ? "wide" : ""}"><span>${label}</span>${children}${hint && html`<small><${Sentence} text=${hint} /></small>`}</label>`;
+  <label class="field ${wide ? "wide" : ""}"><span>${label}</span>${children}${hint && html`<small>${withCode(hint)}</small>`}</label>`;
 
 export const Input = (props) => html`<input autocomplete="off" autocapitalize="off" spellcheck=${false} ...${props} />`;
 
@@ -106,6 +112,9 @@ export function Change({ label, title = label, tone = "", children }) {
     <button class=${tone} onClick=${() => setOpen(true)}>${label}</button>
     ${open && html`<${Dialog} title=${title} onClose=${() => setOpen(false)}>${children}<//>`}`;
 }
+
+export const Warnings = ({ sentences }) => sentences.length > 0 && html`
+  <div class="notice warn users" role="status">${sentences.map((text) => html`<p>${capitalized(text)}.</p>`)}</div>`;
 
 // Calls `run` with the form's fields, once at a time, and shows its error. Then closes its dialog, unless it `stays`.
 export function Form({ run, submit, tone = "primary", stays, disabled, onInput, children }) {

@@ -4,7 +4,7 @@ import uPlot from "./uplot.js";
 import { count, exactTime, number, parseTime, shownFilter, sum, zone, zonedFilter } from "./format.js";
 import { Card, Empty, Field, FilterField, Input, Problem, Select, Table, Time, fieldsOf } from "./parts.js";
 import { labelOf } from "./schema.js";
-import { address, navigate, state, update, useFeed } from "./store.js";
+import { address, isCurrent, navigate, state, update, useFeed } from "./store.js";
 
 const PERIODS = [["5m", "last 5 minutes"], ["15m", "last 15 minutes"], ["1h", "last hour"], ["8h", "last 8 hours"], ["1d", "last 24 hours"],
   ["7d", "last 7 days"], ["30d", "last 30 days"], ["all", "all records"], ["fixed", "from … to …"]];
@@ -44,7 +44,7 @@ const byName = new Intl.Collator("en", { numeric: true }).compare;
 
 class Lines {
   constructor(topic) {
-    Object.assign(this, { topic, notes: [], lines: [], hidden: new Set() });
+    Object.assign(this, { topic, notes: [], lines: [] });
   }
 
   // The events of feed.py.
@@ -189,10 +189,12 @@ function Chart({ plot, lines, field, nameOf, onZoom }) {
 function Controls({ query, chosen, choices, range, onChange }) {
   const fixed = /^(\d+)-(\d+)$/.exec(chosen.period);
   const [error, setError] = useState();
-  const choice = (name, names, none) => html`
+  const options = (names) => names.map((one) => html`<option key=${one} value=${one}>${one}</option>`);
+  const choice = (name, names, none, others = []) => html`
     <select name=${name} value=${chosen[name] ?? ""} onChange=${(event) => event.target.form.requestSubmit()}>
       ${none && html`<option value="">${none}</option>`}
-      ${[...new Set([...names, chosen[name]])].filter(Boolean).map((one) => html`<option key=${one} value=${one}>${one}</option>`)}
+      ${options([...new Set([...names, chosen[name]])].filter((one) => one && !others.includes(one)))}
+      ${others.length > 0 && html`<optgroup label="No number in the newest records">${options(others)}</optgroup>`}
     </select>`;
   function onSubmit(event) {
     event.preventDefault();
@@ -210,7 +212,7 @@ function Controls({ query, chosen, choices, range, onChange }) {
   return html`
     <form class="body" role="search" onSubmit=${onSubmit}>
       <div class="row">
-        <${Field} label="Field">${choice("field", choices.numbers)}<//>
+        <${Field} label="Field">${choice("field", choices.numbers, !chosen.field && "–", choices.others)}<//>
         <${Field} label="A line for each">${choice("by", choices.labels, "key")}<//>
         ${(choices.times.length > 0 || chosen.time) && html`<${Field} label="Time from">${choice("time", choices.times, "timestamp")}<//>`}
         <${Field} label="Period"><${Select} name="period" value=${period} options=${periods} onChange=${(event) => event.target.form.requestSubmit()} /><//>
@@ -240,21 +242,24 @@ function Status({ plot: { done, live, read, left, counts }, field, time }) {
 export function PlotCard({ query }) {
   const found = useMemo(() => new Lines(query.name), [location.search]);
   useFeed({ ...query, page: "topic", plot: true }, found.events, found);
-  const known = useRef({ numbers: [], times: [], labels: [] });
+  const known = useRef({ numbers: [], times: [], labels: [], others: [] });
   const choices = (known.current = found.choices ?? known.current);
-  const { plot, lines, hidden, chosen = query } = found;
+  const { plot, lines, chosen = query } = found;
+  // By name, since a zoom, a filter or another field gives the lines new ids.
+  const hidden = useMemo(() => new Set(), [query.by ?? ""]);
+  const keyOf = (line) => JSON.stringify([line.others, line.label]);
   const error = state.problems.records;
   const to = (changes) => address("/topic", { ...query, ...changes });
   const nameOf = (line) => (line.others ? "all others" : line.label === null ? `no ${chosen.by || "key"}` : line.label || "empty");
-  const shown = lines.filter((line) => !hidden.has(line.id));
-  const toggle = (line) => (hidden.delete(line.id) || hidden.add(line.id), update());
+  const shown = lines.filter((line) => !hidden.has(keyOf(line)));
+  const toggle = (line) => (hidden.delete(keyOf(line)) || hidden.add(keyOf(line)), update());
   const { name, where, key, encoding, contains, partition } = query;
   const recordsAt = (ms) => address("/topic", { name, where, key, encoding, contains, partition, seek: "time", at: String(Math.floor(ms)) });
   const extreme = ([ms, value]) => (chosen.time ? html`<span title=${exactTime(ms)}>${measure(value)}</span>`
     : html`<a href=${recordsAt(ms)} title="The records from ${exactTime(ms)} on">${measure(value)}</a>`);
   const narrowed = [key && `the key ${key}`, contains && `the text ${contains}`, partition && partition !== "all" && `partition ${partition}`].filter(Boolean);
   const empty = () => {
-    if (found.chosen && !chosen.field) return "The newest records have no numbers in text, JSON, MessagePack or Protobuf. The plot begins when there are some.";
+    if (found.chosen && !chosen.field) return "The newest records have no numbers in text, JSON, MessagePack or Protobuf. The plot begins when there are some, or when you choose a field.";
     if (lines.length) return "All lines are hidden.";
     if (!plot?.done) return "Reading…";
     return html`No record of this period has a number in <bdi>${chosen.field}</bdi>${where ? " and matches the filter" : ""}.${" "}
@@ -264,7 +269,7 @@ export function PlotCard({ query }) {
     <${Card}>
       <${Controls} query=${query} chosen=${chosen} choices=${choices} range=${plot?.period} onChange=${(fields) => navigate(to(fields))} />
       <div class="toolbar buttons">
-        ${plot?.live && html`<span class="badge dot good">live</span>`}
+        ${plot?.live && isCurrent() && !error && html`<span class="badge dot good">live</span>`}
         ${plot ? html`<${Status} plot=${plot} field=${chosen.field} time=${chosen.time} />` : html`<span class="coverage grow">${error ? "–" : "Reading…"}</span>`}
         <small>Times in ${zone()}<span class="with-mouse">. Drag to zoom in, go back to zoom out</span></small>
       </div>
@@ -280,7 +285,7 @@ export function PlotCard({ query }) {
           <${Table} rows=${lines} keyOf=${(line) => line.id} columns=${{
             Line: (line) => html`
               <label class="check">
-                <input type="checkbox" checked=${!hidden.has(line.id)} onChange=${() => toggle(line)} style=${{ accentColor: colorOf(line) }} />
+                <input type="checkbox" checked=${!hidden.has(keyOf(line))} onChange=${() => toggle(line)} style=${{ accentColor: colorOf(line) }} />
                 <bdi>${nameOf(line)}</bdi>
               </label>`,
             ">Lowest": (line) => extreme(line.low),

@@ -4,7 +4,7 @@ import { useLayoutEffect, useRef } from "./preact.js";
 
 const SAMPLES = 40;
 const RECONNECT_MS = 1000;
-const SILENCE_MS = 60000;
+const SILENCE_MS = 15000; // the console sends an event every 3 s
 
 export const state = {
   session: null, cluster: null, history: null, groups: null, apps: null,
@@ -16,6 +16,12 @@ export function update(changes = {}) {
   Object.assign(state, changes);
   dispatchEvent(new Event("state"));
 }
+
+// Why the page is not kept up to date, if it is not.
+export const whyOffline = ({ stream, figures, changes, earlier } = state.problems) => stream ?? figures ?? changes ?? earlier;
+export const lacksQuorum = () => !!state.cluster && !state.cluster.controller;
+// Without a quorum, the nodes repeat who was leading and in sync when they last had one.
+export const isCurrent = () => !whyOffline() && !lacksQuorum();
 
 export function toast(text) {
   update({ toast: text });
@@ -70,7 +76,7 @@ function withRates(cluster) {
 
 const SHARED = {
   cluster(cluster) {
-    if (cluster.measured_at) update({ cluster, rates: withRates(cluster) });
+    if (cluster.measured_at) update({ cluster, rates: withRates(cluster), problems: { ...state.problems, earlier: null } });
     else if (!state.cluster?.measured_at) update({ cluster }); // else the previous page's figures stay for a moment
   },
   history({ first, events }) {
@@ -81,6 +87,7 @@ const SHARED = {
     }
     update({ history: history.slice(0, 1000) });
   },
+  alive() {},
   groups: (groups) => update({ groups }),
   apps: (apps) => update({ apps }),
   problem: ({ source, error }) => update({ problems: { ...state.problems, [source]: error } }),
@@ -91,7 +98,7 @@ async function readEvents(path, handlers, controller) {
   const { signal } = controller;
   const response = await request(path, { signal, headers: { "Last-Event-ID": handlers.current.lastId?.() ?? "" } });
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
-  update({ connection: "live", problems: {} });
+  update({ connection: "live", problems: { earlier: whyOffline() } }); // only new figures end that
   for (let rest = ""; ; ) {
     const silence = setTimeout(() => controller.abort(), SILENCE_MS);
     const { done, value } = await reader.read().finally(() => clearTimeout(silence));
@@ -124,7 +131,8 @@ export function useFeed(parameters, ownHandlers = {}, round = 0) {
       const mine = (current = new AbortController());
       const error = await readEvents(path, handlers, mine).catch((error) => error);
       if (current !== mine) return;
-      const stream = error instanceof Error ? { message: "the connection to the console was lost" } : error;
+      const lost = { message: "the connection to the console was lost" };
+      const stream = error instanceof Error ? lost : (error ?? whyOffline() ?? lost);
       update({ connection: "lost", problems: { ...state.problems, stream } });
       timer = setTimeout(open, error ? RECONNECT_MS : 5 * RECONNECT_MS);
     };

@@ -17,7 +17,7 @@ const sizes = (one) => (one.unpacked_size === one.size ? size(one.size) : `${siz
 const SEEKS = [["newest", "newest"], ["oldest", "oldest"], ["time", "a time"], ["offset", "an offset"]];
 
 // The records of one query: those that the search has found, below those that the tail has brought.
-export class Records {
+class Records {
   constructor(live) {
     Object.assign(this, { live, stopped: false, columns: [] });
     this.begin({ offline: [] }, "");
@@ -223,7 +223,10 @@ function PartitionsCard({ name, topic }) {
   useFeed({ page: "topic", name });
   if (!topic) return html`<${Empty}>The topic is not known.<//>`;
   const largest = Math.max(...topic.partitions.map((one) => one.size));
-  const replica = (one) => (node) => (one.isr.includes(node) ? html`<${Badge}>${node}<//>` : html`<${Badge} tone="warn">${node} behind<//>`);
+  const replica = (one) => (node) => {
+    if (state.cluster.nodes.some(({ name, silent }) => name === node && silent)) return html`<${Badge} tone="bad">${node} does not answer<//>`;
+    return one.isr.includes(node) ? html`<${Badge}>${node}<//>` : html`<${Badge} tone="warn">${node} behind<//>`;
+  };
   return html`
     <${Card}>
       <${Table} rows=${topic.partitions} keyOf=${(one) => one.partition} columns=${{

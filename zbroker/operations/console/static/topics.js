@@ -1,10 +1,10 @@
 // All topics, and the dialogs that create, change and delete one.
-import { html, useState } from "./preact.js";
+import { html, useEffect, useRef, useState } from "./preact.js";
 import { isInternal, number, rate, size } from "./format.js";
-import { AppLink, Badge, Card, Change, Check, Empty, Field, Form, GroupLink, Heading, Input, List, Sparkline, Table, TopicLink } from "./parts.js";
-import { address, navigate, post, state, toast, useFeed } from "./store.js";
+import { AppLink, Badge, Card, Change, Check, Empty, Field, Form, GroupLink, Heading, Input, List, Sparkline, Table, TopicLink, Warnings, capitalized } from "./parts.js";
+import { address, get, navigate, post, state, toast, useFeed } from "./store.js";
 import { offline } from "./cluster.js";
-import { Users } from "./flow.js";
+import { PartLink } from "./flow.js";
 
 const COMMON = ["partitions", "replicas", "retention", "cleanup"];
 const EXAMPLES = { retention: "7d, 12h or forever", cleanup: "delete or compact" };
@@ -34,32 +34,60 @@ async function create({ name, ...fields }) {
   navigate(address("/topic", { name }));
 }
 
-export function AlterTopic({ topic }) {
-  const [before] = useState(topic.settings); // what others change meanwhile is not undone
-  async function run(fields) {
-    const settings = changed(fields, before);
-    if (!Object.keys(settings).length) return;
-    await post("alter-topic", { name: topic.name, settings });
-    toast(`Changed ${Object.keys(settings).join(", ")}.`);
+// A change with consequences is made by a second form, so that Enter in a field never makes it.
+export function AlterTopic({ topic: { name, settings: present } }) {
+  const [before] = useState(present); // what others change meanwhile is not undone
+  const [plan, setPlan] = useState();
+  const [frame, edits] = [useRef(), useRef(0)];
+  const forget = () => (edits.current++, setPlan());
+  async function alter(settings, accepted) {
+    const asked = edits.current;
+    const isEdited = Object.keys(settings).length > 0;
+    const { is_changed, consequences } = isEdited ? await post("alter-topic", { name, settings, accepted }) : {};
+    if (is_changed) toast(`Changed ${Object.keys(settings).join(", ")}.`);
+    if (is_changed || !isEdited) frame.current?.closest("dialog").close();
+    else if (asked === edits.current) setPlan({ settings, consequences });
   }
+  useEffect(() => {
+    if (plan) frame.current.scrollIntoView({ block: "end" });
+  }, [plan]);
   return html`
-    <${Form} submit="Save" run=${run}>
-      <${Settings} values=${before} />
-      <p class="notice warn">A shorter retention and compaction delete records. With more partitions, most keys go to another partition than before.</p>
-    <//>`;
+    <div ref=${frame}>
+      <${Form} submit="Save" tone=${plan ? "" : "primary"} stays run=${(fields) => alter(changed(fields, before), false)} onInput=${forget}>
+        <${Settings} values=${before} />
+        <small>With more partitions, most keys go to another partition than before.</small>
+      <//>
+      ${plan && html`
+        <${Form} submit="Change anyway" tone="danger" stays run=${() => alter(plan.settings, true)}>
+          <p>Nothing has changed yet.</p>
+          <${Warnings} sentences=${plan.consequences} />
+        <//>`}
+    </div>`;
 }
+
+const Notice = ({ text, parts }) => html`
+  <p>${capitalized(text)}${parts.length ? html`: <${List}>${parts.map((one) => html`<${PartLink} key=${one.id} part=${one} />`)}<//>` : "."}</p>`;
 
 export function DeleteTopic({ name }) {
   const [typed, setTyped] = useState("");
+  const [deletion, setDeletion] = useState();
+  useEffect(() => {
+    const unknown = (error) => ({ notices: [{ text: `its writers and readers are not known: ${error.message}`, parts: [] }] });
+    get("deletion", { topic: name }).catch(unknown).then(setDeletion);
+  }, []);
   async function run() {
     await post("delete-topic", { name, typed });
     toast(`Topic ${name} was deleted.`);
     navigate("/topics");
   }
   return html`
-    <${Form} submit="Delete for good" tone="danger" disabled=${typed !== name} run=${run}>
-      <p>This deletes <b>${name}</b> and all its records, on every node. It cannot be undone.</p>
-      <${Users} topic=${name} />
+    <${Form} submit="Delete for good" tone="danger" disabled=${typed !== name || !deletion} run=${run}>
+      <p>This deletes <b>${deletion?.content ?? `topic ${name} with all its records`}</b>, on every node. It cannot be undone.</p>
+      <div class="notice ${deletion?.notices.length ? "warn" : ""} users" role="status">
+        ${!deletion ? "Looking for its writers and readers…" : html`
+          ${deletion.notices.length ? deletion.notices.map(Notice) : html`<p>No program is known to write or read it.</p>`}
+          <small>Readers without a group are not known.</small>`}
+      </div>
       <${Field} label="Type the topic's name"><${Input} onInput=${(event) => setTyped(event.target.value)} /><//>
     <//>`;
 }

@@ -1,34 +1,26 @@
-// One view: its SQL, its last refresh, and its rows. Of a large view, it has the rows that have changed last.
-import { html, useMemo, useState } from "./preact.js";
+// One view: its SQL, its last refresh, and its rows in pages (see present_rows.py).
+import { html, useMemo, useRef, useState } from "./preact.js";
 import { columnsOf } from "./columns.js";
-import { ago, exactTime, number } from "./format.js";
+import { ago, count, exactTime, number } from "./format.js";
 import { Card, Empty, Figure, Heading, List, Problem, TopicLink } from "./parts.js";
-import { state, useFeed } from "./store.js";
+import { address, navigate, state, useFeed } from "./store.js";
 import { TroubleOf, flowAddress } from "./flow.js";
 import { RecordDialog } from "./record.js";
-import { Records, Rows } from "./topic.js";
-
-const ROWS_SHOWN = 50;
-
-// A key's newest record is its row, unless that record is a tombstone.
-function presentRows(records) {
-  const keys = new Set();
-  const isNewest = ({ key }) => key?.cut || (!keys.has(key?.text) && keys.add(key?.text));
-  return records.filter(isNewest).filter((row) => row.value).slice(0, ROWS_SHOWN);
-}
+import { Rows } from "./topic.js";
 
 function optionsOf({ key_fields: keys = [], each, margin, whole = [], start, time_zone: zone, every }) {
   const options = { "--key-field": keys.join(", "), "--each": each, "--margin": margin && `${margin / 1000}s`, "--whole": whole.join(", "), "--from": start, "--time-zone": zone, "--every": every && `${every / 1000}s` };
   return Object.entries(options).filter(([, value]) => value);
 }
 
-function Definition({ name, view }) {
+function Definition({ name, view, changedAt }) {
+  const refreshedAt = Math.max(view.refreshed_at ?? 0, changedAt ?? 0); // rows may be newer than the last commit
   const topics = (names) => html`<${List}>${names.map((one) => html`<${TopicLink} key=${one} name=${one} />`)}<//>`;
   const options = optionsOf(view.definition);
   return html`
     <dl class="figures">
-      <${Figure} label="Last refresh" note=${view.refreshed_at && exactTime(view.refreshed_at)}>${view.refreshed_at ? ago(view.refreshed_at) : "never"}<//>
-      <${Figure} label="Lag" note="records">${number(view.lag)}<//>
+      <${Figure} label="Last refresh" note=${refreshedAt > 0 && exactTime(refreshedAt)}>${refreshedAt ? ago(refreshedAt) : "never"}<//>
+      <${Figure} label="Lag" note="records, as of the last commit">${number(view.lag)}<//>
       <${Figure} label="Reads">${topics(view.inputs)}<//>
       <${Figure} label="Writes">${topics([name])}<//>
     </dl>
@@ -38,25 +30,41 @@ function Definition({ name, view }) {
     <//>`;
 }
 
-export function ViewPage({ query: { name = "" } }) {
+function Pages({ name, present: { count: total, page, size, rows } }) {
+  const [first, last] = [page * size, Math.max(0, Math.ceil(total / size) - 1)];
+  const turn = (label, to) => {
+    const can = to >= 0 && to <= last && to !== Number(page);
+    return html`<button aria-disabled=${!can} onClick=${() => can && navigate(address("/view", { name, rows: to }))}>${label}</button>`;
+  };
+  return html`
+    <span class="buttons">
+      <span class="coverage">${last > 0 && `${number(first + 1)} to ${number(first + rows.length)} of `}<b>${count(total, "row")}</b></span>
+      ${last > 0 && html`${turn("First", 0)}${turn("Previous", page - 1)}${turn("Next", Number(page) + 1)}${turn("Last", last)}`}
+    </span>`;
+}
+
+export function ViewPage({ query: { name = "", rows: page } }) {
   const [view, setView] = useState();
   const [flow, setFlow] = useState();
   const [present, setPresent] = useState();
+  const [note, setNote] = useState();
   const [opened, open] = useState();
-  const records = useMemo(() => Object.assign(new Records(true), { view: setView, flow: setFlow, present: setPresent }), []);
-  useFeed({ page: "view", name, records: true, live: true }, records);
-  const rows = present ?? presentRows(records.rows);
-  const columns = useMemo(() => present && columnsOf(present, records.columns), [present]) ?? records.columns;
+  useFeed({ page: "view", name, rows: page }, { view: setView, flow: setFlow, present: setPresent, note: setNote });
+  const columns = useRef([]);
+  columns.current = useMemo(() => columnsOf(present?.rows ?? [], columns.current), [present]);
+  const problem = state.problems.present;
   return html`
     <${Heading} title=${name} above=${html`<a href=${flowAddress(`group:${name}`)}>Flow</a>`}><small>view</small><//>
     <${TroubleOf} flow=${flow} name=${name} />
     <${Problem} error=${state.problems.view} />
-    ${view && state.cluster ? html`<${Definition} name=${name} view=${view} />` : !state.problems.view && html`<${Empty}>Asking the cluster…<//>`}
+    ${view && state.cluster ? html`<${Definition} name=${name} view=${view} changedAt=${present?.changed_at} />`
+      : !state.problems.view && html`<${Empty}>Asking the cluster…<//>`}
     ${view && html`
-      <${Card} title=${present ? "Rows" : "Newest rows"} aside=${html`<small>${present ? "All rows" : "The rows that have changed last"}. The topic's page has all changes.</small>`}>
-        <${Problem} error=${state.problems.records} />
-        ${rows.length ? html`<${Rows} rows=${rows} columns=${columns} query=${{ name }} open=${open} />`
-          : !state.problems.records && html`<${Empty}>${present ? "The view has no rows." : records.done ? "Its latest changes leave no row to show." : "Reading…"}<//>`}
+      <${Card} title="Rows" aside=${present && html`<${Pages} name=${name} present=${present} />`}>
+        <${Problem} error=${problem} />
+        ${note && html`<p class="notice warn">${note}</p>`}
+        ${present?.rows.length ? html`<${Rows} rows=${present.rows} columns=${columns.current} query=${{ name }} open=${open} />`
+          : !problem && html`<${Empty}>${present ? "The view has no rows." : "Reading…"}<//>`}
       <//>`}
     ${opened && html`<${RecordDialog} name=${name} row=${opened} onClose=${() => open()} />`}`;
 }

@@ -8,6 +8,7 @@ from typing import Any
 
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.errors import InvalidSchema
+from zbroker.operations.consequences.settings import consequences_of_settings
 from zbroker.operations.deploy.resources.changes import Changes, Present, TopicChange, compare
 from zbroker.operations.deploy.resources.file import Resources
 from zbroker.operations.deploy.resources.key_files import KeyFiles
@@ -59,6 +60,10 @@ class Application:
         for change in self.changes.topics:
             if client and not change.is_new:
                 self._notes += _check_records(client, change)
+                with change.topic.errors():
+                    sentences = consequences_of_settings(client, change.topic.name, change.settings)
+                # They are no risks, whose text has to stay the same between a deployment's plan and its end.
+                self.changes.lines += [f"! {sentence}" for sentence in sentences]
 
     def run(self, client: BatchClient, say: Callable[[str], None]) -> None:
         """Makes the changes. After an interruption, a new `Application` has the changes that are left."""

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from zbroker.client.records import TopicDescription
 from zbroker.errors import ConfigError
+from zbroker.operations.consequences.losses import losses_of
 from zbroker.operations.deploy.resources.file import Queue, Resources, Topic
 from zbroker.operations.deploy.resources.user_entries import user_differences
 from zbroker.protocol import messages
@@ -184,16 +185,12 @@ def _meaning(schema: TopicSchema | None) -> object:
 
 def _losses(old: topics.TopicSettings, new: topics.TopicSettings) -> Iterator[str]:
     """Yields how new settings delete records that the old settings keep."""
-
-    def is_tighter(before: int | None, after: int | None) -> bool:
-        return new.deletes and after is not None and (before is None or not old.deletes or after < before)
-
-    shown = new.to_strings()
-    if is_tighter(old.retention, new.retention):
+    losses, shown = losses_of(old, new), new.to_strings()
+    if losses.age is not None:
         yield f"will delete its records that are older than {shown['retention']}"
-    if is_tighter(old.retention_size, new.retention_size):
+    if losses.size is not None:
         yield f"will delete its oldest records beyond {shown['retention_size']} a partition"
-    if new.compacts and not old.compacts:
+    if losses.compacts:
         yield "will delete all but the newest record of each key"
 
 

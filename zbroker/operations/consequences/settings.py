@@ -1,0 +1,175 @@
+"""What new settings do to a topic's records, writers, views and queues, and which change is refused."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from msgspec.structs import replace
+
+from zbroker.base.text import command_line, format_count, format_size
+from zbroker.base.units import format_duration
+from zbroker.client.admin.batch_client import BatchClient
+from zbroker.client.admin.operations import optional_request
+from zbroker.client.admin.partition_history import find_topic
+from zbroker.client.part_names import MQTT_SERVER
+from zbroker.client.records import Record, TopicDescription
+from zbroker.errors import InvalidSetting, ZBrokerError
+from zbroker.operations.consequences.losses import Losses, affected_views, losses_of
+from zbroker.protocol import messages
+from zbroker.shared.topics import SETTINGS, TopicSettings, parse_settings
+
+KEYS_CHECKED = 1000
+"""So many of a topic's newest records, and of its oldest, need keys before it is compacted."""
+WRITERS_NAMED = 5
+SOON_S = 60
+"""A record that expires within this time counts as deleted by the change: nobody could undo it in time."""
+_AFFECT_VIEWS = ("retention", "retention_size", "cleanup", "timestamp")
+
+
+def consequences_of_settings(client: BatchClient, name: str, changes: Mapping[str, Any]) -> list[str]:
+    """Returns sentences on the records that new settings delete, and on the programs that they affect.
+
+    Call it before the change. What cannot be worked out is a sentence too.
+
+    Raises:
+        InvalidSetting: a setting is invalid, or would compact a topic whose records are not known to have keys.
+    """
+    found: list[str] = []
+    parsed = parse_settings(changes)
+    if changes.keys().isdisjoint(_AFFECT_VIEWS):
+        return found
+    topic = next((one for one in client.topics() if one.name == name), None)
+    if topic is None:  # the change itself reports that
+        return found
+    old = replace(TopicSettings(), **parse_settings({key: topic.settings[key] for key in SETTINGS}))
+    new = replace(old, **parsed)
+    losses = losses_of(old, new)
+    if losses.compacts:
+        _require_keys(client, name)
+    if losses == (None, None, False) and (old.cleanup, old.timestamp) == (new.cleanup, new.timestamp):
+        return found
+    try:
+        overview = client.overview(groups=True)
+        for measured in (one for one in overview.topics if one.name == name):
+            found += _deleted(client, measured, losses)
+        found += affected_views(overview.groups, topic, new.to_strings())
+        if overview.groups_missing:
+            found.append(f"a node does not answer, so further views of {name} may stop")
+        if losses.compacts:
+            found += _affected_by_compaction(client, name)
+    except ZBrokerError as error:
+        found.append(f"the change may delete records of {name}, and stop its views; which is not known: {error}")
+    return found
+
+
+# Compaction ---
+
+
+def _require_keys(client: BatchClient, name: str) -> None:
+    try:
+        keyless = _find_keyless(client, name)
+    except ZBrokerError as error:
+        raise InvalidSetting(
+            f"cleanup: {name} can be compacted only if its records have keys, and they cannot be read: {error}",
+            setting="cleanup",
+        ) from None
+    if keyless is None:
+        return
+    writers = _writers_of(client, name)
+    known = f" ({_listed(writers)})" if writers else ""
+    # `apply` cuts a longer message in its middle.
+    raise InvalidSetting(
+        f"cleanup: {name} has records without a key, as at offset {keyless.offset} of partition {keyless.partition}, "
+        f"so compaction would stop its writers{known} and shrink its views. Use a new topic. Or send keys, and delete "
+        f"the earlier records: `{command_line('topic delete-records', name, before='TIME')}`, or `--before latest`",
+        setting="cleanup",
+    )
+
+
+def _find_keyless(client: BatchClient, name: str) -> Record | None:
+    """Returns a record without a key from either end of a topic. The newest show what its writers do today."""
+    keyless: list[Record] = []
+
+    def take(record: Record) -> None:
+        if record.key is None:
+            keyless[:] = [record]
+
+    if count_records(client.describe_topic(name)) == 0:  # so an empty topic needs no right to read
+        return None
+    topic = find_topic(client, name)
+    for oldest in (False, True):
+        client.sample(topic, KEYS_CHECKED, take, oldest=oldest)
+        if keyless:
+            return keyless[0]
+    return None
+
+
+def _affected_by_compaction(client: BatchClient, name: str) -> Iterator[str]:
+    writers = _writers_of(client, name)
+    if MQTT_SERVER in writers:
+        yield f"the MQTT server turns all devices away for as long as mqtt_routes names the compacted topic {name}"
+    if others := [writer for writer in writers if writer != MQTT_SERVER]:
+        yield f"these writers of {name} stop if they send a record without a key: {_listed(others)}"
+    for queue in client.declared_queues():
+        if name in queue.topics:
+            yield f"the queue {queue.name} then drops a job once a newer record has its key"
+
+
+def _writers_of(client: BatchClient, name: str) -> list[str]:
+    """Returns the names of a topic's connected writers, as far as the nodes answer."""
+    status = messages.Status(include_clients=True, include_writes=True)
+    replies = client.ask_all([optional_request(replace(status), node) for node in client.metadata().nodes])
+    clients = [one for reply in replies if isinstance(reply, messages.StatusReply) for one in reply.client_list or ()]
+    writing = [one for one in clients if one.connections and any(write.topic == name for write in one.writes)]
+    return sorted({one.name or one.address for one in writing})
+
+
+def _listed(names: list[str]) -> str:
+    more = len(names) - WRITERS_NAMED
+    return ", ".join(names[:WRITERS_NAMED]) + (f" and {more:,} more" if more > 0 else "")
+
+
+# Deleted records ---
+
+
+def count_records(topic: TopicDescription) -> int | None:
+    """Returns how many offsets a topic keeps, or None if a leader has not answered."""
+    if any(part.high_watermark is None for part in topic.partitions):
+        return None
+    return sum((part.high_watermark or 0) - (part.start_offset or 0) for part in topic.partitions)
+
+
+def _deleted(client: BatchClient, topic: TopicDescription, losses: Losses) -> Iterator[str]:
+    if losses.size is not None:
+        yield from _deleted_by_size(topic, losses.size)
+    if losses.age is not None:
+        yield from _deleted_by_age(client, topic, losses.age)
+    if losses.compacts and (count := count_records(topic)) != 0:
+        records = "records" if count is None else format_count(count, "record")
+        yield f"of the {records} of {topic.name}, compaction deletes all but the newest of each key for good"
+
+
+def _deleted_by_age(client: BatchClient, topic: TopicDescription, age_ms: int) -> Iterator[str]:
+    age = format_duration(age_ms)
+    if any(part.high_watermark is None for part in topic.partitions):
+        yield f"the records of {topic.name} that are older than {age} are deleted for good"
+        return
+    old = total = 0
+    for part in topic.partitions:
+        start = part.start_offset or 0
+        if kept := (part.high_watermark or 0) - start:
+            total += kept
+            ago_s = age_ms / 1000 - SOON_S
+            old += max(0, client.past_end(topic.name, part.partition, ago_s).offset - start) if ago_s > 0 else kept
+    if old:
+        yield f"retention={age} deletes about {old:,} of the {format_count(total, 'record')} of {topic.name} for good"
+
+
+def _deleted_by_size(topic: TopicDescription, limit: int) -> Iterator[str]:
+    if any(part.size is None for part in topic.partitions):
+        yield f"the oldest records of {topic.name} are deleted for good where a partition exceeds {format_size(limit)}"
+        return
+    sizes = [part.size or 0 for part in topic.partitions]
+    if excess := sum(max(0, size - limit) for size in sizes):
+        yield f"up to {format_size(excess)} of the {format_size(sum(sizes))} of {topic.name} are deleted for good"
