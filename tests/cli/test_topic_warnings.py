@@ -9,6 +9,7 @@ from support.patience import PATIENCE
 from zbroker import Producer
 from zbroker.client.records import TopicDescription
 from zbroker.data.views.definition import Definition, encode_note
+from zbroker.operations.consequences.groups import group_deletion_warnings
 from zbroker.operations.consequences.losses import affected_views
 from zbroker.operations.consequences.settings import KEYS_CHECKED
 from zbroker.operations.console.dependents import dependents_of
@@ -161,3 +162,12 @@ def test_alter_and_apply_say_the_same_of_a_compaction(node, tmp_path):
         assert (sentence in planned, sentence in said) == (True, True), sentence
     assert "the view shelves stops" in zbroker("topic alter shelves --set cleanup=delete --servers", node.servers)
     assert "the progress of the view shelves" in zbroker("group delete shelves --servers", node.servers)
+
+
+def test_only_a_view_with_periods_loses_its_final_rows_with_its_group():
+    def warnings(note):
+        return " ".join(group_deletion_warnings(group("daily", "sales", note=note)))
+
+    assert "final" in warnings(encode_note(Definition("select 1", each="day"), 1, 0))
+    assert "final" not in warnings(VIEW_NOTE)
+    assert warnings("") == ""

@@ -19,6 +19,7 @@ from zbroker.cli.commands import bridge
 from zbroker.cli.root import cli
 from zbroker.core.metadata.health.service_checks import ServiceFacts, service_waiting
 from zbroker.data.bridge import endpoint
+from zbroker.data.bridge.settings import BridgeSettings, End
 from zbroker.data.bridge.waits import Waits
 from zbroker.node.config.services import ServiceConfig
 from zbroker.node.services.launch import environment
@@ -47,7 +48,8 @@ def test_a_bridge_tells_its_node_when_a_wait_begins_and_ends(monkeypatch, capfdb
     monkeypatch.setattr(endpoint, "RETRY_S", 0)
     monkeypatch.setattr(endpoint, "monotonic", lambda: clock.now)
     monkeypatch.setattr(bridge, "time", SimpleNamespace(monotonic=lambda: clock.now))
-    job = endpoint.BridgeRun(SimpleNamespace(timeout=10, group="g"), lambda _: None, lambda _: None)
+    settings = BridgeSettings(End("topic", "ovens"), End("parquet", "/mnt/nas"), group="g")
+    job = endpoint.BridgeRun(settings, lambda _: None, lambda _: None)
     job.name = "archive"
     job.messages = 3
     output = Output("archive", None)
@@ -70,6 +72,20 @@ def test_a_bridge_tells_its_node_when_a_wait_begins_and_ends(monkeypatch, capfdb
     assert seen == [{}, {}, {}, {"archive": (40, "no share; the bridge keeps trying", NO_SHARE)}, {}]
     assert output.groups == {"archive": "g"}
     assert output.bridges == {"archive": 0}
+    assert (output.reads, output.writes) == ({"archive": "ovens"}, {})
+
+
+@pytest.mark.parametrize(
+    ("options", "topics"),
+    [
+        ({"servers": "hall:5550"}, ("a", "b")),
+        ({"servers": "hall:5550", "to_servers": "cloud:5550"}, ("a", "")),
+        ({"servers": "cloud:5550", "to_servers": "office:5550"}, ("", "b")),
+    ],
+)
+def test_a_bridge_reports_only_the_topics_of_its_nodes_cluster(monkeypatch, options, topics):
+    monkeypatch.setenv("ZBROKER_SERVERS", "hall:5550,office:5550")
+    assert bridge._topics_in_own_cluster(BridgeSettings(End("topic", "a"), End("topic", "b"), **options)) == topics
 
 
 def test_a_wait_ends_with_its_process():

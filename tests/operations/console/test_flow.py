@@ -211,6 +211,18 @@ def test_a_waiting_bridge_has_its_services_reason_whatever_its_group_is_called()
     ]
 
 
+def test_a_services_bridges_have_their_arrows_before_they_have_moved_a_record():
+    copy = ServiceDescription(
+        "links", "hall", "waiting", bridges=dict.fromkeys(["out", "in"]), waiting={"out": 40, "in": 40},
+        reads={"out": "oven-*"}, writes={"in": "doors"},
+    )  # fmt: skip
+    assert set(Flow(Facts(topics=topics("oven-1", "oven-2", "doors"), services=[copy])).arrows) == {
+        ("topic:oven-1", "service:links out"),
+        ("topic:oven-2", "service:links out"),
+        ("service:links in", "topic:doors"),
+    }
+
+
 def test_a_reader_has_been_behind_since_its_next_record_arrived():
     groups = [group("slow", "t", "u", lag=20), group("stopped", "t", lag=50, clients=()), group("well", "t")]
     facts = Facts(topics=topics("t", "u"), groups=groups, earlier_ends={("id-t", 0): END, ("id-u", 0): END})

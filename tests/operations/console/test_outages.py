@@ -48,7 +48,7 @@ def test_the_flow_keeps_a_view_without_its_input_and_a_bridge_without_its_target
         person.sees(re.compile(r"sales topic.*missing"), "[aria-label='Needs a look']")
         person.sees(re.compile(r"retired view\s*■ stopped"), "[aria-label='Needs a look']")
         person.look("flow-missing")
-        person.sees(re.compile(r"totals view.*totals topic"), feeds("topic:sales"))
+        person.sees(re.compile(r"totals view\s*◆ problem.*totals topic"), feeds("topic:sales"))
         person.sees("retired topic", feeds("group:retired"))
         person.sees("export bridge", feeds("topic:orders"))
         person.page.goto("about:blank")

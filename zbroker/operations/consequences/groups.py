@@ -6,18 +6,18 @@ from collections.abc import Iterator
 
 from zbroker.base.text import command_line
 from zbroker.client.records import APP_NOTES, GroupDescription
-from zbroker.protocol.view_notes import is_final_rows_note, is_view_note
+from zbroker.data.views.definition import newest_note
 
 
 def group_deletion_warnings(group: GroupDescription) -> Iterator[str]:
     """Yields what deleting a group does to the view or the app that it belongs to."""
     name, notes = group.name, [one.note for one in group.offsets]
-    if any(map(is_view_note, notes)):
+    if (view := newest_note(notes)) is not None:
         yield (
             f"the group stores the SQL and the progress of the view {name}. Deleting it neither stops the view nor "
             "deletes its rows. Until a worker stores them again, nothing reports that the rows are out of date"
         )
-    if any(map(is_final_rows_note, notes)):
+    if view is not None and view.definition.each:
         yield (
             f"the group also stores which rows of {name} are final. A worker computes those again from the records "
             "that are left, so old totals may shrink"

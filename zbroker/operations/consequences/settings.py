@@ -7,7 +7,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from zbroker.base.text import command_line, format_count, format_size
+from zbroker.base.text import command_line, escape_text, format_count, format_size
 from zbroker.base.units import format_duration
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.operations import optional_request
@@ -42,7 +42,9 @@ def consequences_of_settings(client: BatchClient, name: str, changes: Mapping[st
     topic = next((one for one in client.topics() if one.name == name), None)
     if topic is None:  # the change itself reports that
         return found
-    old = replace(TopicSettings(), **parse_settings({key: topic.settings[key] for key in SETTINGS}))
+    old = replace(
+        TopicSettings(), **parse_settings({key: value for key, value in topic.settings.items() if key in SETTINGS})
+    )
     new = replace(old, **parsed)
     losses = losses_of(old, new)
     if losses.compacts:
@@ -122,7 +124,7 @@ def _writers_of(client: BatchClient, name: str) -> list[str]:
     replies = client.ask_all([optional_request(replace(status), node) for node in client.metadata().nodes])
     clients = [one for reply in replies if isinstance(reply, messages.StatusReply) for one in reply.client_list or ()]
     writing = [one for one in clients if one.connections and any(write.topic == name for write in one.writes)]
-    return sorted({one.name or one.address for one in writing})
+    return sorted({escape_text(one.name) or one.address for one in writing})
 
 
 def _listed(names: list[str]) -> str:

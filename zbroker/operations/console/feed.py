@@ -269,7 +269,11 @@ class Feed:
             await self._emit(name, data, new_id)
             await self._works("present")
 
-        await RowReader(self._client, await self._client.find(self._wanted.name), emit).run(self._wanted.rows)
+        while True:
+            topic = await self._client.find(self._wanted.name)
+            with contextlib.suppress(_PartitionsChanged):
+                reader = RowReader(self._client, topic, emit)
+                await together([reader.run(self._wanted.rows), self._raise_when_changed(topic)])
 
     async def _flow(self) -> None:
         async def send() -> None:

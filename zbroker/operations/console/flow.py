@@ -42,7 +42,7 @@ from zbroker.operations.console.forms import visible
 from zbroker.operations.console.progress import BEHIND_S, Writer
 from zbroker.operations.console.views import is_bookkeeping
 from zbroker.protocol.messages import NO_TOPICS
-from zbroker.protocol.view_notes import is_final_rows_note, is_view_note, summarize_notes
+from zbroker.protocol.view_notes import is_view_note, summarize_notes
 from zbroker.shared.security.rights import ADMIN, ANONYMOUS
 from zbroker.shared.topics import NOTIFY_TOPIC_PREFIX
 
@@ -54,7 +54,8 @@ TOPIC_FINDINGS = ("no_leader", "schema_violations")
 NOT_CONNECTED = "It is connected to no node."
 BEHIND = f"It has been behind for at least {BEHIND_S} s."
 MISSING = "The topic does not exist. Restore it or create it again, or change the parts that need it."
-_MISSING_INPUT = re.compile(r"The cause: (?:the topic (?=\S+ was deleted or lost)|there is no topic ')([\w.-]+)")
+_CAUSE = "The cause: "
+_MISSING_INPUT = re.compile(rf"{_CAUSE}(?:the topic (?=\S+ was deleted or lost)|there is no topic ')([\w.-]+)")
 """Only its finding names a view's deleted input, since the view's offsets and its SQL were deleted with that topic."""
 
 
@@ -138,7 +139,7 @@ class Flow:
             self._add_view(name)
         self._add_writers(facts.writers)
         if facts.is_whole:
-            self._note_missing_writers(facts.writers)
+            self._note_missing_writers(facts.writers, facts.findings)
         # The copy with the longest wait comes last, and has the last word.
         for copy in sorted(facts.services, key=lambda copy: max(copy.waiting.values(), default=0)):
             self._add_service(copy)
@@ -411,11 +412,14 @@ class Flow:
 
     # What is missing ---
 
-    def _note_missing_writers(self, writers: Iterable[Writer]) -> None:
+    def _note_missing_writers(self, writers: Iterable[Writer], findings: Iterable[Finding]) -> None:
         """Adds what follows if the nodes know no writer, as after their restart."""
         written = {topic for writer in writers for topic in self._shown(writer.writes)}
         # Views before 0.21.0 write under the default client id.
         kept = {topic for writer in writers if writer.connections for topic in self._shown(writer.writes)}
+        # A worker that reports why its view fails is running, though it may have no writer.
+        reporting = [one.subject for one in findings if one.code == "view_failing" and _CAUSE in one.sentence]
+        kept.update(f"topic:{name}" for name in reporting)
         for part in self.parts.values():
             if part.kind == "topic" and part.id not in written and part.mark != "missing":
                 part.detail = "no write is known since its leaders started"
@@ -489,4 +493,4 @@ def _is_archive(group: GroupDescription) -> bool:
 
 def _is_view(group: GroupDescription) -> bool:
     """Returns whether a group has a view's offsets."""
-    return any(is_view_note(one.note) or is_final_rows_note(one.note) for one in group.offsets)
+    return any(is_view_note(one.note) for one in group.offsets)

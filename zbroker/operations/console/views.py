@@ -20,7 +20,7 @@ from zbroker.operations.consequences.groups import group_deletion_warnings
 from zbroker.operations.console.moves import MovesView, describe_share
 from zbroker.operations.console.progress import EndHistory
 from zbroker.protocol.messages import TopicSchema
-from zbroker.protocol.view_notes import is_final_rows_note, is_view_note
+from zbroker.protocol.view_notes import is_view_note
 from zbroker.shared.mqtt.routes import STATE_TOPIC
 from zbroker.shared.schemas.fields import schema_fields
 from zbroker.shared.topics import is_internal
@@ -223,18 +223,19 @@ class GroupsView:
             "rate": sum(pace["rate"] for pace in paces.values()),
             "seconds_left": None if None in left else max(left, default=0.0),
         }
-        offsets = [position for position in group.offsets if not is_final_rows_note(position.note)]
-        unknown = any(position.offset is not None and position.lag is None for position in offsets)
+        unknown = any(position.offset is not None and position.lag is None for position in group.offsets)
         found: dict[str, Any] = {
             "name": group.name, "state": group.state, "coordinator": group.coordinator,
-            "member_count": len(group.members), "topics": sorted({position.topic for position in offsets}),
+            "member_count": len(group.members), "topics": sorted({position.topic for position in group.offsets}),
             "lag": None if unknown or group.hides_offsets else group.lag, "deleted": group.deleted,
-            "pace": total if paces else None, "is_view": any(is_view_note(position.note) for position in offsets),
+            "pace": total if paces else None,
+            "is_view": any(is_view_note(position.note) for position in group.offsets),
         }  # fmt: skip
         if details:
             found["members"] = group.members
             found["deletion_warnings"] = list(group_deletion_warnings(group))
             found["offsets"] = [
-                asdict(position) | {"pace": paces.get((position.topic, position.partition))} for position in offsets
+                asdict(position) | {"pace": paces.get((position.topic, position.partition))}
+                for position in group.offsets
             ]
         return found
