@@ -85,7 +85,8 @@ def test_a_bridge_tells_its_node_when_a_wait_begins_and_ends(monkeypatch, capfdb
 )
 def test_a_bridge_reports_only_the_topics_of_its_nodes_cluster(monkeypatch, options, topics):
     monkeypatch.setenv("ZBROKER_SERVERS", "hall:5550,office:5550")
-    assert bridge._topics_in_own_cluster(BridgeSettings(End("topic", "a"), End("topic", "b"), **options)) == topics
+    settings = BridgeSettings(End("topic", "a"), End("topic", "b"), group="g", **options)
+    assert bridge._topics_in_own_cluster(settings) == topics
 
 
 def test_a_wait_ends_with_its_process():

@@ -42,9 +42,8 @@ def consequences_of_settings(client: BatchClient, name: str, changes: Mapping[st
     topic = next((one for one in client.topics() if one.name == name), None)
     if topic is None:  # the change itself reports that
         return found
-    old = replace(
-        TopicSettings(), **parse_settings({key: value for key, value in topic.settings.items() if key in SETTINGS})
-    )
+    known = {key: value for key, value in topic.settings.items() if key in SETTINGS}
+    old = replace(TopicSettings(), **parse_settings(known))
     new = replace(old, **parsed)
     losses = losses_of(old, new)
     if losses.compacts:

@@ -5,7 +5,7 @@ event     data
 ========= ==============================================================================================
 cluster   nodes and topics: when a node pushes a change, and with new figures every few seconds
 history   new events of the time line; with `first`, all of them
-groups    the consumer groups
+groups    the consumer groups, and the warnings before the one that is named is deleted
 apps      the stream apps, or the one that is named
 view      the definition and the progress of the view that is named
 present   one page of that view's rows, and how many rows it has
@@ -47,6 +47,7 @@ from zbroker.errors import (
     ZBrokerError,
 )
 from zbroker.gateways.reading.reading import TAIL_PARTITIONS_MAX, together
+from zbroker.operations.consequences.groups import group_deletion_warnings
 from zbroker.operations.console.apps import UnreadableApp, describe_view, reading_apps
 from zbroker.operations.console.client import Clients, ConsoleClient
 from zbroker.operations.console.dead_jobs import DeadJobs
@@ -200,7 +201,9 @@ class Feed:
             if with_groups:
                 apps = self._app_names()
                 listed = groups.describe([group for group in found.groups if group.name not in apps], self._wanted.name)
-                await self._emit("groups", {"groups": listed, "missing": found.groups_missing})
+                named = [group for group in found.groups if group.name == self._wanted.name]
+                warnings = [sentence for group in named for sentence in group_deletion_warnings(group)]
+                await self._emit("groups", {"groups": listed, "missing": found.groups_missing, "warnings": warnings})
             await self._works("figures")
             await asyncio.sleep(self._view.pause + len(found.groups) / 20)
 

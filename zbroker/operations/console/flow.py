@@ -450,7 +450,8 @@ class Flow:
             part.findings.append(finding)
             part.set_mark("problem", "")
             if kind == "view" and self._is_whole:
-                self._add_if_missing(part, inputs=_MISSING_INPUT.findall(finding.sentence))
+                named = _MISSING_INPUT.findall(finding.sentence)
+                self._add_if_missing(part, inputs=[topic for topic in named if topic != finding.subject])
 
 
 def _is_drawn(topic: str) -> bool:

@@ -16,7 +16,6 @@ from msgspec.structs import asdict, replace
 from zbroker.client.catch_up import estimate_catch_up
 from zbroker.client.empty_nodes import rebalance_hint
 from zbroker.client.records import ClusterOverview, GroupDescription, PartitionDescription, TopicDescription
-from zbroker.operations.consequences.groups import group_deletion_warnings
 from zbroker.operations.console.moves import MovesView, describe_share
 from zbroker.operations.console.progress import EndHistory
 from zbroker.protocol.messages import TopicSchema
@@ -233,7 +232,6 @@ class GroupsView:
         }  # fmt: skip
         if details:
             found["members"] = group.members
-            found["deletion_warnings"] = list(group_deletion_warnings(group))
             found["offsets"] = [
                 asdict(position) | {"pace": paces.get((position.topic, position.partition))}
                 for position in group.offsets

@@ -90,7 +90,7 @@ function Group({ group, refresh }) {
       <${Change} label="Delete" title="Delete the group">
         <${Form} submit="Delete for good" tone="danger" run=${remove}>
           <p>This deletes <b><bdi>${name}</bdi></b> and its committed offsets. The records stay.</p>
-          <${Warnings} sentences=${group.deletion_warnings} />
+          <${Warnings} sentences=${state.groups.warnings} />
         <//>
       <//>
     <//>
