@@ -17,7 +17,6 @@ from support.packing import send_readings
 from support.patience import PATIENCE
 
 from zbroker import Admin, Consumer, Producer
-from zbroker.client.producer.partitioner import partition_of
 from zbroker.streams import App, count, tumbling
 from zbroker.testing.console import ConsoleProcess
 from zbroker.testing.nodes import ClusterProcesses, NodeProcess, wait_for
@@ -92,10 +91,7 @@ def find_a_key(person: Person, look: Any) -> None:
     person.sees("200 records · read 200 of 1,000,000 offsets")
     look("records")
     person.type("Key is", "order-1234\n")
-    person.sees(
-        re.compile(rf"^1 matching record · read (.*) of \1 offsets in partition {partition_of(b'order-1234', 8)}"),
-        ".coverage",
-    )
+    person.sees("1 matching record · read 1,000,000 of 1,000,000 offsets in 8 partitions", ".coverage")
     look("search")
     person.press(re.compile("Open partition"))
     person.sees('"order": 1234,', "dialog")
@@ -144,6 +140,7 @@ def make_a_topic_and_follow_it(person: Person, cluster: ClusterProcesses, name: 
     person.sees("Changed retention.")
     assert cluster.admin.describe_topic(name).settings["retention"] == "4d"
     person.press("Delete")
+    person.sees("with 4 records", "dialog")
     person.type("Type the topic's name", f"{name}\n")
     person.sees("was deleted")
     assert name not in [one.name for one in cluster.admin.topics()]

@@ -208,11 +208,6 @@ function RecordsCard({ query, partitions }) {
       ${records.notes.map((text) => html`<p class="notice warn">${text}</p>`)}
       ${columns.length === COLUMNS_MAX && html`<p class="notice">These are the first ${COLUMNS_MAX} fields. Open a record to see all.</p>`}
       ${records.live && records.behind > 100000 && html`<p class="notice warn">The tail is ${count(records.behind, "record")} behind.</p>`}
-      ${query.key && !query.partition && partitions > 1 && html`
-        <p class="notice">
-          Only the key's partition is read. If producers choose partitions in another way, or the topic has got more partitions,${" "}
-          <a href=${to({ partition: "all" })}>search all partitions</a>.
-        </p>`}
       ${rows.length ? html`<${Rows} ...${{ rows, columns, query, open, pause }} />`
         : !error && !state.problems.stream && !records.stopped && html`<${Empty}>${records.done ? `${none}${records.live ? " New ones appear as they come." : ""}` : "Reading…"}<//>`}
     <//>
