@@ -17,7 +17,7 @@ const sizes = (one) => (one.unpacked_size === one.size ? size(one.size) : `${siz
 const SEEKS = [["newest", "newest"], ["oldest", "oldest"], ["time", "a time"], ["offset", "an offset"]];
 
 // The records of one query: those that the search has found, below those that the tail has brought.
-export class Records {
+class Records {
   constructor(live) {
     Object.assign(this, { live, stopped: false, columns: [] });
     this.begin({ offline: [] }, "");
@@ -208,11 +208,6 @@ function RecordsCard({ query, partitions }) {
       ${records.notes.map((text) => html`<p class="notice warn">${text}</p>`)}
       ${columns.length === COLUMNS_MAX && html`<p class="notice">These are the first ${COLUMNS_MAX} fields. Open a record to see all.</p>`}
       ${records.live && records.behind > 100000 && html`<p class="notice warn">The tail is ${count(records.behind, "record")} behind.</p>`}
-      ${query.key && !query.partition && partitions > 1 && html`
-        <p class="notice">
-          Only the key's partition is read. If producers choose partitions in another way, or the topic has got more partitions,${" "}
-          <a href=${to({ partition: "all" })}>search all partitions</a>.
-        </p>`}
       ${rows.length ? html`<${Rows} ...${{ rows, columns, query, open, pause }} />`
         : !error && !state.problems.stream && !records.stopped && html`<${Empty}>${records.done ? `${none}${records.live ? " New ones appear as they come." : ""}` : "Reading…"}<//>`}
     <//>
@@ -223,7 +218,10 @@ function PartitionsCard({ name, topic }) {
   useFeed({ page: "topic", name });
   if (!topic) return html`<${Empty}>The topic is not known.<//>`;
   const largest = Math.max(...topic.partitions.map((one) => one.size));
-  const replica = (one) => (node) => (one.isr.includes(node) ? html`<${Badge}>${node}<//>` : html`<${Badge} tone="warn">${node} behind<//>`);
+  const replica = (one) => (node) => {
+    if (state.cluster.nodes.some(({ name, silent }) => name === node && silent)) return html`<${Badge} tone="bad">${node} does not answer<//>`;
+    return one.isr.includes(node) ? html`<${Badge}>${node}<//>` : html`<${Badge} tone="warn">${node} behind<//>`;
+  };
   return html`
     <${Card}>
       <${Table} rows=${topic.partitions} keyOf=${(one) => one.partition} columns=${{
