@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any
 
 import duckdb
@@ -15,7 +15,7 @@ from zbroker.data.queries.catalog import Catalog, View
 from zbroker.data.queries.column_types import members, other_values
 from zbroker.data.queries.column_types.corrections import NUMBER
 from zbroker.data.queries.column_types.null_columns import find_null_columns, is_empty, with_null_columns
-from zbroker.data.queries.column_types.topic_fields import SAMPLE_ROWS, Fractions, Input, TopicFields
+from zbroker.data.queries.column_types.topic_fields import RECORD_COLUMNS, SAMPLE_ROWS, Fractions, Input, TopicFields
 from zbroker.data.queries.expressions import Expressions, column_of, table_names
 from zbroker.data.queries.joins import names_of_others
 from zbroker.data.queries.pasted import without_semicolon
@@ -33,10 +33,12 @@ from zbroker.data.queries.statement import (
     TablePath,
     has_name,
     may_use,
+    syntax_nodes,
     takes_all_columns,
     uses_positions,
     without_columns_of,
 )
+from zbroker.data.queries.stored_fields import names_in
 from zbroker.errors import InvalidRequest
 from zbroker.shared.schemas.fields import schema_fields
 
@@ -51,6 +53,7 @@ class Binder:
         catalog: gets the topics' views.
         paths: the topic for each name of a table.
         allows_unknown_members: whether a member that no record has is null, instead of an error.
+        has_short_star: whether `*` has only `RECORD_COLUMNS` and the fields. A query can still name the others.
 
     Attributes:
         sql: what DuckDB runs over the views.
@@ -71,6 +74,7 @@ class Binder:
         *,
         fractions: Fractions = "found",
         allows_unknown_members: bool = False,
+        has_short_star: bool = False,
     ) -> None:
         self.sql = ""
         self.views: dict[str, View] = {}
@@ -89,6 +93,8 @@ class Binder:
         self._fields: dict[str, TopicFields] = {}
         self._tables = (f"zb__result{number}" for number in itertools.count())
         self._takes_all = False
+        self._has_short_star = has_short_star
+        self._also_in_star: Collection[str] = ()
 
     def bind(self, sql: str, nodes: Sequence[Node], parameters: Any) -> duckdb.DuckDBPyRelation:
         """Prepares a query, and returns its result. A column of sent values is a VARIANT, so each keeps its kind."""
@@ -202,7 +208,13 @@ class Binder:
         for known, topic in self._paths.items():
             if [name.casefold() for name in known] == wanted:
                 fields = self._fields[topic]
-                return fields.as_table(syntax, self._catalog.name_of(known), qualifier, fields.origins)
+                table = fields.as_table(syntax, self._catalog.name_of(known), qualifier, fields.origins)
+                if self._has_short_star:  # the fields follow `RECORD_COLUMNS`, and all others follow the fields
+                    count = len(RECORD_COLUMNS) + len(fields.view.layout.columns)
+                    table.columns[count:] = [
+                        one._replace(is_hidden=one.name not in self._also_in_star) for one in table.columns[count:]
+                    ]
+                return table
         return None
 
     def members(self, origin: Origin) -> list[str]:
@@ -269,6 +281,17 @@ class Binder:
         return self._bind(sql, parameters)
 
     def _bind(self, sql: str, parameters: Any) -> results.Result:
+        """Binds a query. A short `*` also gets the columns that are sought in it, as by `from (from t) where _raw`."""
+        self._also_in_star = ()
+        try:
+            return self._rewrite(sql, parameters)
+        except duckdb.BinderException as error:
+            if not (self._has_short_star and may_lack_column(error)):
+                raise
+        self._also_in_star = names_in(syntax_nodes(self._connection, sql))
+        return self._rewrite(sql, parameters)
+
+    def _rewrite(self, sql: str, parameters: Any) -> results.Result:
         for fields in self._fields.values():
             fields.forget_uses()
         sql = without_semicolon(sql)

@@ -110,7 +110,7 @@ class TopicFields:
         misfits = next(one.value for one in table.columns if one.name == "_misfits")
         plain = next((one.value for one in table.columns if one.name == VALUE), None)
         types = {one.name: one.type for one in self.view.layout.columns}
-        for number, (name, value, _) in enumerate(table.columns):
+        for number, (name, value, *_) in enumerate(table.columns):
             if name in self._columns:
                 value = self._field(value.but(origin=origins.get(name), is_from_field=True), name, types[name], misfits)
             elif name in types:  # a view's column

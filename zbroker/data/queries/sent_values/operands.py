@@ -127,7 +127,8 @@ class Operands:
             self._rewriting.is_changed |= columns[0].is_renamed or columns[0].value.is_sent
             return grouped or columns[0].value, rest
         if len(names) == 1 and (tables := scope.tables_named(names)):
-            members = [known(one.value, one.name) for one in tables[0].columns]
+            members = [known(one.value, one.name) for one in tables[0].columns if not one.is_hidden]
+            self._rewriting.is_changed |= len(members) < len(tables[0].columns)
             return Operands(self._rewriting, scope)._call(self._syntax.call_of("struct_pack", members)), []
         return None
 

@@ -19,11 +19,13 @@ class Column(NamedTuple):
 
     Attributes:
         is_renamed: whether DuckDB knows the column by another name.
+        is_hidden: whether `*` leaves it out.
     """
 
     name: str
     value: Value
     is_renamed: bool = False
+    is_hidden: bool = False
 
 
 class Query(NamedTuple):

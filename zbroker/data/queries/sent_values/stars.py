@@ -127,7 +127,9 @@ class Stars:
         found = []
         for one in columns:
             name = one.name.casefold()
-            if not any(other.casefold() == name and self._is_in(one, table) for other, table in excluded):
+            if one.is_hidden and name not in replacements and name not in names:
+                self._rewriting.is_changed = True
+            elif not any(other.casefold() == name and self._is_in(one, table) for other, table in excluded):
                 self._rewriting.is_changed |= one.is_renamed
                 found.append((names.get(name, one.name), replacements.get(name) or known(one.value, name=one.name)))
         return found
