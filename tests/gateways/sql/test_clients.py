@@ -64,6 +64,15 @@ def test_psql_describes_a_topic(port, command):
     assert [tuple(row[:2]) for row in psql(port, command)] == list(COLUMNS.items())
 
 
+def test_psql_copies_to_a_file(port, tmp_path):
+    file = tmp_path / "ovens.csv"
+    psql(port, rf"\copy (select _timestamp as Time, celsius from ovens where celsius < 100) to '{file}' csv header")
+    assert file.read_text() == "time,celsius\n2026-03-02 13:01:00+01,90.25\n"
+    psql(port, rf"\copy ovens to '{file}' with (format csv, header)")
+    header, *rows = file.read_text().splitlines()
+    assert (header.split(","), len(rows)) == (list(COLUMNS), 3)
+
+
 # psycopg: values ---
 
 HOSTILE_TEXTS = ["", "it's", "'); drop table ovens; --", "\\' or 1=1 /*", "$1 $$ %s ?", '{"a",NULL}', "NULL", "Öl 🔥\n"]
@@ -199,6 +208,28 @@ def test_transactions_and_savepoints_are_accepted(port):
         assert db.execute(WARM, [NOON, 0], prepare=True).fetchall() == READINGS
 
 
+@each_format
+def test_a_named_cursor_gives_its_rows_in_pieces(db, binary):
+    with db.transaction(), db.cursor("Warm ones", binary=binary) as cursor:
+        cursor.execute(WARM, [NOON, 0])
+        assert [cursor.fetchone(), cursor.fetchmany(1), cursor.fetchall()] == [READINGS[0], READINGS[1:2], READINGS[2:]]
+        assert cursor.fetchmany(5) == []
+        with pytest.raises(psycopg.errors.FeatureNotSupported, match="only goes forward"):
+            cursor.scroll(-1)
+
+
+def test_a_temporary_view_tells_its_connection_the_types_that_later_records_fit(port, db):
+    listed = "select column_name, udt_name from information_schema.columns where table_name = 'Mine'"
+    db.execute('create temporary view "Mine" as select count(*), max(zones[1]) as Zone from ovens')
+    assert db.execute(listed).fetchall() == [("count", "int8"), ("zone", "float8")]
+    with connect(port) as other:
+        assert other.execute(listed).fetchall() == []
+    with pytest.raises(psycopg.errors.FeatureNotSupported, match="put its query into `with`"):
+        db.execute('select * from "Mine"')
+    db.execute('drop view if exists "Mine"')
+    assert db.execute(listed).fetchall() == []
+
+
 def test_a_pipeline_answers_in_order_and_outlasts_an_error(db):
     with db.pipeline() as pipeline:
         cursors = [db.execute(WARM, [NOON, least]) for least in (0, 100, 181)]
@@ -226,24 +257,16 @@ def test_the_time_zone_belongs_to_one_connection(port, db):
 
 
 @pytest.mark.parametrize(
-    ("statements", "zone"),
-    [
-        ("begin; set local timezone = 'Asia/Tokyo'", "Asia/Tokyo"),
-        ("begin; set local timezone = 'Asia/Tokyo'; commit", "UTC"),
-        ("begin; set timezone = 'Asia/Tokyo'; rollback", "UTC"),
-        ("begin; set timezone = 'Asia/Tokyo'; commit; begin; rollback", "Asia/Tokyo"),
-    ],
-)
-def test_a_transactions_time_zone_ends_as_in_postgresql(db, statements, zone):
-    db.execute(statements)
-    assert db.execute('show "TimeZone"').fetchone() == (zone,)
-
-
-@pytest.mark.parametrize(
     ("sql", "state"),
     [
         ("set client_encoding = 'latin1'", "0A000"),
-        ("set statement_timeout = 5", "42704"),
+        ("set work_mem = '1GB'", "42704"),
+        ("set statement_timeout = 'soon'", "22023"),
+        ("set statement_timeout = -1", "22023"),
+        ("set names 'latin1'", "0A000"),
+        ("set role somebody", "42501"),
+        ("select set_config('datestyle', 'German', false)", "0A000"),
+        ("rollback to nowhere", "3B001"),
         ("set time zone '+01:00'", "22023"),
         ("select set_config('timezone', 'Asia/Kolkata', false) from pg_settings", "42000"),
     ],

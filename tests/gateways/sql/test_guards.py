@@ -73,7 +73,7 @@ select * from system.main.duckdb_databases, pg_class
 select * from duckdb_settings()
 select * from system.main.duckdb_settings()
 select system.main.current_setting('temp_directory')
-select current_setting('temp_directory') from ovens
+select system.main.current_setting('temp_directory') from ovens
 select json_serialize_plan('from enable_logging()')
 select * from query('select 1')
 select * from query_table('ovens')
@@ -93,7 +93,18 @@ select * from read_csv('http://127.0.0.1:{port}/own.csv')
 copy ovens to '{file}.out'
 attach '{file}.db'
 install httpfs
-declare c cursor for select 1
+copy ovens from '{file}'
+copy ovens to program 'touch {file}.out'
+copy private to stdout
+copy (select * from inbox) to stdout
+copy (select * from read_csv('{file}')) to stdout
+copy (delete from ovens returning *) to stdout
+declare c cursor for select * from private
+declare c cursor for delete from ovens
+declare c cursor with hold for select 1
+create temporary view mine as select * from inbox
+create view mine as select 1
+set role admin
 """
 
 
@@ -108,6 +119,17 @@ def test_a_statement_that_does_more_than_read_the_users_topics_is_refused(db, po
     assert all(name in sql for name in ("private", "inbox") if name in str(refused.value))
     assert list(tmp_path.iterdir()) == [file]
     assert db.execute("select celsius from ovens").fetchall() == [(180.5,)]
+
+
+@pytest.mark.parametrize("call", ["current_setting('temp_directory')", "('temp_directory').current_setting()"])
+def test_duckdbs_settings_stay_hidden_beside_a_topic(db, call):
+    with pytest.raises(psycopg.Error, match="the port has no setting temp_directory"):
+        db.execute(f"select {call} from ovens")
+
+
+def test_the_current_user_is_the_login(db, user):
+    for sql in ("select current_user, session_user", "select current_user, session_user from ovens"):
+        assert db.execute(sql).fetchall() == [(user.stem, user.stem)]
 
 
 def test_the_catalog_has_only_readable_topics(db):
@@ -132,6 +154,8 @@ def test_a_revoked_right_or_key_ends_access(lab, port):
         lab.admin.deny(key.stem, read="ovens")
         with pytest.raises(psycopg.errors.InsufficientPrivilege):
             db.execute("select celsius from ovens", prepare=True)
+        with pytest.raises(psycopg.errors.InsufficientPrivilege):
+            db.execute("copy ovens to stdout")
         assert db.execute("select column_name from information_schema.columns").fetchall() == []
         lab.admin.allow(key.stem, read="ovens")
         assert db.execute("select celsius from ovens").fetchall() == [(180.5,)]

@@ -8,6 +8,8 @@ import pytest
 from gateways.sql import raw
 
 from zbroker.gateways.sql import pg_types, wire
+from zbroker.gateways.sql.commands import parse_command
+from zbroker.gateways.sql.copy_statement import parse_copy
 from zbroker.gateways.sql.database import parameters
 from zbroker.gateways.sql.sql_error import SqlError
 from zbroker.gateways.sql.sql_text import count_parameters, split_statements
@@ -42,6 +44,24 @@ def test_a_damaged_message_is_parsed_or_refused():
         except SqlError as error:
             outcomes.add(error.state)
     assert outcomes >= {"Query", "Parse", "Bind", "Describe", "Execute", "Close", "08P01", "22021", "22023"}
+
+
+def test_a_damaged_copy_or_command_is_parsed_or_refused():
+    rng = random.Random(4)
+    seeds = [
+        r"""copy (select ')') to stdout with (format csv, header, null E'\\N\x41', force_quote ("a""b", c))""",
+        "copy t (a, b) to stdout csv delimiter as $$;$$ force quote *",
+        'fetch forward 5 from "c"',
+        "rollback to savepoint a",
+    ]
+    outcomes = set()
+    for _ in range(1000):
+        sql = mutated(rng, rng.choice(seeds).encode()).decode(errors="ignore")
+        try:
+            outcomes.add(parse_copy(sql)[1].kind if sql.startswith("copy") else type(parse_command(sql)).__name__)
+        except SqlError as error:
+            outcomes.add(error.state)
+    assert outcomes >= {"csv", "Command", "NoneType", "42000", "0A000"}
 
 
 @pytest.mark.slow

@@ -21,7 +21,8 @@ def client(port):
 
 
 def test_each_statement_of_a_query_is_answered_up_to_the_first_error(client):
-    assert client.ask(query("select 1; set timezone = 'Europe/Berlin'; select nothing; select 2")) == "TDCCESZ"
+    assert client.ask(query("select 1; set timezone = 'Europe/Berlin'; select nothing; select 2")) == "TDCCEZ"
+    assert client.ask(query("set timezone = 'Europe/Berlin'")) == "CSZ"
     assert client.ask(query("-- ping")) == "IZ"
 
 

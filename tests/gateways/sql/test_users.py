@@ -1,6 +1,7 @@
 """One user's queries affect only that user, and the server's process from its start to its end."""
 
 import contextlib
+import re
 import signal
 
 import psutil
@@ -55,6 +56,7 @@ def test_queries_that_take_too_much_fail_by_themselves(port, users):
             "select list(x::text) from range(100000000) t(x)": "give the port more with --memory",
             "select 1 from range(1000001)": "more than 1,000,000 rows",
             "select repeat('x', 10000) from range(10000)": "more than 64",
+            "copy (select 1 from range(1000001)) to stdout": "more than 1,000,000 rows",
             "select len(range(30000000))": "took more than 384",  # DuckDB's limit does not cover this
         }.items():
             with pytest.raises(psycopg.Error, match=said):
@@ -63,14 +65,34 @@ def test_queries_that_take_too_much_fail_by_themselves(port, users):
         assert [process.is_running() for process in before].count(True) == 1
 
 
-def test_unfetched_results_are_limited_for_each_user(port, users):
-    with Raw(port, key=users[0]) as hoarder:
-        hoarder.ask(query("begin"))
-        hoarder.ask(parse("select repeat('x', 10000) from range(4000)", name="s"), SYNC)
+LARGE = "select repeat('x', 10000) from range(5000)"
+"""The results of a user have room for two of these."""
+
+
+def test_suspended_portals_lose_their_rows_and_block_no_other_query(port, users):
+    with Raw(port, key=users[0]) as hung, connect(port, users[0]) as panel:
+        hung.ask(query("begin"))
+        hung.ask(parse("from range(3)"), bind(portal="small"), execute("small", 1), SYNC)
         for portal in "abc":
-            hoarder.ask(bind(statement="s", portal=portal), execute(portal, 1), SYNC)
-        assert "wait for their clients" in hoarder.error["M"]
-        assert hoarder.ask(query("commit; select 1")) == "CTDCZ"
+            assert hung.ask(parse(LARGE), bind(portal=portal), execute(portal, 1), SYNC) == "12DsZ"
+            assert panel.execute(COUNT).fetchall() == [(1,)]
+        assert hung.ask(execute("a", 1), SYNC) == "EZ"
+        assert "the result was dropped" in hung.error["M"]
+        assert hung.ask(execute("c", 1), execute("small"), SYNC) == "DsDDCZ"
+
+
+@pytest.mark.parametrize(("sql", "start"), [(LARGE, b"T"), (f"copy ({LARGE}) to stdout", b"H")], ids=["rows", "copy"])
+def test_clients_that_stop_reading_block_no_other_query(port, users, sql, start):
+    with contextlib.ExitStack() as stack, connect(port, users[0]) as panel:
+        hung = [stack.enter_context(Raw(port, key=users[0])) for _ in range(3)]
+        for client in hung:
+            client.socket.sendall(query(sql))
+            assert client.receive()[0] == start
+            assert panel.execute(COUNT).fetchall() == [(1,)]
+        assert re.fullmatch("[Dd]+EZ", hung[0].until_ready())
+        assert "the result was dropped" in hung[0].error["M"]
+        assert hung[0].ask(query(COUNT)) == "TDCZ"
+        assert re.fullmatch("[Dd]{5000}c?CZ", hung[2].until_ready())
 
 
 def test_a_users_flood_leaves_room_for_others(port, users):

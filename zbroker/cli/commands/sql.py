@@ -13,9 +13,15 @@ from zbroker.cli.http_options import FILE, ServerCommand, check_open, check_tls_
 from zbroker.cli.parsing import ParsedText, client_options
 from zbroker.cli.terminal import log_to_stderr, print_info
 from zbroker.data.archive.locations import check_location
+from zbroker.formats.zones import parse_zone
 
 if TYPE_CHECKING:
     from zbroker.gateways.sql.server import SqlSettings
+
+
+def _read_zone(text: str) -> str:
+    parse_zone(text)
+    return text
 
 
 def _read_settings(ctx: click.Context) -> SqlSettings:
@@ -43,6 +49,7 @@ def _read_settings(ctx: click.Context) -> SqlSettings:
         tls_key=options["tls_key"] or "",
         archive=options["archive"] or "",
         memory=options["memory"],
+        time_zone=options["time_zone"],
     )
 
 
@@ -81,6 +88,14 @@ def _read_settings(ctx: click.Context) -> SqlSettings:
     default="160MiB",
     show_default=True,
     help="Use temporary files above this much memory, for each user.",
+)
+@click.option(
+    "--time-zone",
+    metavar="ZONE",
+    type=ParsedText(_read_zone),
+    default="local",
+    show_default=True,
+    help="Read and show times in this zone, such as Europe/Berlin, unless a client sets TimeZone.",
 )
 @client_options
 def sql(listen: Address, **_others: Any) -> None:

@@ -7,6 +7,7 @@ from typing import IO, Literal
 
 import msgspec
 
+from zbroker.gateways.sql.copy_statement import CopyFormat
 from zbroker.gateways.sql.pg_types import Column
 from zbroker.gateways.sql.sql_error import State
 from zbroker.gateways.sql.wire import Parameter
@@ -32,21 +33,26 @@ class Question(msgspec.Struct, frozen=True):
     """A statement, or a time zone's name.
 
     Attributes:
-        action: `describe` asks only for the types, and `zone` for the name by which DuckDB knows the zone in `text`.
+        action: `describe` asks only for the types, and `view` for types that also hold the values of later records.
+            `zone` asks for the name by which DuckDB knows the zone in `text`.
         settings: the connection's, by their names in lower case.
+        views: the columns of the connection's temporary views.
         parameter_oids: one for each parameter; 0 leaves the type open.
         binary: the formats of the result's columns, for `each_format`.
         described: the columns that the client expects, if it has been told of any.
+        copy: the format of the rows, if they are for a `copy`.
     """
 
-    action: Literal["run", "describe", "zone"]
+    action: Literal["run", "describe", "view", "zone"]
     text: str
     database: str = ""
     settings: dict[str, str] = {}
+    views: dict[str, list[Column]] = {}
     parameter_oids: list[int] = []
     parameters: list[Parameter] = []
     binary: list[bool] = []
     described: list[Column] | None = None
+    copy: CopyFormat | None = None
 
 
 class Ask(msgspec.Struct, tag=True, frozen=True):

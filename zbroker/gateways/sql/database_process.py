@@ -9,67 +9,17 @@ import queue
 import subprocess
 import tempfile
 import threading
-from collections.abc import Iterator
 from time import monotonic
 
 from zbroker.base.system.node_processes import OWN_GROUP, start_python
-from zbroker.base.units import format_size
 from zbroker.client.logger import log
-from zbroker.gateways.sql import channel, wire
+from zbroker.gateways.sql import channel
 from zbroker.gateways.sql.channel import Answer, Question
+from zbroker.gateways.sql.results import Result, Unfetched
 from zbroker.gateways.sql.sql_error import SqlError, State
 
-RESULT_MEMORY_BYTES = 8 << 20
-"""A larger result waits for its client in a temporary file. A dashboard's results should not wear the disk."""
-CHUNK_BYTES = 64 << 10
 STOP_S = 3.0
 """For how long a database may take to remove its files."""
-
-
-class Result:
-    """A statement's rows, as messages for the client. It is whole before the first row is sent.
-
-    So a slow client holds up no database, and an error never follows some rows.
-
-    Attributes:
-        size: the bytes that it takes; 0 once it is closed.
-    """
-
-    def __init__(self) -> None:
-        self.answer = Answer()
-        self.rows_left = 0
-        self.size = 0
-        self._rows = tempfile.SpooledTemporaryFile(RESULT_MEMORY_BYTES)  # noqa: SIM115 (closed by `close`)
-
-    def add(self, rows: bytes) -> None:
-        """Appends rows; no rows begin again. Raises `OSError` on a full disk, and `ValueError` after `close`."""
-        if not rows:
-            self._rows.truncate(0)
-            self.size = self._rows.seek(0)
-        self.size += self._rows.write(rows)
-
-    def finish(self, answer: Answer) -> Result:
-        """Makes the rows readable, and returns the result."""
-        self.answer = answer
-        self.rows_left = answer.row_count
-        self._rows.seek(0)
-        return self
-
-    def take(self, count: int) -> Iterator[bytes]:
-        """Yields the messages of the next rows, in pieces."""
-        self.rows_left -= count
-        if not self.rows_left:
-            yield from iter(lambda: self._rows.read(CHUNK_BYTES), b"")
-            return
-        for _ in range(count):
-            head = self._rows.read(5)
-            yield head + self._rows.read(wire.body_size(head[1:], 1 << 32))
-
-    def close(self) -> None:
-        """Frees the rows."""
-        self.size = 0
-        with contextlib.suppress(OSError):  # of rows that a full disk has not taken
-            self._rows.close()
 
 
 class DatabaseProcess:
@@ -84,8 +34,7 @@ class DatabaseProcess:
         self.used_at = monotonic()
         self.has_ended = False
         self._owner = owner
-        self._memory = start.memory
-        self._unfetched: list[Result] = []
+        self._unfetched = Unfetched(2 * start.memory)
         self._loop = asyncio.get_running_loop()
         self._numbers = itertools.count(1)
         self._open: dict[int, tuple[Result, asyncio.Future[Answer | SqlError]]] = {}
@@ -115,7 +64,7 @@ class DatabaseProcess:
             answer = await outcome
             if isinstance(answer, SqlError):
                 raise answer
-            self._keep(result)
+            self._unfetched.add(result)
             return result.finish(answer)
         except BaseException:
             self._outgoing.put(channel.Cancel(number))
@@ -134,14 +83,6 @@ class DatabaseProcess:
         """Blocks until the process has ended after `close`, or else kills it."""
         self._writer.join(STOP_S)
         self._child.kill()
-
-    def _keep(self, result: Result) -> None:
-        """Counts a result until it is closed. Raises `SqlError` if the user's clients have left too much unfetched."""
-        self._unfetched = [other for other in self._unfetched if other.size]
-        if sum(other.size for other in self._unfetched) > self._memory:
-            problem = f"results of more than {format_size(self._memory)} wait for their clients; fetch or close them"
-            raise SqlError(State.OUT_OF_RESOURCES, problem)
-        self._unfetched.append(result)
 
     def _write(self) -> None:
         assert self._child.stdin is not None

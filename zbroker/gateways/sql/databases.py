@@ -5,7 +5,8 @@ from __future__ import annotations
 import msgspec
 
 from zbroker.gateways.sql.channel import Question, Start
-from zbroker.gateways.sql.database_process import DatabaseProcess, Result
+from zbroker.gateways.sql.database_process import DatabaseProcess
+from zbroker.gateways.sql.results import Result
 from zbroker.gateways.sql.sql_error import SqlError, State
 from zbroker.shared.security.keys import KeyFile
 

@@ -56,6 +56,7 @@ class SqlSettings:
         key: the server's own; None if the cluster has no keys.
         archive: its location, or empty.
         memory: the limit of each user's database, in bytes.
+        time_zone: that of a client who sets none.
     """
 
     listen: Address
@@ -66,6 +67,7 @@ class SqlSettings:
     tls_key: str
     archive: str
     memory: int
+    time_zone: str
 
 
 class _Server:
@@ -73,6 +75,7 @@ class _Server:
 
     def __init__(self, settings: SqlSettings, tls: ssl.SSLContext | None) -> None:
         self._tls = tls
+        self._time_zone = settings.time_zone
         self._users = Users(settings.servers, settings.timeout, settings.key)
         self._databases = Databases(Start(settings.servers, settings.timeout, settings.archive, settings.memory))
         self._tasks: set[asyncio.Task[None]] = set()
@@ -170,7 +173,7 @@ class _Server:
         conversation = Conversation(client.reader, client.writer, session, self._turns[user])
         with self._admitting(user, conversation) as cancel_key:
             client.writer.write(wire.LOGGED_IN)
-            await session.start()
+            await session.start(self._time_zone)
             client.writer.write(wire.cancel_key(cancel_key))
             client.on_gone = conversation.cancel
             await conversation.run()

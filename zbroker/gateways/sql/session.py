@@ -1,113 +1,29 @@
-"""A connection's settings, and the statements that drivers send around their queries.
+"""A connection's transaction, settings and temporary views, and the commands that change them.
 
-Transactions are accepted and have no effect: each query sees the newest records.
+A transaction affects only the settings: each query sees the newest records.
 """
 
 from __future__ import annotations
 
+import asyncio
 import re
 from collections.abc import Awaitable, Callable, Mapping
-from typing import NamedTuple
 
 import msgspec
 
-from zbroker.gateways.sql import wire
+from zbroker.gateways.sql import settings, wire
 from zbroker.gateways.sql.channel import Answer, Question
-from zbroker.gateways.sql.database_process import Result
-from zbroker.gateways.sql.pg_types import TEXT, Column
+from zbroker.gateways.sql.commands import Command
+from zbroker.gateways.sql.pg_types import Column
+from zbroker.gateways.sql.results import Result
 from zbroker.gateways.sql.sql_error import SqlError, State
 
-REPORTED = {
-    "server_version": "15.0",
-    "server_encoding": "UTF8",
-    "client_encoding": "UTF8",
-    "DateStyle": "ISO, MDY",
-    "IntervalStyle": "postgres",
-    "integer_datetimes": "on",
-    "standard_conforming_strings": "on",
-    "is_superuser": "off",
-}
-"""The fixed settings that a client is told at the start. Tools choose their catalog queries by the version."""
+VIEWS_MAX = 8
 
-_FIXED = {name.lower(): value for name, value in REPORTED.items()} | {
-    "server_version_num": "150000",
-    "search_path": "public",
-    "transaction_isolation": "read committed",
-    "default_transaction_isolation": "read committed",
-    "transaction_read_only": "on",
-    "max_identifier_length": "255",
-    "max_index_keys": "32",
-    "jit": "off",
-}
-_HARMLESS = ("application_name", "extra_float_digits", "client_min_messages", "transaction", "characteristics")
-"""What drivers set by themselves. No result depends on it."""
-_SPELLINGS = {"client_encoding": r"utf-?8|unicode", "datestyle": r"iso\b.*", "search_path": r".*\bpublic\b.*"}
-"""Other ways to ask for a fixed setting's value."""
-_ALIASES = {"time zone": "timezone", "transaction isolation level": "transaction_isolation"}
-
-_TAGS = {
-    "": "",
-    "begin": "BEGIN",
-    "start": "START TRANSACTION",
-    "commit": "COMMIT",
-    "end": "COMMIT",
-    "rollback": "ROLLBACK",
-    "abort": "ROLLBACK",
-    "savepoint": "SAVEPOINT",
-    "release": "RELEASE",
-    "set": "SET",
-    "reset": "RESET",
-    "discard": "DISCARD ALL",
-    "deallocate": "DEALLOCATE",
-    "close": "CLOSE CURSOR",
-    "unlisten": "UNLISTEN",
-}
-_SET = re.compile(r"(?:session |local )?(time zone|\w+) ?(?:=|to )? ?(.*)", re.IGNORECASE)
 _POSIX_OFFSET = re.compile(r"(?:gmt|utc)([-+])(\d\d?(?::\d\d)?)", re.IGNORECASE)
-_ZONE_OPTION = re.compile(r"(?:-c ?|--)timezone=(\S+)", re.IGNORECASE)
+_OPTION = re.compile(r"(?:-c ?|--)([\w-]+)=(\S+)")
 
 Ask = Callable[[Question], Awaitable[Result]]
-
-
-class Command(NamedTuple):
-    """A statement that needs no database.
-
-    Attributes:
-        word: its first word, in lower case.
-        rest: the other words.
-    """
-
-    word: str
-    rest: str
-
-    @property
-    def tag(self) -> str:
-        """What the client is told when the command is done."""
-        return "SHOW" if self.word == "show" else _TAGS[self.word]
-
-    @property
-    def setting(self) -> str:
-        """The setting that `show` or `reset` names."""
-        name = self.rest.lower().strip('"')
-        return _ALIASES.get(name, name)
-
-    @property
-    def columns(self) -> list[Column]:
-        """The columns of its result."""
-        return [Column(self.setting, TEXT.oid)] if self.word == "show" else []
-
-    @property
-    def ends_transaction(self) -> bool:
-        """Whether it is `commit` or `rollback`, and not a rollback to a savepoint."""
-        return self.tag in ("COMMIT", "ROLLBACK") and "to" not in self.rest.lower().split()
-
-
-def parse_command(sql: str) -> Command | None:
-    """Returns the command in a statement; None for a statement that the database has to see."""
-    word, *rest = sql.split() or [""]
-    command = Command(word.lower(), " ".join(rest))
-    is_setting = command.word == "show" and command.setting in (*_FIXED, "timezone")
-    return command if is_setting or command.word in _TAGS else None
 
 
 class Session:
@@ -117,38 +33,57 @@ class Session:
         ask: asks the user's database.
         options: from the client's first message.
         zones: DuckDB's name for each time zone that any session has had.
+
+    Attributes:
+        is_in_transaction: whether the client has begun one. Otherwise, each message or batch is a transaction.
     """
 
     def __init__(self, ask: Ask, options: Mapping[str, str], zones: dict[str, str]) -> None:
         self.is_in_transaction = False
         self._ask = ask
+        self._options = options
         self._zones = zones
-        user = options["user"]
-        self._database = options.get("database") or user
-        self._settings = _FIXED | {"session_authorization": user}
-        self._unreported = REPORTED | {"session_authorization": user}
-        named = [value for name, value in options.items() if name.lower() == "timezone"]
-        self._first_zone = [*named, *_ZONE_OPTION.findall(options.get("options", "")), "local"][0]
-        self._committed_zone = self._zone_after_commit = ""
+        self._user = options["user"]
+        self._database = options.get("database") or self._user
+        self._settings = settings.Settings({})
+        self._reported: dict[str, str] = {}
+        self._views: dict[str, list[Column]] = {}
 
-    async def start(self) -> None:
-        """Sets the time zone that the client has asked for. Raises `SqlError`."""
-        await self._set_zone(self._first_zone)
+    async def start(self, zone: str) -> None:
+        """Takes the settings that the client has asked for, or else the port's time zone. Raises `SqlError`."""
+        pairs = [*_OPTION.findall(self._options.get("options", "")), *self._options.items()]
+        asked = {name.lower().replace("-", "_"): value for name, value in pairs}
+        first = {name: await self._checked(name, asked[name]) for name in settings.VARIABLE if name in asked}
+        if "timezone" not in first:
+            first["timezone"] = await self._find_zone(zone)
+        usual = {"session_authorization": self._user, "statement_timeout": "0"}
+        self._settings = settings.Settings(settings.FIXED | usual | first)
 
     def take_unreported(self) -> dict[str, str]:
         """Returns the settings of which the client has yet to be told."""
-        unreported = self._unreported
-        self._unreported = {}
-        return unreported
+        told = self._reported
+        own = {"session_authorization": self._user, "TimeZone": self._settings.current["timezone"]}
+        self._reported = settings.REPORTED | own
+        return {name: value for name, value in self._reported.items() if told.get(name) != value}
 
     async def ask(self, question: Question) -> Result:
         """Returns the database's result for a statement, with this session's settings. Raises `SqlError`."""
-        return await self._ask(msgspec.structs.replace(question, database=self._database, settings=self._settings))
+        values = self._settings.current
+        question = msgspec.structs.replace(question, database=self._database, settings=values, views=self._views)
+        timeout = values["statement_timeout"]
+        try:
+            async with asyncio.timeout(settings.parse_timeout_ms(timeout) / 1000 or None):
+                return await self._ask(question)
+        except TimeoutError:  # tools look for PostgreSQL's words
+            raise SqlError(State.CANCELLED, f"canceling statement due to statement timeout ({timeout})") from None
 
-    def show(self, command: Command) -> Result:
-        """Returns the result of `show`."""
+    async def show(self, command: Command) -> Result:
+        """Returns the result of `show` or `set_config`. Raises `SqlError`."""
+        value = ""
+        if command.word == "set_config":
+            value = await self._set(command)
         result = Result()
-        result.add(wire.data_rows([[wire.cell(self._settings[command.setting].encode())]], 1))
+        result.add(wire.data_rows([[wire.cell(self._settings.current.get(command.name, value).encode())]], 1))
         return result.finish(Answer(columns=command.columns, row_count=1))
 
     async def run(self, command: Command) -> None:
@@ -157,45 +92,63 @@ class Session:
             self.is_in_transaction = True
         elif command.ends_transaction:
             self.is_in_transaction = command.rest.lower().endswith("and chain")
-            self._use_zone(self._zone_after_commit if command.tag == "COMMIT" else self._committed_zone)
-            self._committed_zone = self._zone_after_commit = self._settings["timezone"]
+            self._settings.end_transaction(commits=command.tag == "COMMIT")
+        elif command.word == "savepoint":
+            self._settings.save(command.name)
+        elif command.word == "rollback":
+            self._settings.roll_back_to(command.name)
+        elif command.word == "release":
+            self._settings.release(command.name)
         elif command.word == "set":
-            await self._set(command.rest)
-        elif command.word in ("reset", "discard") and command.setting in ("all", "timezone"):
-            await self._set_zone(self._first_zone)
+            await self._set(command)
+        elif command.word in ("reset", "discard"):
+            for name in settings.VARIABLE:
+                if command.name in (name, "all"):
+                    self._settings.set(name, self._settings.first[name])
+            if command.word == "discard" and command.name in ("all", "temp", "temporary"):
+                self._views = {}
+        elif command.word == "drop":
+            if command.name not in self._views:
+                raise SqlError(State.READ_ONLY, f"the port only reads, and {command.name!r} is no temporary view")
+            self._views = {name: columns for name, columns in self._views.items() if name != command.name}
 
-    async def _set(self, words: str) -> None:
-        found = _SET.fullmatch(words)
-        name = found[1].lower() if found else words
-        name = _ALIASES.get(name, name)
-        value = found[2].strip("'\"") if found else ""
-        if name == "timezone":
-            is_default = value.lower() in ("default", "local")
-            await self._set_zone(self._first_zone if is_default else value, is_local=words.lower().startswith("local "))
-        elif name in _FIXED:
-            if not re.fullmatch(f"{_SPELLINGS.get(name, _FIXED[name])}|default", value, re.IGNORECASE):
-                raise SqlError(State.NOT_SUPPORTED, f"{name} is always {_FIXED[name]!r} at this port")
-        elif name not in _HARMLESS:
-            raise SqlError(State.UNKNOWN_SETTING, f"the port has no setting {name!r}; only TimeZone can be set")
+    def add_view(self, name: str, columns: list[Column]) -> None:
+        """Has the catalog list a query's columns under a name. Raises `SqlError`."""
+        if name in self._views:
+            raise SqlError(State.DUPLICATE_TABLE, f"the temporary view {name!r} exists already")
+        if len(self._views) >= VIEWS_MAX:
+            raise SqlError(State.TOO_LARGE, f"a connection has at most {VIEWS_MAX} temporary views; drop one of them")
+        self._views = self._views | {name: columns}
 
-    async def _set_zone(self, name: str, *, is_local: bool = False) -> None:
-        """Sets the zone. As in PostgreSQL, a rollback takes that back, and so does a commit after `set local`."""
-        if offset := _POSIX_OFFSET.fullmatch(name):  # for PostgreSQL, UTC+1 lies west of Greenwich
-            name = ("-" if offset[1] == "+" else "+") + offset[2]
-        elif not name[:1].isalpha():  # PostgreSQL reads +1 and +01:00 with opposite signs
-            raise SqlError(State.INVALID_VALUE, f"found the time zone {name!r}, expected a name such as Europe/Berlin")
+    def end_batch(self, *, has_failed: bool) -> None:
+        """Ends the transaction of a message or a batch, unless the client has begun a longer one."""
+        if not self.is_in_transaction:
+            self._settings.end_transaction(commits=not has_failed)
+
+    async def _set(self, command: Command) -> str:
+        """Does what `set` says, and returns the value as it was written."""
+        name, value = settings.parse_set(command.rest)
+        if name not in settings.VARIABLE:
+            settings.check_has_no_effect(name, value, self._user)
+        elif value.lower() == "default" or (name, value.lower()) == ("timezone", "local"):
+            self._settings.set(name, self._settings.first[name], is_local=command.is_local)
+        else:
+            self._settings.set(name, await self._checked(name, value), is_local=command.is_local)
+        return value
+
+    async def _checked(self, name: str, value: str) -> str:
+        """Returns a client's value for a setting as `show` gives it."""
+        if name == "statement_timeout":
+            return settings.format_timeout(settings.parse_timeout_ms(value))
+        if offset := _POSIX_OFFSET.fullmatch(value):  # for PostgreSQL, UTC+1 lies west of Greenwich
+            value = ("-" if offset[1] == "+" else "+") + offset[2]
+        elif not value[:1].isalpha():  # PostgreSQL reads +1 and +01:00 with opposite signs
+            raise SqlError(State.INVALID_VALUE, f"found the time zone {value!r}, expected a name such as Europe/Berlin")
+        return await self._find_zone(value)
+
+    async def _find_zone(self, name: str) -> str:
         if name.lower() not in self._zones:
             result = await self._ask(Question("zone", name))
             result.close()
             self._zones[name.lower()] = result.answer.zone
-        zone = self._zones[name.lower()]
-        if not is_local:
-            self._zone_after_commit = zone
-        if not self.is_in_transaction:
-            self._committed_zone = zone = self._zone_after_commit
-        self._use_zone(zone)
-
-    def _use_zone(self, zone: str) -> None:
-        if zone != self._settings.get("timezone"):
-            self._settings = self._settings | {"timezone": zone}
-            self._unreported["TimeZone"] = zone
+        return self._zones[name.lower()]

@@ -9,6 +9,8 @@ import re
 from collections.abc import Iterator
 from typing import Literal, NamedTuple, cast
 
+from zbroker.gateways.sql.sql_error import SqlError, State
+
 Kind = Literal["code", "string", "name", "comment", "parameter", "semicolon"]
 
 _TOKEN = re.compile(
@@ -26,6 +28,9 @@ _TOKEN = re.compile(
     re.VERBOSE | re.DOTALL,
 )
 _COMMENT_MARK = re.compile(r"/\*|\*/")
+_STRING = re.compile(r"[eE]'((?:[^'\\]|\\.|'')*+)'|'((?:[^']|'')*+)'|(\$\w*\$)(.*)\3", re.DOTALL)
+_ESCAPE = re.compile(r"\\(?:([0-7]{1,3})|x([0-9a-fA-F]{1,2})|u([0-9a-fA-F]{4})|(.))|''", re.DOTALL)
+_CONTROLS = {"b": "\b", "f": "\f", "n": "\n", "r": "\r", "t": "\t"}
 
 
 class Token(NamedTuple):
@@ -69,6 +74,32 @@ def split_statements(text: str) -> list[str]:
 def count_parameters(sql: str) -> int:
     """Returns the highest number among the placeholders $1, $2 and so on."""
     return max((int(token.text[1:]) for token in tokens(sql) if token.kind == "parameter"), default=0)
+
+
+def name_in(word: str) -> str:
+    """Returns the name that a word with or without quotes stands for."""
+    return word[1:-1].replace('""', '"') if word.startswith('"') else word.lower()
+
+
+def string_in(constant: str) -> str:
+    r"""Returns the text that a constant stands for. Raises `SqlError`.
+
+    >>> string_in(r"E'\t\x41'''"), string_in("$$a$$")
+    ("\tA'", 'a')
+    """
+    found = _STRING.fullmatch(constant)
+    if not found:
+        raise SqlError(State.INVALID_QUERY, f"found {constant[:40]}, expected a text in single quotes")
+    if found[1] is not None:
+        return _ESCAPE.sub(_unescaped, found[1])
+    return found[4] if found[2] is None else found[2].replace("''", "'")
+
+
+def _unescaped(found: re.Match[str]) -> str:
+    octal, byte, code, other = found.groups()
+    if octal or byte or code:
+        return chr(int(octal, 8) if octal else int(byte or code, 16)).encode(errors="replace").decode()
+    return _CONTROLS.get(other, other or "'")
 
 
 def _end_of_comment(sql: str, position: int) -> int | None:

@@ -229,6 +229,7 @@ PARSE_COMPLETE = message(b"1")
 BIND_COMPLETE = message(b"2")
 CLOSE_COMPLETE = message(b"3")
 PORTAL_SUSPENDED = message(b"s")
+COPY_DONE = message(b"c")
 
 
 def negotiation(unknown_options: Sequence[str]) -> bytes:
@@ -276,6 +277,17 @@ def data_rows(rows: Iterable[Sequence[bytes]], width: int) -> bytes:
     """Returns a message for each row of cells."""
     head = struct.Struct("!cIH").pack
     return b"".join([head(b"D", len(body) + 6, width) + body for body in map(b"".join, rows)])
+
+
+def copy_start(width: int, *, is_binary: bool) -> bytes:
+    """Returns the message that begins the answer to a `copy` of so many columns."""
+    return message(b"H", struct.pack(f"!BH{width}H", is_binary, width, *[is_binary] * width))
+
+
+def copy_data(rows: Iterable[bytes]) -> bytes:
+    """Returns a message for each row of a `copy`."""
+    head = struct.Struct("!cI").pack
+    return b"".join([head(b"d", len(row) + 4) + row for row in rows])
 
 
 def completion(tag: str) -> bytes:

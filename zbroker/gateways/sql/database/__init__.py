@@ -9,6 +9,7 @@
 | `copies`, `keeper` | how far each copy reaches, and the one thread that changes the copies |
 | `headroom` | the memory for those changes |
 | `rights` | the topics that the user may read |
-| `catalog`, `topic_columns` | the answers about tables and columns |
-| `parameters`, `rows` | PostgreSQL's values as constants, and a result's values as PostgreSQL's |
+| `catalog`, `topic_columns` | the answers about tables and columns, and the columns of `*` |
+| `session_functions` | `current_user` and its like |
+| `parameters`, `rows`, `copy_rows` | PostgreSQL's values as constants, and a result's values as PostgreSQL's |
 """

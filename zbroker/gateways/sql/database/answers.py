@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import NoReturn
 
 import duckdb
+import msgspec
 
 from zbroker.client.admin.batch_client import StreamsClient
 from zbroker.data.archive.store import ArchiveError
@@ -21,12 +22,13 @@ from zbroker.data.queries.zone_names import set_named_zone
 from zbroker.data.views.cache import Cache
 from zbroker.errors import Forbidden, InvalidRequest
 from zbroker.gateways.sql.channel import Answer, Question, Start
-from zbroker.gateways.sql.database import catalog, guard, parameters, rows
+from zbroker.gateways.sql.database import catalog, copy_rows, guard, parameters, rows, session_functions
 from zbroker.gateways.sql.database.copies import Copies
 from zbroker.gateways.sql.database.job import Job
 from zbroker.gateways.sql.database.rights import Rights
 from zbroker.gateways.sql.database.topic_columns import TopicColumns
 from zbroker.gateways.sql.database.topic_query import TopicQuery, topic_of
+from zbroker.gateways.sql.sql_error import SqlError, State
 from zbroker.protocol.messages import Topic
 from zbroker.shared.security.keys import parse_key
 
@@ -52,7 +54,9 @@ class Answers:
         self._cache = Cache(start.memory)
         self._rights = Rights(self._client)
         self._copies = Copies(self._cache, self._client, start.archive, end)
-        self._catalog = catalog.PgCatalog(TopicColumns(self._client, self._rights, self._copies, start.archive))
+        self._columns = TopicColumns(self._client, self._copies, start.archive)
+        self._catalog = catalog.PgCatalog(self._columns, self._rights)
+        self._described = copy_rows.Described()
         self._turns = threading.Semaphore(QUERIES_MAX)
 
     def answer(self, question: Question, job: Job, send: Send) -> Answer:
@@ -86,14 +90,28 @@ class Answers:
         if question.action == "zone":
             return Answer(zone=self._find_zone(question.text))
         topics = self._rights.topics()
-        if question.action == "describe":
-            return self._describe(question, topics, job)
+        if question.action != "run":
+            answer = self._describe(question, topics, job)
+            if question.action == "describe":
+                self._described.note(question.text, answer.columns)
+            return answer
+        if question.copy is None or question.copy.kind != "binary":
+            return self._run(question, topics, job, send)
+        question = msgspec.structs.replace(question, described=self._described.of(question.text))
+        with copy_rows.explaining_types():
+            return self._run(question, topics, job, send)
+
+    def _run(self, question: Question, topics: Mapping[str, Topic], job: Job, send: Send) -> Answer:
         sql = parameters.with_values(question.text, question.parameter_oids, question.parameters)
         notes: list[str] = []
-        with self._bound(sql, question, topics, job, notes) as (_, result, _, names):
+        with self._bound(sql, question, topics, job, notes) as (connection, result, _, names):
             if question.described is not None:
                 result = rows.as_described(result, question.described)
-            count = rows.send_rows(result, question.binary, self._cache.memory, send)
+            if question.copy is None:
+                pieces = rows.messages(result, question.binary)
+            else:
+                pieces = copy_rows.messages(connection, result, names, question.copy)
+            count = rows.send_within_limits(pieces, self._cache.memory, send)
             return Answer(columns=rows.columns_of(result, names), row_count=count, notes=notes)
 
     def _find_zone(self, name: str) -> str:
@@ -124,15 +142,20 @@ class Answers:
         if SHOW_TABLES.fullmatch(sql):
             sql = "select table_name as name from information_schema.tables order by 1"
         with self._connected() as connection:
+            if question.views:
+                _check_reads_no_view(connection, sql, question)
             if catalog.is_asked(sql) and not _names_topic(connection, sql, topics):
                 with self._catalog.bound(sql, question, topics, job) as (own_connection, result, names):
                     yield own_connection, result, [], names
                 return
             connection.execute(f"set TimeZone = {literal(question.settings['timezone'])}")
+            defined = session_functions.named_in(sql)
+            session_functions.define(connection, question, defined)
             with job.using(connection):
-                lacks_values = question.action == "describe" and bool(question.parameter_oids)
-                query = TopicQuery(connection, sql, topics, lacks_values=lacks_values)
+                lacks_values = question.action == "view" or (question.action != "run" and bool(question.parameter_oids))
+                query = TopicQuery(connection, sql, topics, lacks_values=lacks_values, allowed=defined)
                 self._check_rights(query)
+                query.list_columns(self._columns, job)
                 query.look_at_few(self._client, self._copies, job)
                 while True:
                     query.prepare(self._copies, job)
@@ -157,6 +180,12 @@ class Answers:
             yield connection
         finally:
             self._cache.disconnect(connection)
+
+
+def _check_reads_no_view(connection: duckdb.DuckDBPyConnection, sql: str, question: Question) -> None:
+    names = {path[-1].lower() for path in guard.table_paths(syntax_nodes(connection, sql))}
+    if not names.isdisjoint(map(str.lower, question.views)):
+        raise SqlError(State.NOT_SUPPORTED, "a temporary view only tells its columns; put its query into `with`")
 
 
 def _names_topic(connection: duckdb.DuckDBPyConnection, sql: str, topics: Mapping[str, Topic]) -> bool:

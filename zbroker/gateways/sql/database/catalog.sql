@@ -8,27 +8,21 @@ create view own_types as select one[1]::int8 as id, one[2]::int8 as array_id, on
     one[5]::int as size from unnest(getvariable('types')::text[][]) rows(one);
 create view own_topics as select one[1]::int8 as id, one[2] as name
     from unnest(getvariable('topics')::text[][]) rows(one);
-create view own_columns as select one[1]::int8 as topic, one[2] as name, one[3]::int as place, one[4]::int8 as type
+create view own_columns as select one[1]::int8 as topic, one[2] as name, one[3]::int8 as type, one[4]::int as place
     from unnest(getvariable('topic_columns')::text[][]) rows(one);
 
--- Functions. They hide DuckDB's functions of the same names.
+-- Functions, beside those of `session_functions.py`. They hide DuckDB's functions of the same names.
 
-create macro current_setting(wanted) as (select own.setting from own_settings own where own.name = lower(wanted));
 -- asyncpg switches `jit` off before it asks about a type.
 create macro set_config(wanted, value, is_local) as
     if(current_setting(wanted) = value, value, error('set_config changes no setting at this port; use `set`'));
-create macro current_database() as getvariable('database')::text;
-create macro current_catalog() as getvariable('database')::text;
-create macro current_schema() as 'public';
 create macro current_schemas(with_own) as ['pg_catalog', 'public'];
-create macro current_user() as current_setting('session_authorization');
-create macro session_user() as current_setting('session_authorization');
-create macro version() as 'PostgreSQL 15.0 (zbroker, with DuckDB''s SQL)';
 create macro array_lower(list, dimension) as 1;
 create macro array_upper(list, dimension) as len(list);
 create macro array_to_string(list, separator) as list_aggregate(list::text[], 'string_agg', separator);
 create macro format_type(wanted, modifier) as (select own.long_name from own_types own where own.id = wanted);
-create macro to_regtype(wanted) as (select own.id from own_types own where wanted in (own.name, own.long_name));
+create macro to_regtype(wanted) as
+    (select own.id from own_types own where wanted in (own.name, own.long_name, own.id::text));
 create macro regclass_of(wanted) as coalesce(
     try_cast(wanted as int8), (select own.id from own_topics own where own.name = trim(wanted, '"')), 0);
 create macro quote_ident(word) as
@@ -36,6 +30,8 @@ create macro quote_ident(word) as
         word, '"' || replace(word, '"', '""') || '"');
 create macro parse_ident(words) as
     list_transform(regexp_extract_all(words, '"[^"]*"|[^.]+'), lambda word: trim(word, '"'));
+create macro list_of(words) as
+    list_transform(regexp_extract_all(words, '"[^"]*"|[^{}, ]+'), lambda word: trim(word, '"'));
 create macro no_definition(a) as null::text, (a, b) as null::text, (a, b, c) as null::text;
 create macro pg_advisory_unlock_all() as null::text;
 create macro pg_backend_pid() as 1;
@@ -101,12 +97,13 @@ create view pg_type as select
     id as oid, name as typname, 11::int8 as typnamespace, 0::int8 as typowner, size as typlen, false as typbyval,
     'b' as typtype, null::text as typcategory, false as typispreferred, true as typisdefined, ',' as typdelim,
     0::int8 as typrelid, null::text as typsubscript, element as typelem, array_id as typarray, null::text as typinput,
-    null::text as typoutput, null::text as typreceive, null::text as typsend, null::text as typmodin,
+    null::text as typoutput, sender || 'recv' as typreceive, sender || 'send' as typsend, null::text as typmodin,
     null::text as typmodout, null::text as typanalyze, null::text as typalign, null::text as typstorage,
     false as typnotnull, 0::int8 as typbasetype, -1 as typtypmod, 0 as typndims, 0::int8 as typcollation,
     null::text as typdefaultbin, null::text as typdefault, null::text[] as typacl
-    from (select id, name, size, array_id, 0::int8 as element from own_types
-        union all select array_id, '_' || name, -1, 0, id from own_types);
+    from (select id, name, size, array_id, 0::int8 as element,
+            name || if(regexp_matches(name, '^(bool|bytea|int.$|text|float)'), '', '_') as sender from own_types
+        union all select array_id, '_' || name, -1, 0, id, 'array_' from own_types);
 
 -- The tables that are always empty.
 

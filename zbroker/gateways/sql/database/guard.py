@@ -31,7 +31,10 @@ _QUERY_NODES = ("SELECT_NODE", "SET_OPERATION_NODE", "RECURSIVE_CTE_NODE")
 def parse_select(connection: duckdb.DuckDBPyConnection, sql: str) -> list[Node]:
     """Returns the nodes of one `select`. Raises `InvalidRequest` for a syntax error, and otherwise `SqlError`."""
     if _CURSOR.match(sql):  # DuckDB would only find a syntax error
-        raise SqlError(State.NOT_SUPPORTED, "the port has no named cursors; run the `select` by itself")
+        problem = (
+            "a cursor only goes forward, within its transaction; write `declare c cursor for …` and `fetch 9 from c`"
+        )
+        raise SqlError(State.NOT_SUPPORTED, problem)
     tree = syntax_tree(connection, sql)
     if tree["error"] and tree["error_type"] == "parser":
         check_syntax(connection, sql)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 import struct
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 
 import duckdb
 
@@ -64,6 +64,10 @@ _CELL = r"coalesce(octet_length({0})::integer::bit::blob || {0}, '\xFF\xFF\xFF\x
 _EXACT_TYPES = (pg_types.INT2, pg_types.INT4, pg_types.INT8, pg_types.NUMERIC)
 
 
+Piece = tuple[int, bytes]
+"""A number of rows, and their messages."""
+
+
 def columns_of(result: duckdb.DuckDBPyRelation, names: Sequence[str] = ()) -> list[Column]:
     """Returns a result's columns as a client sees them, with other names if there are any."""
     names = names or result.columns
@@ -95,20 +99,29 @@ def as_described(result: duckdb.DuckDBPyRelation, described: Sequence[Column]) -
     return result.project(", ".join(cells))
 
 
-def send_rows(
-    result: duckdb.DuckDBPyRelation, binary: Sequence[bool], size_max: int, send: Callable[[bytes], None]
-) -> int:
-    """Computes a result, passes its rows on as messages, and returns their number. Raises `SqlError`."""
+def messages(result: duckdb.DuckDBPyRelation, binary: Sequence[bool]) -> Iterator[Piece]:
+    """Computes a result, and yields a message for each row. Raises `SqlError`."""
+    width = len(result.columns)
+    return ((len(rows), wire.data_rows(rows, width)) for rows in cells_of(result, binary))
+
+
+def cells_of(result: duckdb.DuckDBPyRelation, binary: Sequence[bool]) -> Iterator[Sequence[Sequence[bytes]]]:
+    """Computes a result, and yields some rows at a time. Each value follows its length."""
     kinds = [BY_OID[column.oid] for column in columns_of(result)]
     formats = list(zip(kinds, wire.each_format(binary, len(kinds)), strict=True))
     values = (f"{_bytes_of(*form).format(f'#{number}')} as c{number}" for number, form in enumerate(formats, 1))
     cells = (_CELL.format(f"c{number}") for number in range(1, len(formats) + 1))
     encoded = result.project(", ".join(values)).project(", ".join(cells))
     numerics = [place for place, form in enumerate(formats) if form == (pg_types.NUMERIC, True)]
+    for rows in batches(encoded):
+        yield [_with_numerics(row, numerics) for row in rows] if numerics else rows
+
+
+def send_within_limits(pieces: Iterable[Piece], size_max: int, send: Callable[[bytes], None]) -> int:
+    """Passes messages on, and returns the number of rows. Raises `SqlError`."""
     count = size = 0
-    for rows in _batches(encoded):
-        data = wire.data_rows((_with_numerics(row, numerics) for row in rows) if numerics else rows, len(kinds))
-        count += len(rows)
+    for rows, data in pieces:
+        count += rows
         size += len(data)
         if count > ROWS_MAX or size > size_max:
             limit = f"{ROWS_MAX:,} rows" if count > ROWS_MAX else format_size(size_max)
@@ -117,7 +130,8 @@ def send_rows(
     return count
 
 
-def _batches(encoded: duckdb.DuckDBPyRelation) -> Iterator[list[tuple[bytes, ...]]]:
+def batches(encoded: duckdb.DuckDBPyRelation) -> Iterator[list[tuple[bytes, ...]]]:
+    """Computes a result whose values are bytes, and yields some rows at a time."""
     try:
         rows = iter(encoded.iter_rows())
         while batch := list(itertools.islice(rows, _ROWS_AT_ONCE)):
@@ -128,11 +142,16 @@ def _batches(encoded: duckdb.DuckDBPyRelation) -> Iterator[list[tuple[bytes, ...
         raise
 
 
+def text_of(kind: PgType) -> str:
+    """Returns the SQL for a value's text, with `{0}` for the value."""
+    return _TEXT.get(kind, "{0}::varchar")
+
+
 def _bytes_of(kind: PgType, is_binary: bool) -> str:
     """Returns the SQL for a value's bytes, with `{0}` for the value."""
     if is_binary and kind in _BINARY:
         return _BINARY[kind]
-    return f"encode({_TEXT.get(kind, '{0}::varchar')})"
+    return f"encode({text_of(kind)})"
 
 
 def _with_numerics(row: tuple[bytes, ...], places: Sequence[int]) -> list[bytes]:

@@ -47,6 +47,7 @@ from zbroker.gateways.sql.database.column_names import find_names
 from zbroker.gateways.sql.database.copies import Copies, Copy
 from zbroker.gateways.sql.database.job import Job
 from zbroker.gateways.sql.database.rows import ROWS_MAX
+from zbroker.gateways.sql.database.topic_columns import TopicColumns
 from zbroker.gateways.sql.pg_types import BY_OID, Column
 from zbroker.gateways.sql.sql_error import SqlError, State
 from zbroker.protocol.messages import Topic
@@ -75,6 +76,7 @@ class TopicQuery:
     Args:
         topics: those that the user sees.
         lacks_values: whether nulls stand in for its parameters, so that only the result's types count.
+        allowed: the functions of DuckDB's that the connection has replaced.
 
     Attributes:
         topics: those that the query reads.
@@ -82,7 +84,13 @@ class TopicQuery:
     """
 
     def __init__(
-        self, connection: duckdb.DuckDBPyConnection, sql: str, topics: Mapping[str, Topic], *, lacks_values: bool
+        self,
+        connection: duckdb.DuckDBPyConnection,
+        sql: str,
+        topics: Mapping[str, Topic],
+        *,
+        lacks_values: bool,
+        allowed: Sequence[str] = (),
     ) -> None:
         names = sorted(topics)
         nodes = guard.parse_select(connection, sql)
@@ -91,7 +99,7 @@ class TopicQuery:
             if len(path) == 3 and not topic_at(path, names) and topic_of(path[1:], names):
                 sql = rename_table(sql, path, path[1:])
                 nodes = guard.parse_select(connection, sql)
-        guard.check_functions(nodes)
+        guard.check_functions(nodes, allowed)
         if unknown := guard.find_unknown_table(connection, nodes, lambda path: bool(topic_of(path, names))):
             # No names are suggested, since the user also sees the topics that it may only write.
             raise UnknownTopic(f"there is no topic {'.'.join(unknown)!r}; `show tables` lists the topics")
@@ -104,6 +112,7 @@ class TopicQuery:
         self._sql = sql
         self._nodes = nodes
         self._lacks_values = lacks_values
+        self._has_star = any(node.get("class") == "STAR" for node in nodes)
         self._expressions = Expressions(connection)
         self._catalog = Catalog(connection)
         self._scopes = {name: Scope(nodes, name, self._expressions, is_fetched_now=True) for name in self.topics}
@@ -112,8 +121,16 @@ class TopicQuery:
         self._may_have_expired: list[Topic] = []
         self._mistake = ""
         """Why the query could not be bound with the columns of its periods."""
+        self._columns: TopicColumns | None = None
         self._few: _Few | None = None
         self._more: Iterator[_Few] = iter(())
+
+    def list_columns(self, columns: TopicColumns, job: Job) -> None:
+        """Has `*` give the columns that the catalog lists, whichever records the query reads."""
+        if self._has_star:
+            self._columns = columns
+            for topic in self.topics.values():
+                columns.prepare(topic, job)
 
     def look_at_few(self, client: BatchClient, copies: Copies, job: Job) -> None:
         """Has a query such as `limit 5` try a few records first, unless the copy has all of its records anyway."""
@@ -180,7 +197,7 @@ class TopicQuery:
         if needs_other_records(self._nodes, name):
             return ALWAYS
         if self._lacks_values:  # the client remembers the columns, whichever period it asks for later
-            return ALWAYS if any(node.get("class") == "STAR" for node in self._nodes) else Period(now_ms())
+            return ALWAYS if self._has_star else Period(now_ms())
         return self._scopes[name].find_log_period()
 
     def _choice(self, name: str) -> Choice:
@@ -236,11 +253,15 @@ class TopicQuery:
         return binder
 
     def _rows_in(self, copies: Mapping[str, Copy]) -> dict[str, QueryRows]:
-        return {
+        found = {
             name: QueryRows(copy.feed.copy, self._connection, self._sql, self._nodes, self._choice(name))
             for name, copy in copies.items()
             if copy.feed.copy is not None
         }
+        if self._columns is not None:
+            for name, rows in found.items():
+                self._columns.complete(self.topics[name], rows.table)
+        return found
 
     def _add_notes(self, binder: Binder, copies: Mapping[str, Copy], found: Mapping[str, QueryRows]) -> None:
         self.notes = list(dict.fromkeys(self._find_notes(binder, copies, found)))
@@ -257,7 +278,7 @@ class TopicQuery:
         """Binds the query. Without values, a number that is whole so far is a double."""
         inputs = {name: rows.as_input(self._choice(name)) for name, rows in copies.items()}
         fractions: Fractions = "expected" if self._lacks_values else "found"
-        binder = Binder(self._catalog, self._expressions, self._paths, inputs, fractions=fractions)
+        binder = Binder(self._catalog, self._expressions, self._paths, inputs, fractions=fractions, has_short_star=True)
         tables = {name: one.table for name, one in inputs.items()}
         with explaining_columns(tables, self._catalog, self._nodes, self._expressions):
             binder.prepare(self._sql, self._nodes, None)
