@@ -63,7 +63,7 @@ jobs:
       matrix:
         part:
           [histories, apps, faults, releases, machines, upgrades, programs, losses, events, timed,
-           newest, celery, windows, arm, 32bit, lowest]
+           newest, celery, sqltools, windows, arm, 32bit, lowest]
     container: *debian
     steps:
       - *checkout

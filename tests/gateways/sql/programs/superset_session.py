@@ -1,0 +1,56 @@
+"""Sets Superset up, sends it the requests of its pages for the URL in the first argument, and prints what they show."""
+
+import json
+import sys
+
+from flask_migrate import upgrade
+from superset.app import create_app
+
+app = create_app()
+app.config["WTF_CSRF_ENABLED"] = False
+with app.app_context():
+    upgrade()
+    security = app.appbuilder.sm
+    app.appbuilder.add_permissions(update_perms=True)
+    security.sync_role_definitions()
+    security.add_user("admin", "Ada", "Admin", "admin@example.org", security.find_role("Admin"), "admin")
+
+browser = app.test_client()
+browser.post("/login/", data={"username": "admin", "password": "admin"})
+
+
+def ask(path, **body):
+    reply = browser.post(path, json=body) if body else browser.get(path)
+    if reply.status_code not in (200, 201):
+        sys.exit(f"{path}: {reply.status_code} {reply.text}")
+    return reply.json
+
+
+source = {"database_name": "plant", "sqlalchemy_uri": sys.argv[1]}
+ask("/api/v1/database/test_connection/", **source)
+database = ask("/api/v1/database/", **source)["id"]
+schemas = ask(f"/api/v1/database/{database}/schemas/")["result"]
+tables = ask(f"/api/v1/database/{database}/tables/?q=(schema_name:public)")["result"]
+table = ask(f"/api/v1/database/{database}/table_metadata/?name=ovens&schema=public")
+preview = ask("/api/v1/sqllab/execute/", database_id=database, schema="public", sql=table["selectStar"])
+dataset = ask("/api/v1/dataset/", database=database, schema="public", table_name="ovens")["id"]
+samples = ask(f"/datasource/samples?datasource_type=table&datasource_id={dataset}", filters=[])
+time = {"columnType": "BASE_AXIS", "expressionType": "SQL", "sqlExpression": "_timestamp", "label": "_timestamp"}
+query = {
+    "columns": [time | {"timeGrain": "PT1M"}],
+    "metrics": [
+        {"expressionType": "SIMPLE", "aggregate": "AVG", "column": {"column_name": "celsius"}, "label": "mean"}
+    ],
+    "filters": [{"col": "_timestamp", "op": "TEMPORAL_RANGE", "val": "2026-03-02T12:00:30 : 2026-03-03T00:00:00"}],
+    "row_limit": 1000,
+}
+chart = ask("/api/v1/chart/data", datasource={"id": dataset, "type": "table"}, queries=[query])
+found = {
+    "schemas": schemas,
+    "tables": [one["value"] for one in tables],
+    "columns": [one["name"] for one in table["columns"]],
+    "preview": preview["data"],
+    "samples": samples["result"]["data"],
+    "chart": sorted(chart["result"][0]["data"], key=lambda row: row["_timestamp"]),
+}
+print(json.dumps(found))
