@@ -90,6 +90,7 @@ def test_an_archive_supplies_the_expired_records(archive, tmp_path):  # noqa: F8
         sql = f'select list(n order by n) from "{archive.topic}" where _timestamp > now() - to_hours(%s)'
         assert db.execute(sql, [30]).fetchall() == [([-1, 0, 1],)]
         assert db.execute(sql, [999]).fetchall() == [([-1, 0, 1, 2, 3, 4, 5],)]
+        assert db.execute(f'select * from "{archive.topic}" order by _timestamp').fetchone()[3:] == (0, 5)
 
 
 QUERIES = [
