@@ -75,6 +75,11 @@ def test_the_timeout_stops_a_statement_and_its_work(db, sql):
     assert db.execute("select count(*) from pings").fetchall() == [(1,)]
 
 
+def test_an_endless_timeout_leaves_the_connection_usable(db):
+    db.execute("set statement_timeout = '999999999999.3d'")
+    assert db.execute("select count(*) from pings").fetchall() == [(1,)]
+
+
 def test_a_client_may_ask_for_a_timeout_when_it_connects(port):
     with connect(port, options="-c statement_timeout=20") as db:
         db.execute("set statement_timeout = 0; reset all")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import re
 from collections import deque
 from collections.abc import Iterator
@@ -76,11 +77,9 @@ class _Words:
 
     def __init__(self, sql: str) -> None:
         self._pieces: deque[str] = deque()
-        for token in tokens(sql):
-            if token.kind == "name" and self._pieces and self._pieces[-1].startswith('"'):  # a doubled quote
-                self._pieces[-1] += token.text
-            else:
-                self._pieces += _WORD.findall(token.text) if token.kind == "code" else [token.text]
+        for kind, group in itertools.groupby((token for token in tokens(sql) if token.text), lambda token: token.kind):
+            text = "".join(token.text for token in group)  # a doubled quote divides a name
+            self._pieces += _WORD.findall(text) if kind == "code" else [text]
 
     @property
     def next(self) -> str:

@@ -33,6 +33,7 @@ FIXED = {name.lower(): value for name, value in REPORTED.items()} | {
 }
 VARIABLE = ("timezone", "statement_timeout")
 SHOWN = frozenset((*FIXED, *VARIABLE, "session_authorization"))
+TIMEOUT_MAX_MS = 2**31 - 1
 SAVEPOINTS_MAX = 1000
 """Older savepoints are forgotten. Some drivers set one before each statement, and release none."""
 
@@ -92,7 +93,7 @@ def parse_timeout_ms(text: str) -> int:
         raise SqlError(
             State.INVALID_VALUE, f"found the timeout {text!r}, expected milliseconds, or a time such as '5s'"
         )
-    return round(float(found[1]) * _UNITS_MS[found[2] or "ms"])
+    return min(round(float(found[1]) * _UNITS_MS[found[2] or "ms"]), TIMEOUT_MAX_MS)
 
 
 def format_timeout(timeout_ms: int) -> str:
