@@ -6,8 +6,8 @@ With a *log version*, the producer need not ask first whether the log still has 
 a log only grows at its end. No version ever returns, not even from an old disk image, so a refusal stays true.
 
 `conflict` is final for every attempt of a write, also for one that is still on its way. So it is answered only once the
-records that contradict the request are committed, and only by a leader that is confirmed. While a transaction is open,
-nobody can read to the log's end, and the producer is told to repeat.
+records that contradict the request are committed, and only by a leader that is confirmed and has `min_insync` replicas
+in sync. While a transaction is open, nobody can read to the log's end, and the producer is told to repeat.
 """
 
 from __future__ import annotations
@@ -104,13 +104,18 @@ def _refuse_once_committed(partition: Partition, request: ProduceIf, deadline: i
     found = f"not at {expected}" if end != expected else "but has changed since it was read"
     conflict = Conflict(f"{partition.name} ends at offset {end}, {found}; read on and try again", end=end)
 
+    def refuse() -> None:
+        # With too few in sync, an earlier leader may be elected again, and commit an attempt that only its log has.
+        is_final = partition.leader is not None and len(partition.leader.isr) >= partition.settings.min_insync
+        respond(conflict if is_final else partition.not_enough_replicas_error())
+
     def on_committed(response: Response, body: Buffer | None = None) -> None:
         if isinstance(response, ZBrokerError):
             refusal = to_error_reply(response, 0)
             refusal.outcome_unknown = False  # that is said of the batches that were appended
             respond(refusal, body)
         else:
-            partition.refuse_as_leader(respond, conflict)
+            partition.respond_as_leader(respond, refuse)
 
     partition.produce_purgatory.add(on_committed, ProduceReply(), end, deadline)
     partition.acknowledge()
