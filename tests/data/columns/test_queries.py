@@ -81,12 +81,21 @@ def test_a_mixed_field_needs_no_join_which_would_lose_the_order(servers, admin, 
         ("select list(n) from (select n from T)", (list(range(30)),)),
         ("select string_agg(n, '') from T", ("".join(map(str, range(30))),)),
         ("pivot (select n, _partition from T) on _partition using last(n)", (29,)),
+        ("select distinct first(n) over w, last(n) over w from T window w as (partition by _partition)", (0, 29)),
+        ("select bool_and(n = m + 1) from (select n, lag(n) over (partition by _partition) m from T)", (True,)),
+        ("select distinct on (_partition) n from T order by _partition", (0,)),
     ],
 )
 def test_an_aggregate_without_an_order_gets_the_records_in_the_logs_order(state, servers, topic, sql, expected):
     # Files whose types differ are parts of a union.
     fill(servers, topic, [json.dumps({"n": n, "state": "on" if n // 3 % 2 else 1}) for n in range(30)])
     assert ask(servers, sql.replace("T", topic)).fetchall() == [expected]
+
+
+def test_first_and_last_do_not_depend_on_which_thread_is_faster(state, servers, topic):
+    fill(servers, topic, [json.dumps({"n": n, "state": "on" if n // 3 % 2 else 1}) for n in range(30)])
+    result = ask(servers, f"select first(n), last(n) from {topic}")
+    assert {row for _ in range(100) for row in result.fetchall()} == {(0, 29)}
 
 
 QUERIES = [

@@ -37,6 +37,15 @@ def test_last_without_an_order_takes_the_newest_record_of_all_files(site, state)
     assert site.rows() == [{"_key": "a", "oldest": 0, "newest": 10}]
 
 
+def test_a_list_of_a_compacted_topics_records_has_the_logs_order(site, state):
+    site.create(cleanup="compact")
+    for n in (*range(6), 3, 1):
+        site.send({"n": n}, key=f"k{n}")
+    sql = "select _partition as p, list(n) as numbers from T group by all"
+    site.refresh(sql)
+    assert site.query(sql) == site.rows() == [{"p": 0, "numbers": [0, 2, 4, 5, 3, 1]}]
+
+
 @pytest.mark.parametrize("seed", range(10))
 def test_deleted_and_damaged_files_change_no_row(site, state, seed):
     chance = random.Random(seed)

@@ -1,4 +1,4 @@
-"""Gives records in the log's order to the aggregates whose results depend on it. Pure."""
+"""Gives records in the log's order to the queries whose results depend on it. Pure."""
 
 from __future__ import annotations
 
@@ -10,25 +10,33 @@ from zbroker.data.queries.statement import Node, has_name
 
 _ENDS = ("first", "last")
 _BY_ARRIVAL = (*_ENDS, *LISTS, *JOINS_TEXTS, "json_group_array", "json_group_object")
+_IN_WINDOWS = (*_BY_ARRIVAL, "first_value", "last_value", "nth_value", "lag", "lead", "row_number")
 
 
 def takes_row_order(sql: str, nodes: Sequence[Node]) -> bool:
-    """Returns whether a query has an aggregate such as `last(x)` or `list(x)` without an `order by` of its own."""
+    """Returns whether a query has `last(x)`, `lag(x)`, `distinct on` or the like without an order that decides it."""
     if not nodes:  # a PIVOT has no syntax tree
         return any(has_name(sql, name) for name in _BY_ARRIVAL)
-    return any(
-        node.get("class") == "FUNCTION"
-        and function_of(node) in _BY_ARRIVAL
-        and not node["order_bys"]["orders"]
-        and not (function_of(node) in _ENDS and len(arguments_of(node)) > 1)
-        for node in nodes
-    )
+    return any(map(_lacks_order, nodes))
+
+
+def _lacks_order(node: Node) -> bool:
+    name = function_of(node)
+    if node.get("class") == "WINDOW":
+        return name in _IN_WINDOWS and not node["orders"] and not node["arg_orders"]
+    if node.get("class") == "FUNCTION":
+        is_by_time = name in _ENDS and len(arguments_of(node)) > 1
+        return name in _BY_ARRIVAL and not node["order_bys"]["orders"] and not is_by_time
+    modifiers = node.get("modifiers", ())
+    keys, orders = (sum(len(one.get(part, ())) for one in modifiers) for part in ("distinct_on_targets", "orders"))
+    return keys > 0 and orders <= keys
 
 
 def in_order(rows: str) -> str:
-    """Returns the query for the same rows, which reach an aggregate in their order.
+    """Returns the query for the same rows, which reach an aggregate in the log's order.
 
-    DuckDB otherwise reads files side by side, and even with one thread it reads the first part of a union last.
-    Numbering the rows prevents both, and needs no sorting. No filter passes the numbering, so other queries do without.
+    DuckDB reads files and the parts of a union side by side, and only sorting undoes that. Numbering the sorted rows
+    keeps them in one thread. No filter passes the numbering, so other queries do without.
     """
-    return f"select * from ({rows}) qualify row_number() over () > 0"
+    ordered = f"select * from ({rows}) order by _partition, _generation, _offset"
+    return f"select * from ({ordered}) qualify row_number() over () > 0"
