@@ -102,6 +102,10 @@ def test_a_sum_of_numerics_has_no_digits_from_rounding(topics, others, field, va
     assert ask(sql.replace("V", field)) == [(total, float(Decimal(str(total)) * 10), None)]
 
 
+def test_numerics_that_cancel_out_give_no_negative_zero(topics):
+    assert str(topics(t=[{"v": -0.1}, {"v": -0.2}, {"v": 0.3}])("select sum(v::numeric) from t")) == "[(0.0,)]"
+
+
 def test_casts_of_constants_keep_their_digits_unless_they_name_a_size(topics):
     ask = topics(t=[{"n": 16_777_217}])
     [(number, field, constant)] = ask("select 1.23456::numeric, n::float, 16777217::float from t")

@@ -162,4 +162,5 @@ def _total(call: Call, number: str) -> str:
     if not call.args[0].is_exact:
         return call.render(number)
     places = f"14 - floor(log10(least(greatest({call.render(f'abs({number})')}, 1e-200), 1e14)))"
-    return f"format('{{:.{{}}f}}', {call.render(number, name='fsum')}, ({places})::integer)::double"
+    # Adding 0 turns -0.0 into 0.0.
+    return f"(format('{{:.{{}}f}}', {call.render(number, name='fsum')}, ({places})::integer)::double + 0)"
