@@ -126,6 +126,14 @@ def test_a_numeric_null_keeps_the_decimals_beside_it_exact(sql, topics):
     assert topics(t=[{"price": 0.1}, {"price": 0.2}])(sql) == [(Decimal("0.3"),)]
 
 
+@pytest.mark.parametrize("start", ["0", "null"])
+@pytest.mark.parametrize("amount", ["0.25", "price::decimal(18, 2)", "price::double"])
+def test_a_recursion_that_starts_with_a_bare_numeric_keeps_later_fractions(start, amount, topics):
+    step = f"select i + 1, coalesce(total, 0) + {amount} from r, t where i < 3"
+    sql = f"with recursive r(i, total) as (select 0, {start}::numeric union all {step}) select max(total) from r"
+    assert topics(t=[{"price": 0.25}])(sql) == [(0.75,)]
+
+
 @pytest.mark.parametrize("path", ["n", "o.n"])
 @pytest.mark.parametrize("strays", [[], [0.5], ["n/a"]], ids=str)
 def test_whole_numbers_are_divided_as_whole_numbers(strays, path, topics):

@@ -145,7 +145,9 @@ class Rewriter:
             )
             columns.append(Column(name, shared))
             for own, value in zip(items, values, strict=True):
-                is_cast = value.type != shared.type and shared.type != "?" and shared.is_from_field
+                # A recursion would keep the type of its first row, even of `0::numeric` or `null::numeric`.
+                may_widen = shared.is_from_field or value.type == "DECIMAL(18,0)"
+                is_cast = value.type != shared.type and shared.type != "?" and may_widen
                 own.append(f"{value.sql}{f'::{shared.type}' * is_cast} as {identifier(name)}")
         heads = [", ".join(one.sql for one in found.values()) for found in cells]
         return [
