@@ -22,7 +22,7 @@ from zbroker.errors import (
     UnknownProducer,
 )
 from zbroker.protocol import messages
-from zbroker.protocol.batch import NO_PRODUCER, encode_batch
+from zbroker.protocol.batch import NO_PRODUCER, Buffer, encode_batch
 
 ABSENT = -1
 """The revision of a key without a value."""
@@ -126,7 +126,7 @@ class TableWriter:
         return reply.base_offset
 
     def _append_if(
-        self, batch: bytes, timeout: int, key: bytes, value: bytes | None, timestamp: int
+        self, batch: Buffer, timeout: int, key: bytes, value: bytes | None, timestamp: int
     ) -> Operation[messages.ProduceReply]:
         """Appends a batch unless its key has changed behind the copy. The copy takes the record if it is the next."""
         reader, copy = self._reader, self._reader.copy

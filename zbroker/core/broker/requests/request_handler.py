@@ -643,10 +643,11 @@ class RequestHandler:
         partition, quota = self._find_partition(request, now), self._replica_manager.fetch_quota
         is_versioned = partition.settings.compacts and self._quorum.cluster_state.feature_level >= LOG_VERSION_LEVEL
 
-        def respond(reply: Response, body: Buffer | None = None) -> None:
-            if is_versioned and isinstance(reply, messages.ListOffsetsReply):
-                reply.log_version = log_version(self._settings.incarnation, reply.leader_epoch, reply.log_start_offset)
-            self._request_channel.reply(to, reply, body)
+        def respond(response: Response, body: Buffer | None = None) -> None:
+            if is_versioned and isinstance(response, messages.ListOffsetsReply):
+                incarnation = self._settings.incarnation
+                response.log_version = log_version(incarnation, response.leader_epoch, response.log_start_offset)
+            self._request_channel.reply(to, response, body)
 
         list_offsets(partition, request, respond, client=to.client, quota=quota, wall=wall)
 
