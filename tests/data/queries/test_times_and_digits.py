@@ -102,6 +102,10 @@ def test_a_sum_of_numerics_has_no_digits_from_rounding(topics, others, field, va
     assert ask(sql.replace("V", field)) == [(total, float(Decimal(str(total)) * 10), None)]
 
 
+def test_numerics_that_cancel_out_give_no_negative_zero(topics):
+    assert str(topics(t=[{"v": -0.1}, {"v": -0.2}, {"v": 0.3}])("select sum(v::numeric) from t")) == "[(0.0,)]"
+
+
 def test_casts_of_constants_keep_their_digits_unless_they_name_a_size(topics):
     ask = topics(t=[{"n": 16_777_217}])
     [(number, field, constant)] = ask("select 1.23456::numeric, n::float, 16777217::float from t")
@@ -120,6 +124,14 @@ def test_casts_of_constants_keep_their_digits_unless_they_name_a_size(topics):
 )
 def test_a_numeric_null_keeps_the_decimals_beside_it_exact(sql, topics):
     assert topics(t=[{"price": 0.1}, {"price": 0.2}])(sql) == [(Decimal("0.3"),)]
+
+
+@pytest.mark.parametrize("start", ["0", "null"])
+@pytest.mark.parametrize("amount", ["0.25", "price::decimal(18, 2)", "price::double"])
+def test_a_recursion_that_starts_with_a_bare_numeric_keeps_later_fractions(start, amount, topics):
+    step = f"select i + 1, coalesce(total, 0) + {amount} from r, t where i < 3"
+    sql = f"with recursive r(i, total) as (select 0, {start}::numeric union all {step}) select max(total) from r"
+    assert topics(t=[{"price": 0.25}])(sql) == [(0.75,)]
 
 
 @pytest.mark.parametrize("path", ["n", "o.n"])
