@@ -223,7 +223,6 @@ def test_a_record_that_is_never_committed_causes_no_conflict():
 
 
 @pytest.mark.slow
-@pytest.mark.slow
 def test_a_write_that_a_returning_leader_commits_is_not_reported_as_refused():
     scenario = Scenario(cleanup="compact", replicas=2)
     cluster, old, (new,) = scenario.cluster, scenario.leader, scenario.followers
@@ -240,6 +239,7 @@ def test_a_write_that_a_returning_leader_commits_is_not_reported_as_refused():
     assert (table.items(), failed.value.outcome_unknown) == ({b"k": b"2"}, True)
 
 
+@pytest.mark.slow
 def test_a_reader_that_has_missed_a_tombstone_starts_over():
     cluster, _ = one_node(segment_size="64KiB", tombstone_grace="1s", min_dirty=1)
     writer, reader, watcher = (SimulatedTable(cluster) for _ in range(3))
