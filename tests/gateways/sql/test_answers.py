@@ -141,3 +141,10 @@ def test_answers_equal_a_querys_through_late_records_expiry_and_a_fail_over(tmp_
             for sql in (one.format(period=period) for one in rng.sample(QUERIES, 2)):
                 found = db.execute(sql).fetchall()
                 assert found == zbroker.query(sql, servers=cluster.servers, timeout=PATIENCE).fetchall(), (step, sql)
+
+
+def test_last_without_an_order_is_the_newest_record(db, admin, producer):
+    admin.create_topic("growing")
+    for newest in (0, 1, 2):  # each query leaves its records in a further part of the copy
+        send(producer, "growing", {"v": newest})
+        assert db.execute("select first(v), last(v) from growing").fetchall() == [(0, newest)]
