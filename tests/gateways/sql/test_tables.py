@@ -2,12 +2,14 @@
 
 import json
 import os
+import time
 
 import pytest
 
 import zbroker
 from zbroker import Producer
 from zbroker.formats.times import now_ms
+from zbroker.gateways.sql.database.catalog import THOROUGH_S
 from zbroker.gateways.sql.database.topic_columns import STRETCH_BYTES, STRETCHES
 
 OWN = ["_key", "_timestamp", "_partition", "_offset"]
@@ -22,6 +24,11 @@ def listed(db, topic):
 
 def given(db, sql):
     return [column.name for column in db.execute(sql).description]
+
+
+def listed_among_all(db, topic):
+    sql = "select table_name, column_name from information_schema.columns order by ordinal_position"
+    return [name for table, name in db.execute(sql) if table == topic]
 
 
 def write_history(admin, producer, topic, **settings):
@@ -62,10 +69,19 @@ def test_a_field_that_the_sample_misses_is_listed_once_a_query_has_met_it(db, se
     assert given(db, f'select * from "{topic}" where _offset = 3') == listed(db, topic) == [*OWN, "padding", "rare"]
 
 
+def test_a_question_about_one_table_takes_no_older_fields_from_the_list_of_all(db, admin, producer):
+    write_history(admin, producer, "unnamed")
+    admin.create_topic("named")
+    assert listed(db, "named") == OWN
+    sampled_until = time.monotonic() + THOROUGH_S
+    assert "old" in listed_among_all(db, "unnamed") or time.monotonic() > sampled_until
+
+
 def test_an_erased_field_is_not_listed(db, admin, producer):
     write_history(admin, producer, "erased")
     assert "old" in listed(db, "erased")
     admin.erase_records("erased", until=now_ms() - DAY // 2)
+    assert "old" not in listed_among_all(db, "erased")
     assert listed(db, "erased") == given(db, "select * from erased") == [*OWN, "b", "a", "new", "A"]
 
 

@@ -29,6 +29,7 @@ from zbroker.gateways.sql.database.topic_columns import TopicColumns
 from zbroker.gateways.sql.pg_types import Column, PgType
 from zbroker.gateways.sql.sql_error import SqlError, State
 from zbroker.gateways.sql.sql_text import tokens
+from zbroker.protocol.erasures import last_erasure_id
 from zbroker.protocol.messages import Topic
 from zbroker.shared.mqtt.routes import REFUSED_PREFIX, STATE_TOPIC
 from zbroker.shared.topics import APP_TOPIC_PREFIX, is_bookkeeping, is_error_topic
@@ -105,8 +106,8 @@ class PgCatalog:
         self._topic_columns = columns
         self._lock = threading.Lock()
         self._oids: dict[str, int] = {}
-        self._columns: dict[str, tuple[float, dict[str, PgType]]] = {}
-        """By topic id, when they were found."""
+        self._columns: dict[tuple[str, str, bool], tuple[float, dict[str, PgType]]] = {}
+        """When they were found, by the topic's id, its last erasure, and whether the look was thorough."""
 
     @contextlib.contextmanager
     def bound(
@@ -177,13 +178,11 @@ class PgCatalog:
         named = {topic.name for topic in topics if self._is_named(topic, words)}
         for topic in topics:
             job.check()
-            if topic.name in named or topic.topic_id not in self._columns:
-                is_thorough = topic.name in named or (not named and monotonic() < job.started_at + THOROUGH_S)
-                self._columns[topic.topic_id] = monotonic(), self._topic_columns.of(topic, job, is_thorough=is_thorough)
-            yield (
-                self._oid_of(topic),
-                [Column(name, kind.oid) for name, kind in self._columns[topic.topic_id][1].items()],
-            )
+            is_thorough = topic.name in named or (not named and monotonic() < job.started_at + THOROUGH_S)
+            key = (topic.topic_id, last_erasure_id(topic.erasures), is_thorough)
+            if topic.name in named or key not in self._columns:
+                self._columns[key] = monotonic(), self._topic_columns.of(topic, job, is_thorough=is_thorough)
+            yield self._oid_of(topic), [Column(name, kind.oid) for name, kind in self._columns[key][1].items()]
 
 
 def _is_own(topic: str) -> bool:
