@@ -104,3 +104,8 @@ def test_zbrokers_own_topics_are_not_listed_and_answer_by_name(db, admin, produc
         assert {found for (found,) in db.execute(sql)} & {name, mine} == {mine}
     assert db.execute(f'select v from "{name}"').fetchall() == [(1,)]
     assert listed(db, name) == [*OWN, "v"]
+
+
+def test_a_natural_join_compares_only_the_listed_columns(db, producer, topic):
+    producer.send(topic, '{"v": 1}', key="k").result()
+    assert db.execute(f'select v from "{topic}" a natural join "{topic}" b').fetchall() == [(1,)]

@@ -188,7 +188,10 @@ class FromClause:
         lefts, rights = scope.columns[start:middle], scope.columns[middle:]
         shared = node["using_columns"]
         if node["ref_type"] == "NATURAL":
-            shared = list({one.name.casefold(): one.name for one in lefts if named(rights, one.name)}.values())
+            shown = [one for one in (*lefts, *rights) if not one.is_hidden]
+            self._rewriting.is_changed |= len(shown) < len(lefts) + len(rights)
+            common = (one for one in lefts if named(rights, one.name) and named(shown, one.name))
+            shared = list({one.name.casefold(): one.name for one in common}.values())
         is_asof = node["ref_type"] == "ASOF"
         tests = [self._condition(node["condition"], is_asof=is_asof)] if node["condition"] else []
         for name in shared:
