@@ -103,15 +103,17 @@ class Unfetched:
         self._results: list[Result] = []
 
     def add(self, result: Result) -> None:
-        """Counts a result until it is closed. Drops others if necessary, first those that are large and long unused."""
-        others = [one for one in self._results if one.size]
-        now = monotonic()
-        while others and result.size + sum(one.size for one in others) > self._size_max:
-            worst = max(others, key=lambda one: one.size * (now - one.used_at))
-            others.remove(worst)
-            problem = (
-                f"the result was dropped, since more than {format_size(self._size_max)} of this user's results waited "
-                "for their clients; run the query again and fetch it at once, or raise --memory"
-            )
-            worst.drop(SqlError(State.OUT_OF_RESOURCES, problem))
-        self._results = [*others, result]
+        """Counts a result until it is closed. Drops each other one that does not fit beside those used after it."""
+        others = sorted((one for one in self._results if one.size), key=lambda one: one.used_at)
+        self._results = [result]
+        room = self._size_max - result.size
+        for one in reversed(others):
+            if one.size <= room:
+                room -= one.size
+                self._results.append(one)
+            else:
+                problem = (
+                    f"the result was dropped, since more than {format_size(self._size_max)} of this user's results "
+                    "waited for their clients; run the query again and fetch it at once, or raise --memory"
+                )
+                one.drop(SqlError(State.OUT_OF_RESOURCES, problem))
