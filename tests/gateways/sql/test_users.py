@@ -81,6 +81,17 @@ def test_suspended_portals_lose_their_rows_and_block_no_other_query(port, users)
         assert hung.ask(execute("c", 1), execute("small"), SYNC) == "DsDDCZ"
 
 
+def test_the_results_of_an_ended_database_still_count(port, users):
+    with Raw(port, key=users[0]) as hung:
+        hung.ask(query(f"begin; declare a cursor for {LARGE}; declare b cursor for {LARGE}"))
+        (database,) = databases(port)
+        database.kill()
+        wait_for(lambda: "has ended" in port.said(), PATIENCE)
+        assert hung.ask(query(f"declare c cursor for {LARGE}")) == "CZ"
+        assert hung.ask(query("fetch b; fetch a")) == "TDCTEZ"
+        assert "the result was dropped" in hung.error["M"]
+
+
 @pytest.mark.parametrize(("sql", "start"), [(LARGE, b"T"), (f"copy ({LARGE}) to stdout", b"H")], ids=["rows", "copy"])
 def test_clients_that_stop_reading_block_no_other_query(port, users, sql, start):
     with contextlib.ExitStack() as stack, connect(port, users[0]) as panel:

@@ -15,7 +15,7 @@ from zbroker.base.system.node_processes import OWN_GROUP, start_python
 from zbroker.client.logger import log
 from zbroker.gateways.sql import channel
 from zbroker.gateways.sql.channel import Answer, Question
-from zbroker.gateways.sql.results import Result, Unfetched
+from zbroker.gateways.sql.results import Result
 from zbroker.gateways.sql.sql_error import SqlError, State
 
 STOP_S = 3.0
@@ -34,7 +34,6 @@ class DatabaseProcess:
         self.used_at = monotonic()
         self.has_ended = False
         self._owner = owner
-        self._unfetched = Unfetched(2 * start.memory)
         self._loop = asyncio.get_running_loop()
         self._numbers = itertools.count(1)
         self._open: dict[int, tuple[Result, asyncio.Future[Answer | SqlError]]] = {}
@@ -64,7 +63,6 @@ class DatabaseProcess:
             answer = await outcome
             if isinstance(answer, SqlError):
                 raise answer
-            self._unfetched.add(result)
             return result.finish(answer)
         except BaseException:
             self._outgoing.put(channel.Cancel(number))

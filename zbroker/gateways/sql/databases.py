@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
+
 import msgspec
 
 from zbroker.gateways.sql.channel import Question, Start
 from zbroker.gateways.sql.database_process import DatabaseProcess
-from zbroker.gateways.sql.results import Result
+from zbroker.gateways.sql.results import Result, Unfetched
 from zbroker.gateways.sql.sql_error import SqlError, State
 from zbroker.shared.security.keys import KeyFile
 
@@ -24,6 +26,8 @@ class Databases:
     def __init__(self, start: Start) -> None:
         self._start = start
         self._processes: dict[str, DatabaseProcess] = {}
+        self._unfetched: dict[str, Unfetched] = defaultdict(lambda: Unfetched(2 * start.memory))
+        """By key, since results outlast the process that has computed them."""
 
     async def ask(self, key: KeyFile | None, question: Question) -> Result:
         """Returns the result from a user's database, which is started if necessary. Raises `SqlError`."""
@@ -32,7 +36,9 @@ class Databases:
         if public not in self._processes:
             self._make_room()
             self._processes[public] = self._open(key)
-        return await self._processes[public].ask(question)
+        result = await self._processes[public].ask(question)
+        self._unfetched[public].add(result)
+        return result
 
     def on_tick(self, now: float) -> None:
         """Frees the databases that have had no query for long."""
