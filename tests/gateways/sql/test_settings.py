@@ -110,3 +110,9 @@ def test_the_ports_zone_holds_unless_a_client_sets_another(servers, tmp_path, zo
 
 def test_an_unknown_zone_keeps_the_port_from_starting():
     assert "expected a zone such as" in CliRunner().invoke(command, ["--time-zone", "Mars/Olympus"]).output
+
+
+@pytest.mark.parametrize("tail", ["as zone", "from pings"])
+def test_set_config_within_a_query_says_what_to_write(db, tail):
+    with pytest.raises(psycopg.Error, match="use `set`"):
+        db.execute(f"select set_config('TimeZone', 'Asia/Tokyo', false) {tail}")

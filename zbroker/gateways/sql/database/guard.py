@@ -57,6 +57,8 @@ def check_functions(nodes: Sequence[Node], allowed: Sequence[str] = ()) -> None:
         is_qualified = len(node.get("qualified_name", {}).get("path", ())) > 1
         if is_refused and (name not in allowed or is_qualified):
             raise SqlError(State.FORBIDDEN, f"the port reads only topics, so it has no {name}()")
+        if name == "set_config" and name not in allowed:
+            raise SqlError(State.NOT_SUPPORTED, "set_config() changes no setting within a query; use `set`")
         if node.get("type") == "SHOW_REF" and not node["query"]:
             raise SqlError(State.FORBIDDEN, "the port shows only its tables; write `show tables` or `describe TOPIC`")
 
