@@ -116,3 +116,9 @@ def test_an_unknown_zone_keeps_the_port_from_starting():
 def test_set_config_within_a_query_says_what_to_write(db, tail):
     with pytest.raises(psycopg.Error, match="use `set`"):
         db.execute(f"select set_config('TimeZone', 'Asia/Tokyo', false) {tail}")
+
+
+def test_a_name_in_quotes_is_a_field_and_never_the_login(db):
+    assert db.execute('select "user" from visits').fetchall() == [("ada",)]
+    with pytest.raises(psycopg.Error, match='no column "user"'):
+        db.execute('select "user" from pings')

@@ -9,11 +9,13 @@ import duckdb
 
 from zbroker.data.queries.statement import literal
 from zbroker.gateways.sql.channel import Question
+from zbroker.gateways.sql.sql_text import tokens
 
 _USERS = ("current_user", "session_user", "current_role", "user")
 _DATABASES = ("current_database", "current_catalog")
 NAMES = (*_USERS, *_DATABASES, "current_schema", "version", "current_setting")
 _NAME = re.compile(rf"""\b(?:{"|".join(NAMES)})\b(?<!version)|\bversion(?="?\s*\()""", re.IGNORECASE)
+_NO_FIELD = 'there is no column "user"; for the name of the login, write current_user'
 
 
 def named_in(sql: str) -> list[str]:
@@ -34,7 +36,13 @@ def define(
     values |= {"current_schema": "public", "version": "PostgreSQL 15.0 (zbroker, with DuckDB's SQL)"}
     for name in names:
         body = f"() as {literal(values[name])}" if name in values else _current_setting(question, is_lenient)
+        if name == "user" and not is_lenient and not _has_bare_user(question.text):
+            body = f"() as error({literal(_NO_FIELD)})"  # DuckDB calls the function also for a name in quotes
         connection.execute(f'create or replace temp macro "{name}"{body}')
+
+
+def _has_bare_user(sql: str) -> bool:
+    return any(token.kind == "code" and re.search(r"\buser\b", token.text, re.IGNORECASE) for token in tokens(sql))
 
 
 def _current_setting(question: Question, may_lack: bool) -> str:
