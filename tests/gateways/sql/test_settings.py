@@ -110,3 +110,15 @@ def test_the_ports_zone_holds_unless_a_client_sets_another(servers, tmp_path, zo
 
 def test_an_unknown_zone_keeps_the_port_from_starting():
     assert "expected a zone such as" in CliRunner().invoke(command, ["--time-zone", "Mars/Olympus"]).output
+
+
+@pytest.mark.parametrize("tail", ["as zone", "from pings"])
+def test_set_config_within_a_query_says_what_to_write(db, tail):
+    with pytest.raises(psycopg.Error, match="use `set`"):
+        db.execute(f"select set_config('TimeZone', 'Asia/Tokyo', false) {tail}")
+
+
+def test_a_name_in_quotes_is_a_field_and_never_the_login(db):
+    assert db.execute('select "user" from visits').fetchall() == [("ada",)]
+    with pytest.raises(psycopg.Error, match='no column "user"'):
+        db.execute('select "user" from pings')
