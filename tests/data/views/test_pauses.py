@@ -138,13 +138,6 @@ def test_offsets_are_committed_after_the_first_refresh_and_then_seldom(site, mon
     assert site.admin.describe_group(site.v).lag == 1
 
 
-@pytest.mark.parametrize(("view_count", "seconds"), [(1, 1), (5, 5), (300, 20)])
-def test_the_views_of_a_worker_share_one_commit_a_second(view_count, seconds):
-    uncommitted = progress.Progress(None, "v", Definition(COUNT))
-    uncommitted.view_count, uncommitted._committed_at = view_count, 100
-    assert uncommitted.commit_at() == 100 + seconds
-
-
 def test_every_is_no_edit():
     released = Definition("select count(*) as n from t", each="day", time_zone="UTC")
     paced = Definition(released.sql, each="day", time_zone="UTC", every=10_000)

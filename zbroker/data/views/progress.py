@@ -20,10 +20,8 @@ from zbroker.errors import InvalidRequest
 from zbroker.protocol.messages import GroupOffset
 from zbroker.protocol.view_notes import WorkerState, is_view_note
 
-COMMIT_S = 1.0
-"""A view's lag is as of its last commit. Each commit is flushed, so the views of a worker share this pace."""
-SHARING_MAX = 20
-"""With more views, each still commits as often as with so many. The console takes a group for behind after 30 s."""
+COMMIT_S = 20.0
+"""Each commit is flushed. The console takes a group for behind after 30 s."""
 
 ProgressKey = tuple[str, str, int]
 """A topic's name, its id and a partition."""
@@ -67,7 +65,6 @@ class Progress:
         worker: see `Note`.
         is_numbered: see `Note`.
         has_basis: whether the next note will have a basis.
-        view_count: how many views the worker runs.
     """
 
     def __init__(self, client: BatchClient, name: str, definition: Definition) -> None:
@@ -80,7 +77,6 @@ class Progress:
         self.worker: WorkerState = ""
         self.is_numbered = False
         self.has_basis = False
-        self.view_count = 1
         self._client = client
         self._name = name
         self._definition = definition
@@ -167,8 +163,7 @@ class Progress:
         if is_current:
             return math.inf
         # A view commits nothing during its pause, so a refresh before a long pause commits at once.
-        interval_s = COMMIT_S * min(self.view_count, SHARING_MAX)
-        return self._committed_at + (0 if self._definition.every >= 1000 * interval_s else interval_s)
+        return self._committed_at + (0 if self._definition.every >= 1000 * COMMIT_S else COMMIT_S)
 
     def commit(self, topics: Topics, others: Mapping[ProgressKey, int] | None = None) -> None:
         """Commits `done`, with the note. With `--each`, an offset in the view's topic carries `FinalRows`."""

@@ -287,7 +287,6 @@ class Worker:
         messages = self._messages(name)
         new_producer = partial(self._new_producer, name)
         view = View(name, definition, self._feeds, new_producer, messages, on_progress=self.watchdog.on_progress)
-        view.progress.view_count = len(self._definitions)
         every_s = 0.0
         if not self._settings.until_end:
             view.progress.worker = "running"
