@@ -7,10 +7,10 @@ from zbroker.data.views.definition import Definition, encode_note
 from zbroker.protocol.messages import GroupOffset
 
 
-def store_view(servers, admin, name, source):
+def store_view(servers, admin, name, source, worker="", every=0):
     """Leaves in the cluster what the worker of a view does, without the cost of one."""
     admin.create_topic(name, cleanup="compact")
-    note = encode_note(Definition(f"select count(*) from {source}"), 1, 0)
+    note = encode_note(Definition(f"select count(*) from {source}", every=every), 1, 0, worker=worker)
     offset = GroupOffset(topic=source, topic_id=admin.describe_topic(source).id, offset=0, metadata=note)
     with BatchClient(servers, PATIENCE) as client:
         client.commit(name, [offset])

@@ -4,6 +4,7 @@ import contextlib
 import re
 import subprocess
 import sys
+import threading
 
 import pytest
 from operations.console.stored_views import store_view
@@ -27,6 +28,23 @@ def enter(person, setting, value):
 
 def keys(person):
     return person.page.locator("[role=rowgroup] .key").all_text_contents()
+
+
+@contextlib.contextmanager
+def selling(producer, topic):
+    """Sends four records a second."""
+
+    def sell():
+        while not closed.wait(0.25):
+            producer.send(topic, '{"sold": 1}').result(PATIENCE)
+
+    closed = threading.Event()
+    (thread := threading.Thread(target=sell)).start()
+    try:
+        yield
+    finally:
+        closed.set()
+        thread.join()
 
 
 def test_a_view_shows_all_its_rows_in_pages_however_often_one_changes(person, console, servers, admin, producer, topic):
@@ -58,25 +76,36 @@ def test_a_running_view_and_its_group_have_true_figures(person, console, servers
     producer.send(topic, '{"sold": 1}').result(PATIENCE)
     command = [sys.executable, "-m", "zbroker", "view", "run", view, f'select sum(sold) as sold from "{topic}"']
     with contextlib.ExitStack() as stack:
-        stack.callback(stack.enter_context(subprocess.Popen([*command, "--servers", servers])).kill)
+        worker = stack.enter_context(subprocess.Popen([*command, "--servers", servers]))
+        stack.callback(worker.kill)
         person.visit(console, f"/view?name={view}")
         person.sees("1 row", ".coverage")
         wait_for(lambda: admin.describe_group(view).lag == 0, PATIENCE, "the first commit")
-        producer.send_many(topic, ['{"sold": 1}'] * 82).result(PATIENCE)
-        person.page.locator("[role=rowgroup] .cell").get_by_text("83", exact=True).wait_for()
         person.sees(re.compile(r"Lag\s*0"), ".figures")
-        newest = person.page.locator(".figures .note").first.inner_text()
-        assert newest >= person.page.locator("[role=rowgroup] time").first.inner_text()
-
+        sales = stack.enter_context(contextlib.ExitStack())
+        sales.enter_context(selling(producer, topic))
+        person.sees(re.compile(r"Last known refresh\s*now.*Lag\s*under 30 s"), ".figures")
+        person.look("busy-view")
+        person.page.goto(f"{console.url}/flow?part=topic:{topic}")
+        person.sees(re.compile(rf"{view} view.*1\s*–$"), "[aria-label=Feeds] tbody tr")
         person.follow("Groups")
-        person.sees(re.compile(rf"{view}\s*view\s*{topic}\s*–\s*0"), "tbody")
+        person.sees(re.compile(rf"{view}\s*view\s*{topic}\s*–\s*–\s*–\s*under 30 s behind"), "tbody")
         person.follow(view)
-        person.sees(re.compile(r"Lag\s*0.*Belongs to\s*the view"), ".figures")
+        person.sees(re.compile(r"Lag\s*under 30 s.*Belongs to\s*the view"), ".figures")
         assert "No consumer" not in person.page.inner_text("main")
         person.look("view-group")
         click(person, "Delete")
         person.sees(f"stores the SQL and the progress of the view {view}", "dialog .warn")
         person.look("delete-group")
+
+        sales.close()
+        worker.terminate()
+        worker.wait(PATIENCE)
+        before = admin.describe_group(view).lag
+        producer.send_many(topic, ['{"sold": 1}'] * 82).result(PATIENCE)
+        person.page.goto(f"{console.url}/view?name={view}")
+        person.sees(re.compile(rf"Lag\s*{before + 82}\s*records"), ".figures")
+        person.sees("stopped", ".notice")
 
 
 def test_a_change_says_what_it_deletes_and_stops_and_enter_does_not_make_it(person, console, servers, admin, topic):

@@ -18,10 +18,7 @@ from zbroker.data.views.feed import Feed
 from zbroker.data.views.final_rows import FinalRows, find_final_rows
 from zbroker.errors import InvalidRequest
 from zbroker.protocol.messages import GroupOffset
-from zbroker.protocol.view_notes import WorkerState, is_view_note
-
-COMMIT_S = 20.0
-"""Each commit is flushed. The console takes a group for behind after 30 s."""
+from zbroker.protocol.view_notes import COMMIT_S, WorkerState, is_view_note
 
 ProgressKey = tuple[str, str, int]
 """A topic's name, its id and a partition."""

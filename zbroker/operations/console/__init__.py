@@ -18,6 +18,7 @@ module         owns
 `flow_notify`  which groups are only helpers of loads and `zbroker notify`; pure
 `apps`         the descriptions of apps and views
 `present_rows` a view's rows, in pages
+`view_lags`    which lags a view's commits cannot tell; pure
 `client`       the connections to the cluster
 `search`       which offsets a page of records needs; pure
 `tail`         which new records a page gets, and how often; pure

@@ -11,6 +11,7 @@ from zbroker.client.records import GroupDescription
 from zbroker.data.views.definition import newest_note
 from zbroker.errors import Forbidden, InvalidApp, UnknownGroup, ZBrokerError
 from zbroker.operations.console.client import CLIENT_ID, ConsoleClient
+from zbroker.operations.console.view_lags import behind_at_most
 from zbroker.streams.admin import AppAdmin, AppDescription
 
 
@@ -70,4 +71,5 @@ def describe_view(group: GroupDescription) -> dict[str, Any]:
         "refreshed_at": note.refreshed_at or None,
         "inputs": sorted({one.topic for one in inputs}),
         "lag": sum(one.lag or 0 for one in inputs) if is_known else None,
+        "behind_at_most": behind_at_most(group),
     }

@@ -7,15 +7,16 @@ from __future__ import annotations
 
 import contextlib
 from collections import Counter
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Iterable, Sequence
 
 from msgspec.structs import replace
 
 from zbroker.base.units import Address
 from zbroker.client.admin.operations import Operation, ask, optional_request
-from zbroker.client.records import NodeDescription
+from zbroker.client.records import GroupDescription, NodeDescription
 from zbroker.errors import NotReady
 from zbroker.gateways.reading.client import FetchingClient
+from zbroker.operations.console.view_lags import without_unknown_lags
 from zbroker.protocol import messages
 from zbroker.shared.security.keys import KeyFile
 
@@ -32,6 +33,10 @@ class ConsoleClient(FetchingClient):
     async def client_lists(self, *, with_writes: bool = False) -> tuple[bool, dict[str, messages.StatusReply | None]]:
         """Returns whether the cluster has keys, and each node's clients; None for a node that does not answer."""
         return await self._call(_client_lists(with_writes))
+
+    async def without_unknown_lags(self, groups: Sequence[GroupDescription]) -> list[GroupDescription]:
+        """See `view_lags`."""
+        return await self._call(without_unknown_lags(groups))
 
     async def arrival_time(self, topic: str, topic_id: str, partition: int, offset: int) -> float | None:
         """Returns when the leader took the first record from an offset on, in seconds since the epoch."""

@@ -69,8 +69,7 @@ APPS_PAUSE_S = {"app": 2.0, "groups": 5.0, "mesh": 30.0, "topics": 60.0}
 GROUPS_EVERY = {"groups": 2, "topics": 8}
 """The pages that show groups, and with which look at the figures they ask for them again."""
 CLIENTS_PAUSE_S = QUEUES_PAUSE_S = 2.0
-SERVICES_PAUSE_S = 2.0
-VIEW_PAUSE_S = 1.0
+SERVICES_PAUSE_S = VIEW_PAUSE_S = 2.0
 ALIVE_PAUSE_S = 3.0
 
 
@@ -200,7 +199,8 @@ class Feed:
             await self._send_cluster()
             if with_groups:
                 apps = self._app_names()
-                listed = groups.describe([group for group in found.groups if group.name not in apps], self._wanted.name)
+                shown = await self._client.without_unknown_lags([one for one in found.groups if one.name not in apps])
+                listed = groups.describe(shown, self._wanted.name)
                 named = [group for group in found.groups if group.name == self._wanted.name]
                 warnings = [sentence for group in named for sentence in group_deletion_warnings(group)]
                 await self._emit("groups", {"groups": listed, "missing": found.groups_missing, "warnings": warnings})
@@ -263,7 +263,8 @@ class Feed:
 
     async def _one_view(self) -> None:
         while True:
-            await self._emit("view", describe_view(await self._client.describe_group(self._wanted.name)))
+            [group] = await self._client.without_unknown_lags([await self._client.describe_group(self._wanted.name)])
+            await self._emit("view", describe_view(group))
             await self._works("view")
             await asyncio.sleep(VIEW_PAUSE_S)
 

@@ -97,8 +97,9 @@ class FlowReader:
             return
         # Old lags must not be held against newer ends.
         before_pauses = {pause: self._ends.earlier(now, pause) for pause in map(pause_of, found.groups) if pause}
+        groups = await self._client.without_unknown_lags(found.groups)
         self.facts = replace(
-            self.facts, groups=found.groups, earlier_ends=self._ends.earlier(now), ends_before_pauses=before_pauses
+            self.facts, groups=groups, earlier_ends=self._ends.earlier(now), ends_before_pauses=before_pauses
         )
         self.groups_missing = found.groups_missing
         self._app_names = app_names(found.topics)  # with the groups, or a new app would seem to have no worker

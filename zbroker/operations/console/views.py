@@ -18,6 +18,7 @@ from zbroker.client.empty_nodes import rebalance_hint
 from zbroker.client.records import ClusterOverview, GroupDescription, PartitionDescription, TopicDescription
 from zbroker.operations.console.moves import MovesView, describe_share
 from zbroker.operations.console.progress import EndHistory
+from zbroker.operations.console.view_lags import behind_at_most
 from zbroker.protocol.messages import TopicSchema
 from zbroker.protocol.view_notes import is_view_note
 from zbroker.shared.mqtt.routes import STATE_TOPIC
@@ -229,6 +230,7 @@ class GroupsView:
             "lag": None if unknown or group.hides_offsets else group.lag, "deleted": group.deleted,
             "pace": total if paces else None,
             "is_view": any(is_view_note(position.note) for position in group.offsets),
+            "behind_at_most": behind_at_most(group),
         }  # fmt: skip
         if details:
             found["members"] = group.members

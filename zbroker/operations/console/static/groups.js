@@ -1,7 +1,7 @@
 // Consumer groups with their lag.
 import { html, useRef, useState } from "./preact.js";
 import { count, digits, duration, number, parseTime, rate, zone } from "./format.js";
-import { Badge, Bar, Card, Change, Empty, Field, Figure, Form, GroupLink, Heading, Input, List, Select, Table, TopicLink, Warnings } from "./parts.js";
+import { Badge, Bar, Card, Change, Empty, Field, Figure, Form, GroupLink, Heading, Input, Lag, List, Select, Table, TopicLink, Warnings } from "./parts.js";
 import { address, navigate, post, state, toast, useFeed } from "./store.js";
 import { AppCard } from "./apps.js";
 
@@ -16,8 +16,9 @@ const ViewLink = ({ name, children }) => html`<a href=${address("/view", { name 
 const GroupState = ({ group }) => (group.is_view ? html`<${ViewLink} name=${group.name}>view<//>`
   : html`<${Badge} tone="dot ${STATES[group.state][0]}">${STATES[group.state][1]}<//>`);
 
-function catchUp({ lag, deleted, pace }) {
+function catchUp({ lag, deleted, pace, behind_at_most: seconds }) {
   if (Number(deleted)) return `missed ${count(deleted, "deleted record")}`;
+  if (seconds) return `under ${duration(seconds)} behind`;
   if (lag === "0") return "now";
   if (lag == null) return "–";
   if (!pace) return "measuring…";
@@ -95,7 +96,7 @@ function Group({ group, refresh }) {
       <//>
     <//>
     <dl class="figures">
-      <${Figure} label="Lag" note="records, as of the last commit">${number(group.lag)}<//>
+      <${Lag} of=${group} />
       <${Figure} label="Up to date">${catchUp(group)}<//>
       <${Figure} label="Reads">${rate(group.pace?.rate)}<//>
       ${group.is_view ? html`<${Figure} label="Belongs to" note="whose page shows if it runs"><${ViewLink} name=${name}>the view<//><//>`

@@ -2,7 +2,7 @@
 import { html, useMemo, useRef, useState } from "./preact.js";
 import { columnsOf } from "./columns.js";
 import { ago, count, exactTime, number } from "./format.js";
-import { Card, Empty, Figure, Heading, List, Problem, TopicLink } from "./parts.js";
+import { Card, Empty, Figure, Heading, Lag, List, Problem, TopicLink } from "./parts.js";
 import { address, navigate, state, useFeed } from "./store.js";
 import { TroubleOf, flowAddress } from "./flow.js";
 import { RecordDialog } from "./record.js";
@@ -19,8 +19,10 @@ function Definition({ name, view, changedAt }) {
   const options = optionsOf(view.definition);
   return html`
     <dl class="figures">
-      <${Figure} label="Last refresh" note=${refreshedAt > 0 && exactTime(refreshedAt)}>${refreshedAt ? ago(refreshedAt) : "never"}<//>
-      <${Figure} label="Lag" note="records, as of the last commit">${number(view.lag)}<//>
+      <${Figure} label=${view.behind_at_most ? "Last known refresh" : "Last refresh"} note=${refreshedAt > 0 && exactTime(refreshedAt)}>
+        ${refreshedAt ? ago(refreshedAt) : "never"}
+      <//>
+      <${Lag} of=${view} />
       <${Figure} label="Reads">${topics(view.inputs)}<//>
       <${Figure} label="Writes">${topics([name])}<//>
     </dl>
