@@ -14,7 +14,7 @@ from zbroker.operations.consequences.losses import affected_views
 from zbroker.operations.consequences.settings import KEYS_CHECKED
 from zbroker.operations.console.dependents import dependents_of
 from zbroker.operations.console.flow import Flow
-from zbroker.testing.nodes import running_node
+from zbroker.testing.nodes import ClusterProcesses, running_node, wait_for
 
 zbroker = CommandLine()
 
@@ -142,6 +142,15 @@ def test_records_without_keys_keep_a_topic_from_being_compacted_until_they_are_d
         assert node.admin.describe_topic(name).settings["cleanup"] == "delete"
     zbroker(f"topic delete-records {name} --before latest --servers", node.servers)
     zbroker(f"topic alter {name} --set cleanup=compact --servers", node.servers)
+
+
+def test_a_compaction_names_a_partition_without_a_leader(tmp_path):
+    with ClusterProcesses(tmp_path, topics={"fsync": "never"}) as cluster:
+        cluster.admin.create_topic("stock", 1, 1)
+        cluster.kill(cluster.leader_of("stock"))
+        wait_for(lambda: not cluster.admin.describe_topic("stock").partitions[0].leader, PATIENCE, "the loss")
+        said = zbroker("topic alter stock --set cleanup=compact --servers", cluster.servers, status=1)
+    assert "partition 0 has no leader" in said
 
 
 def test_alter_and_apply_say_the_same_of_a_compaction(node, tmp_path):

@@ -14,7 +14,7 @@ from zbroker.client.admin.operations import optional_request
 from zbroker.client.admin.partition_history import find_topic
 from zbroker.client.part_names import MQTT_SERVER
 from zbroker.client.records import Record, TopicDescription
-from zbroker.errors import InvalidSetting, ZBrokerError
+from zbroker.errors import InvalidSetting, NotReady, ZBrokerError
 from zbroker.operations.consequences.losses import Losses, affected_views, losses_of
 from zbroker.protocol import messages
 from zbroker.shared.topics import SETTINGS, TopicSettings, parse_settings
@@ -96,8 +96,11 @@ def _find_keyless(client: BatchClient, name: str) -> Record | None:
         if record.key is None:
             keyless[:] = [record]
 
-    if count_records(client.describe_topic(name)) == 0:  # so an empty topic needs no right to read
+    described = client.describe_topic(name)
+    if count_records(described) == 0:  # so an empty topic needs no right to read
         return None
+    if offline := [part.partition for part in described.partitions if not part.leader]:
+        raise NotReady(f"partition {offline[0]} has no leader; try again when its nodes are back")
     topic = find_topic(client, name)
     for oldest in (False, True):
         client.sample(topic, KEYS_CHECKED, take, oldest=oldest)
