@@ -89,6 +89,17 @@ def test_delete_lists_writers_and_readers_and_deletes_nothing_if_a_name_is_misty
     ]
 
 
+def test_the_offsets_of_a_compacted_topic_are_only_a_limit_of_its_records(node, monkeypatch):
+    questions = []
+    monkeypatch.setattr("zbroker.cli.terminal.can_ask", lambda: True)
+    monkeypatch.setattr("click.confirm", lambda question, **_: questions.append(question))  # answers no
+    node.admin.create_topic("prices", cleanup="compact")
+    with Producer(node.servers) as producer:
+        producer.send_many("prices", [b"1", b"2"], [b"nut", b"nut"])
+    zbroker("topic delete prices --servers", node.servers, status=1)
+    assert questions == ["zbroker: delete topic prices with up to 2 records for good?"]
+
+
 def test_alter_says_what_a_shorter_retention_deletes_and_asks_no_script(node):
     def alter(topic, setting):
         return zbroker(f"topic alter {topic} --set {setting} --servers", node.servers).splitlines()[1:]

@@ -71,8 +71,11 @@ async def consequences_of_deletion(client: ConsoleClient, names: Sequence[str]) 
 
 
 def _describe_content(facts: Facts, names: Sequence[str]) -> str:
-    counts = {topic.name: count_records(topic) for topic in facts.topics}
-    records = {name: format_count(count, "record") for name, count in counts.items() if count is not None}
+    records = {}
+    for topic in facts.topics:
+        if (count := count_records(topic)) is not None:
+            has_gaps = count and "compact" in topic.settings.get("cleanup", "")
+            records[topic.name] = f"{'up to ' if has_gaps else ''}{format_count(count, 'record')}"
     return ", ".join(f"topic {name} with {records.get(name, 'all its records')}" for name in names)
 
 
