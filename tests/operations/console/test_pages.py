@@ -106,7 +106,7 @@ def test_a_walk_through_the_data(person, lab, plant, width, scheme):
     person.sees(SCRIPT, "[role=rowgroup]")
     look("columns")
     person.type("Filter", f"sensor = {IMAGE}\n")
-    person.sees("found < at character 10", "[role=alert]")
+    person.sees("found `<` at character 10", "[role=alert]")
     person.type("Filter", 'celsius > 90 and sensor = "oven-1"\n')
     person.sees("1 matching record", ".coverage")
     stamp, measured = page.locator("[role=rowgroup] time").all_text_contents()
