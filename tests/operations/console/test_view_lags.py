@@ -32,7 +32,7 @@ def test_a_lag_is_left_out_only_while_its_records_may_be_done(
         return found["lag"], found["behind_at_most"]
 
     monkeypatch.setattr(view_lags, "BEHIND_S", behind_s)
-    monkeypatch.setattr(view_lags, "OPTIONAL_TIMEOUT", PATIENCE)
+    monkeypatch.setattr("zbroker.operations.console.client.OPTIONAL_TIMEOUT", PATIENCE)
     store_view(servers, admin, view := f"{topic}-total", topic, worker, every)
     assert asyncio.run(look()) == (0, None)
     producer.send_many(topic, [b"1"] * 82).result(PATIENCE)

@@ -12,11 +12,12 @@ from collections.abc import AsyncIterator, Iterable, Sequence
 from msgspec.structs import replace
 
 from zbroker.base.units import Address
-from zbroker.client.admin.operations import Operation, ask, optional_request
-from zbroker.client.records import GroupDescription, NodeDescription
+from zbroker.client.admin.operations import OPTIONAL_TIMEOUT, Operation, ask, optional_request
+from zbroker.client.admin.requests import AdminRequest
+from zbroker.client.records import GroupDescription, NodeDescription, TopicPartition
 from zbroker.errors import NotReady
 from zbroker.gateways.reading.client import FetchingClient
-from zbroker.operations.console.view_lags import without_unknown_lags
+from zbroker.operations.console.view_lags import Past, ends_needed, without_unknown_lag
 from zbroker.protocol import messages
 from zbroker.shared.security.keys import KeyFile
 
@@ -35,8 +36,10 @@ class ConsoleClient(FetchingClient):
         return await self._call(_client_lists(with_writes))
 
     async def without_unknown_lags(self, groups: Sequence[GroupDescription]) -> list[GroupDescription]:
-        """See `view_lags`."""
-        return await self._call(without_unknown_lags(groups))
+        """Returns some groups without the lags that views' commits cannot tell."""
+        needed = list(ends_needed(groups))
+        ends = await self._call(_past_ends(needed)) if needed else {}
+        return [without_unknown_lag(group, ends) for group in groups]
 
     async def arrival_time(self, topic: str, topic_id: str, partition: int, offset: int) -> float | None:
         """Returns when the leader took the first record from an offset on, in seconds since the epoch."""
@@ -53,6 +56,21 @@ def _client_lists(with_writes: bool) -> Operation[tuple[bool, dict[str, messages
     outcomes = yield [optional_request(replace(status), node) for node in reply.nodes]
     statuses = [one if isinstance(one, messages.StatusReply) else None for one in outcomes]
     return bool(reply.user), {node.name: status for node, status in zip(reply.nodes, statuses, strict=True)}
+
+
+def _past_ends(needed: Sequence[Past]) -> Operation[dict[Past, int]]:
+    """Returns where partitions ended some time ago, as far as their leaders answer."""
+    outcomes = yield [
+        AdminRequest(
+            messages.ListOffsets(topic=topic, partition=number, ago=round(ago_s * 1_000_000)),
+            TopicPartition(topic, number),
+            attempts=1,
+            timeout=OPTIONAL_TIMEOUT,
+        )
+        for topic, number, ago_s in needed
+    ]
+    answers = zip(needed, outcomes, strict=True)
+    return {past: reply.offset for past, reply in answers if isinstance(reply, messages.ListOffsetsReply)}
 
 
 class Clients:
