@@ -537,13 +537,23 @@ class DeliveryGroup:
     def __len__(self) -> int:
         return self._total
 
+    def batches(self) -> Iterable[ProducerBatch]:
+        """Returns the batches that contain the records now."""
+        found: dict[ProducerBatch, None] = {}
+        for batch, first, positions in self._parts:
+            if batch.moved_to is None:
+                found[batch] = None
+            else:
+                found |= dict.fromkeys(Delivery(batch, first + n)._locate()[0] for n in range(len(positions)))
+        return found
+
     def accepted(self) -> int:
         """Returns the number of records that the producer has accepted."""
         return sum(len(positions) for _, _, positions in self._parts)
 
     def done(self) -> bool:
         """Returns whether every record is delivered or has failed."""
-        return next(self._unsettled(), None) is None
+        return all(batch.done for batch in self.batches())
 
     def result(self, timeout: float | None = None) -> list[RecordMetadata]:
         """Waits up to `timeout` seconds for all records, and returns their metadata.
@@ -560,13 +570,9 @@ class DeliveryGroup:
             return self._collect()
 
     def _unsettled(self) -> Iterator[ProducerBatch]:
-        """Yields the batches that have the records, for the caller to wait for. Other records' batches do not count."""
-        for batch, first, positions in self._parts:
-            if not batch.settled():
-                yield batch
-            if batch.moved_to is not None:
-                for index in range(first, first + len(positions)):
-                    yield from Delivery(batch, index)._unsettled()
+        """Yields the batches that the caller has to wait for, until every record has its outcome."""
+        while waiting := [batch for batch in self.batches() if not batch.done]:
+            yield from waiting
 
     def _watch(self, wait: Wait) -> None:
         """Notes that a call waits for all records."""
