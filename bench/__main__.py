@@ -19,6 +19,7 @@ Archives in Parquet, and queries: `python -m bench history`.
 Views beside PostgreSQL's materialized views: `python -m bench views --help`.
 Grafana's panels at `zbroker sql`, beside PostgreSQL: `python -m bench sql --help`.
 What a long history costs queries, views and the port: `python -m bench years --help`.
+Each feature at two sizes, beside a peer or a floor: `python -m bench wide --help`.
 What a node writes to its disk in a day: `python -m bench wear`.
 Many topics on a slow card: `python -m bench card`.
 """
@@ -90,6 +91,10 @@ def main(argv: Sequence[str] | None = None) -> int:
         from bench.years import command as years  # it needs the extras `query` and `sql`
 
         return years.main(argv[1:])
+    if argv[:1] == ["wide"]:
+        from bench.wide import command as wide  # it needs the extra `dev`
+
+        return wide.main(argv[1:])
     if argv[:1] == ["card"]:
         return card.main(argv[1:])
     if argv[:1] == ["wear"]:

@@ -31,6 +31,7 @@ from bench.usual import page as usual_page
 from bench.usual import sealed as sealed_cases
 from bench.views import goals as views_goals
 from bench.views import page as views_page
+from bench.wide import page as wide_page
 from bench.years import goals as years_goals
 from bench.years import page as years_page
 
@@ -202,6 +203,16 @@ sql = partial(_with_goals, sql_page, sql_goals.GOALS, "the port's goal")
 years = partial(_with_goals, years_page, years_goals.GOALS, "goal")
 
 
+def wide(path: Path) -> str:
+    """Returns the table of `python -m bench wide`, which has a file of its own."""
+    if not path.exists():
+        return "No run has been published.\n"
+    results = further.read(path)
+    further.refuse_faults(path, wide_page.faults(results))
+    header, *rows = wide_page.medians(results)
+    return wide_page.conditions(results) + "\n" + table(header, rows)
+
+
 def lan(_published: Results) -> str:
     """Returns all figures of `python -m bench lan`, which has files of its own."""
     results = lan_page.publishable(RESULTS)
@@ -239,6 +250,7 @@ WRITERS: dict[str, Callable[[Results], str]] = {
     "views": lambda _: views(RESULTS / "views.json"),
     "sql": lambda _: sql(RESULTS / "sql.json"),
     "years": lambda _: years(RESULTS / "years.json"),
+    "wide": lambda _: wide(RESULTS / "wide.json"),
     **{name: partial(further_figures, name) for name in further.METRICS},
 }
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from bench.harness.results import Results, Row, best, ratio
 from bench.report.figures import number
@@ -27,6 +27,13 @@ def medians(results: Results) -> Iterator[str]:
     for row in results.rows:
         spread = " to ".join(map(number, row.spread))
         yield f"{row.case:24} {row.client:31} {row.metric:40} {number(row.median):>8}   ({spread})"
+
+
+def aligned(rows: Sequence[Sequence[str]]) -> Iterator[str]:
+    """Yields the lines of a page's table, with its columns aligned."""
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    for row in rows:
+        yield "  ".join(map(str.ljust, row, widths)).rstrip()
 
 
 def omissions(results: Results) -> Iterator[str]:

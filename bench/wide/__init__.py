@@ -1,0 +1,1 @@
+"""`python -m bench wide`: each feature at two sizes, beside a peer or a floor."""
