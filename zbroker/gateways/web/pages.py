@@ -29,6 +29,8 @@ from zbroker.protocol.messages import Topic
 LIMIT_DEFAULT = 100
 PAGE_BYTES_MAX = 8 << 20
 FETCH_BYTES_MIN = 4 << 10
+RECORD_BYTES = 256
+"""What a fetch allows for each record that is wanted of it."""
 SEARCH_S = 5.0
 """After so long, a page ends with the matches that it has."""
 WHOLE_SEARCH_S = 30.0
@@ -175,6 +177,9 @@ async def _merge(sources: list[Source], limit: int, search_s: float, gaps: list[
     size = 0
     oldest: list[tuple[int, int, Source]] = []
     unread = [source for source in sources if source.must_read]
+    # What the page does not take was decoded and encoded in vain. So a partition is first asked for a little more
+    # than an even share, and for twice as much whenever that was too little.
+    portions = dict.fromkeys(unread, 5 * limit // (4 * max(1, len(unread))) + 2)
 
     def offer(source: Source) -> None:
         if source.entries:
@@ -183,7 +188,10 @@ async def _merge(sources: list[Source], limit: int, search_s: float, gaps: list[
             unread.append(source)
 
     async def read(source: Source) -> None:
-        await source.read(limit - len(entries), fetch_bytes, gaps)
+        portion = portions[source]
+        portions[source] = min(2 * portion, RECORDS_MAX)
+        read_bytes = min(fetch_bytes, max(FETCH_BYTES_MIN, portion * RECORD_BYTES))
+        await source.read(min(portion, limit - len(entries)), read_bytes, gaps)
         offer(source)
 
     while unread:
