@@ -1,4 +1,4 @@
-"""Views and bridges leave large packages unloaded, unless code of others may need them."""
+"""Views, bridges and exports leave large packages unloaded, unless code of others may need them."""
 
 from __future__ import annotations
 
@@ -51,6 +51,12 @@ def test_arrow_comes_without_pandas_and_other_file_systems(loaded_by, words):
     loaded = loaded_by(*words)
     assert "pyarrow.parquet" in loaded
     assert not loaded & {"pandas", "numpy", "pyarrow._azurefs", "pyarrow._gcsfs"}
+
+
+def test_an_export_to_parquet_comes_without_pandas(loaded_by):
+    loaded = loaded_by("consume", "ovens", "--from", "earliest", "--parquet", "ovens.parquet")
+    assert "pyarrow.parquet" in loaded
+    assert not loaded & {"pandas", "numpy"}
 
 
 def test_the_driver_of_another_database_may_import_numpy(loaded_by, tmp_path):

@@ -30,6 +30,10 @@ def main() -> None:
             from zbroker.cli.quick_start import prepare_worker
 
             prepare_worker()
+        elif sys.argv[1:2] in (["produce"], ["consume"]):
+            from zbroker.base.hidden_packages import hide_packages
+
+            hide_packages("pandas", "numpy")  # for --parquet
 
         gc.disable()  # imports leave no garbage
         from zbroker.cli.root import cli
