@@ -6,7 +6,6 @@ import contextlib
 import http.client
 import json
 import time
-from collections.abc import Iterator
 from types import SimpleNamespace
 from typing import Any
 
@@ -30,7 +29,7 @@ from zbroker.testing.web import WebProcess
 
 def _sql(site: Site, sql: str) -> list[tuple[Any, ...]]:
     """Measures a statement that the port has answered before, and returns its rows."""
-    connection = site.once(Port, lambda: site.enter_context(site.serve(Port(site.folder, site.servers)).connect()))
+    connection = site.once("sql", lambda: site.enter_context(site.server(Port).connect()))
     site.once(sql, lambda: connection.execute(sql.encode()))
     with site.measured():
         return connection.execute(sql.encode()).fetchall()
@@ -49,11 +48,8 @@ def sql_rows(site: Site, count: int) -> None:
     check_count(len(_sql(site, sql)), count)
 
 
-@contextlib.contextmanager
-def _http(site: Site, kind: Any = WebProcess) -> Iterator[http.client.HTTPConnection]:
-    server = site.once(kind, lambda: site.serve(kind(site.folder, site.servers)))
-    with contextlib.closing(http.client.HTTPConnection("127.0.0.1", server.port, timeout=PATIENCE_S)) as connection:
-        yield connection
+def _http(site: Site, kind: Any = WebProcess) -> contextlib.closing[http.client.HTTPConnection]:
+    return contextlib.closing(http.client.HTTPConnection("127.0.0.1", site.server(kind).port, timeout=PATIENCE_S))
 
 
 def _ask(connection: http.client.HTTPConnection, path: str, body: bytes | None = None) -> bytes:
@@ -109,7 +105,7 @@ def _console(site: Site, count: int, parameters: str, event: str) -> dict[str, A
     """Measures a topic's page until an event says that it is done, and returns that event."""
 
     def sign_in() -> dict[str, str]:
-        console = site.once(ConsoleProcess, tuple)
+        console = site.server(ConsoleProcess)
         headers = {"origin": console.url, "content-type": "application/json", PROOF_HEADER: ""}
         browser.request("POST", "/api/sign-in", json.dumps({"token": console.link().rpartition("=")[2]}), headers)
         answer = browser.getresponse()

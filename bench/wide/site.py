@@ -138,10 +138,15 @@ class Site(contextlib.ExitStack):
             wait_until_quiet(self.pids)
         return self._kept[key]
 
-    def serve(self, server: Any) -> Any:
-        """Starts one more server of zbroker's, whose CPU time counts from now on."""
-        self.pids.append(self.enter_context(server).process.pid)
-        return server
+    def server(self, kind: Callable[[Path, str], Any]) -> Any:
+        """Returns a further server of zbroker's, such as `WebProcess`. Its CPU time counts from its first use on."""
+
+        def start() -> Any:
+            server = self.enter_context(kind(self.folder, self.servers))
+            self.pids.append(server.process.pid)
+            return server
+
+        return self.once(kind, start)
 
     def new_name(self) -> str:
         """Returns a name that no topic, group or file has."""
@@ -152,11 +157,12 @@ class Site(contextlib.ExitStack):
         settings = {"partitions": self.setup.partitions, "retention": "forever"} | settings
         return self.admin.create_topic(self.new_name(), **settings).name
 
-    def new_history(self, count: int, **settings: str) -> str:
+    def new_history(self, count: int) -> str:
         """Creates a topic with so many readings."""
         name, setup = self.new_name(), self.setup
         parts = [readings(count)[number :: setup.partitions] for number in range(setup.partitions)]
-        settings |= {"segment_size": "1MiB"} if setup.is_packed else {}
+        # A node packs the small batches of each sealed segment.
+        settings = {"segment_size": "1MiB" if setup.is_packed else "1GiB"} if setup.at_once == 1 else {}
         workload.restore(self._client, name, parts, setup.at_once, retention="forever", **settings)
         if setup.is_packed:
             folders = self.folders(name)
