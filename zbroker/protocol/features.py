@@ -69,6 +69,8 @@ ADDED: dict[str, int] = {
     "ListOffsetsReply.log_version": LOG_VERSION_LEVEL,
     "ProduceIf.log_version": LOG_VERSION_LEVEL,
     "ProduceIfReply.is_stamped": LOG_VERSION_LEVEL,
+    "ServiceCopy.reads": 18,  # only clients get these, and older clients ignore them
+    "ServiceCopy.writes": 18,
 }
 """The level of everything that `MIN_LEVEL` lacks: of a struct by its name, and of a field as `Struct.field`."""
 

@@ -19,6 +19,7 @@ from zbroker.client.records import ClusterOverview, GroupDescription, PartitionD
 from zbroker.operations.console.moves import MovesView, describe_share
 from zbroker.operations.console.progress import EndHistory
 from zbroker.protocol.messages import TopicSchema
+from zbroker.protocol.view_notes import is_view_note
 from zbroker.shared.mqtt.routes import STATE_TOPIC
 from zbroker.shared.schemas.fields import schema_fields
 from zbroker.shared.topics import is_internal
@@ -227,6 +228,7 @@ class GroupsView:
             "member_count": len(group.members), "topics": sorted({position.topic for position in group.offsets}),
             "lag": None if unknown or group.hides_offsets else group.lag, "deleted": group.deleted,
             "pace": total if paces else None,
+            "is_view": any(is_view_note(position.note) for position in group.offsets),
         }  # fmt: skip
         if details:
             found["members"] = group.members
