@@ -95,7 +95,8 @@ def table_topic(site: Site, count: int) -> str:
     """Returns a compacted topic whose keys are the numbers below `count`."""
 
     def fill() -> str:
-        topic = site.admin.create_topic(site.new_name(), 1, cleanup="compact").name
+        # By default, the node would compact these keys a little later, at the expense of whatever is measured then.
+        topic = site.admin.create_topic(site.new_name(), 1, cleanup="compact", segment_age="7d").name
         with Producer() as producer:
             producer.send_many(topic, [VALUES[0]] * count, map(str, range(count))).result()
         return topic
