@@ -29,7 +29,7 @@ LARGEST = 2**64 - 1
 STORED = {"n": "double", "ms": "double", "c": "double", "s": "text", "seen": "text", "u": "integer", "eui": "integer"}
 DECLARED = {"seen": "time", "u": "unsigned", "eui": "unsigned"}
 ROWS = f"""
-    select *, 'k' as _key, now() as _timestamp, 0 as _partition, 0 as _offset from (values
+    select *, 'k' as _key, now() as _timestamp, 0 as _partition, 0 as _generation, 0 as _offset from (values
         (3::double, {MARCH_3}::double, 1::double, '2.5', '2026-03-02T23:30:00.500Z', 5::bigint, 1::bigint, null),
         (-7, {MARCH_3}, 2.5, '-7.0', '2026-03-02T23:30:00Z', 2, null, '{{"eui":{LARGEST}}}')
     ) v({", ".join(STORED)}, _misfits)

@@ -43,7 +43,7 @@ def bound(connection, sql, **sources):
 
 def rows_of(values, types):
     """Returns the query for some stored rows. Each of the values ends with `_misfits`."""
-    own = "'1' as _key, to_timestamp(0) as _timestamp, 0 as _partition, 0 as _offset"
+    own = "'1' as _key, to_timestamp(0) as _timestamp, 0 as _partition, 0 as _generation, 0 as _offset"
     columns = ", ".join([*types, "_misfits"])
     return f"select * replace (_misfits::varchar as _misfits), {own} from (values {values}) v({columns})"
 
