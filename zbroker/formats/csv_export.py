@@ -6,6 +6,7 @@ import pickle
 import tempfile
 from collections.abc import Generator, Iterable
 from itertools import groupby
+from operator import attrgetter
 
 from zbroker.client.records import Record
 from zbroker.formats.csv_output import CELLS_AT_ONCE, CsvWriter
@@ -36,7 +37,7 @@ class CsvExport:
 
     def __call__(self, records: Iterable[Record]) -> bytes:
         """Keeps the records' rows, and returns no bytes."""
-        for place, group in groupby(records, lambda record: (record.topic, record.partition)):
+        for place, group in groupby(records, attrgetter("topic", "partition")):
             listed = list(group)
             parts = self._writer.lines_with_all_fields(listed)
             self._check_width()
