@@ -75,8 +75,11 @@ def test_no_page_looks_healthy_without_a_quorum_or_without_the_console(person, t
             person.visit(console, "/topic?name=sales&tab=plot")
             person.sees("live", ".toolbar .good")
             # The topic's leader survives, and nobody can tell it that its followers are gone.
-            for name in cluster.nodes.keys() - {cluster.leader_of("sales")}:
-                cluster.kill(name)
+            # Between two kills, the remaining majority could take the first node out of the in-sync replicas.
+            followers = cluster.nodes.keys() - {cluster.leader_of("sales")}
+            for end in (cluster.freeze, cluster.kill):
+                for name in followers:
+                    end(name)
             person.sees("no controller", ".top")
             assert page.locator(GOOD_NEWS).all_inner_texts() == []
             for title in ("Mesh", "Flow", "Groups", "Queues", "Services", "Clients", "Cluster", "Topics"):
