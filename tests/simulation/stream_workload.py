@@ -20,12 +20,13 @@ import msgspec
 from zbroker.client.admin.batch_client import submit
 from zbroker.client.admin.requests import AdminRequests
 from zbroker.client.network.backoff import earliest
+from zbroker.client.runner import OnReply
 from zbroker.protocol import messages
 from zbroker.protocol.batch import Buffer
 from zbroker.streams import App, State, fold, tumbling
 from zbroker.streams.operators.base import Job
 from zbroker.streams.task.partition import partitions_of
-from zbroker.streams.task.scheduler import OnReply, Scheduler
+from zbroker.streams.task.scheduler import Scheduler
 from zbroker.streams.task.task_manager import TaskId, TaskManager
 from zbroker.streams.worker.registry import internal_topics
 from zbroker.testing.simulator.clients import SimulatedAdmin, SimulatedClient, SimulatedProducer

@@ -9,6 +9,7 @@ from typing import Any
 
 import msgspec
 
+from zbroker.client.runner import OnReply
 from zbroker.errors import (
     OffsetOutOfRange,
     OutOfOrderSequence,
@@ -22,7 +23,6 @@ from zbroker.protocol.batch import BatchHeader, Buffer, read_header, stamp, vali
 from zbroker.protocol.chunks import Batch
 from zbroker.shared.topics import new_settings, parse_settings
 from zbroker.streams.task.partition import max_batch
-from zbroker.streams.task.scheduler import OnReply
 
 
 class MemoryLog(msgspec.Struct):

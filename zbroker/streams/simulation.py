@@ -15,6 +15,7 @@ import msgspec
 
 from zbroker.client.producer.partitioner import partition_of
 from zbroker.client.records import Record
+from zbroker.client.runner import OnReply
 from zbroker.client.serializers import checked_headers
 from zbroker.errors import InvalidApp, UnknownPartition, UnknownTopic
 from zbroker.formats.row_versions import newest_versions, without_row
@@ -30,7 +31,7 @@ from zbroker.streams.state_view import StateView, key_text
 from zbroker.streams.tables import table_topics
 from zbroker.streams.task.edits import check_borders, check_state, is_unused
 from zbroker.streams.task.progress import TaskSettings, failure
-from zbroker.streams.task.scheduler import OnReply, Scheduler
+from zbroker.streams.task.scheduler import Scheduler
 from zbroker.streams.task.sink import to_json
 from zbroker.streams.task.task_manager import TaskManager
 from zbroker.streams.topology import Pipeline, Stage, is_app_topic

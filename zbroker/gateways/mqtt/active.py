@@ -7,6 +7,7 @@ from functools import partial
 
 from zbroker.base.counts import Counts
 from zbroker.base.units import Address
+from zbroker.client.runner import Task
 from zbroker.gateways.mqtt import snapshot
 from zbroker.gateways.mqtt.interfaces import Socket
 from zbroker.gateways.mqtt.sessions.connection import CHECK_S, Connection
@@ -18,7 +19,6 @@ from zbroker.gateways.mqtt.sessions.stale import LateConnection, StaleConnection
 from zbroker.gateways.mqtt.sessions.standby import Standby
 from zbroker.gateways.mqtt.snapshot import Positions
 from zbroker.gateways.mqtt.store.directory import Directory, settings_of
-from zbroker.gateways.mqtt.tasks import Task
 from zbroker.gateways.mqtt.wire.decoding import Connect
 from zbroker.gateways.mqtt.wire.reasons import Reason, Refusal
 from zbroker.protocol.messages import User

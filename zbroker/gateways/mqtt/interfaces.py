@@ -6,12 +6,10 @@ from collections.abc import Callable
 from typing import Literal, Protocol
 
 from zbroker.base.units import Address
+from zbroker.client.runner import Loop
 from zbroker.errors import ZBrokerError
-from zbroker.protocol import messages
-from zbroker.protocol.batch import Buffer
 
 Level = Literal["info", "warning"]
-OnReply = Callable[[messages.Reply | ZBrokerError, Buffer | None], None]
 
 
 class Receiver(Protocol):
@@ -55,7 +53,7 @@ class Socket(Protocol):
         """Sends what waits, and closes. The receiver is not called any more."""
 
 
-class Host(Protocol):
+class Host(Loop, Protocol):
     """Time, chance, the cluster and the network. Every callback comes in a later turn."""
 
     def clock(self) -> float:
@@ -64,14 +62,8 @@ class Host(Protocol):
     def wall_clock(self) -> int:
         """Returns milliseconds since the epoch."""
 
-    def call_later(self, seconds: float, action: Callable[[], object]) -> None:
-        """Makes a call later. With 0, that is after everything that is ready now."""
-
     def new_token(self) -> str:
         """Returns 16 random hexadecimal digits."""
-
-    def submit(self, message: messages.Request, body: Buffer | None, on_reply: OnReply) -> None:
-        """Sends a request to the node that can answer it, and retries for a few seconds."""
 
     def metadata_version(self) -> int:
         """Returns the newest version of the metadata that a node has announced or sent."""

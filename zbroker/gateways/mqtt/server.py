@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from zbroker.client.runner import Task
 from zbroker.errors import Diverged, OffsetOutOfRange, OutOfOrderSequence, ProducerFenced, ZBrokerError
 from zbroker.gateways.mqtt.active import Active
 from zbroker.gateways.mqtt.clock import TICK_S, RunClock
@@ -20,7 +21,7 @@ from zbroker.gateways.mqtt.store.membership import SILENCE_MAX_S, Membership
 from zbroker.gateways.mqtt.store.requests import TOPIC_GONE, NamedPartition, Requests
 from zbroker.gateways.mqtt.store.table import Table
 from zbroker.gateways.mqtt.takeover import TakeOver
-from zbroker.gateways.mqtt.tasks import FailOver, Resignation, Task, Tasks
+from zbroker.gateways.mqtt.tasks import FailOver, Resignation, Tasks
 from zbroker.shared.mqtt.report import Report
 from zbroker.shared.mqtt.routes import STATE_TOPIC
 from zbroker.shared.topics import RESTORE_FIRST

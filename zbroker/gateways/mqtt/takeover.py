@@ -72,7 +72,7 @@ class TakeOver:
         topics = await self._topics()
         self._topics_by_name = {topic.name: topic for topic in topics}
         log = Log(self._requests, claim, Routing(self._settings.routes), topics)
-        await self._tasks.gather(partial(self._open, partition) for partition in log.partitions.values())
+        await self._tasks.side_by_side(partial(self._open, partition) for partition in log.partitions.values())
         self._set_routing(log)
         is_restored = table.former is not None and table.former.producer_id != claim.producer_id
         parts = self._new_parts(log, claim)

@@ -1,27 +1,23 @@
-"""Coroutines without an event loop, so that a task reads from top to bottom and still does no I/O.
+"""The loop of a task's coroutines, which waits for conditions and times, and which the task's owner steps.
 
-A coroutine waits for a condition or a time. `Scheduler.step` resumes the coroutines whose wait is over. Everything
-outside comes from the `Host`: a worker, `App.simulate`, or a simulated cluster.
+Everything outside comes from the `Host`: a worker, `App.simulate`, or a simulated cluster.
 """
 
 from __future__ import annotations
 
-import types
-from collections.abc import Callable, Coroutine, Generator, Iterable, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Sequence
+from functools import partial
 from math import inf
-from typing import Any, Protocol
+from typing import Any, NoReturn, Protocol
 
+from zbroker.client.runner import OnReply, Runner, result_of
 from zbroker.errors import TopicChanged, UnknownTopic, ZBrokerError
 from zbroker.protocol import messages
 from zbroker.protocol.batch import Buffer
 from zbroker.streams.operators.base import Job
 from zbroker.streams.state_store import LocalStore
 
-RETRY_PAUSE = 0.1
 TOPIC_GONE = (UnknownTopic, TopicChanged)
-
-Wait = tuple[Callable[[], object], float]
-OnReply = Callable[[messages.Reply | ZBrokerError, Buffer | None], None]
 
 
 class Host(Protocol):
@@ -55,8 +51,19 @@ class Host(Protocol):
         """Logs a problem."""
 
 
-class Scheduler:
-    """The coroutines of one task.
+def _never() -> bool:
+    return False
+
+
+def _raise(error: ZBrokerError) -> NoReturn:
+    raise error
+
+
+class Scheduler(Runner):
+    """The coroutines of one task. They run only within `step`, through which their exceptions pass.
+
+    A task has few coroutines, and they share most of its state. So they need no `Signal`: all conditions are checked
+    again whenever one of them has run.
 
     Attributes:
         wake_at: when `step` has something to do.
@@ -65,94 +72,86 @@ class Scheduler:
     """
 
     def __init__(self, host: Host, *, patient: bool = True) -> None:
+        super().__init__(self, _raise)
         self.host = host
         self.patient = patient
         self.wake_at = inf
         self.problems: dict[str, str] = {}
-        self._waiting: dict[Coroutine[Any, Any, None], Wait] = {}
+        self._waiting: dict[Callable[[], object], tuple[Callable[[], object], float]] = {}
+        """Each callback, with the condition and the time at either of which it is due."""
 
-    def spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
-        """Starts a coroutine at the next step."""
-        self._waiting[coroutine] = (bool, -inf)
+    def call_later(self, seconds: float, action: Callable[[], object]) -> None:
+        """See `Loop`."""
+        self._waiting[partial(action)] = _never, (self.host.clock() + seconds if seconds else -inf)
         self.wake()
+
+    def submit(self, message: messages.Request, body: Buffer | None, on_reply: OnReply) -> None:
+        """See `Loop`."""
+        answers: list[Any] = []
+
+        def on_answer(*answer: object) -> None:
+            answers.append(answer)
+            self.wake()
+
+        self._waiting[lambda: on_reply(*answers[0])] = answers.__len__, inf
+        self.host.submit(message, body, on_answer)
 
     def wake(self) -> None:
         """Has the conditions checked soon."""
         self.wake_at = -inf
 
     def step(self) -> None:
-        """Resumes each coroutine at most once, so that other tasks get their turn. Their exceptions pass through."""
+        """Resumes each coroutine at most once, so that other tasks get their turn."""
         now, self.wake_at = self.host.clock(), inf
-        for coroutine, (condition, deadline) in list(self._waiting.items()):
+        for action, (condition, deadline) in list(self._waiting.items()):
             if deadline > now and not condition():
                 self.wake_at = min(self.wake_at, deadline)
                 continue
             self.wake()  # the coroutine may fulfil the condition of another
-            del self._waiting[coroutine]
-            try:
-                self._waiting[coroutine] = coroutine.send(None)
-            except StopIteration:
-                continue
+            del self._waiting[action]
+            action()
 
     def close(self) -> None:
-        """Ends all coroutines."""
-        while self._waiting:
-            self._waiting.popitem()[0].close()
+        """Ends all coroutines, for good."""
+        super().close()
+        self._waiting.clear()
         self.wake_at = inf
 
-    @types.coroutine
-    def until(self, condition: Callable[[], object], deadline: float = inf) -> Generator[Wait, None, None]:
-        """Waits until a condition holds, or until a time."""
-        yield condition, deadline
-
-    async def sleep(self, seconds: float) -> None:
-        """Waits for so long."""
-        await self.sleep_until(self.host.clock() + seconds)
+    async def until(self, condition: Callable[[], object], deadline: float = inf) -> None:
+        """Waits until a condition holds, or until a time. The other coroutines get a turn in any case."""
+        await result_of(lambda resume: self._waiting.setdefault(partial(resume, None), (condition, deadline)))
 
     async def sleep_until(self, deadline: float) -> None:
         """Waits until a time."""
-        await self.until(lambda: False, deadline)
+        await self.until(_never, deadline)
 
     async def gather(self, coroutines: Iterable[Callable[[], Coroutine[Any, Any, Any]]]) -> list[Any]:
         """Runs coroutines side by side to their end. Returns their results, or raises the first of their errors."""
-        outcomes: dict[int, Any] = {}
 
-        async def run(index: int, begin: Callable[[], Coroutine[Any, Any, Any]]) -> None:
+        async def outcome_of(begin: Callable[[], Coroutine[Any, Any, Any]]) -> Any:
             try:
-                outcomes[index] = await begin()
+                return await begin()
             except ZBrokerError as error:
-                outcomes[index] = error
+                return error
 
-        count = 0
-        for count, begin in enumerate(coroutines, 1):
-            self.spawn(run(count, begin))
-        await self.until(lambda: len(outcomes) == count)
-        results = [outcomes[index] for index in sorted(outcomes)]
+        results = await self.side_by_side(partial(outcome_of, begin) for begin in coroutines)
         for result in results:
             if isinstance(result, ZBrokerError):
                 raise result
         return results
 
-    async def exchange(self, message: messages.Request, body: Buffer | None = None) -> tuple[Any, Buffer]:
-        """A request's reply, and the frame behind it. Raises the errors that a retry cannot mend."""
-        place = f"{message.topic}/{message.partition}" if hasattr(message, "topic") else "the cluster"  # type: ignore[union-attr]
-        outcomes: list[tuple[Any, Buffer]] = []
+    async def exchange(self, message: messages.Request, body: Buffer | None = None) -> tuple[Any, Buffer | None]:
+        """Returns a request's reply, and the frame behind it. Raises the errors that a retry cannot mend."""
+        name = f"{message.topic}/{message.partition}" if hasattr(message, "topic") else "the cluster"  # type: ignore[union-attr]
 
-        def on_reply(outcome: messages.Reply | ZBrokerError, frame: Buffer | None) -> None:
-            outcomes.append((outcome, frame or b""))
-            self.wake()
+        def may_retry(error: ZBrokerError) -> bool:
+            self.problems.setdefault(name, f"{name}: {error}")
+            return self.patient and not isinstance(error, TOPIC_GONE)
 
-        while True:
-            self.host.submit(message, body, on_reply)
-            await self.until(outcomes.__len__)
-            outcome, frame = outcomes.pop()
-            known = self.problems.pop(place, None)
-            if not isinstance(outcome, ZBrokerError):
-                return outcome, frame
-            if not (outcome.retriable and self.patient) or isinstance(outcome, TOPIC_GONE):
-                raise outcome
-            self.problems[place] = known or f"{place}: {outcome}"
-            await self.sleep(RETRY_PAUSE)
+        try:
+            return await self.send_until_answered(message, body, may_retry)
+        finally:
+            self.problems.pop(name, None)
 
     async def request(self, message: messages.Request, body: Buffer | None = None) -> Any:
         """A request's reply."""

@@ -15,11 +15,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from zbroker.client.admin.batch_client import StreamsClient
+from zbroker.client.runner import OnReply
 from zbroker.protocol import messages
 from zbroker.protocol.batch import Buffer
 from zbroker.streams.operators.base import Job
 from zbroker.streams.state_store import LocalStore
-from zbroker.streams.task.scheduler import OnReply, Scheduler
+from zbroker.streams.task.scheduler import Scheduler
 from zbroker.streams.worker.sqlite_store import SqliteStore, open_store
 
 if TYPE_CHECKING:

@@ -6,11 +6,11 @@ from collections.abc import Callable, Collection
 from functools import partial
 
 from zbroker.base.units import Address
+from zbroker.client.runner import Signal
 from zbroker.gateways.mqtt.events import Events
 from zbroker.gateways.mqtt.gate import upgrade
 from zbroker.gateways.mqtt.gate.websocket import WebSocket
 from zbroker.gateways.mqtt.interfaces import Host, Socket
-from zbroker.gateways.mqtt.tasks import Signal
 from zbroker.gateways.mqtt.wire import decoding, encoding
 from zbroker.gateways.mqtt.wire.decoding import CONNECT, MQTT_5, MQTT_311, Connect
 from zbroker.gateways.mqtt.wire.fields import check_length, find_body

@@ -17,6 +17,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from zbroker.base.units import Address
+from zbroker.client.runner import Job, Task
 from zbroker.gateways.mqtt.active import Active
 from zbroker.gateways.mqtt.clock import RunClock
 from zbroker.gateways.mqtt.gate import lines
@@ -30,7 +31,6 @@ from zbroker.gateways.mqtt.limits import Limits, reserve_of
 from zbroker.gateways.mqtt.sessions.history import WAIT_MIN_MS
 from zbroker.gateways.mqtt.store.directory import Directory
 from zbroker.gateways.mqtt.store.requests import Requests
-from zbroker.gateways.mqtt.tasks import Job, Task
 from zbroker.gateways.mqtt.wire.decoding import Connect
 from zbroker.gateways.mqtt.wire.fields import find_body
 from zbroker.gateways.mqtt.wire.reasons import Reason, Refusal, malformed

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from zbroker.base.text import command_line
+from zbroker.client.runner import result_of
 from zbroker.gateways.mqtt.events import shown
 from zbroker.gateways.mqtt.store.directory import Directory
-from zbroker.gateways.mqtt.tasks import JobQueues, Tasks, result_of
+from zbroker.gateways.mqtt.tasks import JobQueues, Tasks
 from zbroker.gateways.mqtt.wire.decoding import Connect
 from zbroker.gateways.mqtt.wire.properties import Property
 from zbroker.gateways.mqtt.wire.reasons import Reason, Refusal

@@ -7,13 +7,14 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from zbroker.base.units import Address
+from zbroker.client.runner import result_of
 from zbroker.gateways.mqtt.clock import AFTERMATH_S, TICK_S, RunClock
 from zbroker.gateways.mqtt.gate.lines import proxy_line, standby_line
 from zbroker.gateways.mqtt.gate.nodes import NodeAddresses
 from zbroker.gateways.mqtt.interfaces import Socket
 from zbroker.gateways.mqtt.sessions.standby import BEAT, BEAT_S, SILENCE_MAX_S
 from zbroker.gateways.mqtt.snapshot import Claim
-from zbroker.gateways.mqtt.tasks import Tasks, result_of
+from zbroker.gateways.mqtt.tasks import Tasks
 
 if TYPE_CHECKING:
     from zbroker.shared.mqtt.settings import MqttSettings

@@ -20,7 +20,8 @@ from zbroker.base.units import Address
 from zbroker.client.admin.cluster import Cluster
 from zbroker.client.admin.requests import AdminRequest, target_of
 from zbroker.client.network.network_client import Body
-from zbroker.gateways.mqtt.interfaces import Level, OnReply, Socket
+from zbroker.client.runner import OnReply
+from zbroker.gateways.mqtt.interfaces import Level, Socket
 from zbroker.gateways.mqtt.process.sockets import OnMade, TcpSocket, address_of
 from zbroker.protocol import messages
 from zbroker.protocol.batch import Buffer

@@ -13,13 +13,13 @@ from math import inf
 
 from msgspec.structs import replace
 
+from zbroker.client.runner import Signal
 from zbroker.errors import ZBrokerError
 from zbroker.gateways.mqtt.messages import ERASED, Message
 from zbroker.gateways.mqtt.sessions.parts import Parts
 from zbroker.gateways.mqtt.sessions.session import Session
 from zbroker.gateways.mqtt.store.directory import Directory
 from zbroker.gateways.mqtt.store.requests import TOPIC_GONE
-from zbroker.gateways.mqtt.tasks import Signal
 from zbroker.protocol.erasures import Rule, erasures_after, last_erasure_id, rules_for
 from zbroker.protocol.messages import CompactTopic, Erasure, ListOffsets
 from zbroker.shared.mqtt.routes import refused_topic

@@ -7,11 +7,11 @@ from typing import NamedTuple
 
 from zbroker.base.text import command_line
 from zbroker.base.units import parse_address
+from zbroker.client.runner import RETRY_PAUSE_S, Signal
 from zbroker.errors import UnknownTopic
 from zbroker.gateways.mqtt.clock import TICK_S
 from zbroker.gateways.mqtt.limits import Limits
-from zbroker.gateways.mqtt.store.requests import RETRY_PAUSE_S, Requests
-from zbroker.gateways.mqtt.tasks import Signal
+from zbroker.gateways.mqtt.store.requests import Requests
 from zbroker.protocol.erasures import last_erasure_id
 from zbroker.protocol.messages import DescribeUsers, Erasure, Metadata, MetadataReply, Topic, User
 from zbroker.shared.mqtt.routes import OWN_TOPICS, STATE_TOPIC, Route, refused_topic, routed_topics

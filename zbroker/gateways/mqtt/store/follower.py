@@ -9,11 +9,11 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from zbroker.client.records import Record
+from zbroker.client.runner import Signal
 from zbroker.gateways.mqtt.store.order import Order
 from zbroker.gateways.mqtt.store.reading import Chunk, fetch
 from zbroker.gateways.mqtt.store.requests import Requests
 from zbroker.gateways.mqtt.store.writer import Write, Writer
-from zbroker.gateways.mqtt.tasks import Signal
 from zbroker.gateways.reading.positions import NONE, Position
 from zbroker.protocol.messages import ProduceReply
 

@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from zbroker.client.periods import stamps_records
 from zbroker.client.producer.partitioner import partition_of
+from zbroker.client.runner import RETRY_PAUSE_S
 from zbroker.errors import InvalidRecord, ProducerFenced, ZBrokerError
 from zbroker.gateways.mqtt.cache import Cache
 from zbroker.gateways.mqtt.events import shown
@@ -18,7 +19,7 @@ from zbroker.gateways.mqtt.store.follower import Follower
 from zbroker.gateways.mqtt.store.order import Order
 from zbroker.gateways.mqtt.store.origins import Origins
 from zbroker.gateways.mqtt.store.refused import provide_refused_topic
-from zbroker.gateways.mqtt.store.requests import RETRY_PAUSE_S, TOPIC_GONE, NamedPartition, Requests
+from zbroker.gateways.mqtt.store.requests import TOPIC_GONE, NamedPartition, Requests
 from zbroker.gateways.mqtt.store.routing import Routing
 from zbroker.gateways.mqtt.store.writer import Write, Writer
 from zbroker.gateways.reading.positions import Position

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from math import inf
 
+from zbroker.client.runner import Signal
 from zbroker.errors import MemberFenced
 from zbroker.gateways.mqtt.clock import PAUSE_S, RunClock
 from zbroker.gateways.mqtt.store.requests import Requests
-from zbroker.gateways.mqtt.tasks import FailOver, Signal
+from zbroker.gateways.mqtt.tasks import FailOver
 from zbroker.protocol.messages import GroupHeartbeat, GroupHeartbeatReply, TopicPartitions
 from zbroker.shared.mqtt.routes import GROUP, STATE_TOPIC
 

@@ -8,11 +8,10 @@ from typing import Any, NamedTuple
 from zbroker.errors import TopicChanged, UnknownPartition, UnknownTopic, ZBrokerError
 from zbroker.gateways.mqtt.events import Events
 from zbroker.gateways.mqtt.interfaces import Level
-from zbroker.gateways.mqtt.tasks import Tasks, result_of
+from zbroker.gateways.mqtt.tasks import Tasks
 from zbroker.protocol import messages
 from zbroker.protocol.batch import Buffer
 
-RETRY_PAUSE_S = 0.1
 WARN_AFTER_S = 20.0
 """From a request's first failure. A fail-over ends sooner."""
 TOPIC_GONE = (UnknownTopic, UnknownPartition, TopicChanged)
@@ -58,23 +57,21 @@ class Requests:
 
     async def exchange(self, message: messages.Request, body: Buffer | None = None) -> tuple[Any, Buffer | None]:
         """Returns a request's reply, and the frame behind it. Raises the errors that a retry cannot mend."""
-        host = self.tasks.host
-        may_be_applied = False
         warn_at = inf
-        while True:
-            outcome, frame = await result_of(lambda resume: host.submit(message, body, lambda *both: resume(both)))
-            if not isinstance(outcome, ZBrokerError):
-                self.problem = ""
-                return outcome, frame
-            may_be_applied = may_be_applied or outcome.outcome_unknown
-            if not outcome.retriable or isinstance(outcome, TOPIC_GONE):
-                outcome.outcome_unknown = may_be_applied
-                raise outcome
-            self.problem = str(outcome)
-            warn_at = min(warn_at, host.clock() + WARN_AFTER_S)
-            level: Level = "warning" if host.clock() >= warn_at else "info"
-            self.events.log("mqtt_waits", outcome.code, f"the MQTT server waits for the cluster: {outcome}", level)
-            await self.tasks.sleep(RETRY_PAUSE_S)
+
+        def may_retry(error: ZBrokerError) -> bool:
+            nonlocal warn_at
+            if isinstance(error, TOPIC_GONE):
+                return False
+            now, self.problem = self.tasks.host.clock(), str(error)
+            warn_at = min(warn_at, now + WARN_AFTER_S)
+            level: Level = "warning" if now >= warn_at else "info"
+            self.events.log("mqtt_waits", error.code, f"the MQTT server waits for the cluster: {error}", level)
+            return True
+
+        answer = await self.tasks.send_until_answered(message, body, may_retry)
+        self.problem = ""
+        return answer
 
     async def ask(self, message: messages.Request, body: Buffer | None = None) -> Any:
         """Returns a request's reply. Raises as `exchange` does."""

@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping
 from itertools import islice
 
 from zbroker.client.records import Record
+from zbroker.client.runner import Signal
 from zbroker.errors import MessageTooLarge, ZBrokerError
 from zbroker.gateways.mqtt.events import shown
 from zbroker.gateways.mqtt.messages import record_size
@@ -17,7 +18,6 @@ from zbroker.gateways.mqtt.snapshot import POSITIONS_KEY, SHARE_PREFIX
 from zbroker.gateways.mqtt.store.reading import fetch
 from zbroker.gateways.mqtt.store.requests import Requests
 from zbroker.gateways.mqtt.store.writer import Write, Writer
-from zbroker.gateways.mqtt.tasks import Signal
 from zbroker.protocol.messages import ProduceReply
 
 ROUND_KEYS = 500

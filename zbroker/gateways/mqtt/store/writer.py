@@ -10,13 +10,14 @@ from math import inf
 import msgspec
 
 from zbroker.client.producer.misfits import misfit_errors
+from zbroker.client.runner import Signal
 from zbroker.errors import InvalidRecord, MessageTooLarge, ZBrokerError, is_schema_refusal
 from zbroker.gateways.mqtt.clock import AFTERMATH_S
 from zbroker.gateways.mqtt.snapshot import Claim
 from zbroker.gateways.mqtt.store.order import Run, Track
 from zbroker.gateways.mqtt.store.pauses import Pauses
 from zbroker.gateways.mqtt.store.requests import NamedPartition, Requests
-from zbroker.gateways.mqtt.tasks import Resignation, Signal
+from zbroker.gateways.mqtt.tasks import Resignation
 from zbroker.protocol.batch import HEADER_SIZE, Buffer, Headers, encode_batch
 from zbroker.protocol.markers import encode_fence
 from zbroker.protocol.messages import ListOffsets, Produce, ProduceReply
