@@ -24,7 +24,6 @@ from zbroker.client.records import TopicPartition
 from zbroker.errors import Forbidden, InvalidRequest, ProducerFenced, TopicChanged
 from zbroker.protocol import messages
 from zbroker.protocol.batch import HEADER_SIZE, encode_batch, finish_batch, iter_batches, stamp
-from zbroker.protocol.chunks import single_batches
 from zbroker.protocol.packs import make_pack
 from zbroker.shared.security.keys import cluster_key
 from zbroker.testing.nodes import running_node
@@ -202,17 +201,13 @@ def test_packs_and_runs_are_counted_between_any_offsets(monkeypatch, since):
     chunk = b"".join(make_pack(plain, *zip(*found[first : first + 100], strict=True)) for first in (0, 100))
     chunk += plain[found[200][0] :]
 
-    def fetch(_request):
-        return messages.FetchReply(next_offset=300), single_batches(chunk, iter_batches(chunk))
-        yield
-
-    monkeypatch.setattr(selected_records, "fetch_batches", fetch)
+    operation = selected_records.tally(
+        messages.Topic(name="t"), [range(10, 290)], selected_records.Selection((b"a",), since)
+    )
+    (request,) = operation.send(None)
+    request.on_body(chunk)
     with pytest.raises(StopIteration) as end:
-        next(
-            selected_records.tally(
-                messages.Topic(name="t"), [range(10, 290)], selected_records.Selection((b"a",), since)
-            )
-        )
+        operation.send([messages.FetchReply(next_offset=300)])
     assert end.value.value.count == len(range(50 if since else 10, 290, 2)) - 1
 
 

@@ -225,7 +225,7 @@ class SimAdmin(SimClient):
     def call(self, operation: Any, timeout: float = 10.0) -> Any:
         """Runs an operation as `Admin` does."""
         try:
-            requests: list[AdminRequest] = next(operation)
+            requests: list[AdminRequest] = operation.send(None)
             while True:
                 requests = operation.send(self._outcomes(requests, timeout))
         except StopIteration as end:

@@ -23,7 +23,7 @@ def described(node, stop=""):
 def stored_stop(wait):
     """Returns the operation at its first question about the copies' end."""
     operation = service_operations.stop_service("a", wait)
-    next(operation)
+    operation.send(None)
     nodes = [messages.Node(name=name, host="127.0.0.1", port=1) for name in ("n1", "n2")]
     operation.send([messages.MetadataReply(nodes=nodes)])
     operation.send([described("n1"), described("n2")])

@@ -14,7 +14,7 @@ from zbroker.cli.formatting import format_timestamp
 from zbroker.cli.terminal import confirm, print_error, print_info, progress_bar
 from zbroker.client.admin import erase_operations, group_operations, queue_operations
 from zbroker.client.admin.erase_operations import SetAside
-from zbroker.client.admin.operations import Operation, Result, ask
+from zbroker.client.admin.operations import Operation, Result, ask, send_all
 from zbroker.client.admin.requests import AdminRequest, GroupCoordinator, QueueCoordinator
 from zbroker.client.admin.selected_records import Ends, Selection, Tally, list_ends, offsets_below, scan, tally
 from zbroker.client.periods import ALWAYS
@@ -90,9 +90,9 @@ def erase(admin: Admin, name: str, selection: Selection, *, yes: bool) -> None:
 # Before the question ---
 
 
-def _count(topic: messages.Topic, selection: Selection) -> Operation[tuple[Tally, str]]:
+async def _count(topic: messages.Topic, selection: Selection) -> tuple[Tally, str]:
     """Counts the selected records. Refuses a likely mistake, or returns why it is one if copies may have records."""
-    ends = yield from list_ends(topic)
+    ends = await list_ends(topic)
     offsets = offsets_below(ends)
     done, total = 0, sum(map(len, offsets))
     with progress_bar() as show:
@@ -102,21 +102,21 @@ def _count(topic: messages.Topic, selection: Selection) -> Operation[tuple[Tally
             done += count
             show("counting", done, total)
 
-        found = yield from tally(topic, offsets, selection, advance)
-    yield from _count_copied_jobs(topic, ends, found)
+        found = await tally(topic, offsets, selection, advance)
+    await _count_copied_jobs(topic, ends, found)
     unseen = set(selection.keys).difference(*found.keys.values())
     is_plain = not found.is_complete or (found.count and not unseen)
-    doubt = "" if is_plain else (yield from _doubt(topic, ends, selection, found))
+    doubt = "" if is_plain else (await _doubt(topic, ends, selection, found))
     if doubt and not _may_have_had_more(topic, ends):
         raise click.ClickException(f"{doubt}. Nothing was erased")
     return found, doubt
 
 
-def _count_copied_jobs(topic: messages.Topic, ends: Ends, found: Tally) -> Operation[None]:
+async def _count_copied_jobs(topic: messages.Topic, ends: Ends, found: Tally) -> None:
     """Adds the records that the topic has deleted, and that queues have copied for their jobs."""
     starts = {number: end.log_start_offset for number, end in enumerate(ends) if end.log_start_offset}
     counted: set[tuple[int, int]] = set()
-    for queue in (yield from queue_operations.declared()) if starts else ():
+    for queue in (await queue_operations.declared()) if starts else ():
         try:
             for number in starts if topic.name in queue.topics else ():
                 at: messages.JobId | None = messages.JobId(topic=topic.name, partition=number)
@@ -124,7 +124,7 @@ def _count_copied_jobs(topic: messages.Topic, ends: Ends, found: Tally) -> Opera
                     at is not None and (at.topic, at.partition) == (topic.name, number) and at.offset < starts[number]
                 ):
                     message = messages.ListJobs(queue=queue.name, state="all", start=at, saves_records=True)
-                    page = yield from ask(message, messages.ListJobsReply, QueueCoordinator(queue.name))
+                    page = await ask(message, messages.ListJobsReply, QueueCoordinator(queue.name))
                     for job in page.jobs:
                         place, copy = (job.partition, job.offset), job.record
                         is_deleted = job.topic == topic.name and job.offset < starts.get(job.partition, 0)
@@ -137,7 +137,7 @@ def _count_copied_jobs(topic: messages.Topic, ends: Ends, found: Tally) -> Opera
             print_error(f"cannot count the jobs of queue {queue.name}: {error_sentence(error)}", kind="warning")
 
 
-def _doubt(topic: messages.Topic, ends: Ends, selection: Selection, found: Tally) -> Operation[str]:
+async def _doubt(topic: messages.Topic, ends: Ends, selection: Selection, found: Tally) -> str:
     """Returns a sentence if a key has no record, or if nothing is selected. An earlier erasure may be the reason."""
     rules = [(erasure, Rule(erasure, 0)) for erasure in topic.erasures]
     unknown = {key for key in selection.keys if not any(erasure.keys and rule.has_key(key) for erasure, rule in rules)}
@@ -154,14 +154,14 @@ def _doubt(topic: messages.Topic, ends: Ends, selection: Selection, found: Tally
 
     unknown.difference_update(*found.keys.values())
     if unknown:  # aborted records count too, since the disks have them
-        yield from scan(topic, offsets_below(ends), ALWAYS, take, "uncommitted", is_done=lambda: not unknown)
+        await scan(topic, offsets_below(ends), ALWAYS, take, "uncommitted", is_done=lambda: not unknown)
     for key in selection.keys:
-        if key in unknown and not (yield from erase_operations.find_set_aside(topic, Selection((key,)))):
+        if key in unknown and not (await erase_operations.find_set_aside(topic, Selection((key,)))):
             return f"topic {topic.name} has no record with the key {_text(key)!r}{_suggest(key, known)}"
-    if found.count or selection.once is not None or (yield from erase_operations.find_set_aside(topic, selection)):
+    if found.count or selection.once is not None or (await erase_operations.find_set_aside(topic, selection)):
         return ""
     aborted = Tally(selection)
-    yield from scan(topic, offsets_below(ends), aborted.period, aborted.add, "uncommitted")
+    await scan(topic, offsets_below(ends), aborted.period, aborted.add, "uncommitted")
     return "" if aborted.count else f"topic {topic.name} has no record {_describe(selection)}"
 
 
@@ -216,17 +216,19 @@ def _report_set_aside(set_aside: Sequence[SetAside]) -> None:
             print_error(f"{one.topic.name} was not searched for failed records: {one.obstacle}", kind="warning")
 
 
-def _describe_copies(erased: messages.Topic) -> Operation[list[str]]:
+async def _describe_copies(erased: messages.Topic) -> list[str]:
     """Returns a line about the replicas, and one about each kind of copy that the cluster knows."""
-    cluster = yield from ask(messages.Metadata(topics=[erased.name], include_findings=True), messages.MetadataReply)
+    cluster = await ask(messages.Metadata(topics=[erased.name], include_findings=True), messages.MetadataReply)
     lines = [describe_replicas(topic, cluster.nodes) for topic in cluster.topics if topic.topic_id == erased.topic_id]
     if nodes := sorted({finding.subject for finding in cluster.findings if finding.code == "records_set_aside"}):
         lines.append(f"the folder set-aside on {_join(nodes)} may have copies; see `zbroker cluster status`")
-    names = [group.name for group in (yield from group_operations.groups()) if not group.name.startswith(LOAD_PREFIX)]
+    names = [group.name for group in (await group_operations.groups()) if not group.name.startswith(LOAD_PREFIX)]
     readers: list[str] = []
     for first in range(0, len(names), GROUPS_TOGETHER):
         some = names[first : first + GROUPS_TOGETHER]
-        outcomes = yield [AdminRequest(messages.FetchOffsets(group=name), GroupCoordinator(name)) for name in some]
+        outcomes = await send_all(
+            [AdminRequest(messages.FetchOffsets(group=name), GroupCoordinator(name)) for name in some]
+        )
         readers += _readers(erased, zip(some, outcomes, strict=True))
     if readers:
         lines.append(f"these groups have read the topic, and may have copies: {_join(readers)}")

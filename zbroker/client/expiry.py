@@ -27,35 +27,35 @@ def reaches_expired(period: Period, newest: int, first_kept: int | None) -> bool
     return period.since <= newest
 
 
-def find_newest_before(topic: messages.Topic, partition: int, offset: int) -> Operation[int]:
+async def find_newest_before(topic: messages.Topic, partition: int, offset: int) -> int:
     """Returns the newest time that the records before an offset may have had."""
-    ends = yield from _find_first(topic, partition)
+    ends = await _find_first(topic, partition)
     if offset <= ends.log_start_offset and ends.removed_until is not None:
         return ends.removed_until
     # The log does not know, as after a deletion by an older version. But they all arrived before the next record.
-    arrival = yield from find_arrival(topic, partition, offset)
+    arrival = await find_arrival(topic, partition, offset)
     return LATEST if arrival is None else arrival
 
 
-def find_arrival(topic: messages.Topic, partition: int, offset: int) -> Operation[int | None]:
+async def find_arrival(topic: messages.Topic, partition: int, offset: int) -> int | None:
     """Returns when the leader got the record at an offset, in ms, or None if there is no such record."""
     request = messages.Fetch(topic=topic.name, topic_id=topic.topic_id, partition=partition, offset=offset, max_bytes=1)
     try:
-        _, batches = yield from fetch_batches(request)
+        _, batches = await fetch_batches(request)
     except (DataDamaged, OffsetOutOfRange):
         return None
     return batches[0].header.append_time if batches else None
 
 
-def find_expiry_note(topic: messages.Topic, partition: int, period: Period) -> Operation[str | None]:
+async def find_expiry_note(topic: messages.Topic, partition: int, period: Period) -> str | None:
     """Returns a note if a partition's log has lost records of a period."""
     if period == ALWAYS:
         return None
-    first = yield from _find_first(topic, partition)
+    first = await _find_first(topic, partition)
     start = first.log_start_offset
     if start == 0:
         return None
-    newest = yield from find_newest_before(topic, partition, start)
+    newest = await find_newest_before(topic, partition, start)
     if not reaches_expired(period, newest, None if first.timestamp < 0 else first.timestamp):
         return None
     return EXPIRY_NOTE.format(place=f"{topic.name}/{partition}", offsets=f"offsets 0 to {start - 1}")

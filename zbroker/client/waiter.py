@@ -2,6 +2,8 @@
 
 Each call is written once, as a coroutine that waits through a `Waiter`. An asyncio client awaits the coroutine. In a
 blocking client the `Waiter` blocks the calling thread instead, so that `run` can execute the coroutine in one step.
+
+This is the I/O between an application's thread and the client's thread. Pure code waits in `runner` or `operations`.
 """
 
 from __future__ import annotations

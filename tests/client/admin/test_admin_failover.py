@@ -45,7 +45,7 @@ def test_a_partition_that_moves_meanwhile_is_asked_for_again() -> None:
     world = SimCluster()
     admin = SimAdmin(world)
     flow = operations.describe_topic("t")
-    tasks = flow.send(admin._outcomes(next(flow), 10.0))
+    tasks = flow.send(admin._outcomes(flow.send(None), 10.0))
     world.move(0, "n2")
     world.run_for(0.1)
     asked_again = flow.send(admin._outcomes(tasks, 10.0))

@@ -199,7 +199,7 @@ def test_a_coordinator_that_moves_or_starts_is_asked_again() -> None:
 def test_a_reset_of_which_a_part_is_refused_says_so(refused: list[int], unknown: bool) -> None:
     offsets = {TopicPartition("t", number): (5, -1) for number in range(2)}
     flow = group_operations._commit("g", offsets)
-    (request,) = next(flow)
+    (request,) = flow.send(None)
     assert isinstance(request.message, CommitOffsets)
     errors = [GroupOffset(topic="t", partition=number, offset=5, error="unknown_topic") for number in refused]
     with pytest.raises(UnknownTopic) as caught:

@@ -141,19 +141,19 @@ def test_holders_never_overlap_and_numbers_rise_through_faults(seed):
     holders = {}
     """Until when each lease counts on the lock, in the cluster's time."""
 
-    def step(program):
+    async def step(program):
         lease = program.lease
         if program.clock() < lease.expires_at:
             if chance.random() < 0.5:
                 del holders[lease]
                 program.new_lease()
-                yield from lease.release()
+                await lease.release()
                 return
-            assert (yield from lease.renew()) or program.clock() >= lease.expires_at
+            assert (await lease.renew()) or program.clock() >= lease.expires_at
         elif lease in holders:
             program.new_lease()
             return
-        elif (yield from lease.try_acquire()):
+        elif await lease.try_acquire():
             assert all(until <= program.table.now for until in holders.values())
             numbers.append(lease.fencing_number)
         else:

@@ -41,16 +41,16 @@ def log_of(cluster):
     return log
 
 
-def increase(table, key, times, revisions):
+async def increase(table, key, times, revisions):
     """Adds 1 so many times. `revisions` has those of all finished writes of the key."""
     while times:
         finished = max(revisions, default=ABSENT)
-        yield from table.reader.catch_up()
+        await table.reader.catch_up()
         record = table.reader.copy.records.get(key)
         count, revision = (int(record.value), record.offset) if record else (0, ABSENT)
         assert revision >= finished, "a stale read"
         try:
-            revisions.append((yield from table.writer.write(key, b"%d" % (count + 1), revision)))
+            revisions.append(await table.writer.write(key, b"%d" % (count + 1), revision))
         except Conflict:
             continue
         times -= 1
@@ -79,9 +79,9 @@ def test_a_counter_is_exact_through_fail_overs_and_lost_replies(seed):
     tables = [SimulatedTable(cluster, timeout=40.0) for _ in range(3)]
     watcher, watched = SimulatedTable(cluster, timeout=40.0), []
 
-    def watch():
+    async def watch():
         while True:
-            watched.extend(int(record.value) for record in (yield from watcher.reader.changes()))
+            watched.extend(int(record.value) for record in (await watcher.reader.changes()))
 
     assert watcher.changes() == []
     watch_end = watcher.start(watch())
@@ -109,10 +109,10 @@ def test_writers_of_different_keys_never_conflict_and_all_get_turns():
     cluster = Scenario(cleanup="compact").cluster
     tables = [SimulatedTable(cluster) for _ in range(3)]
 
-    def write(table):
+    async def write(table):
         revision = ABSENT
         while True:
-            revision = yield from table.writer.write(table.name.encode(), b"", revision)
+            revision = await table.writer.write(table.name.encode(), b"", revision)
 
     ends = [table.start(write(table)) for table in tables]
     cluster.run_until(lambda: any(ends) or all((table.writer.sequence or 0) >= 5 for table in tables), 5)
@@ -124,9 +124,9 @@ def test_conditional_writes_are_not_starved_by_writes_to_other_keys():
     cluster = Scenario(cleanup="compact").cluster
     table, *others = (SimulatedTable(cluster) for _ in range(5))
 
-    def write(other):
+    async def write(other):
         while True:
-            yield from other.writer.write(other.name.encode(), b"", None)
+            await other.writer.write(other.name.encode(), b"", None)
 
     ends = [other.start(write(other)) for other in others]
     cluster.run_until(lambda: all(other.reader.answers > 3 for other in others), 5)

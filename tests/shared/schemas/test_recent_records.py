@@ -10,7 +10,7 @@ from zbroker.protocol.messages import Topic
 
 def test_the_kept_records_are_read_if_retention_has_just_deleted_the_first():
     operation = sampling._read(Topic(name="readings"), 0, 0, 10, [].append)
-    next(operation)
+    operation.send(None)
     (request,) = operation.send([OffsetOutOfRange("deleted", start=4, end=10)])
     assert request.message.offset == 4
 

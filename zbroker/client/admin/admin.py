@@ -100,27 +100,30 @@ class BaseAdmin(BaseClient):
 
     async def _call(self, operation: Operation[Result], timeout_each_step: bool = False) -> Result:
         """Runs an operation: the client's thread sends its requests, and this one waits for the outcomes."""
-        self._check_open()
         waiter, deadline = self._new_waiter(), monotonic() + self._timeout
+
+        async def send(requests: list[AdminRequest]) -> list[ReplyOrError]:
+            nonlocal deadline
+            if timeout_each_step:
+                deadline = monotonic() + self._timeout
+            if not requests:
+                return []
+            event, on_complete = waiter.new_event()
+            outcomes = self._submit(requests, on_complete, deadline)
+            if any(request.outlasts_slow_link for request in requests):
+                await waiter.wait(event, None)
+                deadline = monotonic() + self._timeout
+            elif not await waiter.wait(event, deadline - monotonic() + REPLY_MARGIN):
+                raise ZBrokerError("the client's thread did not answer", outcome_unknown=True)
+            return [one for one in outcomes if one is not None]
+
         try:
-            requests = next(operation)
-            while True:
-                outcomes: list[ReplyOrError | None] = []
-                if timeout_each_step:
-                    deadline = monotonic() + self._timeout
-                if requests:
-                    event, on_complete = waiter.new_event()
-                    outcomes = self._submit(requests, on_complete, deadline)
-                    if any(request.outlasts_slow_link for request in requests):
-                        await waiter.wait(event, None)
-                        deadline = monotonic() + self._timeout
-                    elif not await waiter.wait(event, deadline - monotonic() + REPLY_MARGIN):
-                        raise ZBrokerError("the client's thread did not answer", outcome_unknown=True)
-                requests = operation.send([one for one in outcomes if one is not None])
-        except StopIteration as end:
-            return end.value  # type: ignore[no-any-return]
+            self._check_open()
+            return await operations.perform(operation, send)
         except ZBrokerError as error:
             raise clone_error(error) from error.__cause__
+        finally:
+            operation.close()  # or Python warns of an operation that a closed client has not begun
 
     def _submit(
         self, requests: list[AdminRequest], done: Callable[[], None], deadline: float

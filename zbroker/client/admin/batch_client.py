@@ -18,7 +18,6 @@ from zbroker.client.admin.admin import Admin
 from zbroker.client.admin.fetching import fetch_batches
 from zbroker.client.admin.operations import (
     Kind,
-    Operation,
     ask,
     delete_records,
     encode_settings,
@@ -26,6 +25,7 @@ from zbroker.client.admin.operations import (
     metadata,
     new_request_id,
     optional_request,
+    send_all,
 )
 from zbroker.client.admin.past_ends import past_end
 from zbroker.client.admin.requests import AdminRequest, AdminRequests, GroupCoordinator, QueueCoordinator, target_of
@@ -109,8 +109,8 @@ class BatchClient(Admin):
     def ask_all(self, requests: list[AdminRequest]) -> list[ReplyOrError]:
         """Sends requests side by side, and returns the reply or the error of each."""
 
-        def operation() -> Operation[list[ReplyOrError]]:
-            return (yield requests)
+        async def operation() -> list[ReplyOrError]:
+            return await send_all(requests)
 
         return self._run(operation())
 
@@ -413,12 +413,12 @@ def submit(
     requests.submit(request, lambda outcome: on_reply(outcome, received[0]), timeout, now)
 
 
-def _tell_all_nodes(requests: Sequence[messages.Request]) -> Operation[None]:
-    nodes = (yield from metadata([])).nodes
-    yield [optional_request(copy.copy(request), node) for node in nodes if node.alive for request in requests]
+async def _tell_all_nodes(requests: Sequence[messages.Request]) -> None:
+    nodes = (await metadata([])).nodes
+    await send_all([optional_request(copy.copy(request), node) for node in nodes if node.alive for request in requests])
 
 
-def read_batches(
+async def read_batches(
     topic: messages.Topic,
     partition: int,
     offset: int,
@@ -426,7 +426,7 @@ def read_batches(
     size: int,
     period: Period = ALWAYS,
     packs: bool = False,
-) -> Operation[FetchedBatches]:
+) -> FetchedBatches:
     """See `BatchClient.read`."""
     message = messages.Fetch(
         topic=topic.name,
@@ -438,7 +438,7 @@ def read_batches(
         packs=packs,
         erasure=last_erasure_id(topic.erasures),
     )
-    reply, batches = yield from fetch_batches(period.narrow(message))
+    reply, batches = await fetch_batches(period.narrow(message))
     records = sum(batch.header.span for batch in batches if not is_blank(batch.header))
     return FetchedBatches(
         joined(batches), records, reply.next_offset, reply.last_fetched_epoch, reply.leader_epoch,

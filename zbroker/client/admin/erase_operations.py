@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from zbroker.base.units import parse_size
-from zbroker.client.admin.operations import Operation, ask, find_topic, metadata, new_request_id
+from zbroker.client.admin.operations import ask, find_topic, metadata, new_request_id, send_all
 from zbroker.client.admin.requests import AdminRequest, GroupCoordinator, TransactionCoordinator
 from zbroker.client.admin.selected_records import Ends, Selection, list_ends, offsets_below, tally
 from zbroker.client.lineage import NO_END, ancestors_of, shared_ends
@@ -51,21 +51,21 @@ class SetAside(NamedTuple):
     obstacle: str = ""
 
 
-def erase_records(name: str, selection: Selection) -> Operation[None]:
+async def erase_records(name: str, selection: Selection) -> None:
     """See `Admin.erase_records`."""
-    topic = yield from check(name, selection)
-    for one in (yield from erase(topic, selection)):
+    topic = await check(name, selection)
+    for one in await erase(topic, selection):
         if one.obstacle:
             log.warning("nothing was erased in %s, which has failed records: %s", one.topic.name, one.obstacle)
 
 
-def check(name: str, selection: Selection) -> Operation[messages.Topic]:
+async def check(name: str, selection: Selection) -> messages.Topic:
     """Returns a topic, or raises the error with which its erasure would be refused. Changes nothing."""
-    _, topic = yield from find_topic(name, "manage")
+    _, topic = await find_topic(name, "manage")
     if not is_made(topic, selection):
-        yield from _validate(topic, selection)
-        if selection.once is not None and (yield from _has_loaded(topic, selection.once, reads_labels=False)):
-            return (yield from _find_made(topic, selection))
+        await _validate(topic, selection)
+        if selection.once is not None and (await _has_loaded(topic, selection.once, reads_labels=False)):
+            return await _find_made(topic, selection)
     return topic
 
 
@@ -74,43 +74,45 @@ def is_made(topic: messages.Topic, selection: Selection) -> bool:
     return selection.once is not None and once_digest(selection.once) in (each.once for each in topic.erasures)
 
 
-def erase(checked: messages.Topic, selection: Selection) -> Operation[list[SetAside]]:
+async def erase(checked: messages.Topic, selection: Selection) -> list[SetAside]:
     """Erases records of a topic that `check` has returned, and returns what was done about its failed records."""
-    _, topic = yield from find_topic(checked.name, "manage")  # it may have got partitions, or this erasure
+    _, topic = await find_topic(checked.name, "manage")  # it may have got partitions, or this erasure
     if topic.topic_id != checked.topic_id:
         raise TopicChanged(f"topic {topic.name!r} was deleted and created again meanwhile", topic=topic.name)
     if is_made(topic, selection):
-        yield from commit(topic, selection.erasure(new_request_id(), ()))  # compares the selections, and waits
+        await commit(topic, selection.erasure(new_request_id(), ()))  # compares the selections, and waits
         return []
-    set_aside = yield from find_set_aside(topic, selection)
-    ends, doomed = yield from _take_ends(topic, selection)
+    set_aside = await find_set_aside(topic, selection)
+    ends, doomed = await _take_ends(topic, selection)
     group, producer = "", None
     if selection.once is not None:
         # After the ends: a load that begins later writes behind them. Of an earlier one, no row may be committed.
         group = group_of(topic.name, selection.once)
         fence = messages.InitProducerId(group, request_id=new_request_id())
-        producer = yield from ask(fence, messages.InitProducerIdReply, TransactionCoordinator(group))
-        if (yield from _has_loaded(topic, selection.once)):
-            return (yield from erase((yield from _find_made(topic, selection)), selection))
+        producer = await ask(fence, messages.InitProducerIdReply, TransactionCoordinator(group))
+        if await _has_loaded(topic, selection.once):
+            return await erase((await _find_made(topic, selection)), selection)
     if any(doomed.values()):
-        producer = producer or (yield from ask(messages.InitProducerId(), messages.InitProducerIdReply))
-        yield from _write_tombstones(topic, doomed, producer, group)
+        producer = producer or (await ask(messages.InitProducerId(), messages.InitProducerIdReply))
+        await _write_tombstones(topic, doomed, producer, group)
         # Tombstones have the keys too, and only compaction begins their grace. Without room for this, it comes later.
         with contextlib.suppress(InvalidRequest):
-            yield from compact_topic(topic.name)
+            await compact_topic(topic.name)
     for one in set_aside:  # after the tombstones, which the user may have no right to write
         if not one.obstacle:
-            yield from commit(one.topic, selection._replace(once=None).erasure(new_request_id(), one.ends))
-    yield from commit(topic, selection.erasure(new_request_id(), ends))
-    yield [AdminRequest(messages.Metadata(topics=[]), attempts=1, delay=ANNOUNCING_S)]  # whatever its outcome is
+            await commit(one.topic, selection._replace(once=None).erasure(new_request_id(), one.ends))
+    await commit(topic, selection.erasure(new_request_id(), ends))
+    await send_all(
+        [AdminRequest(messages.Metadata(topics=[]), attempts=1, delay=ANNOUNCING_S)]
+    )  # whatever its outcome is
     return set_aside
 
 
-def commit(topic: messages.Topic, erasure: messages.Erasure) -> Operation[None]:
+async def commit(topic: messages.Topic, erasure: messages.Erasure) -> None:
     """Commits an erasure, and returns once every running replica knows it."""
     for _ in range(LATE_TRIES):
         request = messages.EraseRecords(name=topic.name, topic_id=topic.topic_id, erasure=erasure)
-        late = (yield from ask(request, messages.EraseRecordsReply)).late
+        late = (await ask(request, messages.EraseRecordsReply)).late
         if not late:
             return
     raise NotReady(
@@ -119,51 +121,51 @@ def commit(topic: messages.Topic, erasure: messages.Erasure) -> Operation[None]:
     )
 
 
-def compact_topic(name: str, erasure_id: str = "") -> Operation[None]:
+async def compact_topic(name: str, erasure_id: str = "") -> None:
     """Has a compacted topic compacted up to its present ends. Needs the rights `read` and `write`.
 
     Each call stays in the topic's metadata, so call it only after an erasure. A repeated id changes nothing.
     """
-    _, topic = yield from find_topic(name, "write")
-    ends = tuple((end.offset, end.leader_epoch) for end in (yield from list_ends(topic)))
+    _, topic = await find_topic(name, "write")
+    ends = tuple((end.offset, end.leader_epoch) for end in (await list_ends(topic)))
     erasure_id = erasure_id or new_request_id()
     request = messages.CompactTopic(name=name, topic_id=topic.topic_id, erasure_id=erasure_id, ends=ends)
-    yield from ask(request, messages.CompactTopicReply)
+    await ask(request, messages.CompactTopicReply)
 
 
-def _validate(topic: messages.Topic, selection: Selection) -> Operation[None]:
+async def _validate(topic: messages.Topic, selection: Selection) -> None:
     erasure = make_erasure(new_request_id(), [(0, -1)] * len(topic.partitions), *selection)
     request = messages.EraseRecords(name=topic.name, topic_id=topic.topic_id, erasure=erasure, validate_only=True)
-    yield from ask(request, messages.EraseRecordsReply)
+    await ask(request, messages.EraseRecordsReply)
 
 
 # Loads ---
 
 
-def _has_loaded(topic: messages.Topic, name: str, *, reads_labels: bool = True) -> Operation[bool]:
+async def _has_loaded(topic: messages.Topic, name: str, *, reads_labels: bool = True) -> bool:
     """Returns whether `produce --once` would leave out rows of an input, by its checkpoint or by its labels."""
     group = group_of(topic.name, name)
     numbers = list(range(len(topic.partitions)))
     wanted = messages.TopicPartitions(topic=topic.name, topic_id=topic.topic_id, partitions=numbers)
     request = messages.FetchOffsets(group=group, partitions=[wanted])  # naming them waits for an ending transaction
-    reply = yield from ask(request, messages.FetchOffsetsReply, GroupCoordinator(group))
+    reply = await ask(request, messages.FetchOffsetsReply, GroupCoordinator(group))
     if any(loaded_rows(one.metadata) for one in reply.offsets):
         return True
     if not reads_labels:
         return False
-    offsets = offsets_below((yield from list_ends(topic)))
+    offsets = offsets_below(await list_ends(topic))
     if not any(one.offset >= 0 for one in reply.offsets) and all(one.topic != topic.name for one in reply.expired):
         if not (ancestors := ancestors_of(topic)):
             return False
         # Only restored rows can lack their checkpoint.
         ends = (max(shared_ends(ancestors, number).values(), default=NO_END) for number in numbers)
         offsets = [range(each.start, min(each.stop, end)) for each, end in zip(offsets, ends, strict=True)]
-    return name in (yield from tally(topic, offsets, Selection())).loads
+    return name in (await tally(topic, offsets, Selection())).loads
 
 
-def _find_made(topic: messages.Topic, selection: Selection) -> Operation[messages.Topic]:
+async def _find_made(topic: messages.Topic, selection: Selection) -> messages.Topic:
     """Returns the topic if another process has made the erasure since it was described, and else refuses the name."""
-    _, found = yield from find_topic(topic.name, "manage")
+    _, found = await find_topic(topic.name, "manage")
     if found.topic_id == topic.topic_id and is_made(found, selection):
         return found
     raise InvalidRequest(
@@ -175,15 +177,15 @@ def _find_made(topic: messages.Topic, selection: Selection) -> Operation[message
 # Compacted topics ---
 
 
-def _take_ends(topic: messages.Topic, selection: Selection) -> Operation[tuple[Ends, dict[int, set[bytes]]]]:
+async def _take_ends(topic: messages.Topic, selection: Selection) -> tuple[Ends, dict[int, set[bytes]]]:
     """Returns the ends, and the keys that need a tombstone in each partition, since tables may have their values."""
-    ends = yield from list_ends(topic)
+    ends = await list_ends(topic)
     if "compact" not in str(topic.settings["cleanup"]):
         return ends, {}
-    older = yield from tally(topic, offsets_below(ends), selection)
+    older = await tally(topic, offsets_below(ends), selection)
     # A tombstone also deletes a value that follows the ends, so they are taken again after the long search.
-    newest = yield from list_ends(topic)
-    newer = yield from tally(topic, [range(a.offset, b.offset) for a, b in zip(ends, newest, strict=True)], selection)
+    newest = await list_ends(topic)
+    newer = await tally(topic, [range(a.offset, b.offset) for a, b in zip(ends, newest, strict=True)], selection)
     doomed: dict[int, set[bytes]] = {}
     for found in (older, newer):
         for number in range(len(ends)):
@@ -192,9 +194,9 @@ def _take_ends(topic: messages.Topic, selection: Selection) -> Operation[tuple[E
     return newest, doomed
 
 
-def _write_tombstones(
+async def _write_tombstones(
     topic: messages.Topic, doomed: dict[int, set[bytes]], producer: messages.InitProducerIdReply, transaction: str
-) -> Operation[None]:
+) -> None:
     """Writes each tombstone once.
 
     Args:
@@ -213,11 +215,11 @@ def _write_tombstones(
             request = messages.Produce(
                 topic.name, topic.topic_id, number, transaction=transaction, adds=bool(transaction)
             )
-            yield from ask(request, messages.ProduceReply, TopicPartition(topic.name, number), body=bytes(batch))
+            await ask(request, messages.ProduceReply, TopicPartition(topic.name, number), body=bytes(batch))
             sequence += len(some)
     if transaction:
         end = messages.EndTransaction(transaction, producer.producer_id, producer.producer_epoch, commit=True)
-        yield from ask(end, messages.EndTransactionReply, TransactionCoordinator(transaction))
+        await ask(end, messages.EndTransactionReply, TransactionCoordinator(transaction))
 
 
 def _split(keys: Iterable[bytes], room: int) -> Iterator[list[bytes]]:
@@ -236,21 +238,21 @@ def _split(keys: Iterable[bytes], room: int) -> Iterator[list[bytes]]:
 # Failed records ---
 
 
-def find_set_aside(topic: messages.Topic, selection: Selection) -> Operation[list[SetAside]]:
+async def find_set_aside(topic: messages.Topic, selection: Selection) -> list[SetAside]:
     """Returns the topics in which the MQTT server, apps and bridges have set selected records of a topic aside."""
     found = []
-    for other in (yield from metadata(None)).topics:
+    for other in (await metadata(None)).topics:
         is_own = other.name == refused_topic(topic.name)
         if other.error is not None or other.name == topic.name or not (is_own or is_error_topic(other.name)):
             continue
         one = SetAside(other, (), 0)
         try:
-            ends = yield from list_ends(other)
-            selected = yield from tally(other, offsets_below(ends), selection)
+            ends = await list_ends(other)
+            selected = await tally(other, offsets_below(ends), selection)
             one = SetAside(other, ends, selected.count if is_own else selected.origins[topic.name])
             if not one.records:
                 continue
-            yield from _validate(other, selection._replace(once=None))
+            await _validate(other, selection._replace(once=None))
             if one.records < selected.count:
                 one = one._replace(obstacle="it also has records of other topics with these keys and times")
         except (UnknownTopic, TopicChanged):

@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import Literal
 
 from zbroker.base.text import command_line
-from zbroker.client.admin.operations import Operation, ask, describe_topic, expect_reply, find_topic, metadata
+from zbroker.client.admin.operations import Operation, ask, describe_topic, expect_reply, find_topic, metadata, send_all
 from zbroker.client.admin.requests import AdminRequest, GroupCoordinator
 from zbroker.client.network.request_size import split_partitions
 from zbroker.client.network.routed_request import with_unknown_outcome
@@ -48,26 +48,28 @@ per partition."""
 TopicsOrPartitions = Iterable[TopicPartition | str] | None
 
 
-def groups() -> Operation[list[GroupSummary]]:
+async def groups() -> list[GroupSummary]:
     """See `Admin.groups`. Each partition of the internal topic has a coordinator, which lists its groups."""
     try:
-        _, topic = yield from find_topic(GROUPS_TOPIC)
+        _, topic = await find_topic(GROUPS_TOPIC)
     except (UnknownTopic, Forbidden):
         return []  # there has been no group yet, or the user has a right on none
-    outcomes = yield [
-        AdminRequest(messages.ListGroups(partition=part.partition), TopicPartition(GROUPS_TOPIC, part.partition))
-        for part in topic.partitions
-    ]
+    outcomes = await send_all(
+        [
+            AdminRequest(messages.ListGroups(partition=part.partition), TopicPartition(GROUPS_TOPIC, part.partition))
+            for part in topic.partitions
+        ]
+    )
     found = [group for outcome in outcomes for group in expect_reply(outcome, messages.ListGroupsReply).groups]
     return [GroupSummary(one.group, one.state, one.members) for one in sorted(found, key=lambda one: one.group)]
 
 
-def describe_group(name: str) -> Operation[GroupDescription]:
+async def describe_group(name: str) -> GroupDescription:
     """See `Admin.describe_group`."""
-    reply = yield from _describe(name)  # first, because it finds out if the former coordinator is cut off
-    coordinator = yield from ask(messages.FindCoordinator(group=name), messages.FindCoordinatorReply)
+    reply = await _describe(name)  # first, because it finds out if the former coordinator is cut off
+    coordinator = await ask(messages.FindCoordinator(group=name), messages.FindCoordinatorReply)
     topics = {one.topic for one in reply.offsets} | {one.topic for each in reply.members for one in each.assignment}
-    return group_description(name, coordinator.node, reply, (yield from _describe_partitions(topics)))
+    return group_description(name, coordinator.node, reply, (await _describe_partitions(topics)))
 
 
 def group_description(
@@ -106,35 +108,35 @@ def group_description(
     )  # fmt: skip
 
 
-def reset_group(name: str, to: ResetTarget, topics: TopicsOrPartitions, dry_run: bool) -> Operation[list[OffsetChange]]:
+async def reset_group(name: str, to: ResetTarget, topics: TopicsOrPartitions, dry_run: bool) -> list[OffsetChange]:
     """See `Admin.reset_group`."""
-    offsets = yield from _offsets_without_members(name, missing_ok=topics is not None, refuses_apps=True)
+    offsets = await _offsets_without_members(name, missing_ok=topics is not None, refuses_apps=True)
     committed = _by_partition(offsets)
-    partitions = yield from _select_partitions(offsets, topics, to)
-    targets = yield from _target_offsets(partitions, to, committed)
+    partitions = await _select_partitions(offsets, topics, to)
+    targets = await _target_offsets(partitions, to, committed)
     changes = [OffsetChange(*tp, committed.get(tp), targets[tp][0]) for tp in sorted(targets)]
     if targets and not dry_run:
-        yield from _commit(name, targets)  # even without a change: it shows that the group is in use
+        await _commit(name, targets)  # even without a change: it shows that the group is in use
     return changes
 
 
-def delete_offsets(name: str, topics: TopicsOrPartitions) -> Operation[list[OffsetChange]]:
+async def delete_offsets(name: str, topics: TopicsOrPartitions) -> list[OffsetChange]:
     """See `Admin.delete_offsets`."""
-    committed = _by_partition((yield from _offsets_without_members(name, missing_ok=False)))
+    committed = _by_partition(await _offsets_without_members(name, missing_ok=False))
     wanted = list(topics or ())
     if not wanted:
         raise InvalidRequest("name the topics or partitions whose offsets are to be forgotten")
     gone = {tp: (-1, -1) for tp in committed if tp in wanted or tp.topic in wanted}
     if gone:
-        yield from _commit(name, gone)
+        await _commit(name, gone)
     return [OffsetChange(*place, committed[place], None) for place in sorted(gone)]
 
 
-def delete_group(name: str) -> Operation[None]:
+async def delete_group(name: str) -> None:
     """See `Admin.delete_group`."""
-    yield from _describe(name)
+    await _describe(name)
     with suppress(UnknownGroup):  # an earlier attempt without an answer has deleted the group
-        yield from ask(messages.DeleteGroup(group=name), messages.DeleteGroupReply, GroupCoordinator(name))
+        await ask(messages.DeleteGroup(group=name), messages.DeleteGroupReply, GroupCoordinator(name))
 
 
 # Parts of these ---
@@ -144,12 +146,12 @@ def _describe(name: str) -> Operation[messages.DescribeGroupReply]:
     return ask(messages.DescribeGroup(group=name), messages.DescribeGroupReply, GroupCoordinator(name))
 
 
-def _describe_partitions(topics: Iterable[str]) -> Operation[dict[TopicPartition, PartitionDescription]]:
+async def _describe_partitions(topics: Iterable[str]) -> dict[TopicPartition, PartitionDescription]:
     """The partitions of those topics that exist."""
     found: dict[TopicPartition, PartitionDescription] = {}
     for topic in sorted(topics):
         try:
-            description = yield from describe_topic(topic)
+            description = await describe_topic(topic)
         except UnknownTopic:
             continue
         found |= {TopicPartition(topic, part.partition): part for part in description.partitions}
@@ -168,12 +170,12 @@ def _added_partitions(
     return {tp for tp in partitions if tp.topic in first_added and tp.partition >= first_added[tp.topic]}
 
 
-def _offsets_without_members(
+async def _offsets_without_members(
     name: str, *, missing_ok: bool, refuses_apps: bool = False
-) -> Operation[list[messages.GroupOffset]]:
+) -> list[messages.GroupOffset]:
     """Returns a group's committed offsets. Raises `GroupNotEmpty` if it has members."""
     try:
-        reply = yield from _describe(name)
+        reply = await _describe(name)
     except UnknownGroup:
         if missing_ok:
             return []
@@ -193,9 +195,9 @@ def _offsets_without_members(
     return reply.offsets
 
 
-def _select_partitions(
+async def _select_partitions(
     offsets: list[messages.GroupOffset], topics: TopicsOrPartitions, to: ResetTarget
-) -> Operation[dict[TopicPartition, str]]:
+) -> dict[TopicPartition, str]:
     """The chosen partitions, with their topics' ids. A topic's name stands for all its partitions."""
     wanted: list[TopicPartition | str] = list(_by_partition(offsets)) if topics is None else list(topics)
     if topics is None and isinstance(to, Mapping):
@@ -203,7 +205,7 @@ def _select_partitions(
     names = dict.fromkeys(one if isinstance(one, str) else one[0] for one in wanted)
     if not names:
         raise InvalidRequest("the group has committed nothing that you may read: name the topics to set offsets in")
-    reply = yield from metadata(list(names))
+    reply = await metadata(list(names))
     for refused in reply.topics:
         if refused.error == Forbidden.code:
             raise forbidden(reply.user, "read", refused.name)
@@ -227,9 +229,9 @@ def _select_partitions(
     return found
 
 
-def _target_offsets(
+async def _target_offsets(
     partitions: dict[TopicPartition, str], to: ResetTarget, committed: dict[TopicPartition, int]
-) -> Operation[dict[TopicPartition, tuple[int, int]]]:
+) -> dict[TopicPartition, tuple[int, int]]:
     """Each partition's new offset, with the leader epoch of the record before it (-1: not known)."""
     if isinstance(to, Mapping):
         by_place = {TopicPartition(*place): offset for place, offset in to.items()}
@@ -238,7 +240,7 @@ def _target_offsets(
         partitions = {place: topic_id for place, topic_id in partitions.items() if place in committed}
         if not partitions:
             raise InvalidRequest("the group has committed nothing there that could be shifted")
-    outcomes = yield [
+    outcomes = await send_all([
         AdminRequest(
             messages.ListOffsets(
                 topic=tp.topic, topic_id=topic_id, partition=tp.partition,
@@ -248,7 +250,7 @@ def _target_offsets(
             tp,
         )
         for tp, topic_id in partitions.items()
-    ]  # fmt: skip
+    ])  # fmt: skip
     found: dict[TopicPartition, tuple[int, int]] = {}
     for place, outcome in zip(partitions, outcomes, strict=True):
         reply = expect_reply(outcome, messages.ListOffsetsReply)
@@ -271,7 +273,7 @@ def _is_time(to: ResetTarget) -> bool:
     return isinstance(to, tuple) and to[0] == "time"
 
 
-def _commit(name: str, offsets: dict[TopicPartition, tuple[int, int]]) -> Operation[None]:
+async def _commit(name: str, offsets: dict[TopicPartition, tuple[int, int]]) -> None:
     commits = [
         messages.CommitOffsets(
             group=name,
@@ -282,7 +284,7 @@ def _commit(name: str, offsets: dict[TopicPartition, tuple[int, int]]) -> Operat
         )
         for chunk in split_partitions(dict(sorted(offsets.items())))
     ]  # fmt: skip
-    outcomes = yield [AdminRequest(message, GroupCoordinator(name)) for message in commits]
+    outcomes = await send_all([AdminRequest(message, GroupCoordinator(name)) for message in commits])
     committed = 0
     errors: list[ZBrokerError] = []
     for message, outcome in zip(commits, outcomes, strict=True):

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 
 from zbroker.client.admin.admin import Admin
 from zbroker.client.admin.fetching import fetch_batches
-from zbroker.client.admin.operations import Operation, expect_reply
+from zbroker.client.admin.operations import expect_reply, send_all
 from zbroker.client.admin.partition_history import run_operation
 from zbroker.client.admin.requests import AdminRequest
 from zbroker.client.periods import ALWAYS, Period
@@ -39,12 +39,14 @@ def take_ends(
     }
 
 
-def _list_ends(topics: Sequence[messages.Topic]) -> Operation[Listed]:
+async def _list_ends(topics: Sequence[messages.Topic]) -> Listed:
     ids = {TopicPartition(topic.name, part.partition): topic.topic_id for topic in topics for part in topic.partitions}
-    outcomes = yield [
-        AdminRequest(messages.ListOffsets(topic=tp.topic, topic_id=topic_id, partition=tp.partition), tp)
-        for tp, topic_id in ids.items()
-    ]
+    outcomes = await send_all(
+        [
+            AdminRequest(messages.ListOffsets(topic=tp.topic, topic_id=topic_id, partition=tp.partition), tp)
+            for tp, topic_id in ids.items()
+        ]
+    )
     listed: Listed = {}
     for tp, outcome in zip(ids, outcomes, strict=True):
         try:
@@ -54,7 +56,7 @@ def _list_ends(topics: Sequence[messages.Topic]) -> Operation[Listed]:
     return listed
 
 
-def may_hold_back(topic: messages.Topic, partition: int, held: range, period: Period) -> Operation[bool]:
+async def may_hold_back(topic: messages.Topic, partition: int, held: range, period: Period) -> bool:
     """Returns whether the offsets in and behind an open transaction may have a record of a period."""
     if period == ALWAYS:
         return True
@@ -64,7 +66,7 @@ def may_hold_back(topic: messages.Topic, partition: int, held: range, period: Pe
             topic=topic.name, topic_id=topic.topic_id, partition=partition, offset=offset, isolation="uncommitted"
         )
         try:
-            reply, batches = yield from fetch_batches(period.narrow(message))
+            reply, batches = await fetch_batches(period.narrow(message))
         except ZBrokerError:
             return True
         is_too_large = sum(batch.header.uncompressed_size for batch in batches) > SEARCHED_BYTES_MAX

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from zbroker.client.admin import move_plans, service_operations
 from zbroker.client.admin.move_plans import Survey
-from zbroker.client.admin.operations import Operation, ask, new_request_id, optional_request
+from zbroker.client.admin.operations import ask, new_request_id, optional_request, send_all
 from zbroker.client.network.request_size import split_list
 from zbroker.client.records import MovePlan, MoveProgress
 from zbroker.errors import InvalidRequest, NotReady
@@ -18,24 +18,24 @@ STATUS_TIMEOUT_S = 3.0
 """Seconds that a node has to list its logs, on a link that moves may fill."""
 
 
-def rebalance(dry_run: bool) -> Operation[MovePlan]:
+async def rebalance(dry_run: bool) -> MovePlan:
     """See `Admin.rebalance`."""
-    survey = yield from _complete_survey(None)
+    survey = await _complete_survey(None)
     planned = move_plans.plan_moves(survey, None)
     if planned and not dry_run:
-        yield from _start(planned, None)
+        await _start(planned, None)
     return replace(move_plans.describe_plan(survey, planned), short_of_space=move_plans.short_of_space(survey, planned))
 
 
-def remove_node(node: str, dry_run: bool) -> Operation[MovePlan]:
+async def remove_node(node: str, dry_run: bool) -> MovePlan:
     """See `Admin.remove_node`."""
     if not isinstance(node, str):
         raise InvalidRequest(f"node is a node's name, not {node!r}")
-    copies = yield from service_operations.services()
-    survey = yield from _complete_survey(node)
+    copies = await service_operations.services()
+    survey = await _complete_survey(node)
     planned = move_plans.plan_moves(survey, node)
     if not dry_run:
-        yield from _start(planned, node)
+        await _start(planned, node)
     return replace(
         move_plans.describe_plan(survey, planned),
         services=move_plans.sole_services(survey, copies, node),
@@ -43,36 +43,36 @@ def remove_node(node: str, dry_run: bool) -> Operation[MovePlan]:
     )
 
 
-def moves() -> Operation[MoveProgress]:
+async def moves() -> MoveProgress:
     """See `Admin.moves`."""
-    survey = yield from _survey(None)
+    survey = await _survey(None)
     return move_plans.describe_progress(survey)
 
 
-def cancel_moves(node: str | None) -> Operation[None]:
+async def cancel_moves(node: str | None) -> None:
     """See `Admin.cancel_moves`."""
-    survey = yield from _survey(None)
+    survey = await _survey(None)
     progress = move_plans.describe_progress(survey)
     names = sorted(survey.nodes)
     if node is not None and node not in names:
         raise InvalidRequest(f"there is no node {node!r}; the cluster has {', '.join(names)}")
     if progress.partitions if node is None else node in progress.leaving:
-        yield from ask(messages.CancelMoves(node=node, request_id=new_request_id()), messages.CancelMovesReply)
+        await ask(messages.CancelMoves(node=node, request_id=new_request_id()), messages.CancelMovesReply)
 
 
-def _start(planned: list[messages.Move], remove: str | None) -> Operation[None]:
+async def _start(planned: list[messages.Move], remove: str | None) -> None:
     """Sends a plan. The removal comes last, with the first part, since it may lower the internal topics' replicas."""
     first, *others = list(split_list(planned)) or [[]]
     for part in others:
-        yield from ask(messages.StartMoves(moves=part, request_id=new_request_id()), messages.StartMovesReply)
+        await ask(messages.StartMoves(moves=part, request_id=new_request_id()), messages.StartMovesReply)
     last = messages.StartMoves(moves=first, remove=remove, request_id=new_request_id())
-    yield from ask(last, messages.StartMovesReply)
+    await ask(last, messages.StartMovesReply)
 
 
-def _complete_survey(remove: str | None) -> Operation[Survey]:
+async def _complete_survey(remove: str | None) -> Survey:
     """Returns a survey with all sizes, without which a plan could fill a disk."""
     for attempt in range(ATTEMPTS):
-        survey = yield from _survey(remove, PAUSE_S if attempt else 0)
+        survey = await _survey(remove, PAUSE_S if attempt else 0)
         silent = survey.unmeasured_nodes()
         if not silent:
             return survey
@@ -82,21 +82,21 @@ def _complete_survey(remove: str | None) -> Operation[Survey]:
     )
 
 
-def _survey(remove: str | None, delay: float = 0) -> Operation[Survey]:
-    basis = yield from ask(messages.ValidateMoves(remove=remove), messages.ValidateMovesReply, delay=delay)
-    metadata = yield from _metadata_from(basis.metadata_offset)
+async def _survey(remove: str | None, delay: float = 0) -> Survey:
+    basis = await ask(messages.ValidateMoves(remove=remove), messages.ValidateMovesReply, delay=delay)
+    metadata = await _metadata_from(basis.metadata_offset)
     status = messages.Status(include_sizes=True, include_logs=True)
     requests = [optional_request(replace(status), node) for node in metadata.nodes if node.alive]
-    outcomes = yield [replace(request, timeout=STATUS_TIMEOUT_S) for request in requests]
+    outcomes = await send_all([replace(request, timeout=STATUS_TIMEOUT_S) for request in requests])
     statuses = {each.node: each for each in outcomes if isinstance(each, messages.StatusReply)}
     return Survey(metadata, statuses, basis.voters, basis.mqtt)
 
 
-def _metadata_from(offset: int) -> Operation[messages.MetadataReply]:
+async def _metadata_from(offset: int) -> messages.MetadataReply:
     """Returns metadata that are at least so new. In older metadata, a move that has just begun would seem finished."""
     for attempt in range(ATTEMPTS):
         request = messages.Metadata(include_internal=True)
-        reply = yield from ask(request, messages.MetadataReply, delay=PAUSE_S if attempt else 0)
+        reply = await ask(request, messages.MetadataReply, delay=PAUSE_S if attempt else 0)
         if reply.metadata_offset >= offset:
             return reply
     raise NotReady("the node that answers is behind the controller; see `zbroker cluster status`, and try again")

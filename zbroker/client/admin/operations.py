@@ -1,12 +1,14 @@
-"""What the calls of `Admin` and `AsyncAdmin` do: generators that yield requests and are sent their outcomes.
+"""What the calls of `Admin` and `AsyncAdmin` do. The application gets what an operation returns or raises.
 
-The application gets what an operation returns or raises.
+An operation is a pure coroutine that waits only in `send_all`. So `perform` can run it on any client: one that blocks,
+one of asyncio, or one in the simulator. No event loop can await an operation directly.
 """
 
 from __future__ import annotations
 
 import secrets
-from collections.abc import Generator, Iterable, Iterator, Mapping
+import types
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable, Iterator, Mapping
 from typing import Any, Literal, TypeVar, get_args
 
 import msgspec
@@ -41,7 +43,7 @@ from zbroker.shared.security.rights import Right, forbidden
 from zbroker.shared.topics import is_internal, no_limit_word
 
 Result = TypeVar("Result")
-Operation = Generator[list[AdminRequest], list[ReplyOrError], Result]
+Operation = Coroutine[list[AdminRequest], list[ReplyOrError], Result]
 Kind = TypeVar("Kind", bound=messages.Message)
 OffsetSpec = Literal["earliest", "latest"] | tuple[Literal["time"], int]
 VoterAction = Literal["add", "remove", "replace"]
@@ -56,6 +58,25 @@ MEASURE_TIMEOUT = 5.0
 """Seconds that a node has to report its disk before a move."""
 
 
+@types.coroutine
+def send_all(requests: list[AdminRequest]) -> Generator[list[AdminRequest], list[ReplyOrError], list[ReplyOrError]]:
+    """Sends requests side by side, and returns the reply or the error of each."""
+    return (yield requests)
+
+
+async def perform(
+    operation: Operation[Result], send: Callable[[list[AdminRequest]], Awaitable[list[ReplyOrError]]]
+) -> Result:
+    """Runs an operation with a client's way to do `send_all`."""
+    outcomes: Any = None
+    while True:
+        try:
+            requests = operation.send(outcomes)
+        except StopIteration as end:
+            return end.value  # type: ignore[no-any-return]
+        outcomes = await send(requests)
+
+
 def expect_reply(outcome: ReplyOrError, kind: type[Kind]) -> Kind:
     """Returns the reply, or raises its error."""
     if isinstance(outcome, ZBrokerError):
@@ -64,9 +85,9 @@ def expect_reply(outcome: ReplyOrError, kind: type[Kind]) -> Kind:
     return outcome
 
 
-def ask(message: messages.Request, kind: type[Kind], target: Target = None, **options: Any) -> Operation[Kind]:
+async def ask(message: messages.Request, kind: type[Kind], target: Target = None, **options: Any) -> Kind:
     """Sends one `AdminRequest`; returns its reply, or raises its error."""
-    (outcome,) = yield [AdminRequest(message, target, **options)]
+    (outcome,) = await send_all([AdminRequest(message, target, **options)])
     return expect_reply(outcome, kind)
 
 
@@ -89,23 +110,23 @@ def encode_settings(settings: dict[str, Any]) -> dict[str, str | int]:
     return found
 
 
-def metadata(topics: list[str] | None) -> Operation[messages.MetadataReply]:
+async def metadata(topics: list[str] | None) -> messages.MetadataReply:
     """The cluster's metadata with at least these topics; None for all."""
     if topics is not None and not names_fit(topics):
         topics = None
-    return (yield from ask(messages.Metadata(topics=topics), messages.MetadataReply))
+    return await ask(messages.Metadata(topics=topics), messages.MetadataReply)
 
 
-def find_topic(name: str, right: Right = "read") -> Operation[tuple[messages.MetadataReply, messages.Topic]]:
+async def find_topic(name: str, right: Right = "read") -> tuple[messages.MetadataReply, messages.Topic]:
     """One topic's metadata; `right` is the one that the caller needs on it.
 
     Raises:
         UnknownTopic: it does not exist. A node only says so if its metadata are new enough.
         NotReady: no node that answers has metadata that are new enough.
     """
-    reply = yield from metadata([name])
+    reply = await metadata([name])
     if any(topic.error == NotReady.code for topic in reply.topics):
-        reply = yield from metadata([name])  # other nodes are known by now, and asked as well
+        reply = await metadata([name])  # other nodes are known by now, and asked as well
     if any(topic.error == Forbidden.code for topic in reply.topics):
         raise forbidden(reply.user, right, name)
     topic = _find_in(reply, name)
@@ -123,14 +144,14 @@ def _find_in(reply: messages.MetadataReply, name: str) -> messages.Topic | None:
     return None
 
 
-def create_topic(name: str, settings: dict[str, Any]) -> Operation[TopicDescription]:
+async def create_topic(name: str, settings: dict[str, Any]) -> TopicDescription:
     """See `Admin.create_topic`."""
     message = messages.CreateTopic(name=name, request_id=new_request_id(), settings=encode_settings(settings))
-    reply = yield from ask(message, messages.CreateTopicReply)
+    reply = await ask(message, messages.CreateTopicReply)
     return describe(reply.topic, {})
 
 
-def create_topics(names: Iterable[str], settings: dict[str, Any], exist_ok: bool) -> Operation[list[TopicDescription]]:
+async def create_topics(names: Iterable[str], settings: dict[str, Any], exist_ok: bool) -> list[TopicDescription]:
     """See `Admin.create_topics`. Ordinary requests travel together, so that the controller flushes many at a time."""
     if isinstance(names, str):
         raise InvalidRequest(f"names is a list, such as [{names[:260]!r}]; create_topic takes a single name")
@@ -143,10 +164,10 @@ def create_topics(names: Iterable[str], settings: dict[str, Any], exist_ok: bool
     for first in range(0, len(wanted), CREATED_TOGETHER):
         step = wanted[first : first + CREATED_TOGETHER]
         requests = [messages.CreateTopic(name=name, request_id=new_request_id(), settings=encoded) for name in step]
-        outcomes = dict(zip(step, (yield [AdminRequest(request) for request in requests]), strict=True))
+        outcomes = dict(zip(step, (await send_all([AdminRequest(request) for request in requests])), strict=True))
         if exist_ok and (taken := [name for name in step if isinstance(outcomes[name], TopicExists)]):
             # The topic in the way may be another one, whose name differs only in case.
-            found = {topic.name for topic in (yield from metadata(taken)).topics if topic.error is None}
+            found = {topic.name for topic in (await metadata(taken)).topics if topic.error is None}
             outcomes = {name: each for name, each in outcomes.items() if name not in found.intersection(taken)}
         for name, outcome in outcomes.items():
             if isinstance(outcome, ZBrokerError):
@@ -171,17 +192,17 @@ def _first_refusal(refusals: Mapping[str, ZBrokerError], created: int, wanted: i
     return type(error)(sentence, outcome_unknown=is_unknown, **error.details)
 
 
-def alter_topic(name: str, settings: dict[str, Any]) -> Operation[TopicDescription]:
+async def alter_topic(name: str, settings: dict[str, Any]) -> TopicDescription:
     """See `Admin.alter_topic`. The request has the topic's id, so it cannot change a later topic of the same name."""
-    _, topic = yield from find_topic(name, "manage")
+    _, topic = await find_topic(name, "manage")
     message = messages.AlterTopic(
         name=name, topic_id=topic.topic_id, request_id=new_request_id(), settings=encode_settings(settings)
     )
     if "replicas" in settings:
-        message.disk_usage = yield from _measure_disks(topic)
+        message.disk_usage = await _measure_disks(topic)
         if any(len(part.isr) < len(part.replicas) for part in topic.partitions):
-            _check_fewer_replicas((yield from describe_topic(name)), message.settings["replicas"])
-    reply = yield from ask(message, messages.AlterTopicReply)
+            _check_fewer_replicas((await describe_topic(name)), message.settings["replicas"])
+    reply = await ask(message, messages.AlterTopicReply)
     for sentence in reply.warnings:
         log.warning("%s", sentence)
     return describe(reply.topic, {})
@@ -198,16 +219,16 @@ def _check_fewer_replicas(topic: TopicDescription, replicas: object) -> None:
             )
 
 
-def delete_topic(name: str) -> Operation[None]:
+async def delete_topic(name: str) -> None:
     """See `Admin.delete_topic`. The request has the topic's id, too."""
-    _, topic = yield from find_topic(name, "manage")
+    _, topic = await find_topic(name, "manage")
     message = messages.DeleteTopic(name=name, topic_id=topic.topic_id, request_id=new_request_id())
-    yield from ask(message, messages.DeleteTopicReply)
+    await ask(message, messages.DeleteTopicReply)
 
 
-def topics(internal: bool) -> Operation[list[TopicDescription]]:
+async def topics(internal: bool) -> list[TopicDescription]:
     """See `Admin.topics`."""
-    reply = yield from ask(messages.Metadata(include_internal=internal), messages.MetadataReply)
+    reply = await ask(messages.Metadata(include_internal=internal), messages.MetadataReply)
     return [
         describe(topic, {})
         for topic in sorted(reply.topics, key=lambda topic: topic.name)
@@ -215,9 +236,9 @@ def topics(internal: bool) -> Operation[list[TopicDescription]]:
     ]
 
 
-def describe_topic(name: str) -> Operation[TopicDescription]:
+async def describe_topic(name: str) -> TopicDescription:
     """See `Admin.describe_topic`. What a leader knows is None if it does not answer."""
-    reply, topic = yield from find_topic(name)
+    reply, topic = await find_topic(name)
     stats: dict[int, messages.PartitionStats] = {}
     asked: set[str] = set()
     while True:
@@ -227,17 +248,19 @@ def describe_topic(name: str) -> Operation[TopicDescription]:
         if not leaders:
             return describe(topic, stats)
         asked.update(leader for leader in leaders if leader is not None)
-        outcomes = yield [
-            optional_request(messages.Stats(topic=name, topic_id=topic.topic_id), nodes[leader])
-            for leader in leaders
-            if leader is not None
-        ]
+        outcomes = await send_all(
+            [
+                optional_request(messages.Stats(topic=name, topic_id=topic.topic_id), nodes[leader])
+                for leader in leaders
+                if leader is not None
+            ]
+        )
         for outcome in outcomes:
             if isinstance(outcome, messages.StatsReply):
                 stats.update((part.partition, part) for part in outcome.partitions)
         if all(part.partition in stats for part in topic.partitions):
             return describe(topic, stats)
-        reply, topic = yield from find_topic(name)  # a partition may have another leader by now
+        reply, topic = await find_topic(name)  # a partition may have another leader by now
 
 
 def optional_request(message: messages.Request, node: messages.Node) -> AdminRequest:
@@ -250,11 +273,11 @@ def optional_request(message: messages.Request, node: messages.Node) -> AdminReq
     )
 
 
-def cluster() -> Operation[ClusterDescription]:
+async def cluster() -> ClusterDescription:
     """See `Admin.cluster`."""
-    reply = yield from ask(messages.Metadata(include_findings=True), messages.MetadataReply)
+    reply = await ask(messages.Metadata(include_findings=True), messages.MetadataReply)
     known_nodes = sorted(reply.nodes, key=lambda node: node.name)
-    outcomes = yield [optional_request(messages.Status(), node) for node in known_nodes]
+    outcomes = await send_all([optional_request(messages.Status(), node) for node in known_nodes])
     return cluster_description(reply, {node.name: one for node, one in zip(known_nodes, outcomes, strict=True)})
 
 
@@ -312,93 +335,95 @@ def _lost_from(part: messages.Partition) -> int | None:
     return part.lost_from if part.lost_from >= 0 else None
 
 
-def move_partitions(name: str, partition: int | None, to: list[str]) -> Operation[TopicDescription]:
+async def move_partitions(name: str, partition: int | None, to: list[str]) -> TopicDescription:
     """See `Admin.move_partitions`."""
-    _, topic = yield from find_topic(name, "manage")
+    _, topic = await find_topic(name, "manage")
     message = messages.ReassignPartitions(
         name=name, topic_id=topic.topic_id, partition=partition, nodes=to, request_id=new_request_id()
     )
-    message.disk_usage = yield from _measure_disks(topic)
-    reply = yield from ask(message, messages.ReassignPartitionsReply)
+    message.disk_usage = await _measure_disks(topic)
+    reply = await ask(message, messages.ReassignPartitionsReply)
     return describe(reply.topic, {})
 
 
-def _measure_disks(topic: messages.Topic) -> Operation[messages.DiskUsage]:
+async def _measure_disks(topic: messages.Topic) -> messages.DiskUsage:
     """Asks the nodes that are up for their free space and their partitions' sizes."""
-    reply = yield from ask(messages.Metadata(include_internal=True), messages.MetadataReply)
+    reply = await ask(messages.Metadata(include_internal=True), messages.MetadataReply)
     addresses = [Address(node.host, node.port) for node in reply.nodes if node.alive]
-    outcomes = yield [
-        AdminRequest(messages.Status(include_logs=True), address, attempts=1, timeout=MEASURE_TIMEOUT)
-        for address in addresses
-    ]
+    outcomes = await send_all(
+        [
+            AdminRequest(messages.Status(include_logs=True), address, attempts=1, timeout=MEASURE_TIMEOUT)
+            for address in addresses
+        ]
+    )
     for address, outcome in zip(addresses, outcomes, strict=True):
         if isinstance(outcome, ZBrokerError):
             log.warning("the move is planned without the sizes and the free space of %s: %s", address, outcome)
     return disk_usage(topic, reply.topics, [each for each in outcomes if isinstance(each, messages.StatusReply)])
 
 
-def accept_loss(name: str, partition: int, node: str | None) -> Operation[TopicDescription]:
+async def accept_loss(name: str, partition: int, node: str | None) -> TopicDescription:
     """See `Admin.accept_loss`."""
-    _, topic = yield from find_topic(name)
+    _, topic = await find_topic(name)
     message = messages.AcceptLoss(
         topic=name, topic_id=topic.topic_id, partition=partition, node=node, request_id=new_request_id(),
         leader_epoch=next((part.leader_epoch for part in topic.partitions if part.partition == partition), -1),
     )  # fmt: skip
-    reply = yield from ask(message, messages.AcceptLossReply)
+    reply = await ask(message, messages.AcceptLossReply)
     return describe(reply.topic, {})
 
 
-def drain(node: str, undo: bool) -> Operation[int]:
+async def drain(node: str, undo: bool) -> int:
     """See `Admin.drain`."""
     message = messages.DrainNode(node=node, undo=undo, request_id=new_request_id())
-    return (yield from ask(message, messages.DrainNodeReply)).leading
+    return (await ask(message, messages.DrainNodeReply)).leading
 
 
-def finish_upgrade() -> Operation[int]:
+async def finish_upgrade() -> int:
     """See `Admin.finish_upgrade`."""
-    reply = yield from ask(messages.FinishUpgrade(), messages.FinishUpgradeReply)
+    reply = await ask(messages.FinishUpgrade(), messages.FinishUpgradeReply)
     return reply.feature_level
 
 
-def forget_node(node: str) -> Operation[None]:
+async def forget_node(node: str) -> None:
     """See `Admin.forget_node`."""
-    yield from ask(messages.ForgetNode(node=node, request_id=new_request_id()), messages.ForgetNodeReply)
+    await ask(messages.ForgetNode(node=node, request_id=new_request_id()), messages.ForgetNodeReply)
 
 
-def change_voters(node: str, action: VoterAction) -> Operation[tuple[str, ...]]:
+async def change_voters(node: str, action: VoterAction) -> tuple[str, ...]:
     """See `Admin.change_voters`."""
     if action not in get_args(VoterAction):
         raise InvalidRequest(f'a voter is changed by "add", "remove" or "replace", not {action!r}')
     message = messages.ChangeVoters(node=node, action=action, request_id=new_request_id())
-    return tuple((yield from ask(message, messages.ChangeVotersReply)).voters)
+    return tuple((await ask(message, messages.ChangeVotersReply)).voters)
 
 
-def recover_quorum(*, accept: bool) -> Operation[tuple[tuple[str, ...], tuple[str, ...]]]:
+async def recover_quorum(*, accept: bool) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """See `Admin.recover_quorum`."""
-    reply = yield from ask(messages.RecoverQuorum(accept=accept), messages.RecoverQuorumReply)
+    reply = await ask(messages.RecoverQuorum(accept=accept), messages.RecoverQuorumReply)
     if accept:
-        yield [AdminRequest(messages.Metadata(topics=[]))]
+        await send_all([AdminRequest(messages.Metadata(topics=[]))])
     return tuple(reply.voters), tuple(reply.lost)
 
 
-def delete_records(topic: str, partition: int, before: int, removed_until: int | None = None) -> Operation[int]:
+async def delete_records(topic: str, partition: int, before: int, removed_until: int | None = None) -> int:
     """See `Admin.delete_records`. Only a restore has `removed_until`."""
-    _, found = yield from find_topic(topic, "manage")
+    _, found = await find_topic(topic, "manage")
     message = messages.DeleteRecords(
         topic=topic, topic_id=found.topic_id, partition=partition, before_offset=before, request_id=new_request_id(),
         removed_until=removed_until,
     )  # fmt: skip
-    reply = yield from ask(message, messages.DeleteRecordsReply, TopicPartition(topic, partition))
+    reply = await ask(message, messages.DeleteRecordsReply, TopicPartition(topic, partition))
     return reply.log_start_offset
 
 
-def offsets(
+async def offsets(
     topic: str, at: OffsetSpec, partitions: list[int] | None, isolation: messages.Isolation | None = None
-) -> Operation[dict[int, int]]:
+) -> dict[int, int]:
     """See `Admin.offsets`."""
-    _, found = yield from find_topic(topic)
+    _, found = await find_topic(topic)
     numbers = [part.partition for part in found.partitions] if partitions is None else partitions
-    outcomes = yield [
+    outcomes = await send_all([
         AdminRequest(
             messages.ListOffsets(
                 topic=topic, topic_id=found.topic_id, partition=number, isolation=isolation,
@@ -407,7 +432,7 @@ def offsets(
             TopicPartition(topic, number),
         )
         for number in numbers
-    ]  # fmt: skip
+    ])  # fmt: skip
     return {
         number: expect_reply(outcome, messages.ListOffsetsReply).offset
         for number, outcome in zip(numbers, outcomes, strict=True)

@@ -8,16 +8,16 @@ from msgspec.structs import replace
 
 from zbroker.client.admin.group_operations import group_description
 from zbroker.client.admin.move_plans import Survey, describe_progress
-from zbroker.client.admin.operations import Operation, ask, cluster_description, describe, optional_request
+from zbroker.client.admin.operations import ask, cluster_description, describe, optional_request, send_all
 from zbroker.client.records import ClusterOverview, GroupDescription, TopicPartition
 from zbroker.errors import UnknownGroup
 from zbroker.protocol import messages
 from zbroker.shared.topics import GROUPS_TOPIC
 
 
-def events() -> Operation[list[messages.ClusterEvent]]:
+async def events() -> list[messages.ClusterEvent]:
     """See `Admin.events`."""
-    return (yield from ask(messages.Metadata(topics=[], events_from=0), messages.MetadataReply)).events
+    return (await ask(messages.Metadata(topics=[], events_from=0), messages.MetadataReply)).events
 
 
 class ClusterWatch:
@@ -27,11 +27,11 @@ class ClusterWatch:
         self._last: ClusterOverview | None = None
         self._events_from = 0
 
-    def next_change(self) -> Operation[ClusterOverview | None]:
+    async def next_change(self) -> ClusterOverview | None:
         """Waits for newer metadata, for a while. None if nothing has changed that an overview shows."""
         last = self._last
         message = messages.Metadata(include_internal=True, events_from=self._events_from)
-        reply = yield from ask(message, messages.MetadataReply, after_version=last.cluster.version if last else None)
+        reply = await ask(message, messages.MetadataReply, after_version=last.cluster.version if last else None)
         if last and reply.cluster_id != last.cluster.id:  # a new cluster at the same address has its own offsets
             self._last, self._events_from = None, 0
             return None
@@ -46,16 +46,16 @@ class ClusterWatch:
         return found
 
 
-def overview(groups: bool) -> Operation[ClusterOverview]:
+async def overview(groups: bool) -> ClusterOverview:
     """See `Admin.overview`."""
-    reply = yield from ask(messages.Metadata(include_internal=True, include_findings=True), messages.MetadataReply)
+    reply = await ask(messages.Metadata(include_internal=True, include_findings=True), messages.MetadataReply)
     is_moving = any(partition.target for topic in reply.topics for partition in topic.partitions)
     status = messages.Status(include_logs=True, include_sizes=is_moving)
-    outcomes = yield [optional_request(replace(status), node) for node in reply.nodes]
+    outcomes = await send_all([optional_request(replace(status), node) for node in reply.nodes])
     statuses = {one.node: one for one in outcomes if isinstance(one, messages.StatusReply)}
     voters = [node.name for node in reply.nodes if node.voter]
     found = replace(_overview(reply, statuses), moves=describe_progress(Survey(reply, statuses, voters)))
-    return (yield from _with_groups(found, reply)) if groups else found
+    return (await _with_groups(found, reply)) if groups else found
 
 
 def _overview(reply: messages.MetadataReply, statuses: dict[str, messages.StatusReply]) -> ClusterOverview:
@@ -69,11 +69,11 @@ def _overview(reply: messages.MetadataReply, statuses: dict[str, messages.Status
     )
 
 
-def _with_groups(found: ClusterOverview, reply: messages.MetadataReply) -> Operation[ClusterOverview]:
+async def _with_groups(found: ClusterOverview, reply: messages.MetadataReply) -> ClusterOverview:
     nodes = {node.name: node for node in reply.nodes}
     shards = [part for topic in reply.topics if topic.name == GROUPS_TOPIC for part in topic.partitions]
     led = [(part.partition, nodes[part.leader]) for part in shards if part.leader]
-    outcomes = yield [optional_request(messages.ListGroups(partition=number), node) for number, node in led]
+    outcomes = await send_all([optional_request(messages.ListGroups(partition=number), node) for number, node in led])
     lists = [
         (one, node) for one, (_, node) in zip(outcomes, led, strict=True) if isinstance(one, messages.ListGroupsReply)
     ]
@@ -83,7 +83,9 @@ def _with_groups(found: ClusterOverview, reply: messages.MetadataReply) -> Opera
         TopicPartition(topic.name, part.partition): part for topic in found.topics for part in topic.partitions
     }
     groups: list[GroupDescription] = []
-    outcomes = yield [optional_request(messages.DescribeGroup(group=name), coordinators[name]) for name in names]
+    outcomes = await send_all(
+        [optional_request(messages.DescribeGroup(group=name), coordinators[name]) for name in names]
+    )
     for name, outcome in zip(names, outcomes, strict=True):
         if isinstance(outcome, messages.DescribeGroupReply):
             groups.append(group_description(name, coordinators[name].name, outcome, partitions))

@@ -7,7 +7,7 @@ from typing import Any, Literal, get_args
 
 import msgspec
 
-from zbroker.client.admin.operations import Operation, ask, expect_reply, metadata, new_request_id
+from zbroker.client.admin.operations import ask, expect_reply, metadata, new_request_id, send_all
 from zbroker.client.admin.requests import AdminRequest, QueueCoordinator
 from zbroker.client.base_client import require
 from zbroker.client.logger import log
@@ -23,7 +23,7 @@ DESCRIBED_TOGETHER = 100
 PAGE_JOBS = 1000
 
 
-def declare_queue(name: str, topics: Iterable[str], settings: dict[str, Any]) -> Operation[QueueDescription]:
+async def declare_queue(name: str, topics: Iterable[str], settings: dict[str, Any]) -> QueueDescription:
     """See `Admin.declare_queue`."""
     require(
         all(isinstance(topic, str) for topic in topics), f"pass each topic name as a separate argument, not {topics!r}"
@@ -31,44 +31,46 @@ def declare_queue(name: str, topics: Iterable[str], settings: dict[str, Any]) ->
     message = messages.DeclareQueue(
         queue=check_queue_name(name), topics=list(topics), settings=settings_to_send(settings)
     )
-    for sentence in (yield from ask(message, messages.DeclareQueueReply)).warnings:
+    for sentence in (await ask(message, messages.DeclareQueueReply)).warnings:
         log.warning("%s", sentence)
-    return (yield from describe_queue(name))
+    return await describe_queue(name)
 
 
-def remove_topics(name: str, topics: tuple[str, ...]) -> Operation[QueueDescription]:
+async def remove_topics(name: str, topics: tuple[str, ...]) -> QueueDescription:
     """See `Admin.remove_from_queue`."""
     require(bool(topics), "name at least one topic; `delete_queue` deletes the whole queue")
     require(
         all(isinstance(topic, str) for topic in topics), f"pass each topic name as a separate argument, not {topics!r}"
     )
-    present = (yield from describe_queue(name)).topics
+    present = (await describe_queue(name)).topics
     for topic in topics:
         if topic not in present:
             advice = f"choose from {', '.join(present)}" if present else "declare the queue on a topic first"
             raise UnknownTopic(f"queue {name!r} has no topic {topic!r}; {advice}")
-    yield from ask(messages.DeclareQueue(queue=name, removed_topics=list(topics)), messages.DeclareQueueReply)
-    return (yield from describe_queue(name))
+    await ask(messages.DeclareQueue(queue=name, removed_topics=list(topics)), messages.DeclareQueueReply)
+    return await describe_queue(name)
 
 
-def describe_queue(name: str) -> Operation[QueueDescription]:
+async def describe_queue(name: str) -> QueueDescription:
     """See `Admin.describe_queue`."""
     message = messages.DescribeQueue(queue=check_queue_name(name))
-    return _describe((yield from ask(message, messages.DescribeQueueReply, QueueCoordinator(name))))
+    return _describe(await ask(message, messages.DescribeQueueReply, QueueCoordinator(name)))
 
 
-def declared() -> Operation[list[messages.Queue]]:
+async def declared() -> list[messages.Queue]:
     """The queues in the cluster's metadata, by name."""
-    return (yield from ask(messages.Metadata(topics=[], include_queues=True), messages.MetadataReply)).queues
+    return (await ask(messages.Metadata(topics=[], include_queues=True), messages.MetadataReply)).queues
 
 
-def queues() -> Operation[list[QueueDescription]]:
+async def queues() -> list[QueueDescription]:
     """See `Admin.queues`. Leaves out those that were deleted meanwhile, or have a topic that the user may not read."""
-    names = [queue.name for queue in (yield from declared())]
+    names = [queue.name for queue in (await declared())]
     found: list[QueueDescription] = []
     for first in range(0, len(names), DESCRIBED_TOGETHER):
         step = names[first : first + DESCRIBED_TOGETHER]
-        outcomes = yield [AdminRequest(messages.DescribeQueue(queue=name), QueueCoordinator(name)) for name in step]
+        outcomes = await send_all(
+            [AdminRequest(messages.DescribeQueue(queue=name), QueueCoordinator(name)) for name in step]
+        )
         shown = (one for one in outcomes if not isinstance(one, UnknownQueue | Forbidden))
         found += [_describe(expect_reply(one, messages.DescribeQueueReply)) for one in shown]
     return found
@@ -82,7 +84,7 @@ def _describe(reply: messages.DescribeQueueReply) -> QueueDescription:
     )  # fmt: skip
 
 
-def jobs(name: str, state: Any, limit: int) -> Operation[list[JobDescription]]:
+async def jobs(name: str, state: Any, limit: int) -> list[JobDescription]:
     """See `Admin.jobs`."""
     require(state in get_args(messages.JobState), f'state is "dead", "delayed" or "leased", not {state!r}')
     require(type(limit) is int and limit > 0, f"limit is a whole number from 1 on, not {limit!r}")
@@ -91,7 +93,7 @@ def jobs(name: str, state: Any, limit: int) -> Operation[list[JobDescription]]:
     check_queue_name(name)
     while True:
         message = messages.ListJobs(queue=name, state=state, start=start, limit=min(PAGE_JOBS, limit - len(found)))
-        page = yield from ask(message, messages.ListJobsReply, QueueCoordinator(name))
+        page = await ask(message, messages.ListJobsReply, QueueCoordinator(name))
         found += [
             JobDescription(
                 job.topic, job.partition, job.offset, job.state, job.attempts,
@@ -110,7 +112,7 @@ def _copy_of(job: messages.JobListing) -> Record | None:
     return Record(job.topic, job.partition, job.offset, copy.timestamp, copy.key, copy.value, copy.headers)
 
 
-def alter_jobs(name: str, action: Literal["redrive", "discard"], places: Iterable[Any] | None) -> Operation[int]:
+async def alter_jobs(name: str, action: Literal["redrive", "discard"], places: Iterable[Any] | None) -> int:
     """See `Admin.redrive` and `Admin.discard`.
 
     `None` selects all dead jobs. An empty list selects none, but still raises `UnknownQueue` if the queue is missing.
@@ -119,33 +121,33 @@ def alter_jobs(name: str, action: Literal["redrive", "discard"], places: Iterabl
     parts: list[list[messages.JobId] | None] = [None]
     if places is not None:
         jobs = [_job_id(place) for place in places]
-        yield from _check_partitions(jobs)
+        await _check_partitions(jobs)
         parts = [*split_list(jobs)] or [[]]
     for part in parts:
         message = messages.AlterJobs(queue=check_queue_name(name), action=action, jobs=part)
         try:
-            count += (yield from ask(message, messages.AlterJobsReply, QueueCoordinator(name))).count
+            count += (await ask(message, messages.AlterJobsReply, QueueCoordinator(name))).count
         except ZBrokerError as error:
             raise with_unknown_outcome(error, f"{count:,} jobs were changed before") if count else error from None
     return count
 
 
-def purge_queue(name: str) -> Operation[int]:
+async def purge_queue(name: str) -> int:
     """See `Admin.purge_queue`."""
     check_queue_name(name)
-    reply = yield from ask(messages.PurgeQueue(queue=name), messages.PurgeQueueReply, QueueCoordinator(name))
+    reply = await ask(messages.PurgeQueue(queue=name), messages.PurgeQueueReply, QueueCoordinator(name))
     while reply.ticket:
         message = messages.PurgeQueue(queue=name, ticket=reply.ticket)
         try:
-            reply = yield from ask(message, messages.PurgeQueueReply, QueueCoordinator(name))
+            reply = await ask(message, messages.PurgeQueueReply, QueueCoordinator(name))
         except ZBrokerError as error:
             raise with_unknown_outcome(error, "jobs may have been dropped") from None
     return reply.count
 
 
-def revoke_tasks(namespace: str, tasks: list[bytes]) -> Operation[None]:
+async def revoke_tasks(namespace: str, tasks: list[bytes]) -> None:
     """Revokes tasks, given by `task_digest`, in all queues of a namespace of Celery. Tries all before it raises."""
-    names = (yield from ask(messages.ListTaskQueues(namespace=namespace), messages.ListTaskQueuesReply)).queues
+    names = (await ask(messages.ListTaskQueues(namespace=namespace), messages.ListTaskQueuesReply)).queues
     requests = [
         AdminRequest(messages.RevokeTasks(queue=name, tasks=part), QueueCoordinator(name))
         for part in split_list(tasks)
@@ -153,13 +155,13 @@ def revoke_tasks(namespace: str, tasks: list[bytes]) -> Operation[None]:
     ]
     outcomes = []
     for first in range(0, len(requests), DESCRIBED_TOGETHER):
-        outcomes += yield requests[first : first + DESCRIBED_TOGETHER]
+        outcomes += await send_all(requests[first : first + DESCRIBED_TOGETHER])
     for outcome in outcomes:
         if not isinstance(outcome, UnknownQueue):
             expect_reply(outcome, messages.RevokeTasksReply)
 
 
-def _check_partitions(jobs: list[messages.JobId]) -> Operation[None]:
+async def _check_partitions(jobs: list[messages.JobId]) -> None:
     """Refuses a partition that does not exist. A coordinator's refusal would be retried until the timeout."""
     highest: dict[str, int] = {}
     for job in jobs:
@@ -167,7 +169,7 @@ def _check_partitions(jobs: list[messages.JobId]) -> Operation[None]:
             highest[job.topic] = job.partition
     if not highest:
         return
-    for topic in (yield from metadata(sorted(highest))).topics:
+    for topic in (await metadata(sorted(highest))).topics:
         count = len(topic.partitions)
         if topic.error is None and highest.get(topic.name, 0) >= count:
             raise UnknownPartition(f"topic {topic.name!r} has partitions 0 to {count - 1}, not {highest[topic.name]}")
@@ -181,6 +183,6 @@ def _job_id(place: Any) -> messages.JobId:
         raise InvalidRequest(f"jobs are a list of (topic, partition, offset), and one is {place!r}") from None
 
 
-def delete_queue(name: str) -> Operation[None]:
+async def delete_queue(name: str) -> None:
     """See `Admin.delete_queue`."""
-    yield from ask(messages.DeleteQueue(queue=name, request_id=new_request_id()), messages.DeleteQueueReply)
+    await ask(messages.DeleteQueue(queue=name, request_id=new_request_id()), messages.DeleteQueueReply)

@@ -6,7 +6,6 @@ from collections.abc import Callable, Sequence
 
 from zbroker.client.admin import operations
 from zbroker.client.admin.fetching import fetch_batches
-from zbroker.client.admin.operations import Operation
 from zbroker.client.batch_records import records_of
 from zbroker.client.records import Record
 from zbroker.errors import OffsetOutOfRange
@@ -14,17 +13,17 @@ from zbroker.protocol import messages
 from zbroker.protocol.unreadable import find_gap
 
 
-def sample_records(
+async def sample_records(
     topic: messages.Topic, count: int, take: Callable[[Record], None], *, oldest: bool = False
-) -> Operation[None]:
+) -> None:
     """Passes on the records of a topic's last `count` offsets, or of its first. All partitions contribute alike."""
-    starts = yield from operations.offsets(topic.name, "earliest", None)
-    ends = yield from operations.offsets(topic.name, "latest", None, "committed")
+    starts = await operations.offsets(topic.name, "earliest", None)
+    ends = await operations.offsets(topic.name, "latest", None, "committed")
     numbers = sorted(starts)
     shares = _shares([max(0, ends[number] - starts[number]) for number in numbers], count)
     for number, share in zip(numbers, shares, strict=True):
         first = starts[number] if oldest else ends[number] - share
-        yield from _read(topic, number, first, first + share, take)
+        await _read(topic, number, first, first + share, take)
 
 
 def _shares(sizes: Sequence[int], total: int) -> list[int]:
@@ -40,13 +39,11 @@ def _shares(sizes: Sequence[int], total: int) -> list[int]:
     return shares
 
 
-def _read(
-    topic: messages.Topic, partition: int, offset: int, end: int, take: Callable[[Record], None]
-) -> Operation[None]:
+async def _read(topic: messages.Topic, partition: int, offset: int, end: int, take: Callable[[Record], None]) -> None:
     while offset < end:
         message = messages.Fetch(topic=topic.name, topic_id=topic.topic_id, partition=partition, offset=offset)
         try:
-            reply, batches = yield from fetch_batches(message)
+            reply, batches = await fetch_batches(message)
         except OffsetOutOfRange as error:  # retention has just deleted records
             offset = gap.offsets.stop if (gap := find_gap(error, offset)) else end
             continue

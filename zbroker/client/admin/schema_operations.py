@@ -12,7 +12,7 @@ import msgspec
 
 from zbroker.base.text import escape_text
 from zbroker.client.admin import operations
-from zbroker.client.admin.operations import Operation, ask, find_topic, new_request_id
+from zbroker.client.admin.operations import ask, find_topic, new_request_id
 from zbroker.client.admin.sampling import sample_records
 from zbroker.client.base_client import require
 from zbroker.client.logger import log
@@ -83,11 +83,11 @@ def _document_of(schema: Any) -> dict[str, Any]:
     )
 
 
-def set_schema(name: str, schema: TopicSchema, force: bool) -> Operation[None]:
+async def set_schema(name: str, schema: TopicSchema, force: bool) -> None:
     """See `Admin.set_schema`."""
-    _, topic = yield from find_topic(name, "manage")
+    _, topic = await find_topic(name, "manage")
     if schema.mode != "warn" and not force:
-        found = yield from check_schema(name, schema)
+        found = await check_schema(name, schema)
         if found.new_misfits:
             other_way = "" if isinstance(schema, ProtobufSchema) else " begin with mode='warn',"
             raise InvalidSchema(
@@ -101,24 +101,24 @@ def set_schema(name: str, schema: TopicSchema, force: bool) -> Operation[None]:
     message = messages.AlterTopic(
         name=name, topic_id=topic.topic_id, request_id=new_request_id(), schema=json_schema, protobuf=protobuf
     )
-    yield from ask(message, messages.AlterTopicReply)
+    await ask(message, messages.AlterTopicReply)
     for warning in ignored_keywords(parse_document(schema.text)):
         log.warning("in the schema of topic %s, %s", name, warning)
-    yield from _warn_of_changed_numbers(name, topic.schema, schema)
+    await _warn_of_changed_numbers(name, topic.schema, schema)
 
 
-def remove_schema(name: str) -> Operation[None]:
+async def remove_schema(name: str) -> None:
     """See `Admin.remove_schema`."""
-    _, topic = yield from find_topic(name, "manage")
+    _, topic = await find_topic(name, "manage")
     message = messages.AlterTopic(name=name, topic_id=topic.topic_id, request_id=new_request_id(), remove_schema=True)
-    yield from ask(message, messages.AlterTopicReply)
-    yield from _warn_of_changed_numbers(name, topic.schema, None)
+    await ask(message, messages.AlterTopicReply)
+    await _warn_of_changed_numbers(name, topic.schema, None)
 
 
-def _warn_of_changed_numbers(name: str, old: TopicSchema | None, new: TopicSchema | None) -> Operation[None]:
+async def _warn_of_changed_numbers(name: str, old: TopicSchema | None, new: TopicSchema | None) -> None:
     """Warns if stored numbers may have another meaning now. They fit either schema, so no check finds them."""
     is_packed = has_packed_numbers(new)
-    if is_packed == has_packed_numbers(old) or (yield from _is_known_empty(name)):
+    if is_packed == has_packed_numbers(old) or (await _is_known_empty(name)):
         return
     if is_packed:
         change = "any of the numbers 0 to 9 that were written as text or JSON are now read as 48 to 57"
@@ -128,25 +128,25 @@ def _warn_of_changed_numbers(name: str, old: TopicSchema | None, new: TopicSchem
     log.warning("in topic %s, %s; if it has such records, %s, and use a new topic", name, change, undo)
 
 
-def _is_known_empty(name: str) -> Operation[bool]:
+async def _is_known_empty(name: str) -> bool:
     try:
-        starts = yield from operations.offsets(name, "earliest", None)
-        ends = yield from operations.offsets(name, "latest", None)
+        starts = await operations.offsets(name, "earliest", None)
+        ends = await operations.offsets(name, "latest", None)
     except ZBrokerError:  # changing a schema needs neither leaders nor the right to read
         return False
     return starts == ends
 
 
-def get_schema(name: str) -> Operation[dict[str, Any] | None]:
+async def get_schema(name: str) -> dict[str, Any] | None:
     """See `Admin.schema`."""
-    _, topic = yield from find_topic(name)
+    _, topic = await find_topic(name)
     return None if topic.schema is None else parse_document(topic.schema.text)
 
 
-def check_schema(name: str, schema: TopicSchema) -> Operation[SchemaCheck]:
+async def check_schema(name: str, schema: TopicSchema) -> SchemaCheck:
     """See `Admin.check_schema`."""
-    _, topic = yield from find_topic(name)
-    records = yield from _recent_records(topic)
+    _, topic = await find_topic(name)
+    records = await _recent_records(topic)
     return try_records(name, records, schema, topic.schema)
 
 
@@ -189,11 +189,11 @@ def _checker_for(schema: TopicSchema) -> Checker | ProtobufChecker:
     return ProtobufChecker(schema) if isinstance(schema, ProtobufSchema) else checker_of(schema)
 
 
-def infer_schema(name: str, encoding: SchemaEncoding) -> Operation[dict[str, Any]]:
+async def infer_schema(name: str, encoding: SchemaEncoding) -> dict[str, Any]:
     """See `Admin.infer_schema`."""
     require(encoding in get_args(SchemaEncoding), f"a schema is inferred from 'json' or 'msgpack', not {encoding!r}")
-    _, topic = yield from find_topic(name)
-    values = [record.value for record in (yield from _recent_records(topic)) if record.value is not None]
+    _, topic = await find_topic(name)
+    values = [record.value for record in (await _recent_records(topic)) if record.value is not None]
     if not values:
         raise InvalidSchema(f"topic {name!r} has no values to infer a schema from; write some records first")
     return inference.infer_schema(values, encoding)
@@ -226,8 +226,8 @@ class Sample:
             self._large_bytes -= len(self._records.pop(oldest).value)
 
 
-def _recent_records(topic: messages.Topic) -> Operation[list[Record]]:
+async def _recent_records(topic: messages.Topic) -> list[Record]:
     """Returns a `Sample` of the last `RECENT_RECORDS` offsets, to which all partitions contribute alike."""
     sample = Sample()
-    yield from sample_records(topic, RECENT_RECORDS, sample.add)
+    await sample_records(topic, RECENT_RECORDS, sample.add)
     return sample.records

@@ -10,7 +10,7 @@ from operator import attrgetter
 from typing import Any, NamedTuple
 
 from zbroker.client.admin.fetching import fetch_batches
-from zbroker.client.admin.operations import Operation, expect_reply
+from zbroker.client.admin.operations import expect_reply, send_all
 from zbroker.client.admin.requests import AdminRequest
 from zbroker.client.base_client import require
 from zbroker.client.consumer.consumer_settings import check_time, parse_until
@@ -134,15 +134,17 @@ class Tally:
             self.malformed.append((partition, header))
 
 
-def list_ends(topic: messages.Topic) -> Operation[Ends]:
+async def list_ends(topic: messages.Topic) -> Ends:
     """Returns each partition's start, high watermark and leader epoch."""
-    outcomes = yield [
-        AdminRequest(
-            messages.ListOffsets(topic=topic.name, topic_id=topic.topic_id, partition=number),
-            TopicPartition(topic.name, number),
-        )
-        for number in range(len(topic.partitions))
-    ]
+    outcomes = await send_all(
+        [
+            AdminRequest(
+                messages.ListOffsets(topic=topic.name, topic_id=topic.topic_id, partition=number),
+                TopicPartition(topic.name, number),
+            )
+            for number in range(len(topic.partitions))
+        ]
+    )
     return [expect_reply(outcome, messages.ListOffsetsReply) for outcome in outcomes]
 
 
@@ -155,23 +157,23 @@ def _ignore(_count: int) -> None:
     pass
 
 
-def tally(
+async def tally(
     topic: messages.Topic, offsets: Sequence[range], selection: Selection, on_progress: Callable[[int], None] = _ignore
-) -> Operation[Tally]:
+) -> Tally:
     """Counts the selected records among some offsets of each partition. `on_progress` gets numbers of offsets."""
     found = Tally(selection)
-    found.is_complete = yield from scan(
+    found.is_complete = await scan(
         topic, offsets, found.period, found.add, on_progress=on_progress, on_malformed=found.add_malformed
     )
     return found
 
 
-def scan(
+async def scan(
     topic: messages.Topic, offsets: Sequence[range], period: Period,
     take: Callable[[int, list[int], list[PayloadRecord]], None], isolation: messages.Isolation = "committed",
     on_progress: Callable[[int], None] = _ignore, is_done: Callable[[], bool] = lambda: False,
     on_malformed: Callable[[int, BatchHeader], None] = lambda *_: None,
-) -> Operation[bool]:  # fmt: skip
+) -> bool:  # fmt: skip
     """Gives `take` a partition's number, timestamps and records, at least those of a period. It waits for nothing.
 
     Without a period, the timestamps may be left out.
@@ -185,7 +187,7 @@ def scan(
         while offset < wanted.stop and not is_done():
             fetch = messages.Fetch(topic.name, topic.topic_id, partition, offset, isolation=reading, packs=True)
             try:
-                reply, batches = yield from fetch_batches(period.narrow(fetch))
+                reply, batches = await fetch_batches(period.narrow(fetch))
             except (OffsetOutOfRange, DataDamaged, InvalidRecord, LimitReached) as error:
                 gap = find_gap(error, offset)
                 is_complete = is_complete and isinstance(error, OffsetOutOfRange)

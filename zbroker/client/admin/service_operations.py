@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from zbroker.base.text import command_line
 from zbroker.base.units import Address
-from zbroker.client.admin.operations import Operation, ask, new_request_id, optional_request
+from zbroker.client.admin.operations import ask, new_request_id, optional_request, send_all
 from zbroker.client.records import ServiceDescription
 from zbroker.errors import Forbidden, InvalidRequest, WaitTimedOut
 from zbroker.protocol import messages
@@ -20,22 +20,22 @@ SILENCE_S = 3.0
 """How long a stop waits for nodes that do not answer, once all other copies have ended."""
 
 
-def services() -> Operation[list[ServiceDescription]]:
+async def services() -> list[ServiceDescription]:
     """See `Admin.services`."""
-    nodes = yield from _nodes()
-    return (yield from _copies(nodes, messages.DescribeServices()))
+    nodes = await _nodes()
+    return await _copies(nodes, messages.DescribeServices())
 
 
-def describe_service(name: str) -> Operation[list[ServiceDescription]]:
+async def describe_service(name: str) -> list[ServiceDescription]:
     """See `Admin.describe_service`."""
-    nodes = yield from _nodes()
-    return (yield from _copies_of(name, nodes))
+    nodes = await _nodes()
+    return await _copies_of(name, nodes)
 
 
-def restart_service(name: str, node: str | None) -> Operation[list[str]]:
+async def restart_service(name: str, node: str | None) -> list[str]:
     """See `Admin.restart_service`."""
-    nodes = yield from _nodes()
-    copies = [copy for copy in (yield from _copies_of(name, nodes)) if node in (None, copy.node)]
+    nodes = await _nodes()
+    copies = [copy for copy in (await _copies_of(name, nodes)) if node in (None, copy.node)]
     if not copies:
         raise InvalidRequest(f"the service {name!r} has no copy on a node {node!r}")
     if any(copy.state in ("stopping", "stopped") for copy in copies):
@@ -45,9 +45,7 @@ def restart_service(name: str, node: str | None) -> Operation[list[str]]:
         if copy.state not in ("standby", "unknown"):
             address = Address(nodes[copy.node].host, nodes[copy.node].port)
             # One attempt, since a second one could restart the service twice.
-            reply = yield from ask(
-                messages.RestartService(name=name), messages.RestartServiceReply, address, attempts=1
-            )
+            reply = await ask(messages.RestartService(name=name), messages.RestartServiceReply, address, attempts=1)
             if reply.restarted:
                 restarted.append(copy.node)
     if not restarted:
@@ -56,34 +54,34 @@ def restart_service(name: str, node: str | None) -> Operation[list[str]]:
     return restarted
 
 
-def stop_service(name: str, wait: float) -> Operation[None]:
+async def stop_service(name: str, wait: float) -> None:
     """See `Admin.stop_service`."""
     if isinstance(wait, bool) or not isinstance(wait, int | float) or not wait >= 0:
         raise InvalidRequest(f"wait is a number of seconds from 0 on, not {wait!r}")
-    nodes = yield from _nodes()
-    copies = yield from _copies_of(name, nodes)
-    yield from _stop(name, copies, nodes, wait)
+    nodes = await _nodes()
+    copies = await _copies_of(name, nodes)
+    await _stop(name, copies, nodes, wait)
 
 
-def restore_stop(name: str, wait: float) -> Operation[None]:
+async def restore_stop(name: str, wait: float) -> None:
     """Stops a service, even if no node's file has its entry yet."""
-    nodes = yield from _nodes()
-    copies = yield from _copies(nodes, messages.DescribeServices(name=name))
-    yield from _stop(name, copies, nodes, wait)
+    nodes = await _nodes()
+    copies = await _copies(nodes, messages.DescribeServices(name=name))
+    await _stop(name, copies, nodes, wait)
 
 
-def stopped_services() -> Operation[list[str]]:
+async def stopped_services() -> list[str]:
     """Returns the names of the stopped services."""
-    reply = yield from ask(messages.DescribeServices(), messages.DescribeServicesReply)
+    reply = await ask(messages.DescribeServices(), messages.DescribeServicesReply)
     return reply.stopped
 
 
-def _stop(name: str, copies: list[ServiceDescription], nodes: dict[str, messages.Node], wait: float) -> Operation[None]:
-    yield from ask(messages.StopService(name=name, request_id=new_request_id()), messages.StopServiceReply)
+async def _stop(name: str, copies: list[ServiceDescription], nodes: dict[str, messages.Node], wait: float) -> None:
+    await ask(messages.StopService(name=name, request_id=new_request_id()), messages.StopServiceReply)
     deadline = time.monotonic() + wait
     heard_at = time.monotonic()
     remaining = {copy.node: copy.state for copy in copies}
-    while remaining := (yield from _not_stopped(name, remaining.keys(), nodes)):
+    while remaining := (await _not_stopped(name, remaining.keys(), nodes)):
         now = time.monotonic()
         if set(remaining.values()) != {"unknown"}:
             heard_at = now
@@ -91,10 +89,10 @@ def _stop(name: str, copies: list[ServiceDescription], nodes: dict[str, messages
             raise _unconfirmed_stop(name, remaining)
 
 
-def _not_stopped(name: str, expected: Collection[str], nodes: dict[str, messages.Node]) -> Operation[dict[str, str]]:
+async def _not_stopped(name: str, expected: Collection[str], nodes: dict[str, messages.Node]) -> dict[str, str]:
     """Returns the state of each copy that is not known to be stopped, by node. Asks the nodes after a pause."""
     requests = [optional_request(messages.DescribeServices(name=name), node) for node in nodes.values()]
-    outcomes = yield [replace(request, delay=POLL_S) for request in requests]
+    outcomes = await send_all([replace(request, delay=POLL_S) for request in requests])
     states = dict.fromkeys(expected, "unknown")
     for outcome in outcomes:
         if isinstance(outcome, messages.DescribeServicesReply):
@@ -115,36 +113,36 @@ def _unconfirmed_stop(name: str, states: dict[str, str]) -> WaitTimedOut:
     )
 
 
-def start_service(name: str) -> Operation[None]:
+async def start_service(name: str) -> None:
     """See `Admin.start_service`."""
-    if name not in (yield from stopped_services()):
-        yield from describe_service(name)  # refuses an unknown name
-    yield from ask(messages.StartService(name=name, request_id=new_request_id()), messages.StartServiceReply)
+    if name not in (await stopped_services()):
+        await describe_service(name)  # refuses an unknown name
+    await ask(messages.StartService(name=name, request_id=new_request_id()), messages.StartServiceReply)
 
 
-def _nodes() -> Operation[dict[str, messages.Node]]:
-    reply = yield from ask(messages.Metadata(topics=[]), messages.MetadataReply)
+async def _nodes() -> dict[str, messages.Node]:
+    reply = await ask(messages.Metadata(topics=[]), messages.MetadataReply)
     return {node.name: node for node in reply.nodes}
 
 
-def _copies_of(name: str, nodes: dict[str, messages.Node]) -> Operation[list[ServiceDescription]]:
+async def _copies_of(name: str, nodes: dict[str, messages.Node]) -> list[ServiceDescription]:
     if name:
-        copies = yield from _copies(nodes, messages.DescribeServices(name=name, include_output=True))
+        copies = await _copies(nodes, messages.DescribeServices(name=name, include_output=True))
         if copies:
             return copies
-    names = sorted({copy.name for copy in (yield from _copies(nodes, messages.DescribeServices()))})
+    names = sorted({copy.name for copy in (await _copies(nodes, messages.DescribeServices()))})
     raise InvalidRequest(f"there is no service {name!r}{did_you_mean(name, names) if names else ''}")
 
 
-def _copies(nodes: dict[str, messages.Node], request: messages.DescribeServices) -> Operation[list[ServiceDescription]]:
+async def _copies(nodes: dict[str, messages.Node], request: messages.DescribeServices) -> list[ServiceDescription]:
     # Each node gets its own message, because sending sets the correlation number.
-    outcomes = yield [optional_request(replace(request), node) for node in nodes.values()]
+    outcomes = await send_all([optional_request(replace(request), node) for node in nodes.values()])
     replies = [outcome for outcome in outcomes if isinstance(outcome, messages.DescribeServicesReply)]
     if not replies:
         for outcome in outcomes:
             if isinstance(outcome, Forbidden):
                 raise outcome
-        replies.append((yield from ask(request, messages.DescribeServicesReply)))  # with the client's whole timeout
+        replies.append(await ask(request, messages.DescribeServicesReply))  # with the client's whole timeout
     answered = {reply.node for reply in replies}
     copies = {(copy.name, reply.node): _describe(copy, reply.node) for reply in replies for copy in reply.services}
     for reply in replies:

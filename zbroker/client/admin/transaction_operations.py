@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from zbroker.client.admin.operations import Operation, ask, find_topic, metadata
+from zbroker.client.admin.operations import ask, find_topic, metadata
 from zbroker.client.admin.requests import TransactionCoordinator
 from zbroker.client.base_client import check_transactional_id, require
 from zbroker.client.records import ProducerDescription, TopicPartition, TransactionDescription
@@ -11,10 +11,10 @@ from zbroker.protocol import messages
 from zbroker.shared.topics import TRANSACTIONS_TOPIC
 
 
-def transactions(idle: bool) -> Operation[list[TransactionDescription]]:
+async def transactions(idle: bool) -> list[TransactionDescription]:
     """See `Admin.transactions`."""
     try:
-        _, topic = yield from find_topic(TRANSACTIONS_TOPIC)
+        _, topic = await find_topic(TRANSACTIONS_TOPIC)
     except (UnknownTopic, Forbidden):
         return []  # there has been no transaction yet, or the user has a right on none
     found: list[messages.TransactionInfo] = []
@@ -23,28 +23,28 @@ def transactions(idle: bool) -> Operation[list[TransactionDescription]]:
         while after != -1:
             message = messages.ListTransactions(part.partition, idle, -1 if after is None else after)
             leader = TopicPartition(TRANSACTIONS_TOPIC, part.partition)
-            page = yield from ask(message, messages.ListTransactionsReply, leader)
+            page = await ask(message, messages.ListTransactionsReply, leader)
             found, after = found + page.transactions, page.next
     return sorted(map(_describe, found), key=lambda one: one.name)
 
 
-def describe_transaction(name: str) -> Operation[TransactionDescription]:
+async def describe_transaction(name: str) -> TransactionDescription:
     """See `Admin.describe_transaction`."""
     message = messages.DescribeTransaction(check_transactional_id(name))
     # Looking for a coordinator would create `__transactions`.
-    if any(topic.error == UnknownTopic.code for topic in (yield from metadata([TRANSACTIONS_TOPIC])).topics):
+    if any(topic.error == UnknownTopic.code for topic in (await metadata([TRANSACTIONS_TOPIC])).topics):
         raise UnknownTransaction(f"there is no transactional id {name!r}: this cluster has never had one")
-    reply = yield from ask(message, messages.DescribeTransactionReply, TransactionCoordinator(name))
+    reply = await ask(message, messages.DescribeTransactionReply, TransactionCoordinator(name))
     return _describe(reply.transaction)
 
 
-def abort_transaction(which: str | TransactionDescription) -> Operation[TransactionDescription]:
+async def abort_transaction(which: str | TransactionDescription) -> TransactionDescription:
     """See `Admin.abort_transaction`."""
-    found = which if isinstance(which, TransactionDescription) else (yield from describe_transaction(which))
+    found = which if isinstance(which, TransactionDescription) else (await describe_transaction(which))
     if found.state != "open":
         raise InvalidTransactionState(f"{found.name!r} has no open transaction to abort: it is {found.state}")
     message = messages.AbortTransaction(found.name, found.producer_id, found.producer_epoch)
-    yield from ask(message, messages.AbortTransactionReply, TransactionCoordinator(found.name))
+    await ask(message, messages.AbortTransactionReply, TransactionCoordinator(found.name))
     return found
 
 
@@ -57,12 +57,12 @@ def _describe(info: messages.TransactionInfo) -> TransactionDescription:
     )  # fmt: skip
 
 
-def producers(topic: str, partition: int) -> Operation[list[ProducerDescription]]:
+async def producers(topic: str, partition: int) -> list[ProducerDescription]:
     """See `Admin.producers`."""
     require(type(partition) is int and partition >= 0, f"a partition is a number from 0 on, not {partition!r}")
-    _, found = yield from find_topic(topic)
+    _, found = await find_topic(topic)
     message = messages.DescribeProducers(topic, found.topic_id, partition)
-    reply = yield from ask(message, messages.DescribeProducersReply, TopicPartition(topic, partition))
+    reply = await ask(message, messages.DescribeProducersReply, TopicPartition(topic, partition))
     return [
         ProducerDescription(
             one.producer_id, one.producer_epoch,

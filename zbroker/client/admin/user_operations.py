@@ -48,15 +48,15 @@ def new_user(name: str, admin: bool, rights: Mapping[str, Grants], rate: str | i
     return user
 
 
-def users() -> Operation[list[User]]:
+async def users() -> list[User]:
     """See `Admin.users`."""
-    return (yield from ask(messages.DescribeUsers(), messages.DescribeUsersReply)).users
+    return (await ask(messages.DescribeUsers(), messages.DescribeUsersReply)).users
 
 
-def alter(change: Callable[[Users], Users]) -> Operation[Users]:
+async def alter(change: Callable[[Users], Users]) -> Users:
     """Replaces the users by a function of them. A change that does not fit into one request takes several."""
     while True:
-        found = yield from ask(messages.DescribeUsers(), messages.DescribeUsersReply)
+        found = await ask(messages.DescribeUsers(), messages.DescribeUsersReply)
         before = {user.name: user for user in found.users}
         after = change(before)
         if after == before:
@@ -74,7 +74,7 @@ def alter(change: Callable[[Users], Users]) -> Operation[Users]:
         request.with_rates = any(one.name in before and before[one.name].rate for one in request.users)
         request.with_mqtt = any(one.name in before and uses_mqtt(before[one.name]) for one in request.users)
         try:
-            yield from ask(request, messages.AlterUsersReply)
+            await ask(request, messages.AlterUsersReply)
         except UsersChanged:
             continue
         for sentence in literal_patterns(request.users, before):
@@ -89,15 +89,15 @@ def _find(known: Users, name: str) -> User:
     return known[name]
 
 
-def _update(name: str, change: Callable[[User], User]) -> Operation[User]:
-    return (yield from alter(lambda known: known | {name: change(_find(known, name))}))[name]
+async def _update(name: str, change: Callable[[User], User]) -> User:
+    return (await alter(lambda known: known | {name: change(_find(known, name))}))[name]
 
 
-def add_user(new: User, file: Path | None) -> Operation[User]:
+async def add_user(new: User, file: Path | None) -> User:
     """See `Admin.add_user`."""
     if file is not None:
-        return (yield from add_key(new.name, file, new))
-    if any(user.name == new.name for user in (yield from users())):
+        return await add_key(new.name, file, new)
+    if any(user.name == new.name for user in (await users())):
         raise _exists(new.name)
 
     def change(known: Users) -> Users:
@@ -105,14 +105,14 @@ def add_user(new: User, file: Path | None) -> Operation[User]:
             raise _exists(new.name)
         return known | {new.name: new}
 
-    return (yield from alter(change))[new.name]
+    return (await alter(change))[new.name]
 
 
 def _exists(name: str) -> InvalidRequest:
     return InvalidRequest(f"user {name} exists; see `zbroker user allow` and `zbroker user rotate`")
 
 
-def set_password(name: str, password: str | None) -> Operation[str]:
+async def set_password(name: str, password: str | None) -> str:
     """See `Admin.set_password`."""
     import secrets  # it loads OpenSSL, which most clients do without
 
@@ -124,11 +124,11 @@ def set_password(name: str, password: str | None) -> Operation[str]:
     if not 0 < len(encoded) <= PASSWORD_BYTES_MAX:
         raise InvalidRequest(f"found a password of {len(encoded):,} bytes, expected 1 to {PASSWORD_BYTES_MAX:,}")
     password_hash = hash_password(encoded, secrets.token_bytes(SALT_SIZE), iterations)
-    yield from _update(name, lambda user: replace(user, password_hash=password_hash))
+    await _update(name, lambda user: replace(user, password_hash=password_hash))
     return password
 
 
-def import_passwords(hashes: Mapping[str, str]) -> Operation[list[User]]:
+async def import_passwords(hashes: Mapping[str, str]) -> list[User]:
     """See `Admin.import_passwords`."""
     imported = [User(name=name, password_hash=password_hash) for name, password_hash in hashes.items()]
     for user in imported:
@@ -139,11 +139,11 @@ def import_passwords(hashes: Mapping[str, str]) -> Operation[list[User]]:
             one.name: replace(known.get(one.name, one), password_hash=one.password_hash) for one in imported
         }
 
-    after = yield from alter(change)
+    after = await alter(change)
     return [after[name] for name in sorted(hashes)]
 
 
-def add_key(name: str, file: Path, new: User | None) -> Operation[User]:
+async def add_key(name: str, file: Path, new: User | None) -> User:
     """Gives a user, or the `new` one, another key. The file is written first, so that no key is without one."""
     pair = KeyPair()
 
@@ -155,11 +155,11 @@ def add_key(name: str, file: Path, new: User | None) -> Operation[User]:
         user = new or _find(known, name)
         return known | {name: replace(user, keys=(*user.keys, pair.public))}
 
-    change({user.name: user for user in (yield from users())})
-    cluster = yield from metadata([])
+    change({user.name: user for user in (await users())})
+    cluster = await metadata([])
     KeyFile(file, name, pair, tuple(cluster.cluster_keys), _servers(cluster)).write()
     try:
-        return (yield from alter(change))[name]
+        return (await alter(change))[name]
     except ZBrokerError as error:
         if not error.outcome_unknown:
             file.unlink(missing_ok=True)
@@ -176,11 +176,11 @@ def add_public_keys(keys: Mapping[str, str]) -> Operation[Users]:
     return alter(change)
 
 
-def refresh_key(key: KeyFile) -> Operation[None]:
+async def refresh_key(key: KeyFile) -> None:
     """See `Admin.refresh_key`."""
     if key.is_cluster_key:
         raise InvalidRequest(f"{key.path} is the cluster's own key file; only the files of users are refreshed")
-    cluster = yield from metadata([])
+    cluster = await metadata([])
     if not cluster.cluster_keys:
         raise InvalidRequest("this cluster has no keys")
     replace(key, cluster=tuple(cluster.cluster_keys), servers=_servers(cluster)).write(replace=True)
@@ -227,17 +227,17 @@ def deny(less: User) -> Operation[User]:
     return _update(less.name, change)
 
 
-def remove_user(name: str) -> Operation[None]:
+async def remove_user(name: str) -> None:
     """See `Admin.remove_user`."""
-    _find({user.name: user for user in (yield from users())}, name)
-    yield from alter(lambda known: {other: user for other, user in known.items() if other != name})
+    _find({user.name: user for user in (await users())}, name)
+    await alter(lambda known: {other: user for other, user in known.items() if other != name})
 
 
-def apply_users(wanted: list[User]) -> Operation[None]:
+async def apply_users(wanted: list[User]) -> None:
     """See `Admin.apply_users`."""
     for user in wanted:
         check_user(user)
-    yield from alter(lambda known: {one.name: _with_secrets(one, known.get(one.name)) for one in wanted})
+    await alter(lambda known: {one.name: _with_secrets(one, known.get(one.name)) for one in wanted})
 
 
 def _with_secrets(wanted: User, present: User | None) -> User:

@@ -15,7 +15,6 @@ from typing import Annotated
 
 import msgspec
 
-from zbroker.client.admin.operations import Operation
 from zbroker.client.records import Record
 from zbroker.client.table.reader import TableReader
 from zbroker.client.table.writer import ABSENT, TableWriter
@@ -78,13 +77,13 @@ class Lease:
         self._rival_record: Record | None = None
         self._rival_seen_at = 0.0
 
-    def try_acquire(self) -> Operation[bool]:
+    async def try_acquire(self) -> bool:
         """Takes the lock if it is free or has expired, and returns whether it is held now.
 
         Raises:
             Conflict: the key has a value that is not a lock's.
         """
-        record, value = yield from self._look()
+        record, value = await self._look()
         if record is not None:
             if value is None:
                 raise Conflict(
@@ -94,33 +93,33 @@ class Lease:
                 )
             self.fencing_number = max(self.fencing_number, value.fencing_number)
             is_anothers = value.holder is not None and value.token != self._token
-            if is_anothers and not (yield from self._has_expired(record, value)):
+            if is_anothers and not (await self._has_expired(record, value)):
                 return False
-        if not (yield from self._replace(record, self._held_value())):
+        if not (await self._replace(record, self._held_value())):
             return False
         # Only the answer to that write has the leader's time. The number counts once a renewal has stored it.
         self.fencing_number = max(self.fencing_number + 1, self._writer.append_time * 1000)
-        is_stored = yield from self.renew()
+        is_stored = await self.renew()
         return is_stored and self.clock() < self.expires_at
 
-    def renew(self) -> Operation[bool]:
+    async def renew(self) -> bool:
         """Begins the ttl again. Returns False if the key no longer names this holder."""
         began = self.clock()
-        is_renewed = yield from self._replace_own(self._held_value())
+        is_renewed = await self._replace_own(self._held_value())
         if is_renewed:
             self.expires_at = began + self.ttl * HOLDER_SHARE
         return is_renewed
 
-    def release(self) -> Operation[bool]:
+    async def release(self) -> bool:
         """Frees the lock. Returns False if the key no longer names this holder."""
-        return (yield from self._replace_own(LockValue(None, self.fencing_number, 0, "")))
+        return await self._replace_own(LockValue(None, self.fencing_number, 0, ""))
 
     def _held_value(self) -> LockValue:
         return LockValue(self._holder, self.fencing_number, self.ttl, self._token)
 
-    def _look(self) -> Operation[tuple[Record | None, LockValue | None]]:
+    async def _look(self) -> tuple[Record | None, LockValue | None]:
         """Returns the key's record, and its value if that is a lock's."""
-        yield from self._reader.catch_up()
+        await self._reader.catch_up()
         self._reader.revisions.on_read(self._key)
         record = self._reader.copy.records.get(self._key)
         if record is None:
@@ -130,7 +129,7 @@ class Lease:
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
             return record, None
 
-    def _has_expired(self, record: Record, value: LockValue) -> Operation[bool]:
+    async def _has_expired(self, record: Record, value: LockValue) -> bool:
         """Returns whether another holder's record is older than its ttl."""
         self.rival = value.holder or ""
         if record != self._rival_record:
@@ -139,22 +138,22 @@ class Lease:
         if self.clock() - self._rival_seen_at >= value.ttl:
             return True
         # A program that has only just come, and will not wait, needs the leader's word.
-        past = yield from self._reader.ask(messages.ListOffsets, messages.ListOffsetsReply, ago=int(value.ttl * 1e6))
+        past = await self._reader.ask(messages.ListOffsets, messages.ListOffsetsReply, ago=int(value.ttl * 1e6))
         return past.is_measured and past.offset > record.offset
 
-    def _replace_own(self, new: LockValue) -> Operation[bool]:
+    async def _replace_own(self, new: LockValue) -> bool:
         while True:  # a conflict may come from an earlier renewal that was given up
-            record, value = yield from self._look()
+            record, value = await self._look()
             if value is None or value.token != self._token:
                 return False
-            if (yield from self._replace(record, new)):
+            if await self._replace(record, new):
                 return True
 
-    def _replace(self, record: Record | None, new: LockValue) -> Operation[bool]:
+    async def _replace(self, record: Record | None, new: LockValue) -> bool:
         """Writes a value if the key still has the record that was just read, and returns whether it had."""
         expected = ABSENT if record is None else record.offset
         try:
-            yield from self._writer.write(self._key, msgspec.json.encode(new), expected)
+            await self._writer.write(self._key, msgspec.json.encode(new), expected)
         except Conflict:
             return False
         return True

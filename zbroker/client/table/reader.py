@@ -102,7 +102,7 @@ class TableReader:
         self._reported: Copy | None = None
         """The copy whose records `changes` has returned."""
 
-    def check_topic(self, right: Right = "read") -> Operation[None]:
+    async def check_topic(self, right: Right = "read") -> None:
         """Finds out which topic has the name now, and that it is a table."""
         if self.clock() < self._checked_at + CHECK_INTERVAL:
             return
@@ -110,7 +110,7 @@ class TableReader:
         name = self.topic.name
         create = "`zbroker topic create {} --partitions 1 --set cleanup=compact`".format
         try:
-            _, topic = yield from find_topic(name, right)
+            _, topic = await find_topic(name, right)
         except UnknownTopic:
             unless = ", unless a view will create it" if right == "read" else ""
             raise UnknownTopic(
@@ -147,7 +147,7 @@ class TableReader:
             )
         self.start_over()
 
-    def catch_up(self, end: int = -1) -> Operation[None]:
+    async def catch_up(self, end: int = -1) -> None:
         """Reads up to the end that the leader confirms, behind open transactions, for as long as there is progress.
 
         Args:
@@ -155,14 +155,14 @@ class TableReader:
         """
         deadline, known = self.clock() + self.timeout, self.copy
         while self.clock() < deadline:
-            yield from self.check_topic()
+            await self.check_topic()
             copy = self.copy
             copy.log_version = version = ""
             try:
                 if copy is not known or end <= copy.position:
-                    ends = yield from self.ask(messages.ListOffsets, messages.ListOffsetsReply)
+                    ends = await self.ask(messages.ListOffsets, messages.ListOffsetsReply)
                     version = ends.log_version
-                    yield from self._verify()
+                    await self._verify()
                     if (end := ends.offset) == copy.position and ends.last_fetched_epoch == copy.epoch:
                         self._check_start(ends.log_start_offset)
                         copy.log_version = version
@@ -171,7 +171,7 @@ class TableReader:
                         copy.start = copy.position = ends.log_start_offset
                 while True:
                     before = copy.position
-                    yield from self._fetch(waits=before < end)
+                    await self._fetch(waits=before < end)
                     end = max(end, copy.complete_at)
                     if copy.position >= end:
                         self.revisions.on_caught_up(copy.records, copy.position)
@@ -189,44 +189,42 @@ class TableReader:
             end = -1
         raise RequestTimedOut(f"table {self.topic.name!r} could not be read up to its end", outcome_unknown=False)
 
-    def changes(self) -> Operation[list[Record]]:
+    async def changes(self) -> list[Record]:
         """All records at first, and then the next ones, if any come soon. After starting over: the differences."""
-        yield from self.check_topic()
+        await self.check_topic()
         if self.copy is self._reported:
             try:
-                return (yield from self._fetch(waits=True))
+                return await self._fetch(waits=True)
             except HISTORY_CHANGED as error:
                 self._on_history_changed(error)
-        yield from self.catch_up()
+        await self.catch_up()
         old, new = self._reported.records if self._reported else {}, self.copy.records
         self._reported = self.copy
         deleted = [Record(*self.partition, -1, -1, key, None, ()) for key in old if key not in new]
         changed = [record for key, record in new.items() if record != old.get(key)]
         return deleted + sorted(changed, key=lambda record: record.offset)
 
-    def ask(
-        self, kind: Any, reply: type[Kind], options: dict[str, Any] | None = None, **fields: Any
-    ) -> Operation[Kind]:
+    async def ask(self, kind: Any, reply: type[Kind], options: dict[str, Any] | None = None, **fields: Any) -> Kind:
         """Sends a request to the table's leader; `options` are those of an `AdminRequest`."""
         message = kind(topic=self.topic.name, topic_id=self.topic.topic_id, **fields)
-        return (yield from self._at_leader(ask(message, reply, self.partition, **options or {})))
+        return await self._at_leader(ask(message, reply, self.partition, **options or {}))
 
-    def _at_leader(self, operation: Operation[_Answer]) -> Operation[_Answer]:
+    async def _at_leader(self, operation: Operation[_Answer]) -> _Answer:
         """Runs an operation on the table's partition, and counts its answer."""
         try:
-            answer = yield from operation
+            answer = await operation
         except UnknownTopic as error:  # `check_topic` says whether there is another one by now, or how to make it
             raise TopicChanged(str(error), outcome_unknown=error.outcome_unknown) from None
         self.answers += 1
         return answer
 
-    def _fetch(self, *, waits: bool) -> Operation[list[Record]]:
+    async def _fetch(self, *, waits: bool) -> list[Record]:
         """Applies the next records to the copy, and returns them."""
         copy = self.copy
         wait = int(min(FETCH_WAIT, self.timeout / 2) * 1000) if waits else 0
-        yield from self._verify()  # also before, since a fetch with a leader epoch of the future is never answered
-        reply, fetched = yield from self._read(copy.position, last_fetched_epoch=copy.epoch, max_wait=wait)
-        yield from self._verify()
+        await self._verify()  # also before, since a fetch with a leader epoch of the future is never answered
+        reply, fetched = await self._read(copy.position, last_fetched_epoch=copy.epoch, max_wait=wait)
+        await self._verify()
         self._check_start(reply.log_start_offset)
         self._replicated_end = reply.replicated_end
         compaction = reply.leader_epoch, reply.tombstones_removed_below
@@ -256,7 +254,7 @@ class TableReader:
         if start != self.copy.start:
             raise Diverged("records were deleted from the log's start")
 
-    def _verify(self) -> Operation[None]:
+    async def _verify(self) -> None:
         """Checks, after a lost connection, that the log still has the last record that was read.
 
         A node that comes back from an old disk image may use the same leader epochs again.
@@ -264,7 +262,7 @@ class TableReader:
         last = self.copy.last
         while (disconnects := self._disconnects()) != self._verified_disconnects:
             if last is not None:
-                reply, records = yield from self._read(last.offset - 1, max_bytes=1)
+                reply, records = await self._read(last.offset - 1, max_bytes=1)
                 found: Record | Absence = "unwritten" if reply.next_offset < last.offset else "empty"
                 if records and records[0].offset < last.offset:
                     found = records[0]
@@ -275,11 +273,11 @@ class TableReader:
                     raise Diverged("the last record that was read is gone")
             self._verified_disconnects = disconnects
 
-    def _read(self, offset: int, **fields: Any) -> Operation[tuple[messages.FetchReply, list[Record]]]:
+    async def _read(self, offset: int, **fields: Any) -> tuple[messages.FetchReply, list[Record]]:
         """Fetches the records from an offset on."""
         message = messages.Fetch(topic=self.topic.name, topic_id=self.topic.topic_id, offset=offset, **fields)
         try:
-            reply, batches = yield from self._at_leader(fetch_batches(message))
+            reply, batches = await self._at_leader(fetch_batches(message))
             return reply, [record for batch in batches for record in records_of(batch, *self.partition, offset)]
         except ZBrokerError as error:
             if (unreadable := unreadable_offsets(error)) is None:

@@ -210,9 +210,9 @@ class KeyValueTable(BaseAdmin):
                 time.sleep(WATCH_BACKOFF)
 
     def _write(self, key: bytes | str, value: bytes | None, expected: int | None) -> int:
-        operation = self._writer.write(_as_bytes(key, "key"), value, expected)
+        encoded = _as_bytes(key, "key")
         with self._turn():
-            return self._run(operation)
+            return self._run(self._writer.write(encoded, value, expected))
 
     @contextlib.contextmanager
     def _turn(self) -> Iterator[None]:

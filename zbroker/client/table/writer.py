@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from zbroker.base.units import parse_size
-from zbroker.client.admin.operations import Operation, ask
+from zbroker.client.admin.operations import ask
 from zbroker.client.network.routed_request import ATTEMPT_TIMEOUT
 from zbroker.client.records import Record
 from zbroker.client.table.reader import TableReader
@@ -55,21 +55,21 @@ class TableWriter:
         self._producer_id = producer_id
         self._epoch = last_epoch
 
-    def write(self, key: bytes, value: bytes | None, expected: int | None) -> Operation[int]:
+    async def write(self, key: bytes, value: bytes | None, expected: int | None) -> int:
         """Appends a record if the key has the expected revision, or in any case for None. Returns its offset."""
         reader, end, deadline = self._reader, -1, None
         while deadline is None or reader.clock() < deadline:
-            yield from reader.check_topic("write")
+            await reader.check_topic("write")
             if self.sequence is None:
-                yield from self._begin_epoch()
+                await self._begin_epoch()
             # The leader checks what a copy with a log version lacks, but only a copy that is up to date may refuse.
             if expected is not None and (not reader.copy.log_version or self._find_conflict(key, expected)):
-                yield from reader.catch_up(end)
+                await reader.catch_up(end)
                 if refusal := self._find_conflict(key, expected):
                     raise refusal
             deadline, end = deadline or reader.clock() + reader.timeout, -1
             try:
-                return (yield from self._append(key, value, conditional=expected is not None))
+                return await self._append(key, value, conditional=expected is not None)
             except Conflict as conflict:
                 end = conflict.details.get("end", -1)
             except (TopicChanged, UnknownProducer, OutOfOrderSequence) as error:
@@ -91,15 +91,15 @@ class TableWriter:
             return _conflict(self._reader.topic.name, key, revision, expected)
         return None
 
-    def _begin_epoch(self) -> Operation[None]:
+    async def _begin_epoch(self) -> None:
         if self._epoch < EPOCH_MAX:
             self._epoch += 1
         else:
-            reply = yield from ask(messages.InitProducerId(), messages.InitProducerIdReply)
+            reply = await ask(messages.InitProducerId(), messages.InitProducerIdReply)
             self._producer_id, self._epoch = reply.producer_id, reply.producer_epoch
         self.sequence = 0
 
-    def _append(self, key: bytes, value: bytes | None, *, conditional: bool) -> Operation[int]:
+    async def _append(self, key: bytes, value: bytes | None, *, conditional: bool) -> int:
         reader, sequence, now = self._reader, self.sequence or 0, int(self._wall_clock() * 1000)
         batch = encode_batch(
             [(0, key, value, ())], base_timestamp=now, max_timestamp=now,
@@ -114,9 +114,9 @@ class TableWriter:
         self.sequence = None
         try:
             if conditional:
-                reply = yield from self._append_if(batch, timeout, key, value, now)
+                reply = await self._append_if(batch, timeout, key, value, now)
             else:
-                reply = yield from reader.ask(messages.Produce, messages.ProduceReply, {"body": batch}, timeout=timeout)
+                reply = await reader.ask(messages.Produce, messages.ProduceReply, {"body": batch}, timeout=timeout)
         except Conflict:
             self.sequence = sequence  # no attempt was appended, and none can be
             raise
@@ -125,13 +125,13 @@ class TableWriter:
         self.append_time = reply.append_time
         return reply.base_offset
 
-    def _append_if(
+    async def _append_if(
         self, batch: Buffer, timeout: int, key: bytes, value: bytes | None, timestamp: int
-    ) -> Operation[messages.ProduceReply]:
+    ) -> messages.ProduceReply:
         """Appends a batch unless its key has changed behind the copy. The copy takes the record if it is the next."""
         reader, copy = self._reader, self._reader.copy
         version, copy.log_version = copy.log_version, ""  # after any other outcome, the copy has to catch up
-        reply = yield from reader.ask(
+        reply = await reader.ask(
             messages.ProduceIf, messages.ProduceIfReply, {"body": batch}, timeout=timeout,
             expected_end_offset=copy.position, last_fetched_epoch=copy.epoch, by_key=True, log_version=version,
         )  # fmt: skip

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from zbroker.client.admin.operations import Operation, ask, optional_request
+from zbroker.client.admin.operations import ask, optional_request, send_all
 from zbroker.protocol import messages
 from zbroker.shared.column_files import topic_folders
 
 
-def remove_deleted(root: Path) -> Operation[messages.MetadataReply]:
+async def remove_deleted(root: Path) -> messages.MetadataReply:
     """Removes files only on a definite answer, and does not wait for a partition that is down."""
     folders = topic_folders(root)
     # A node would report a user who names another user's topic.
     request = messages.Metadata(topics=None if folders else [], include_internal=True, include_deleted=bool(folders))
-    reply = yield from ask(request, messages.MetadataReply)
+    reply = await ask(request, messages.MetadataReply)
     sees_all = reply.is_admin or not reply.user
     topics = {topic.name: topic for topic in reply.topics}
     nodes = {node.name: node for node in reply.nodes if node.alive}
@@ -39,7 +39,7 @@ def remove_deleted(root: Path) -> Operation[messages.MetadataReply]:
                     fetch = messages.Fetch(topic=topic.name, topic_id=topic.topic_id, offset=end, max_bytes=1)
                     asked.append((folder, 0, optional_request(fetch, nodes[one.leader])))
     if asked:
-        outcomes = yield [request for _, _, request in asked]
+        outcomes = await send_all([request for _, _, request in asked])
         for (folder, partition, _), outcome in zip(asked, outcomes, strict=True):
             if isinstance(outcome, messages.ListOffsetsReply) and outcome.log_start_offset:
                 folder.remove_before(partition, outcome.log_start_offset)

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from zbroker.client.admin.cluster import Cluster
-from zbroker.client.admin.operations import Operation, Result, find_topic
+from zbroker.client.admin.operations import Operation, Result, find_topic, perform
 from zbroker.client.admin.requests import AdminRequest
 from zbroker.client.network.network_client import ReplyOrError
 from zbroker.gateways.reading.partitions import ReadingClient
@@ -59,14 +59,11 @@ class UserClient(ReadingClient):
 
     async def run(self, operation: Operation[Result]) -> Result:
         """Runs an operation. The timeout counts for each of its steps."""
-        try:
-            requests = next(operation)
-            while True:
-                sent = [self.send(request) for request in requests]
-                requests = operation.send([await future for future in sent])
-        except StopIteration as end:
-            result: Result = end.value
-            return result
+        return await perform(operation, self._send_all)
+
+    async def _send_all(self, requests: list[AdminRequest]) -> list[ReplyOrError]:
+        sent = [self.send(request) for request in requests]
+        return [await future for future in sent]
 
     async def _call(self, operation: Operation[Result], /) -> Result:
         return await self.run(operation)

@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Iterable, Sequence
 from msgspec.structs import replace
 
 from zbroker.base.units import Address
-from zbroker.client.admin.operations import OPTIONAL_TIMEOUT, Operation, ask, optional_request
+from zbroker.client.admin.operations import OPTIONAL_TIMEOUT, ask, optional_request, send_all
 from zbroker.client.admin.requests import AdminRequest
 from zbroker.client.records import GroupDescription, NodeDescription, TopicPartition
 from zbroker.errors import NotReady
@@ -50,25 +50,27 @@ class ConsoleClient(FetchingClient):
         return next((batch.header.append_time / 1000 for batch in batches if not batch.header.is_control), None)
 
 
-def _client_lists(with_writes: bool) -> Operation[tuple[bool, dict[str, messages.StatusReply | None]]]:
-    reply = yield from ask(messages.Metadata(topics=[]), messages.MetadataReply)
+async def _client_lists(with_writes: bool) -> tuple[bool, dict[str, messages.StatusReply | None]]:
+    reply = await ask(messages.Metadata(topics=[]), messages.MetadataReply)
     status = messages.Status(include_clients=True, include_writes=with_writes)
-    outcomes = yield [optional_request(replace(status), node) for node in reply.nodes]
+    outcomes = await send_all([optional_request(replace(status), node) for node in reply.nodes])
     statuses = [one if isinstance(one, messages.StatusReply) else None for one in outcomes]
     return bool(reply.user), {node.name: status for node, status in zip(reply.nodes, statuses, strict=True)}
 
 
-def _past_ends(needed: Sequence[Past]) -> Operation[dict[Past, int]]:
+async def _past_ends(needed: Sequence[Past]) -> dict[Past, int]:
     """Returns where partitions ended some time ago, as far as their leaders answer."""
-    outcomes = yield [
-        AdminRequest(
-            messages.ListOffsets(topic=topic, partition=number, ago=round(ago_s * 1_000_000)),
-            TopicPartition(topic, number),
-            attempts=1,
-            timeout=OPTIONAL_TIMEOUT,
-        )
-        for topic, number, ago_s in needed
-    ]
+    outcomes = await send_all(
+        [
+            AdminRequest(
+                messages.ListOffsets(topic=topic, partition=number, ago=round(ago_s * 1_000_000)),
+                TopicPartition(topic, number),
+                attempts=1,
+                timeout=OPTIONAL_TIMEOUT,
+            )
+            for topic, number, ago_s in needed
+        ]
+    )
     answers = zip(needed, outcomes, strict=True)
     return {past: reply.offset for past, reply in answers if isinstance(reply, messages.ListOffsetsReply)}
 
