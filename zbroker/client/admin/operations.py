@@ -15,10 +15,11 @@ import msgspec
 
 from zbroker.base.units import Address
 from zbroker.client.admin.disk_usage import disk_usage
-from zbroker.client.admin.requests import AdminRequest, Target
+from zbroker.client.admin.requests import AdminRequest, Target, target_of
 from zbroker.client.logger import log
-from zbroker.client.network.network_client import ReplyOrError
+from zbroker.client.network.network_client import Body, ReplyOrError
 from zbroker.client.network.request_size import names_fit
+from zbroker.client.partition_reader import NamedPartition, PartitionReader
 from zbroker.client.records import (
     ClusterDescription,
     Finding,
@@ -89,6 +90,19 @@ async def ask(message: messages.Request, kind: type[Kind], target: Target = None
     """Sends one `AdminRequest`; returns its reply, or raises its error."""
     (outcome,) = await send_all([AdminRequest(message, target, **options)])
     return expect_reply(outcome, kind)
+
+
+async def exchange(message: messages.Request, body: Body = None, **options: Any) -> tuple[Any, Body]:
+    """Sends a request to the node that can answer it. This is the `Exchange` of operations."""
+    frames: list[Body] = []
+    on_body = frames.append if isinstance(message, messages.Fetch) else None  # it would lengthen another's timeout
+    reply = await ask(message, messages.Message, target_of(message), body=body, on_body=on_body, **options)
+    return reply, frames[0] if frames else None
+
+
+def reader_of(topic: messages.Topic, partition: int, **options: Any) -> PartitionReader:
+    """Returns a reader whose methods are operations."""
+    return PartitionReader(exchange, NamedPartition.of(topic, partition), **options)
 
 
 def new_request_id() -> str:
