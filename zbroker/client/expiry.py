@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-from zbroker.client.admin.fetching import fetch_batches
-from zbroker.client.admin.operations import Operation, ask
+from zbroker.client.admin.operations import Operation, reader_of
 from zbroker.client.periods import ALWAYS, EARLIEST, LATEST, Period
-from zbroker.client.records import TopicPartition
 from zbroker.errors import DataDamaged, OffsetOutOfRange
 from zbroker.protocol import messages
 from zbroker.protocol.timestamps import CLOCK_SET_MS
@@ -39,9 +37,8 @@ async def find_newest_before(topic: messages.Topic, partition: int, offset: int)
 
 async def find_arrival(topic: messages.Topic, partition: int, offset: int) -> int | None:
     """Returns when the leader got the record at an offset, in ms, or None if there is no such record."""
-    request = messages.Fetch(topic=topic.name, topic_id=topic.topic_id, partition=partition, offset=offset, max_bytes=1)
     try:
-        _, batches = await fetch_batches(request)
+        _, batches = await reader_of(topic, partition).fetch(offset, size=1)
     except (DataDamaged, OffsetOutOfRange):
         return None
     return batches[0].header.append_time if batches else None
@@ -63,7 +60,4 @@ async def find_expiry_note(topic: messages.Topic, partition: int, period: Period
 
 def _find_first(topic: messages.Topic, partition: int) -> Operation[messages.ListOffsetsReply]:
     """Asks for the log's start, and for its first record from a clock that was set."""
-    request = messages.ListOffsets(
-        topic=topic.name, topic_id=topic.topic_id, partition=partition, at="time", timestamp=CLOCK_SET_MS
-    )
-    return ask(request, messages.ListOffsetsReply, TopicPartition(topic.name, partition))
+    return reader_of(topic, partition).offsets(at="time", timestamp=CLOCK_SET_MS)

@@ -15,7 +15,6 @@ from typing import NamedTuple
 
 from zbroker.client.admin import queue_operations, service_operations, user_operations
 from zbroker.client.admin.admin import Admin
-from zbroker.client.admin.fetching import fetch_batches
 from zbroker.client.admin.operations import (
     Kind,
     ask,
@@ -25,6 +24,7 @@ from zbroker.client.admin.operations import (
     metadata,
     new_request_id,
     optional_request,
+    reader_of,
     send_all,
 )
 from zbroker.client.admin.past_ends import past_end
@@ -428,17 +428,8 @@ async def read_batches(
     packs: bool = False,
 ) -> FetchedBatches:
     """See `BatchClient.read`."""
-    message = messages.Fetch(
-        topic=topic.name,
-        topic_id=topic.topic_id,
-        partition=partition,
-        offset=offset,
-        last_fetched_epoch=epoch,
-        max_bytes=size,
-        packs=packs,
-        erasure=last_erasure_id(topic.erasures),
-    )
-    reply, batches = await fetch_batches(period.narrow(message))
+    reader = reader_of(topic, partition, size=size, last_erasure=lambda: last_erasure_id(topic.erasures))
+    reply, batches = await reader.fetch(offset, epoch, period=period, packs=packs)
     records = sum(batch.header.span for batch in batches if not is_blank(batch.header))
     return FetchedBatches(
         joined(batches), records, reply.next_offset, reply.last_fetched_epoch, reply.leader_epoch,

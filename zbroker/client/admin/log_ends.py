@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from zbroker.client.admin.admin import Admin
-from zbroker.client.admin.fetching import fetch_batches
-from zbroker.client.admin.operations import expect_reply, send_all
+from zbroker.client.admin.operations import expect_reply, reader_of, send_all
 from zbroker.client.admin.partition_history import run_operation
 from zbroker.client.admin.requests import AdminRequest
 from zbroker.client.periods import ALWAYS, Period
@@ -60,13 +59,10 @@ async def may_hold_back(topic: messages.Topic, partition: int, held: range, peri
     """Returns whether the offsets in and behind an open transaction may have a record of a period."""
     if period == ALWAYS:
         return True
-    offset = held.start
+    reader, offset = reader_of(topic, partition, isolation="uncommitted"), held.start
     while offset < held.stop:
-        message = messages.Fetch(
-            topic=topic.name, topic_id=topic.topic_id, partition=partition, offset=offset, isolation="uncommitted"
-        )
         try:
-            reply, batches = await fetch_batches(period.narrow(message))
+            reply, batches = await reader.fetch(offset, period=period)
         except ZBrokerError:
             return True
         is_too_large = sum(batch.header.uncompressed_size for batch in batches) > SEARCHED_BYTES_MAX

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from zbroker.client.admin import operations
-from zbroker.client.admin.fetching import fetch_batches
+from zbroker.client.admin.operations import reader_of
 from zbroker.client.batch_records import records_of
 from zbroker.client.records import Record
 from zbroker.errors import OffsetOutOfRange
@@ -41,9 +41,8 @@ def _shares(sizes: Sequence[int], total: int) -> list[int]:
 
 async def _read(topic: messages.Topic, partition: int, offset: int, end: int, take: Callable[[Record], None]) -> None:
     while offset < end:
-        message = messages.Fetch(topic=topic.name, topic_id=topic.topic_id, partition=partition, offset=offset)
         try:
-            reply, batches = await fetch_batches(message)
+            reply, batches = await reader_of(topic, partition).fetch(offset)
         except OffsetOutOfRange as error:  # retention has just deleted records
             offset = gap.offsets.stop if (gap := find_gap(error, offset)) else end
             continue

@@ -9,8 +9,7 @@ from itertools import compress
 from operator import attrgetter
 from typing import Any, NamedTuple
 
-from zbroker.client.admin.fetching import fetch_batches
-from zbroker.client.admin.operations import expect_reply, send_all
+from zbroker.client.admin.operations import expect_reply, reader_of, send_all
 from zbroker.client.admin.requests import AdminRequest
 from zbroker.client.base_client import require
 from zbroker.client.consumer.consumer_settings import check_time, parse_until
@@ -185,9 +184,9 @@ async def scan(
     for partition, wanted in enumerate(offsets):
         offset, reading = wanted.start, isolation
         while offset < wanted.stop and not is_done():
-            fetch = messages.Fetch(topic.name, topic.topic_id, partition, offset, isolation=reading, packs=True)
+            reader = reader_of(topic, partition, isolation=reading)
             try:
-                reply, batches = await fetch_batches(period.narrow(fetch))
+                reply, batches = await reader.fetch(offset, period=period, packs=True)
             except (OffsetOutOfRange, DataDamaged, InvalidRecord, LimitReached) as error:
                 gap = find_gap(error, offset)
                 is_complete = is_complete and isinstance(error, OffsetOutOfRange)
