@@ -10,6 +10,7 @@ from client.table.simulated_table import SimulatedTable
 from simulation.scenario import Scenario
 
 from zbroker.client.admin.operations import ask
+from zbroker.client.partition_writer import PartitionWriter
 from zbroker.client.table.writer import ABSENT
 from zbroker.core.broker.partitions.partition import partition_folder
 from zbroker.core.broker.requests import conditional_produce, request_handler
@@ -413,10 +414,8 @@ def test_conditional_writes_keep_to_their_users_rate():
     batch = encode_batch([(0, b"k", bytes(100_000), ())], base_timestamp=1, max_timestamp=1)
     table.call(table.reader.check_topic())
     for end in range(5):
-        request = table.reader.ask(
-            messages.ProduceIf, messages.ProduceIfReply, {"body": batch}, expected_end_offset=end
-        )
-        reply = table.call(request)
+        writer = PartitionWriter(table.reader.exchange, table.reader.leader.partition, 30_000)
+        reply = table.call(writer.append(batch, expected_end_offset=end))
         revision = reply.base_offset
     assert reply.slowed
     assert cluster.now - began >= 3

@@ -19,7 +19,6 @@ from zbroker.client.records import Record
 from zbroker.client.table.reader import TableReader
 from zbroker.client.table.writer import ABSENT, TableWriter
 from zbroker.errors import Conflict
-from zbroker.protocol import messages
 
 TTL_MIN = 1.0
 TTL_MAX = 86_400.0
@@ -138,7 +137,7 @@ class Lease:
         if self.clock() - self._rival_seen_at >= value.ttl:
             return True
         # A program that has only just come, and will not wait, needs the leader's word.
-        past = await self._reader.ask(messages.ListOffsets, messages.ListOffsetsReply, ago=int(value.ttl * 1e6))
+        past = await self._reader.leader.offsets(ago=int(value.ttl * 1e6))
         return past.is_measured and past.offset > record.offset
 
     async def _replace_own(self, new: LockValue) -> bool:

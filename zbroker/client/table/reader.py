@@ -8,16 +8,18 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from math import inf
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
 from zbroker.base.text import command_line
-from zbroker.client.admin.fetching import fetch_batches
-from zbroker.client.admin.operations import Kind, Operation, ask, find_topic
+from zbroker.client.admin import operations
+from zbroker.client.admin.operations import find_topic
 from zbroker.client.batch_records import records_of
 from zbroker.client.held_back import open_transaction
 from zbroker.client.logger import log
+from zbroker.client.network.network_client import Body
+from zbroker.client.partition_reader import NamedPartition, PartitionReader
 from zbroker.client.positions import Absence, Position, Verdict, digest_of, judge
 from zbroker.client.records import Record, TopicPartition
 from zbroker.client.table.revisions import GivenRevisions
@@ -39,8 +41,6 @@ CHECK_INTERVAL = 1.0
 FETCH_WAIT = 1.0
 """Seconds that a fetch waits for a record."""
 HISTORY_CHANGED = (Diverged, OffsetOutOfRange, TopicChanged)
-
-_Answer = TypeVar("_Answer")
 
 
 class Copy(msgspec.Struct):
@@ -160,7 +160,7 @@ class TableReader:
             copy.log_version = version = ""
             try:
                 if copy is not known or end <= copy.position:
-                    ends = await self.ask(messages.ListOffsets, messages.ListOffsetsReply)
+                    ends = await self.leader.offsets()
                     version = ends.log_version
                     await self._verify()
                     if (end := ends.offset) == copy.position and ends.last_fetched_epoch == copy.epoch:
@@ -204,15 +204,15 @@ class TableReader:
         changed = [record for key, record in new.items() if record != old.get(key)]
         return deleted + sorted(changed, key=lambda record: record.offset)
 
-    async def ask(self, kind: Any, reply: type[Kind], options: dict[str, Any] | None = None, **fields: Any) -> Kind:
-        """Sends a request to the table's leader; `options` are those of an `AdminRequest`."""
-        message = kind(topic=self.topic.name, topic_id=self.topic.topic_id, **fields)
-        return await self._at_leader(ask(message, reply, self.partition, **options or {}))
+    @property
+    def leader(self) -> PartitionReader:
+        """The reader of the topic that had the table's name at the last check."""
+        return PartitionReader(self.exchange, NamedPartition.of(self.topic, 0))
 
-    async def _at_leader(self, operation: Operation[_Answer]) -> _Answer:
-        """Runs an operation on the table's partition, and counts its answer."""
+    async def exchange(self, message: messages.Request, body: Body) -> tuple[Any, Body]:
+        """Sends a request to the table's leader, and counts its answer."""
         try:
-            answer = await operation
+            answer = await operations.exchange(message, body)
         except UnknownTopic as error:  # `check_topic` says whether there is another one by now, or how to make it
             raise TopicChanged(str(error), outcome_unknown=error.outcome_unknown) from None
         self.answers += 1
@@ -223,7 +223,7 @@ class TableReader:
         copy = self.copy
         wait = int(min(FETCH_WAIT, self.timeout / 2) * 1000) if waits else 0
         await self._verify()  # also before, since a fetch with a leader epoch of the future is never answered
-        reply, fetched = await self._read(copy.position, last_fetched_epoch=copy.epoch, max_wait=wait)
+        reply, fetched = await self._read(copy.position, epoch=copy.epoch, wait_ms=wait)
         await self._verify()
         self._check_start(reply.log_start_offset)
         self._replicated_end = reply.replicated_end
@@ -262,7 +262,7 @@ class TableReader:
         last = self.copy.last
         while (disconnects := self._disconnects()) != self._verified_disconnects:
             if last is not None:
-                reply, records = await self._read(last.offset - 1, max_bytes=1)
+                reply, records = await self._read(last.offset - 1, size=1)
                 found: Record | Absence = "unwritten" if reply.next_offset < last.offset else "empty"
                 if records and records[0].offset < last.offset:
                     found = records[0]
@@ -273,11 +273,10 @@ class TableReader:
                     raise Diverged("the last record that was read is gone")
             self._verified_disconnects = disconnects
 
-    async def _read(self, offset: int, **fields: Any) -> tuple[messages.FetchReply, list[Record]]:
+    async def _read(self, offset: int, **options: int) -> tuple[messages.FetchReply, list[Record]]:
         """Fetches the records from an offset on."""
-        message = messages.Fetch(topic=self.topic.name, topic_id=self.topic.topic_id, offset=offset, **fields)
         try:
-            reply, batches = await self._at_leader(fetch_batches(message))
+            reply, batches = await self.leader.fetch(offset, **options)
             return reply, [record for batch in batches for record in records_of(batch, *self.partition, offset)]
         except ZBrokerError as error:
             if (unreadable := unreadable_offsets(error)) is None:

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from zbroker.base.units import parse_size
 from zbroker.client.admin.operations import ask
 from zbroker.client.network.routed_request import ATTEMPT_TIMEOUT
+from zbroker.client.partition_writer import PartitionWriter
 from zbroker.client.records import Record
 from zbroker.client.table.reader import TableReader
 from zbroker.errors import (
@@ -22,7 +23,7 @@ from zbroker.errors import (
     UnknownProducer,
 )
 from zbroker.protocol import messages
-from zbroker.protocol.batch import NO_PRODUCER, Buffer, encode_batch
+from zbroker.protocol.batch import NO_PRODUCER, encode_batch
 
 ABSENT = -1
 """The revision of a key without a value."""
@@ -101,40 +102,33 @@ class TableWriter:
 
     async def _append(self, key: bytes, value: bytes | None, *, conditional: bool) -> int:
         reader, sequence, now = self._reader, self.sequence or 0, int(self._wall_clock() * 1000)
-        batch = encode_batch(
-            [(0, key, value, ())], base_timestamp=now, max_timestamp=now,
-            producer_id=self._producer_id, producer_epoch=self._epoch, base_sequence=sequence,
-        )  # fmt: skip
+        batch = encode_batch([(0, key, value, ())], base_timestamp=now, max_timestamp=now, with_crc=False)
         # A node closes the connection over a frame that is far too large, and the outcome would stay unknown.
         if len(batch) > (limit := parse_size(reader.topic.settings["max_batch"])):
             sentence = f"the record takes {len(batch)} bytes, and topic {reader.topic.name!r} has max_batch={limit}"
             raise MessageTooLarge(sentence, size=len(batch), limit=limit)
         timeout = int(min(reader.timeout, ATTEMPT_TIMEOUT) * ANSWER_SHARE * 1000)
-        reply: messages.ProduceReply
+        writer = PartitionWriter(reader.exchange, reader.leader.partition, timeout, *self.last_identity(), sequence)
         self.sequence = None
         try:
-            if conditional:
-                reply = await self._append_if(batch, timeout, key, value, now)
-            else:
-                reply = await reader.ask(messages.Produce, messages.ProduceReply, {"body": batch}, timeout=timeout)
+            reply = await (self._append_if(writer, batch, key, value, now) if conditional else writer.append(batch))
         except Conflict:
             self.sequence = sequence  # no attempt was appended, and none can be
             raise
         reader.revisions.on_written(key, value, reply.base_offset)
-        self.sequence = sequence + 1
+        self.sequence = writer.sequence
         self.append_time = reply.append_time
         return reply.base_offset
 
     async def _append_if(
-        self, batch: Buffer, timeout: int, key: bytes, value: bytes | None, timestamp: int
+        self, writer: PartitionWriter, batch: bytearray, key: bytes, value: bytes | None, timestamp: int
     ) -> messages.ProduceReply:
         """Appends a batch unless its key has changed behind the copy. The copy takes the record if it is the next."""
         reader, copy = self._reader, self._reader.copy
         version, copy.log_version = copy.log_version, ""  # after any other outcome, the copy has to catch up
-        reply = await reader.ask(
-            messages.ProduceIf, messages.ProduceIfReply, {"body": batch}, timeout=timeout,
-            expected_end_offset=copy.position, last_fetched_epoch=copy.epoch, by_key=True, log_version=version,
-        )  # fmt: skip
+        reply = await writer.append(
+            batch, expected_end_offset=copy.position, last_fetched_epoch=copy.epoch, by_key=True, log_version=version
+        )
         if version and not reply.duplicate and reply.base_offset == copy.position:
             timestamp = reply.append_time if reply.is_stamped else timestamp
             record = Record(*reader.partition, copy.position, timestamp, key, value, (), reply.append_time)
