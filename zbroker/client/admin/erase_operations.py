@@ -12,13 +12,14 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from zbroker.base.units import parse_size
-from zbroker.client.admin.operations import ask, find_topic, metadata, new_request_id, send_all
+from zbroker.client.admin.operations import ask, exchange, find_topic, metadata, new_request_id, send_all
 from zbroker.client.admin.requests import AdminRequest, GroupCoordinator, TransactionCoordinator
 from zbroker.client.admin.selected_records import Ends, Selection, list_ends, offsets_below, tally
 from zbroker.client.lineage import NO_END, ancestors_of, shared_ends
 from zbroker.client.loads import group_of, loaded_rows
 from zbroker.client.logger import log
-from zbroker.client.records import TopicPartition
+from zbroker.client.partition_reader import NamedPartition
+from zbroker.client.partition_writer import PartitionWriter
 from zbroker.errors import InvalidRequest, NotReady, TopicChanged, UnknownTopic, ZBrokerError
 from zbroker.protocol import messages
 from zbroker.protocol.batch import HEADER_SIZE, encode_batch
@@ -34,6 +35,7 @@ ANNOUNCING_S = 0.25
 
 It is no guarantee. Nodes do not know who has a cache, so only a request for each use of a cache could give one.
 """
+TOMBSTONES_TIMEOUT_MS = 30_000
 TOMBSTONES_BYTES = 32 << 10
 
 
@@ -205,18 +207,14 @@ async def _write_tombstones(
     room = min(TOMBSTONES_BYTES, parse_size(topic.settings["max_batch"]) - HEADER_SIZE)
     now = time.time_ns() // 1_000_000
     for number, keys in doomed.items():
-        sequence = 0
+        partition = NamedPartition.of(topic, number)
+        writer = PartitionWriter(
+            exchange, partition, TOMBSTONES_TIMEOUT_MS, producer.producer_id, producer.producer_epoch
+        )
         for some in _split(sorted(keys), room):
-            batch = encode_batch(
-                [(0, key, None, ()) for key in some], base_timestamp=now, max_timestamp=now,
-                producer_id=producer.producer_id, producer_epoch=producer.producer_epoch, base_sequence=sequence,
-                attributes=ERASING,
-            )  # fmt: skip
-            request = messages.Produce(
-                topic.name, topic.topic_id, number, transaction=transaction, adds=bool(transaction)
-            )
-            await ask(request, messages.ProduceReply, TopicPartition(topic.name, number), body=bytes(batch))
-            sequence += len(some)
+            rows = [(0, key, None, ()) for key in some]
+            batch = encode_batch(rows, base_timestamp=now, max_timestamp=now, attributes=ERASING, with_crc=False)
+            await writer.append(batch, transaction=transaction, adds=bool(transaction))
     if transaction:
         end = messages.EndTransaction(transaction, producer.producer_id, producer.producer_epoch, commit=True)
         await ask(end, messages.EndTransactionReply, TransactionCoordinator(transaction))
