@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from time import monotonic
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
@@ -13,6 +13,7 @@ from zbroker.client.admin.cluster import Cluster
 from zbroker.client.admin.operations import Operation, Result, find_topic, perform
 from zbroker.client.admin.requests import AdminRequest
 from zbroker.client.network.network_client import ReplyOrError
+from zbroker.client.partition_reader import NamedPartition
 from zbroker.gateways.reading.partitions import ReadingClient
 from zbroker.protocol import messages
 from zbroker.protocol.chunks import Batch
@@ -68,11 +69,15 @@ class UserClient(ReadingClient):
     async def _call(self, operation: Operation[Result], /) -> Result:
         return await self.run(operation)
 
-    async def _fetch_batches(self, message: messages.Fetch) -> tuple[messages.FetchReply, list[Batch]]:
+    async def _fetch_batches(
+        self, partition: NamedPartition, *arguments: Any, **options: Any
+    ) -> tuple[messages.FetchReply, list[Batch]]:
         """Ends a fetch where the leader epoch changes, because a commit needs the exact epoch of any record."""
-        known = self._topics.get(message.topic or "")
-        erasure = last_erasure_id(known.topic.erasures) if known and known.topic.topic_id == message.topic_id else ""
-        reply, batches = await super()._fetch_batches(replace(message, isolation=self._isolation, erasure=erasure))
+        known = self._topics.get(partition.topic)
+        erasure = last_erasure_id(known.topic.erasures) if known and known.topic.topic_id == partition.topic_id else ""
+        reply, batches = await super()._fetch_batches(
+            partition, *arguments, isolation=self._isolation, last_erasure=lambda: erasure, **options
+        )
         if batches and (epoch := batches[0].header.leader_epoch) != reply.last_fetched_epoch:
             batches = [batch for batch in batches if batch.header.leader_epoch == epoch]
             reply = replace(reply, next_offset=batches[-1].header.next_offset, last_fetched_epoch=epoch)

@@ -12,7 +12,7 @@ from typing import TypeVar
 from zbroker.gateways.plain.client import UserClient
 from zbroker.gateways.plain.tokens import PositionFields
 from zbroker.gateways.reading.client import ITEM_BYTES
-from zbroker.gateways.reading.partitions import PartitionReader
+from zbroker.gateways.reading.partitions import PositionReader
 from zbroker.gateways.reading.positions import Position
 from zbroker.gateways.reading.spans import ENTRY_BYTES, Span
 from zbroker.protocol.erasures import last_erasure_id
@@ -45,7 +45,7 @@ def wake(waiter: asyncio.Future[None]) -> None:
         waiter.set_result(None)
 
 
-class Reader(PartitionReader):
+class Reader(PositionReader):
     """Decodes on the event loop, and gives each position the leader epoch that a commit needs."""
 
     @property

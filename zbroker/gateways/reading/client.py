@@ -5,14 +5,14 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
-from zbroker.client.admin.fetching import fetch_batches
-from zbroker.client.admin.operations import Operation, Result, ask, find_topic
+from zbroker.client.admin.operations import Operation, Result, ask, exchange, find_topic, reader_of
 from zbroker.client.aio.admin import AsyncAdmin
 from zbroker.client.batch_records import to_records
+from zbroker.client.partition_reader import NamedPartition, PartitionReader
 from zbroker.client.periods import ALWAYS, Period
-from zbroker.client.records import Record, TopicPartition
+from zbroker.client.records import Record
 from zbroker.errors import DataDamaged, InvalidRecord, OffsetOutOfRange, ZBrokerError
 from zbroker.gateways.reading.chunk import Chunk
 from zbroker.protocol import messages
@@ -60,16 +60,17 @@ class Fetcher(ABC):
     async def _call(self, operation: Operation[Result], /) -> Result:
         """Runs an operation."""
 
-    async def _fetch_batches(self, message: messages.Fetch) -> tuple[messages.FetchReply, list[Batch]]:
-        return await self._call(fetch_batches(message, timeout=self.timeout))
+    async def _fetch_batches(
+        self, partition: NamedPartition, offset: int, size: int, wait_ms: int = 0, period: Period = ALWAYS,
+        **options: Any,
+    ) -> tuple[messages.FetchReply, list[Batch]]:  # fmt: skip
+        reader = PartitionReader(partial(exchange, timeout=self.timeout), partition, size=size, **options)
+        return await self._call(reader.fetch(offset, wait_ms=wait_ms, period=period))
 
     async def ends(self, topic: messages.Topic, partition: int, time: int | None = None) -> messages.ListOffsetsReply:
         """A partition's readable ends, and the offset of the first record not before a time (ms since the epoch)."""
-        message = messages.ListOffsets(
-            topic=topic.name, topic_id=topic.topic_id, partition=partition,
-            at="latest" if time is None else "time", timestamp=time or 0, isolation="committed",
-        )  # fmt: skip
-        return await self._call(ask(message, messages.ListOffsetsReply, TopicPartition(topic.name, partition)))
+        at = "latest" if time is None else "time"
+        return await self._call(reader_of(topic, partition).offsets(at=at, timestamp=time or 0, isolation="committed"))
 
     async def fetch(
         self,
@@ -85,17 +86,13 @@ class Fetcher(ABC):
 
         Batches without a record of the period are passed over. The other batches are returned whole.
         """
-        message = messages.Fetch(
-            topic=topic.name, topic_id=topic.topic_id, partition=partition, offset=offset, max_bytes=size,
-            max_wait=int(self.timeout * 600) if wait else 0,
-        )  # fmt: skip
-        place = TopicPartition(topic.name, partition)
+        named, wait_ms = NamedPartition.of(topic, partition), int(self.timeout * 600) if wait else 0
         try:
-            reply, batches = await self._fetch_batches(period.narrow(message))
+            reply, batches = await self._fetch_batches(named, offset, size, wait_ms, period)
         except (OffsetOutOfRange, DataDamaged, InvalidRecord) as error:
             gap = _gap(error, partition, offset)
             return Fetched(True, lambda: gap, are_deleted=isinstance(error, OffsetOutOfRange))
-        decode = partial(_decode, place, batches, offset, reply, period)
+        decode = partial(_decode, named, batches, offset, reply, period)
         return Fetched(
             reply.next_offset > offset, decode, reply.leader_epoch, last_epoch=reply.last_fetched_epoch,
             missing_tombstones=range(reply.log_start_offset, reply.tombstones_removed_below),
@@ -131,7 +128,7 @@ def _gap(error: ZBrokerError, partition: int, offset: int) -> Chunk:
 
 
 def _decode(
-    place: TopicPartition, batches: list[Batch], offset: int, reply: messages.FetchReply, period: Period = ALWAYS
+    named: NamedPartition, batches: list[Batch], offset: int, reply: messages.FetchReply, period: Period = ALWAYS
 ) -> Chunk:
     records: list[Record] = []
     size = work = 0
@@ -149,13 +146,13 @@ def _decode(
             for offsets, rows in batch.slices(first):
                 if work > DECODED_BYTES_MAX and first > offset:
                     return Chunk(records, first, reply.high_watermark, size)
-                records += to_records(header, place.topic, place.partition, offsets, rows)
+                records += to_records(header, named.topic, named.partition, offsets, rows)
                 size += (weight := _size_of(rows))
                 work += max(weight, min(header.uncompressed_size, SLICE_BYTES))
                 first = offsets[-1] + 1 if offsets else first
         except InvalidRecord as error:
             if first == offset:
-                return _gap(error, place.partition, offset)
+                return _gap(error, named.partition, offset)
             return Chunk(records, first, reply.high_watermark, size)  # the next fetch begins there, and reports it
     return Chunk(records, reply.next_offset, reply.high_watermark, size)
 

@@ -41,7 +41,7 @@ async def for_each(items: Sequence[T], work: Callable[[T], Coroutine[Any, Any, o
 
 
 class ReadingClient(Fetcher):
-    """What a `PartitionReader` needs of a client."""
+    """What a `PositionReader` needs of a client."""
 
     @property
     @abstractmethod
@@ -53,7 +53,7 @@ class ReadingClient(Fetcher):
         """Runs an operation. The timeout counts for each of its steps."""
 
 
-class PartitionReader:
+class PositionReader:
     """Reads committed records for one reader, and notices when the log no longer has what that reader has read."""
 
     def __init__(self, client: ReadingClient, topic: Topic, partition: int) -> None:

@@ -11,7 +11,7 @@ from zbroker.client.last_records import rank_last
 from zbroker.client.periods import LATEST
 from zbroker.errors import InvalidRequest, OffsetOutOfRange, UnknownPartition
 from zbroker.formats.times import Start
-from zbroker.gateways.reading.partitions import FETCH_BYTES, PartitionReader, for_each
+from zbroker.gateways.reading.partitions import FETCH_BYTES, PositionReader, for_each
 from zbroker.gateways.reading.positions import NONE, Position
 from zbroker.gateways.reading.reading import aside
 from zbroker.gateways.reading.spans import Span
@@ -31,7 +31,7 @@ class Cursor:
     """One request's way through one partition. Its `progress` is a part of the request's bookmark."""
 
     def __init__(self, login: Login, topic: Topic, partition: int, choices: Choices, snapshots: Snapshots) -> None:
-        self.reader = PartitionReader(login.client, topic, partition)
+        self.reader = PositionReader(login.client, topic, partition)
         self.progress: Progress = choices.bookmark.partitions_of(topic)[partition]
         self._login = login
         self._choices = choices

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from zbroker.errors import InvalidRequest, NotReady
 from zbroker.formats.newest_windows import NewestWindows, window_of
-from zbroker.gateways.reading.partitions import PartitionReader
+from zbroker.gateways.reading.partitions import PositionReader
 from zbroker.gateways.reading.positions import NONE, Gap, Position
 from zbroker.gateways.reading.spans import Entry, Span
 
@@ -39,7 +39,7 @@ class LastValues:
         has_holes: whether retention or compaction may have removed records from the offsets that were read.
     """
 
-    def __init__(self, reader: PartitionReader, first: int = 0) -> None:
+    def __init__(self, reader: PositionReader, first: int = 0) -> None:
         self.used_at = 0.0
         self.has_holes = False
         self._reader = reader

@@ -13,7 +13,7 @@ from zbroker.client.admin import operations
 from zbroker.client.aio.producer import AsyncProducer
 from zbroker.errors import ClientClosed, Forbidden, UnknownTopic, ZBrokerError, clone_error
 from zbroker.gateways.reading.erased import newly_erased
-from zbroker.gateways.reading.partitions import PartitionReader
+from zbroker.gateways.reading.partitions import PositionReader
 from zbroker.gateways.reading.reading import TAIL_PARTITIONS_MAX
 from zbroker.gateways.web import producer_ids
 from zbroker.gateways.web.availability import Availability
@@ -249,7 +249,7 @@ class Login:
         if tail is None and len(self._tails) >= TAIL_PARTITIONS_MAX:
             raise HttpError(429, f"this user's streams follow {TAIL_PARTITIONS_MAX} partitions already; close some")
         if tail is None or tail.refusal is not None:
-            tail = Tail(PartitionReader(self.client, topic, partition))
+            tail = Tail(PositionReader(self.client, topic, partition))
             self._tails[place] = tail
         tail.listeners[listener] = None
         return tail
@@ -278,7 +278,7 @@ class Login:
         """Returns the newest record of each key in a partition."""
         place = (topic.topic_id, partition)
         if place not in self._last_values:
-            self._last_values[place] = LastValues(PartitionReader(self.client, topic, partition))
+            self._last_values[place] = LastValues(PositionReader(self.client, topic, partition))
         self._last_values[place].used_at = monotonic()
         return self._last_values[place]
 

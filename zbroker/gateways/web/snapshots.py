@@ -6,7 +6,7 @@ import asyncio
 from functools import partial
 
 from zbroker.formats.times import now_ms
-from zbroker.gateways.reading.partitions import PartitionReader, for_each
+from zbroker.gateways.reading.partitions import PositionReader, for_each
 from zbroker.gateways.reading.positions import NONE, Position
 from zbroker.gateways.reading.reading import aside
 from zbroker.gateways.reading.spans import Entry, Span
@@ -63,7 +63,7 @@ class Snapshots:
         async def take(number: int) -> None:
             progress = progresses[number]
             if self.is_wanted(progress) and progress not in self._spans:
-                span = await self._span_of(PartitionReader(self._login.client, topic, number), progress, found[number])
+                span = await self._span_of(PositionReader(self._login.client, topic, number), progress, found[number])
                 if shared.newest:
                     span = await self._without_outdated(span, topic, shared)
                     self.to_merge.add(progress)
@@ -83,7 +83,7 @@ class Snapshots:
             end = progresses[number].end
             records = (entry.record for entry in found[number].values + found[number].tombstones)
             if end != NONE and any(record.offset >= end and record.key in shared.newest for record in records):
-                earlier = LastValues(PartitionReader(self._login.client, topic, number))
+                earlier = LastValues(PositionReader(self._login.client, topic, number))
                 newest = await earlier.before(end)
                 if not earlier.has_holes:
                     at_ends[number] = newest
@@ -110,7 +110,7 @@ class Snapshots:
                 progress.end = max(progress.end, newer.record.offset + 1)
         return Span([entry for entry in span.entries if entry not in outdated], span.position, span.gaps, span.is_last)
 
-    async def _span_of(self, reader: PartitionReader, progress: Progress, newest: Newest) -> Span:
+    async def _span_of(self, reader: PositionReader, progress: Progress, newest: Newest) -> Span:
         latest = newest.position.offset
         if progress.position is None:
             progress.position = Position(0)

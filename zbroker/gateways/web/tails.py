@@ -13,7 +13,7 @@ from time import monotonic
 from typing import NamedTuple
 
 from zbroker.errors import InternalError, ZBrokerError
-from zbroker.gateways.reading.partitions import PartitionReader
+from zbroker.gateways.reading.partitions import PositionReader
 from zbroker.gateways.reading.positions import Position
 from zbroker.gateways.reading.reading import aside
 from zbroker.gateways.reading.spans import Span
@@ -50,7 +50,7 @@ class Tail:
         refusal: why the tail has ended, such as a right that was removed.
     """
 
-    def __init__(self, reader: PartitionReader) -> None:
+    def __init__(self, reader: PositionReader) -> None:
         self.listeners: dict[Callable[[], None], None] = {}
         self.position: Position | None = None
         self.generation = 0

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from zbroker.base.units import Address
 from zbroker.client.admin.operations import OPTIONAL_TIMEOUT, ask, optional_request, send_all
 from zbroker.client.admin.requests import AdminRequest
+from zbroker.client.partition_reader import NamedPartition
 from zbroker.client.records import GroupDescription, NodeDescription, TopicPartition
 from zbroker.errors import NotReady
 from zbroker.gateways.reading.client import FetchingClient
@@ -43,10 +44,7 @@ class ConsoleClient(FetchingClient):
 
     async def arrival_time(self, topic: str, topic_id: str, partition: int, offset: int) -> float | None:
         """Returns when the leader took the first record from an offset on, in seconds since the epoch."""
-        message = messages.Fetch(
-            topic=topic, topic_id=topic_id, partition=partition, offset=offset, max_bytes=ARRIVAL_BYTES, max_wait=0
-        )
-        _, batches = await self._fetch_batches(message)
+        _, batches = await self._fetch_batches(NamedPartition(topic, topic_id, partition), offset, ARRIVAL_BYTES)
         return next((batch.header.append_time / 1000 for batch in batches if not batch.header.is_control), None)
 
 
