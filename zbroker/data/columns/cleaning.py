@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from zbroker.client.admin.operations import ask, optional_request, send_all
+from zbroker.client.partition_reader import NamedPartition
 from zbroker.protocol import messages
 from zbroker.shared.column_files import topic_folders
 
@@ -36,7 +37,7 @@ async def remove_deleted(root: Path) -> messages.MetadataReply:
                 message = messages.ListOffsets(topic=topic.name, topic_id=topic.topic_id, partition=one.partition)
                 asked.append((folder, one.partition, optional_request(message, nodes[one.leader])))
                 if (end := folder.snapshot_end()) is not None:
-                    fetch = messages.Fetch(topic=topic.name, topic_id=topic.topic_id, offset=end, max_bytes=1)
+                    fetch = NamedPartition.of(topic, 0).probe(end)
                     asked.append((folder, 0, optional_request(fetch, nodes[one.leader])))
     if asked:
         outcomes = await send_all([request for _, _, request in asked])

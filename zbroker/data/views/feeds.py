@@ -17,6 +17,7 @@ from zbroker.client.admin import operations
 from zbroker.client.admin.batch_client import StreamsClient
 from zbroker.client.admin.partition_history import run_operation
 from zbroker.client.network.network_client import Body, ReplyOrError
+from zbroker.client.partition_reader import NamedPartition
 from zbroker.data.archive.folders import archived_topics, is_rewritten
 from zbroker.data.archive.later_erasures import with_current_erasures
 from zbroker.data.archive.store import ArchiveError
@@ -166,11 +167,7 @@ class Feeds:
         for number, offset in feed.positions.items():
             if (feed, number) not in self._watched:
                 self._watched.add((feed, number))
-                fetch = messages.Fetch(
-                    topic=topic.name, topic_id=topic.topic_id, partition=number, offset=offset, max_bytes=1,
-                    max_wait=wait,
-                )  # fmt: skip
-                self._submit(feed, fetch)
+                self._submit(feed, NamedPartition.of(topic, number).probe(offset, wait))
 
     def _submit(self, feed: Feed, fetch: messages.Fetch) -> None:
         self.client.submit(copy.copy(fetch), None, partial(self._on_answer, feed, fetch, time.monotonic()))

@@ -9,6 +9,7 @@ from zbroker.client.admin import operations
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import run_operation
 from zbroker.client.admin.requests import AdminRequest
+from zbroker.client.partition_reader import NamedPartition
 from zbroker.client.records import TopicPartition
 from zbroker.errors import OffsetOutOfRange, ZBrokerError
 from zbroker.protocol import messages
@@ -47,7 +48,4 @@ class Rights:
 
 def _probe(topic: messages.Topic) -> AdminRequest:
     number = next((one.partition for one in topic.partitions if one.leader is not None), 0)
-    fetch = messages.Fetch(
-        topic=topic.name, topic_id=topic.topic_id, partition=number, offset=_BEHIND_ALL_OFFSETS, max_bytes=1, max_wait=0
-    )
-    return AdminRequest(fetch, TopicPartition(topic.name, number))
+    return AdminRequest(NamedPartition.of(topic, number).probe(_BEHIND_ALL_OFFSETS), TopicPartition(topic.name, number))
