@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from zbroker.client.partition_reader import NamedPartition
 from zbroker.client.runner import Task
 from zbroker.errors import Diverged, OffsetOutOfRange, OutOfOrderSequence, ProducerFenced, ZBrokerError
 from zbroker.gateways.mqtt.active import Active
@@ -18,7 +19,7 @@ from zbroker.gateways.mqtt.limits import Limits
 from zbroker.gateways.mqtt.sessions.crowding import crowdings_of
 from zbroker.gateways.mqtt.store.directory import Directory, Problem
 from zbroker.gateways.mqtt.store.membership import SILENCE_MAX_S, Membership
-from zbroker.gateways.mqtt.store.requests import TOPIC_GONE, NamedPartition, Requests
+from zbroker.gateways.mqtt.store.requests import TOPIC_GONE, Requests
 from zbroker.gateways.mqtt.store.table import Table
 from zbroker.gateways.mqtt.takeover import TakeOver
 from zbroker.gateways.mqtt.tasks import FailOver, Resignation, Tasks

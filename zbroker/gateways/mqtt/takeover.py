@@ -6,6 +6,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from zbroker.client.lineage import Lineage
+from zbroker.client.partition_reader import NamedPartition
 from zbroker.client.records import Record
 from zbroker.gateways.mqtt import snapshot
 from zbroker.gateways.mqtt.clock import RunClock
@@ -19,7 +20,7 @@ from zbroker.gateways.mqtt.store.directory import Directory, describe, settings_
 from zbroker.gateways.mqtt.store.log import Log, Partition
 from zbroker.gateways.mqtt.store.reading import fetch
 from zbroker.gateways.mqtt.store.refused import is_usable
-from zbroker.gateways.mqtt.store.requests import NamedPartition, Requests
+from zbroker.gateways.mqtt.store.requests import Requests
 from zbroker.gateways.mqtt.store.resumption import find_divergence
 from zbroker.gateways.mqtt.store.routing import Routing
 from zbroker.gateways.mqtt.store.saver import Saver
@@ -102,8 +103,8 @@ class TakeOver:
     async def _open(self, partition: Partition) -> None:
         """Fences a partition, and finds where to read on."""
         writer, follower = partition
-        name = writer.place.name
-        topic = original_topic(writer.place.topic)  # its refused messages may have got a topic since the last save
+        name = writer.partition.name
+        topic = original_topic(writer.partition.topic)  # its refused messages may have got a topic since the last save
         saved = self._saved
         was_routed = topic in routed_topics(saved.routes) and any(_topic_in(one) == topic for one in saved.positions)
         if was_routed or topic in routed_topics(self._settings.routes):
@@ -111,7 +112,7 @@ class TakeOver:
             end = writer.end
         else:
             end = writer.end = await writer.find_end()
-        position, valid_below = await self._resume(writer.place, end)
+        position, valid_below = await self._resume(writer.partition, end)
         if not was_routed and topic in routed_topics(self._settings.routes):
             position = Position(end)
         elif not was_routed:
@@ -161,14 +162,14 @@ class TakeOver:
     def _new_parts(self, log: Log, claim: Claim) -> Parts:
         table = self._table
         max_batch = settings_of(self._directory.topics[STATE_TOPIC]).max_batch
-        writer = Writer(self._requests, table.place, claim, max_batch, sequence=1)
+        writer = Writer(self._requests, table.partition, claim, max_batch, sequence=1)
         writer.end = table.offset
         accounts = Accounts(self._directory.users, has_keys=self._directory.has_keys)
         return Parts(log, Saver(self._requests, writer, table.values), accounts, self._clock, self._limits)
 
     async def _replay(self, parts: Parts, restoring: Restoring, partition: Partition) -> None:
         writer, follower = partition
-        end = self._ends[writer.place.name]
+        end = self._ends[writer.partition.name]
 
         def on_records(place: str, records: list[Record], is_own: bool) -> int:
             count = parts.delivering.on_records(place, records, is_own)
@@ -179,14 +180,14 @@ class TakeOver:
         follower.on_records = on_records
         await follower.catch_up(end)
         follower.on_records = parts.delivering.on_records
-        follower.end = None if original_topic(writer.place.topic) in routed_topics(self._settings.routes) else end
+        follower.end = None if original_topic(writer.partition.topic) in routed_topics(self._settings.routes) else end
         # Behind an open transaction, the server's own records are committed all the same.
         offset = follower.offset
         while offset < end and restoring.wants_receipts:
-            chunk = await fetch(self._requests, writer.place, offset, isolation="uncommitted")
+            chunk = await fetch(self._requests, writer.partition, offset, isolation="uncommitted")
             for records, producer_id in chunk.runs(offset, parts.events):
                 if producer_id == parts.log.claim.producer_id:
-                    restoring.note_receipts(writer.place.name, records)
+                    restoring.note_receipts(writer.partition.name, records)
             offset = max(offset, chunk.reply.next_offset)
 
 

@@ -21,7 +21,7 @@ from zbroker.gateways.mqtt.sessions.session import Session
 from zbroker.gateways.mqtt.store.directory import Directory
 from zbroker.gateways.mqtt.store.requests import TOPIC_GONE
 from zbroker.protocol.erasures import Rule, erasures_after, last_erasure_id, rules_for
-from zbroker.protocol.messages import CompactTopic, Erasure, ListOffsets
+from zbroker.protocol.messages import CompactTopic, Erasure
 from zbroker.shared.mqtt.routes import refused_topic
 
 PAUSE_S = 0.05
@@ -88,7 +88,7 @@ class Erasing:
     async def _until_applied(self, erasures: _ByTopic) -> None:
         deadline = self._parts.clock.now() + CATCH_UP_S
         for writer, follower in list(self._parts.log.partitions.values()):
-            rules = rules_for(erasures.get(writer.place.topic, ()), writer.place.partition)
+            rules = rules_for(erasures.get(writer.partition.topic, ()), writer.partition.partition)
             end = min(max((rule.end for rule in rules), default=0), inf if follower.end is None else follower.end)
             while follower.offset < end and self._parts.clock.now() < deadline:
                 await self._requests.tasks.sleep(PAUSE_S)
@@ -129,10 +129,10 @@ class Erasing:
 
     async def _compact_table(self) -> None:
         """Has the table compacted. It may have earlier values of an erased key, whatever is retained now."""
-        place = self._parts.saver.writer.place
-        end = await self._requests.ask(ListOffsets(**place.fields))
+        table = self._parts.saver.writer.partition
+        end = await self._requests.reader(table).offsets()
         request = CompactTopic(
-            name=place.topic, topic_id=place.topic_id, erasure_id=self._parts.host.new_token(),
+            name=table.topic, topic_id=table.topic_id, erasure_id=self._parts.host.new_token(),
             ends=((end.offset, end.leader_epoch),),
         )  # fmt: skip
         try:
@@ -140,8 +140,8 @@ class Erasing:
         except TOPIC_GONE:
             raise
         except ZBrokerError as error:
-            sentence = f"erased MQTT messages may stay in the files of {place.topic} until it is compacted: {error}"
-            self._parts.events.log("mqtt_snapshot", place.topic, sentence)
+            sentence = f"erased MQTT messages may stay in the files of {table.topic} until it is compacted: {error}"
+            self._parts.events.log("mqtt_snapshot", table.topic, sentence)
 
 
 def _with_first_ends(erasure: Erasure) -> Erasure:

@@ -103,7 +103,7 @@ class Loading:
         return min(max(first, chunk.reply.next_offset), end)
 
     async def _fetch(self, place: str, offset: int, size: int) -> Chunk:
-        return await fetch(self._log.requests, self._log.partitions[place].writer.place, offset, size=size)
+        return await fetch(self._log.requests, self._log.partitions[place].writer.partition, offset, size=size)
 
     def _records(self, chunk: Chunk, first: int) -> Iterator[tuple[Record, bool]]:
         for records, producer_id in chunk.runs(first, self._events, only_live=True):

@@ -69,7 +69,7 @@ class Publishing:
         if write.size > writer.record_max:
             raise Refusal(
                 Reason.TOO_LARGE,
-                f"a message for {shown(packet.topic)} has {write.size:,} bytes, and the topic {writer.place.topic} "
+                f"a message for {shown(packet.topic)} has {write.size:,} bytes, and the topic {writer.partition.topic} "
                 f"takes {writer.record_max:,} (max_batch)",
             )
         if packet.qos == 2:

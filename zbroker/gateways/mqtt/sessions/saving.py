@@ -42,10 +42,10 @@ def positions_of(parts: Parts) -> Positions:
     positions = {}
     topic_ids = {}
     for name, (writer, follower) in parts.log.partitions.items():
-        if original_topic(writer.place.topic) in topics or any(name in era.ends for era in routing.eras):
+        if original_topic(writer.partition.topic) in topics or any(name in era.ends for era in routing.eras):
             position = follower.position
             positions[name] = position.offset, position.fingerprint, position.since
-            topic_ids[writer.place.topic] = writer.place.topic_id
+            topic_ids[writer.partition.topic] = writer.partition.topic_id
     time = parts.clock.now() + parts.time_offset
     return Positions(
         format=FORMAT, positions=positions, routes=routing.routes, eras=routing.eras, time=time, topic_ids=topic_ids,

@@ -49,8 +49,8 @@ class Follower:
         self.on_done: Callable[[list[Write]], None] = lambda _writes: None
         self._requests = requests
         self._writer = writer
-        self._place = writer.place
-        self._name = writer.place.name
+        self._partition = writer.partition
+        self._name = writer.partition.name
         self._producer_id = producer_id
         self._order = order
         self._track = writer.track
@@ -113,7 +113,7 @@ class Follower:
 
     def on_committed(self, writes: list[Write], reply: ProduceReply) -> None:
         """Takes a batch of the server."""
-        topic, _, number = self._place
+        topic, _, number = self._partition
         first = reply.base_offset
         stamp = reply.append_time if self.has_append_times else 0
         end = first + len(writes)
@@ -145,10 +145,10 @@ class Follower:
 
     async def _read(self, *, wait: bool = True) -> Chunk:
         track = self._track
-        chunk = await fetch(self._requests, self._place, track.offset, epoch=self._epoch, wait=wait)
+        chunk = await fetch(self._requests, self._partition, track.offset, epoch=self._epoch, wait=wait)
         events = self._requests.events
         if chunk.gap is not None and chunk.gap.is_loss:
-            events.log("mqtt_gap", self._place, f"{chunk.gap.describe(self._name)}, and reach no MQTT subscriber")
+            events.log("mqtt_gap", self._partition, f"{chunk.gap.describe(self._name)}, and reach no MQTT subscriber")
         if chunk.reply.next_offset > track.offset:
             for records, producer_id in chunk.runs(track.offset, events, only_live=True):
                 await self._apply_in_turns(records, producer_id == self._producer_id)

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
+from zbroker.client.partition_reader import NamedPartition
 from zbroker.client.periods import stamps_records
 from zbroker.client.producer.partitioner import partition_of
 from zbroker.client.runner import RETRY_PAUSE_S
@@ -19,7 +20,7 @@ from zbroker.gateways.mqtt.store.follower import Follower
 from zbroker.gateways.mqtt.store.order import Order
 from zbroker.gateways.mqtt.store.origins import Origins
 from zbroker.gateways.mqtt.store.refused import provide_refused_topic
-from zbroker.gateways.mqtt.store.requests import TOPIC_GONE, NamedPartition, Requests
+from zbroker.gateways.mqtt.store.requests import TOPIC_GONE, Requests
 from zbroker.gateways.mqtt.store.routing import Routing
 from zbroker.gateways.mqtt.store.writer import Write, Writer
 from zbroker.gateways.reading.positions import Position
@@ -78,7 +79,7 @@ class Log:
 
     def _add(self, topic: Topic, partitions: list[Partition]) -> None:
         self._writers[topic.name] = [partition.writer for partition in partitions]
-        self.partitions.update({partition.writer.place.name: partition for partition in partitions})
+        self.partitions.update({partition.writer.partition.name: partition for partition in partitions})
         self.update(topic)
 
     def update(self, topic: Topic) -> None:
@@ -86,7 +87,7 @@ class Log:
         self._topics[topic.name] = topic
         for writer in self._writers.get(topic.name, ()):
             writer.max_batch = settings_of(topic).max_batch
-            self.partitions[writer.place.name].follower.has_append_times = stamps_records(topic)
+            self.partitions[writer.partition.name].follower.has_append_times = stamps_records(topic)
 
     @property
     def record_max(self) -> int:
@@ -208,7 +209,7 @@ class Log:
         for writer, follower in partitions:
             await writer.fence()
             follower.begin_at(Position(writer.end))
-            follower.on_records = self.partitions[self._writers[topic][0].place.name].follower.on_records
+            follower.on_records = self.partitions[self._writers[topic][0].partition.name].follower.on_records
         self._add(refused, partitions)
         for writer, follower in partitions:
             self.requests.tasks.spawn(writer.run())

@@ -7,28 +7,27 @@ from collections.abc import Iterator
 from itertools import compress
 
 import msgspec
-from msgspec.structs import replace
 
 from zbroker.client.batch_records import to_records
+from zbroker.client.partition_reader import NamedPartition
 from zbroker.client.positions import Absence, absence_in
 from zbroker.client.records import Record
 from zbroker.errors import DataDamaged, InvalidRecord, OffsetOutOfRange
 from zbroker.gateways.mqtt.events import Events
-from zbroker.gateways.mqtt.store.requests import NamedPartition, Requests
+from zbroker.gateways.mqtt.store.requests import Requests
 from zbroker.protocol.batch import PayloadRecord
-from zbroker.protocol.chunks import Batch, checked_fetch, single_batches
+from zbroker.protocol.chunks import Batch
 from zbroker.protocol.loaded_history import LOADED, is_loaded_history
-from zbroker.protocol.messages import Fetch, FetchReply, Isolation
+from zbroker.protocol.messages import FetchReply, Isolation
 from zbroker.protocol.unreadable import LogGap, find_gap
 
-FETCH_BYTES = 512 << 10
 WAIT_MS = 1000
 
 
 class Chunk(msgspec.Struct):
     """What one fetch has brought. A gap has no batches, and its reply has only `next_offset`."""
 
-    place: NamedPartition
+    partition: NamedPartition
     batches: list[Batch]
     reply: FetchReply
     gap: LogGap | None = None
@@ -63,10 +62,12 @@ class Chunk(msgspec.Struct):
             try:
                 for offsets, rows in _live_slices(batch, first) if only_live else batch.slices(first):
                     if rows:
-                        records = to_records(header, self.place.topic, self.place.partition, offsets, rows)
+                        records = to_records(header, self.partition.topic, self.partition.partition, offsets, rows)
                         yield records, header.producer_id
             except InvalidRecord as error:
-                events.log("mqtt_gap", self.place, f"the MQTT server skips records of {self.place.name}: {error}")
+                events.log(
+                    "mqtt_gap", self.partition, f"the MQTT server skips records of {self.partition.name}: {error}"
+                )
 
 
 def _live_slices(batch: Batch, first: int) -> Iterator[tuple[list[int], list[PayloadRecord]]]:
@@ -81,10 +82,10 @@ def _live_slices(batch: Batch, first: int) -> Iterator[tuple[list[int], list[Pay
 
 async def fetch(
     requests: Requests,
-    place: NamedPartition,
+    partition: NamedPartition,
     offset: int,
     *,
-    size: int = FETCH_BYTES,
+    size: int | None = None,
     wait: bool = True,
     epoch: int = -1,
     isolation: Isolation = "committed",
@@ -97,18 +98,11 @@ async def fetch(
     Raises:
         OffsetOutOfRange, Diverged: the partition has lost records before the offset.
     """
-    message = Fetch(
-        **place.fields, offset=offset, last_fetched_epoch=epoch, max_bytes=size, max_wait=WAIT_MS if wait else 0,
-        isolation=isolation,
-    )  # fmt: skip
     try:
-        while True:
-            message = replace(message, erasure=requests.erasure_ids.get(place.topic_id, ""))
-            reply, batches = await checked_fetch(requests.exchange, message, single_batches)
-            if message.erasure == requests.erasure_ids.get(place.topic_id, ""):  # else the reply may be older
-                break
+        reader = requests.reader(partition, isolation)
+        reply, batches = await reader.fetch(offset, epoch, size=size, wait_ms=WAIT_MS if wait else 0)
     except (OffsetOutOfRange, DataDamaged, InvalidRecord) as error:
         if (gap := find_gap(error, offset)) is None:
             raise
-        return Chunk(place, [], FetchReply(next_offset=gap.offsets.stop), gap)
-    return Chunk(place, batches, reply)
+        return Chunk(partition, [], FetchReply(next_offset=gap.offsets.stop), gap)
+    return Chunk(partition, batches, reply)

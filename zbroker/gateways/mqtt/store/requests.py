@@ -3,36 +3,23 @@
 from __future__ import annotations
 
 from math import inf
-from typing import Any, NamedTuple
+from typing import Any
 
+from zbroker.client.partition_reader import NamedPartition, PartitionReader
+from zbroker.client.partition_writer import PartitionWriter
 from zbroker.errors import TopicChanged, UnknownPartition, UnknownTopic, ZBrokerError
 from zbroker.gateways.mqtt.events import Events
 from zbroker.gateways.mqtt.interfaces import Level
+from zbroker.gateways.mqtt.snapshot import Claim
 from zbroker.gateways.mqtt.tasks import Tasks
 from zbroker.protocol import messages
 from zbroker.protocol.batch import Buffer
 
+FETCH_BYTES = 512 << 10
+PRODUCE_TIMEOUT_MS = 3000
 WARN_AFTER_S = 20.0
 """From a request's first failure. A fail-over ends sooner."""
 TOPIC_GONE = (UnknownTopic, UnknownPartition, TopicChanged)
-
-
-class NamedPartition(NamedTuple):
-    """A partition, with its topic's name and id."""
-
-    topic: str
-    topic_id: str
-    partition: int
-
-    @property
-    def name(self) -> str:
-        """Its name in the snapshot and in the log."""
-        return f"{self.topic}/{self.partition}"
-
-    @property
-    def fields(self) -> dict[str, Any]:
-        """The fields that name it in a request."""
-        return {"topic": self.topic, "topic_id": self.topic_id, "partition": self.partition}
 
 
 class Requests:
@@ -72,6 +59,19 @@ class Requests:
         answer = await self.tasks.send_until_answered(message, body, may_retry)
         self.problem = ""
         return answer
+
+    def reader(self, partition: NamedPartition, isolation: messages.Isolation = "committed") -> PartitionReader:
+        """Returns the reader of a partition."""
+        return PartitionReader(
+            self.exchange, partition, size=FETCH_BYTES, isolation=isolation,
+            last_erasure=lambda: self.erasure_ids.get(partition.topic_id, ""),
+        )  # fmt: skip
+
+    def writer(self, partition: NamedPartition, claim: Claim, sequence: int = 0) -> PartitionWriter:
+        """Returns a writer whose producer epoch is a server's generation, so that a successor fences it."""
+        return PartitionWriter(
+            self.exchange, partition, PRODUCE_TIMEOUT_MS, claim.producer_id, claim.generation, sequence
+        )
 
     async def ask(self, message: messages.Request, body: Buffer | None = None) -> Any:
         """Returns a request's reply. Raises as `exchange` does."""

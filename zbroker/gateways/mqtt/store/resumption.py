@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
+from zbroker.client.partition_reader import NamedPartition
 from zbroker.client.positions import Absence, Verdict, judge
 from zbroker.client.records import Record
 from zbroker.gateways.mqtt.store.reading import fetch
-from zbroker.gateways.mqtt.store.requests import NamedPartition, Requests
+from zbroker.gateways.mqtt.store.requests import Requests
 from zbroker.gateways.reading.positions import NONE, Position
-from zbroker.protocol.messages import ListOffsets
 
 
-async def find_divergence(requests: Requests, place: NamedPartition, position: Position, end: int) -> int | None:
+async def find_divergence(requests: Requests, partition: NamedPartition, position: Position, end: int) -> int | None:
     """Returns None if a partition has what was read before a position, and otherwise the offset at which to go on.
 
     Args:
@@ -18,17 +18,16 @@ async def find_divergence(requests: Requests, place: NamedPartition, position: P
     """
     if position.fingerprint == NONE:
         return None if position.offset <= end else end
-    found = await _record_at(requests, place, position.record_offset) if position.offset <= end else "unwritten"
+    found = await _record_at(requests, partition, position.record_offset) if position.offset <= end else "unwritten"
     if judge(found, position.follows, compacts=False) is not Verdict.DIFFERENT:
         return None
-    newer = ListOffsets(**place.fields, at="time", timestamp=position.timestamp + 1, isolation="committed")
-    offset: int = (await requests.ask(newer)).offset
-    return min(offset, end)
+    newer = await requests.reader(partition).offsets(at="time", timestamp=position.timestamp + 1, isolation="committed")
+    return min(newer.offset, end)
 
 
-async def _record_at(requests: Requests, place: NamedPartition, offset: int) -> Record | Absence:
+async def _record_at(requests: Requests, partition: NamedPartition, offset: int) -> Record | Absence:
     while True:
-        chunk = await fetch(requests, place, offset, size=1)
+        chunk = await fetch(requests, partition, offset, size=1)
         if chunk.gap is not None:
             return "deleted" if chunk.gap.reason == "deleted" else "unreadable"
         for records, _ in chunk.runs(offset, requests.events):

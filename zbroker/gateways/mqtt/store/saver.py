@@ -89,7 +89,7 @@ class Saver:
     async def read_foreign(self) -> list[Record]:
         """Returns the next records that others have written into the table, perhaps with some of the server."""
         first = self._read_up_to
-        chunk = await fetch(self._requests, self.writer.place, first, wait=False)
+        chunk = await fetch(self._requests, self.writer.partition, first, wait=False)
         self._read_up_to = max(self._read_up_to, chunk.reply.next_offset)
         return [record for records, _ in chunk.runs(first, self._events) for record in records]
 
@@ -174,7 +174,7 @@ class Saver:
         """
         sentence = (
             f"{shown(write.key)} has {write.size:,} bytes, and would not outlast a fail-over of the MQTT server; "
-            f"raise max_batch of the topic {self.writer.place.topic}"
+            f"raise max_batch of the topic {self.writer.partition.topic}"
         )
         if write.key == POSITIONS_KEY:
             raise MessageTooLarge(sentence)

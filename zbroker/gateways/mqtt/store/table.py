@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+from zbroker.client.partition_reader import NamedPartition
 from zbroker.errors import Conflict, Diverged, OffsetOutOfRange
 from zbroker.gateways.mqtt import snapshot
 from zbroker.gateways.mqtt.snapshot import SERVER_KEY, Claim
 from zbroker.gateways.mqtt.store.reading import Chunk, fetch
-from zbroker.gateways.mqtt.store.requests import NamedPartition, Requests
-from zbroker.gateways.mqtt.store.writer import PRODUCE_TIMEOUT_MS
+from zbroker.gateways.mqtt.store.requests import Requests
 from zbroker.gateways.mqtt.tasks import FailOver
 from zbroker.protocol.batch import encode_batch
-from zbroker.protocol.messages import InitProducerId, ProduceIf
+from zbroker.protocol.messages import InitProducerId
 
 if TYPE_CHECKING:
     from zbroker.shared.mqtt.settings import MqttSettings
@@ -27,8 +27,8 @@ class Table:
         former: the claim that this server's claim has replaced.
     """
 
-    def __init__(self, requests: Requests, place: NamedPartition, on_claim: Callable[[Claim | None], None]) -> None:
-        self.place = place
+    def __init__(self, requests: Requests, partition: NamedPartition, on_claim: Callable[[Claim | None], None]) -> None:
+        self.partition = partition
         self.values: dict[bytes, bytes] = {}
         self.claim: Claim | None = None
         self.former: Claim | None = None
@@ -64,34 +64,29 @@ class Table:
 
     async def _new_claim(self, settings: MqttSettings, token: str) -> Claim:
         former = self.former
-        if former is not None and former.topic_id == self.place.topic_id:
+        if former is not None and former.topic_id == self.partition.topic_id:
             producer_id = former.producer_id
         else:  # a restored cluster gives the former id to somebody else
             producer_id = (await self._requests.ask(InitProducerId())).producer_id
         return Claim(
             format=snapshot.FORMAT, node=settings.node, port=settings.listen.port if settings.listen else 0,
             tls_port=settings.tls_listen.port if settings.tls_listen else 0, producer_id=producer_id,
-            generation=1 if former is None else former.generation + 1, token=token, topic_id=self.place.topic_id,
+            generation=1 if former is None else former.generation + 1, token=token, topic_id=self.partition.topic_id,
         )  # fmt: skip
 
     async def _write(self, claim: Claim) -> int:
         """Returns the offset of the claim. Raises `Conflict` if `server` may have changed since it was read."""
         now = self._requests.tasks.host.wall_clock()
-        batch = encode_batch(
-            [(0, SERVER_KEY, snapshot.encode(claim), ())], base_timestamp=now, max_timestamp=now,
-            producer_id=claim.producer_id, producer_epoch=claim.generation, base_sequence=0,
-        )  # fmt: skip
+        rows = [(0, SERVER_KEY, snapshot.encode(claim), ())]
+        batch = encode_batch(rows, base_timestamp=now, max_timestamp=now, with_crc=False)
         # By key, because a predecessor that still saves sessions would otherwise win every time.
-        message = ProduceIf(
-            **self.place.fields, timeout=PRODUCE_TIMEOUT_MS, expected_end_offset=self.offset, by_key=True
-        )
-        offset: int = (await self._requests.ask(message, batch)).base_offset
-        return offset
+        writer = self._requests.writer(self.partition, claim)
+        return (await writer.append(batch, expected_end_offset=self.offset, by_key=True)).base_offset
 
     async def _read(self, *, wait: bool) -> Chunk:
         while True:
             try:
-                chunk = await fetch(self._requests, self.place, self.offset, wait=wait, epoch=self._epoch)
+                chunk = await fetch(self._requests, self.partition, self.offset, wait=wait, epoch=self._epoch)
             except (OffsetOutOfRange, Diverged):
                 self._forget()
                 continue
@@ -111,8 +106,8 @@ class Table:
     def _apply(self, chunk: Chunk) -> None:
         events = self._requests.events
         if chunk.gap is not None and chunk.gap.reason == "damaged":
-            sentence = f"{chunk.gap.describe(self.place.name)}; MQTT sessions and retained messages may be missing"
-            events.log("mqtt_gap", self.place, sentence)
+            sentence = f"{chunk.gap.describe(self.partition.name)}; MQTT sessions and retained messages may be missing"
+            events.log("mqtt_gap", self.partition, sentence)
         for records, _ in chunk.runs(self.offset, events):
             for record in records:
                 if record.value is None:

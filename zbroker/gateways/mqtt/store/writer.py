@@ -9,6 +9,7 @@ from math import inf
 
 import msgspec
 
+from zbroker.client.partition_reader import NamedPartition
 from zbroker.client.producer.misfits import misfit_errors
 from zbroker.client.runner import Signal
 from zbroker.errors import InvalidRecord, MessageTooLarge, ZBrokerError, is_schema_refusal
@@ -16,15 +17,14 @@ from zbroker.gateways.mqtt.clock import AFTERMATH_S
 from zbroker.gateways.mqtt.snapshot import Claim
 from zbroker.gateways.mqtt.store.order import Run, Track
 from zbroker.gateways.mqtt.store.pauses import Pauses
-from zbroker.gateways.mqtt.store.requests import NamedPartition, Requests
+from zbroker.gateways.mqtt.store.requests import Requests
 from zbroker.gateways.mqtt.tasks import Resignation
-from zbroker.protocol.batch import HEADER_SIZE, Buffer, Headers, encode_batch
+from zbroker.protocol.batch import HEADER_SIZE, NO_PRODUCER, Headers, encode_batch
 from zbroker.protocol.markers import encode_fence
-from zbroker.protocol.messages import ListOffsets, Produce, ProduceReply
+from zbroker.protocol.messages import ProduceReply
 
 BATCH_BYTES = 512 << 10
 BATCH_OVERHEAD = HEADER_SIZE + 5
-PRODUCE_TIMEOUT_MS = 3000
 STALL_S = 1.0
 """A batch that takes longer may make clients give up their connections."""
 
@@ -38,7 +38,7 @@ class Write(msgspec.Struct, eq=False):
         ack: the packet that acknowledges it.
         on_commit: called as soon as the record is committed.
         error: why it was refused; empty if it was not.
-        run: its place among the messages of its client.
+        run: its position among the messages of its client.
     """
 
     timestamp: int
@@ -56,7 +56,7 @@ class Write(msgspec.Struct, eq=False):
 
 
 class Writer:
-    """The writer of one partition. Its producer epoch is the server's generation, so a successor fences it.
+    """Collects the records for one partition, and decides when the next batch is written.
 
     Attributes:
         max_batch: the topic's setting.
@@ -71,9 +71,9 @@ class Writer:
     """
 
     def __init__(
-        self, requests: Requests, place: NamedPartition, claim: Claim, max_batch: int, sequence: int = 0
+        self, requests: Requests, partition: NamedPartition, claim: Claim, max_batch: int, sequence: int = 0
     ) -> None:
-        self.place = place
+        self.partition = partition
         self.max_batch = max_batch
         self.batch_bytes = BATCH_BYTES
         self.end = 0
@@ -86,8 +86,7 @@ class Writer:
         self.on_idle: Callable[[], None] = lambda: None
         self._requests = requests
         self._host = requests.tasks.host
-        self._claim = claim
-        self._sequence = sequence
+        self._log = requests.writer(partition, claim, sequence)
         self._waiting: deque[Write] = deque()
         self._has_work = Signal(self._host)
         self._pause_end: float | None = None
@@ -119,14 +118,13 @@ class Writer:
 
     async def fence(self) -> None:
         """Writes a batch without a record. No batch of a predecessor, or of an earlier sequence, can follow it."""
-        reply = await self._send(encode_fence(self._claim.producer_id, self._claim.generation, self._sequence), 1)
+        reply = await self._send(encode_fence(NO_PRODUCER, -1), 1)
         if reply.duplicate:  # if an old disk image has brought a generation back, more of its batches may follow
             self.end = await self.find_end()
 
     async def find_end(self) -> int:
         """Returns the offset behind the partition's last committed batch."""
-        end: int = (await self._requests.ask(ListOffsets(**self.place.fields, isolation="uncommitted"))).offset
-        return end
+        return (await self._requests.reader(self.partition).offsets(isolation="uncommitted")).offset
 
     async def run(self) -> None:
         """Writes batches. Raises the error with which the server ends, such as `ProducerFenced`."""
@@ -176,8 +174,7 @@ class Writer:
         base = writes[0].timestamp
         batch = encode_batch(
             [(write.timestamp - base, write.key, write.value, write.headers) for write in writes],
-            base_timestamp=base, max_timestamp=max([write.timestamp for write in writes]),
-            producer_id=self._claim.producer_id, producer_epoch=self._claim.generation, base_sequence=self._sequence,
+            base_timestamp=base, max_timestamp=max([write.timestamp for write in writes]), with_crc=False,
         )  # fmt: skip
         self.sending = writes
         try:
@@ -194,7 +191,7 @@ class Writer:
     def _sort_out(self, writes: list[Write], error: ZBrokerError) -> list[Write]:
         """Passes on the records for which a batch was refused, and returns the others."""
         if is_schema_refusal(error):
-            refused = misfit_errors(self.place.topic, error, len(writes))
+            refused = misfit_errors(self.partition.topic, error, len(writes))
         elif isinstance(error, MessageTooLarge) and "limit" in error.details:
             self.max_batch = error.details["limit"]
             refused = {index: error for index, write in enumerate(writes) if write.size > self.record_max}
@@ -204,18 +201,16 @@ class Writer:
             self.on_refused(writes[index], reason)
         return [write for index, write in enumerate(writes) if index not in refused]
 
-    async def _send(self, batch: Buffer, count: int) -> ProduceReply:
-        # A leader forgets a quiet producer, and must then take any sequence.
-        message = Produce(**self.place.fields, timeout=PRODUCE_TIMEOUT_MS, any_sequence=True)
+    async def _send(self, batch: bytearray, count: int) -> ProduceReply:
         self._sent_at = self._host.clock()
         try:
-            reply: ProduceReply = await self._requests.ask(message, batch)
+            # A leader forgets a quiet producer, and must then take any sequence.
+            reply = await self._log.append(batch, any_sequence=True)
         finally:
             if self._host.clock() > self._sent_at + STALL_S:
                 self._stalled_at = self._host.clock()
             self._sent_at = inf
         if reply.base_offset < self.end:
-            raise Resignation(f"{self.place.name} has gone back, as after a start from an old disk image")
-        self._sequence += count
+            raise Resignation(f"{self.partition.name} has gone back, as after a start from an old disk image")
         self.end = reply.base_offset + count
         return reply
