@@ -9,8 +9,7 @@ import pytest
 from simulation.run import simulate
 
 from zbroker.protocol import messages
-from zbroker.protocol.batch import NO_PRODUCER, set_producer
-from zbroker.streams.task.commit_log import CommitLog
+from zbroker.streams.task.commit_log import CommitLog, encode_records
 from zbroker.streams.task.outbox import Outbox
 from zbroker.streams.task.task import Task
 
@@ -34,9 +33,8 @@ def send_outputs_before_the_commit(patch: pytest.MonkeyPatch) -> None:
 
 
 def leave_the_fence_out(patch: pytest.MonkeyPatch) -> None:
-    async def append(self: CommitLog, batch: bytearray, _producer_id: int) -> messages.ProduceReply:
-        set_producer(batch, NO_PRODUCER, -1, -1)
-        return await self.partition.append(batch)
+    async def append(self: CommitLog, records: Any) -> messages.ProduceReply:
+        return await self.partition.writer().append(encode_records(records))
 
     patch.setattr(CommitLog, "_append", append)
 

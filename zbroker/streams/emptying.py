@@ -23,7 +23,7 @@ from zbroker.formats.row_versions import (
     row_in,
 )
 from zbroker.protocol import messages
-from zbroker.protocol.batch import encode_batch, read_header, set_producer
+from zbroker.protocol.batch import encode_batch
 from zbroker.protocol.chunks import Batch
 from zbroker.protocol.restored_writers import writer_of
 from zbroker.protocol.unreadable import VOID
@@ -108,20 +108,11 @@ class Output:
     async def empty(self, producer_id: int, scheduler: Scheduler) -> None:
         """Withdraws the rows that `inspect` has found, and deletes the records that it has read."""
         partition = RemotePartition(scheduler, self.topic, self._number)
-        sequence = 0
+        writer = partition.writer(producer_id, 0)
         for batch in withdrawals(self.topic, list(self._rows.values())):
-            set_producer(batch, producer_id, 0, sequence)
-            await partition.append(batch)
-            sequence += read_header(batch).span
+            await writer.append(batch)
         if self._offsets:
-            place: dict[str, Any] = {
-                "topic": self.topic.name,
-                "topic_id": self.topic.topic_id,
-                "partition": self._number,
-            }
-            await scheduler.request(
-                messages.DeleteRecords(**place, before_offset=self._offsets.stop, removed_until=VOID)
-            )
+            await partition.delete_before(self._offsets.stop, removed_until=VOID)
 
 
 def withdrawals(topic: messages.Topic, rows: Sequence[Row]) -> Iterator[bytearray]:

@@ -13,7 +13,6 @@ import msgspec
 
 from zbroker.base.text import command_line
 from zbroker.errors import InvalidApp, WaitTimedOut
-from zbroker.protocol.batch import NO_PRODUCER, set_producer
 from zbroker.shared.topics import app_errors
 from zbroker.streams.retry_routes import CUT_SHORT, RESET, FailedRecord, InputPlace, KnownTask, Refusal, Route, Router
 from zbroker.streams.task.commit_log import encode_records, read_progress
@@ -85,8 +84,7 @@ class _Postbox:
         if self._ahead > AHEAD_BYTES:
             await self.wait()
         batch = encode_records({parcel.key: msgspec.msgpack.encode(parcel)})
-        set_producer(batch, NO_PRODUCER, -1, -1)
-        await self._log.append(batch)
+        await self._log.writer().append(batch)
         self._goals[parcel.partition] = parcel.events[-1][0] + 1
         self._ahead += self._size
         self._size = 0

@@ -28,9 +28,10 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from zbroker.client.partition_writer import PartitionWriter
 from zbroker.errors import Diverged, InvalidApp, OffsetOutOfRange, OutOfOrderSequence, ProducerFenced, UnknownProducer
 from zbroker.protocol import messages
-from zbroker.protocol.batch import DECODE_ERRORS, PayloadRecord, encode_batch, set_producer
+from zbroker.protocol.batch import DECODE_ERRORS, PayloadRecord, encode_batch
 from zbroker.protocol.chunks import Batch
 from zbroker.streams.state_store import Changes, LocalStore
 from zbroker.streams.task.partition import CATCH_UP_WAIT_MS, RemotePartition
@@ -83,7 +84,8 @@ class CommitLog:
         self.is_current = True
         self.catch_ups = 0
         self._scheduler = scheduler
-        self._epoch = self._sequence = 0
+        self._writer: PartitionWriter
+        """Of this owner's epoch, from `take_over` on."""
         self.checkpoint = self.get(_CHECKPOINT, StoreCheckpoint) or StoreCheckpoint("")
         if self.checkpoint.topic_id != partition.topic.topic_id:
             self._start_over()
@@ -148,19 +150,20 @@ class CommitLog:
         topic_id = self.partition.topic.topic_id
         if self.checkpoint.producer_id < 0:
             proposed = (await self._scheduler.request(messages.InitProducerId())).producer_id
-            await self._append(encode_records({b"%b%d" % (IDENTITY, proposed): topic_id.encode()}), proposed)
+            self._writer = self.partition.writer(proposed, 0)
+            await self._append({b"%b%d" % (IDENTITY, proposed): topic_id.encode()})
             await self.catch_up()
         if self.checkpoint.first_topic_id != topic_id:
             raise failure(
                 f"the commit log {self.partition.name} is from a backup that has no consistent copy of the app; "
                 "run `zbroker app reset` to compute the results again"
             )
-        self._epoch = (self.get(OPEN, tuple[int, bytes]) or (0,))[0] + 1
-        if self._epoch >= 1 << 31:
+        epoch = (self.get(OPEN, tuple[int, bytes]) or (0,))[0] + 1
+        if epoch >= 1 << 31:
             raise failure(f"the commit log {self.partition.name} has used all its epochs; run `zbroker app reset`")
-        claim = (self._epoch, self._scheduler.host.new_nonce())
-        await self._append(encode_records({OPEN: msgspec.msgpack.encode(claim)}), self.checkpoint.producer_id)
-        self._sequence = 1
+        claim = (epoch, self._scheduler.host.new_nonce())
+        self._writer = self.partition.writer(self.checkpoint.producer_id, epoch)
+        await self._append({OPEN: msgspec.msgpack.encode(claim)})
         await self.catch_up()
         # The broker acknowledges both of two claims with one epoch: it takes the second for a retry of the first.
         if self.get(OPEN, tuple[int, bytes]) != claim:
@@ -169,22 +172,20 @@ class CommitLog:
     async def commit(self, records: Changes) -> None:
         """Appends one commit, and then copies it into the local store. Raises `TaskMigrated` if it is refused."""
         self.is_current = False
-        reply = await self._append(encode_records(records), self.checkpoint.producer_id)
-        self._sequence += len(records)
+        reply = await self._append(records)
         if reply.base_offset == self.checkpoint.offset:
             self._store(records, reply.base_offset + len(records), reply.leader_epoch)
         else:  # somebody else has written between two commits
             await self.catch_up()
         self.is_current = True
 
-    async def _append(self, batch: bytearray, producer_id: int) -> messages.ProduceReply:
-        set_producer(batch, producer_id, self._epoch, self._sequence)
+    async def _append(self, records: Changes) -> messages.ProduceReply:
         try:
-            return await self.partition.append(batch)
+            return await self._writer.append(encode_records(records))
         except (ProducerFenced, UnknownProducer) as error:
             raise TaskMigrated from error
         except OutOfOrderSequence as error:
-            if not self._sequence:  # the winner of a race has committed several times by now
+            if not self._writer.sequence:  # the winner of a race has committed several times by now
                 raise TaskMigrated from error
             raise failure(f"the commit log {self.partition.name} has lost commits ({error})") from error
 

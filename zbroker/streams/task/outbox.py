@@ -39,7 +39,7 @@ from zbroker.errors import (
     is_schema_refusal,
 )
 from zbroker.protocol import messages
-from zbroker.protocol.batch import NO_PRODUCER, Buffer, read_header, set_producer
+from zbroker.protocol.batch import Buffer, read_header
 from zbroker.protocol.chunks import Batch
 from zbroker.protocol.restored_writers import writer_of
 from zbroker.shared.topics import DAY, is_repartition_topic
@@ -198,9 +198,8 @@ class Outbox:
     async def _probe(self, name: str) -> tuple[int, int]:
         """The epoch and the sequence that a partition expects from this task."""
         epoch, batch = self._outputs[name].epoch, encode_records({b"": None})
-        set_producer(batch, self._log.checkpoint.producer_id, epoch, PROBE_SEQUENCE)
         try:
-            await self._partitions[name].append(batch)
+            await self._partitions[name].writer(self._log.checkpoint.producer_id, epoch, PROBE_SEQUENCE).append(batch)
         except OutOfOrderSequence as error:
             return epoch, error.details["expected"]
         except ProducerFenced as error:
@@ -268,8 +267,7 @@ class Outbox:
 
         async def send(name: str) -> None:
             for batch in outputs[name]:
-                set_producer(batch, NO_PRODUCER, -1, -1)
-                await self._partitions[name].append(batch)
+                await self._partitions[name].writer().append(batch)
 
         await self._scheduler.gather(partial(send, name) for name in outputs)
 
@@ -299,9 +297,9 @@ class Outbox:
         """Sends a partition's first batch. False: the partition cannot go on with this epoch."""
         output = self._outputs[name]
         batch = bytearray(self._batches[output.queue[0].key][output.queue[0].delivered])
-        set_producer(batch, self._log.checkpoint.producer_id, output.epoch, output.sequence)
+        writer = self._partitions[name].writer(self._log.checkpoint.producer_id, output.epoch, output.sequence)
         try:
-            output.offset = (await self._partitions[name].append(batch)).base_offset + read_header(batch).span
+            output.offset = (await writer.append(batch)).base_offset + read_header(batch).span
         except UnknownProducer:
             if 0 <= (await self._ends(name)).offset < output.offset:
                 self._scheduler.host.warn(f"{name} has lost results that it had acknowledged; continuing after them")

@@ -1,17 +1,18 @@
-"""The requests that a task sends to one partition. They name the topic by its id, so a new topic is never mistaken."""
+"""What a task, or a command for apps, reads from and writes to one partition."""
 
 from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Collection
-from typing import Any, TypeVar
+from typing import Any
 
 from zbroker.base.units import parse_size
+from zbroker.client.partition_reader import NamedPartition, PartitionReader
+from zbroker.client.partition_writer import PartitionWriter
 from zbroker.errors import Forbidden, InvalidApp, InvalidBatch, InvalidRequest
 from zbroker.protocol import messages
-from zbroker.protocol.batch import Buffer, PayloadRecord
-from zbroker.protocol.chunks import Batch, Grouping, checked_fetch, single_batches
-from zbroker.protocol.runs import Run, join_runs
+from zbroker.protocol.batch import NO_PRODUCER, PayloadRecord
+from zbroker.protocol.chunks import Batch
 from zbroker.shared.security.read_probes import read_probes, refused_topics
 from zbroker.shared.security.rights import ADMIN, ANONYMOUS, Right, forbidden
 from zbroker.streams.task.scheduler import Scheduler
@@ -24,38 +25,19 @@ RECORD_OVERHEAD = 16
 CATCH_UP_WAIT_MS = 200
 """A deposed leader may not have the records that its successor has confirmed. Fetches must not spin there."""
 
-Fetched = TypeVar("Fetched", bound=Batch | Run)
 
-
-class RemotePartition:
+class RemotePartition(PartitionReader):
     """A partition at its leader."""
 
     def __init__(self, scheduler: Scheduler, topic: messages.Topic, number: int) -> None:
+        super().__init__(scheduler.exchange, NamedPartition.of(topic, number), size=FETCH_BYTES)
         self.topic = topic
         self.number = number
-        self.name = f"{topic.name}/{number}"
-        self._scheduler = scheduler
-        self._place: dict[str, Any] = {"topic": topic.name, "topic_id": topic.topic_id, "partition": number}
+        self.name = self.partition.name
 
-    async def offsets(self) -> messages.ListOffsetsReply:
-        """The log's start and end. Unlike a fetch, this is never answered by a deposed leader."""
-        return await self._scheduler.request(messages.ListOffsets(**self._place))  # type: ignore[no-any-return]
-
-    async def fetch(
-        self, offset: int, epoch: int = -1, *, size: int = FETCH_BYTES, wait_ms: int = 0
-    ) -> tuple[messages.FetchReply, list[Batch]]:
-        """The batches from an offset on; `epoch` is the leader epoch of the record before it."""
-        return await self.fetch_as(single_batches, offset, epoch, size, wait_ms)
-
-    async def fetch_as(
-        self, group: Grouping[Fetched], offset: int, epoch: int, size: int, wait_ms: int
-    ) -> tuple[messages.FetchReply, list[Fetched]]:
-        """Does what `fetch` does, and returns what a function makes of the batches. `join_runs` gets packs."""
-        message = messages.Fetch(
-            **self._place, offset=offset, last_fetched_epoch=epoch, max_bytes=size, max_wait=wait_ms,
-            packs=group is join_runs,
-        )  # fmt: skip
-        reply, batches = await checked_fetch(self._scheduler.exchange, message, group)
+    async def fetch(self, offset: int, epoch: int = -1, **options: Any) -> tuple[messages.FetchReply, list[Batch]]:
+        """Returns the reply and the batches, without the markers of transactions."""
+        reply, batches = await super().fetch(offset, epoch, **options)
         return reply, [batch for batch in batches if not batch.header.is_control]
 
     async def read(self, first: int, end: int, on_batch: Callable[[Batch], object]) -> None:
@@ -87,24 +69,19 @@ class RemotePartition:
 
         await self.read(first, end, on_batch)
 
-    async def append(self, batch: Buffer) -> messages.ProduceReply:
-        """Appends a batch, and waits until the in-sync replicas have it."""
-        message = messages.Produce(**self._place, timeout=PRODUCE_TIMEOUT_MS)
-        return await self._scheduler.request(message, batch)  # type: ignore[no-any-return]
-
-    async def append_at(self, offset: int, batch: Buffer) -> None:
-        """Appends a batch as `append` does. Raises `Conflict` unless the log ends at an offset."""
-        message = messages.ProduceIf(**self._place, timeout=PRODUCE_TIMEOUT_MS, expected_end_offset=offset)
-        await self._scheduler.request(message, batch)
+    def writer(self, producer_id: int = NO_PRODUCER, epoch: int = -1, sequence: int = 0) -> PartitionWriter:
+        """Returns a writer of the partition."""
+        return PartitionWriter(self._exchange, self.partition, PRODUCE_TIMEOUT_MS, producer_id, epoch, sequence)
 
     async def check_write_right(self) -> None:
         """Raises `Forbidden` if the user may not append. A node checks that before it finds that there is no batch."""
         with contextlib.suppress(InvalidBatch, InvalidRequest):
-            await self.append(b"")
+            await self.writer().send(b"")
 
-    async def delete_before(self, offset: int) -> None:
+    async def delete_before(self, offset: int, removed_until: int | None = None) -> None:
         """Deletes the records before an offset."""
-        await self._scheduler.request(messages.DeleteRecords(**self._place, before_offset=offset))
+        message = messages.DeleteRecords(**self.partition.fields, before_offset=offset, removed_until=removed_until)
+        await self._exchange(message, None)
 
 
 async def describe(scheduler: Scheduler, names: list[str], right: Right = "read") -> dict[str, messages.Topic]:

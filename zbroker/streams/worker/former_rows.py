@@ -12,7 +12,7 @@ from contextlib import suppress
 from zbroker.client.batch_records import records_of
 from zbroker.errors import Conflict
 from zbroker.formats.row_versions import key_row, kind_in, replaced_in, row_in
-from zbroker.protocol.batch import NO_PRODUCER, read_header, set_producer
+from zbroker.protocol.batch import read_header
 from zbroker.protocol.chunks import Batch
 from zbroker.protocol.restored_writers import writer_of
 from zbroker.streams.emptying import Row, withdrawals
@@ -70,6 +70,5 @@ class _TablePartition:
     async def _append(self, rows: list[Row]) -> None:
         end = self._offset
         for batch in withdrawals(self._partition.topic, rows):
-            set_producer(batch, NO_PRODUCER, -1, -1)
-            await self._partition.append_at(end, batch)
+            await self._partition.writer().append(batch, expected_end_offset=end)
             end += read_header(batch).span

@@ -18,7 +18,7 @@ from zbroker.client.batch_records import records_of
 from zbroker.client.lineage import Lineage
 from zbroker.errors import Forbidden, InvalidApp, InvalidRecord
 from zbroker.formats.row_versions import has_rows, has_updates, kind_in
-from zbroker.protocol.batch import DECODE_ERRORS, NO_PRODUCER, PayloadRecord, encode_batch, set_producer
+from zbroker.protocol.batch import DECODE_ERRORS, NO_PRODUCER, PayloadRecord, encode_batch
 from zbroker.protocol.chunks import Batch
 from zbroker.protocol.messages import Topic
 from zbroker.protocol.restored_writers import FIRST_UNIQUE_ID, writer_of
@@ -76,9 +76,8 @@ async def remember_writers(
         return
     records: list[Any] = [after.encode()]
     batch = encode_batch(records, base_timestamp=0, max_timestamp=0, with_crc=False)
-    set_producer(batch, NO_PRODUCER, -1, -1)
     for partition in await partitions_of(scheduler, [registry]):
-        await partition.append(batch)
+        await partition.writer().append(batch)
 
 
 async def task_writers(logs: list[str], scheduler: Scheduler) -> list[int]:

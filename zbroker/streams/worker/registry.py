@@ -37,7 +37,7 @@ from zbroker.errors import (
 )
 from zbroker.formats.row_versions import RESULTS, WINDOWS
 from zbroker.protocol import messages
-from zbroker.protocol.batch import DECODE_ERRORS, NO_PRODUCER, PayloadRecord, set_producer
+from zbroker.protocol.batch import DECODE_ERRORS, PayloadRecord
 from zbroker.shared.topics import MIB, app_errors
 from zbroker.streams.lineage import has_new_state
 from zbroker.streams.tables import check_table, retention_warning, table_topics, topic_command
@@ -169,8 +169,7 @@ def write_record(host: ClusterHost, topic: str, partition: int, key: bytes, valu
 
     async def write(scheduler: Scheduler) -> None:
         batch = encode_records({key: value})
-        set_producer(batch, NO_PRODUCER, -1, -1)
-        await (await find_partition(scheduler, topic, partition)).append(batch)
+        await (await find_partition(scheduler, topic, partition)).writer().append(batch)
 
     host.call(write)
 
