@@ -20,6 +20,7 @@ from zbroker.protocol.batch import (
     COMPACTED,
     CONTROL,
     HEADER_SIZE,
+    NO_PRODUCER,
     TRANSACTIONAL,
     BatchHeader,
     Buffer,
@@ -82,7 +83,7 @@ def blank(header: BatchHeader) -> bytearray:
     return _stamp_like(batch, header, header.stamp_attributes & COMPACTED)
 
 
-def encode_fence(producer_id: int, producer_epoch: int, sequence: int = 0) -> bytearray:
+def encode_fence(producer_id: int = NO_PRODUCER, producer_epoch: int = -1, sequence: int = 0) -> bytearray:
     """Returns a batch without a record, which fences a producer's lower epochs. It takes one offset and one sequence.
 
     It has no timestamp, so every reader takes it for a blank, like the marker of a transaction. With a timestamp, it

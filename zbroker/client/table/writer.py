@@ -129,6 +129,7 @@ class TableWriter:
         reply = await writer.append(
             batch, expected_end_offset=copy.position, last_fetched_epoch=copy.epoch, by_key=True, log_version=version
         )
+        assert isinstance(reply, messages.ProduceIfReply)
         if version and not reply.duplicate and reply.base_offset == copy.position:
             timestamp = reply.append_time if reply.is_stamped else timestamp
             record = Record(*reader.partition, copy.position, timestamp, key, value, (), reply.append_time)

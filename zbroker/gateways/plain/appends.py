@@ -1,6 +1,8 @@
 """Sends records as batches, and combines the writes of one turn that have no ticket.
 
 A write with a ticket needs a batch of its own, which has its producer id. The leader appends such batches together.
+
+There is no `PartitionWriter`: the caller's ticket has the producer's state, and a request's batches leave at once.
 """
 
 from __future__ import annotations

@@ -80,13 +80,13 @@ class PositionReader:
         """Returns the partition's ends, and the first offset that is not before a time."""
         return await self._client.ends(self.topic, self.partition, time)
 
-    async def offset_of(self, place: Start) -> int:
+    async def offset_of(self, start: Start) -> int:
         """Returns the offset that `from` or `until` stands for. It is never behind the end."""
-        ends = await self.ends(place[1] if isinstance(place, tuple) else None)
-        if place == "earliest":
+        ends = await self.ends(start[1] if isinstance(start, tuple) else None)
+        if start == "earliest":
             return ends.log_start_offset
-        if isinstance(place, int):
-            return min(place, ends.high_watermark)
+        if isinstance(start, int):
+            return min(start, ends.high_watermark)
         return ends.offset
 
     async def end_at(self, time: int) -> int:

@@ -6,6 +6,8 @@ records as usual. Only a gap at the end of the response becomes a batch.
 
 librdkafka's position does not pass removed records, so it gets a control record in their place. Other clients must
 not: kafka-go and older releases of kafka-python hand control records to the application.
+
+There is no `PartitionReader`: the client repeats a failed fetch itself, and only what fits its response is checked.
 """
 
 from __future__ import annotations

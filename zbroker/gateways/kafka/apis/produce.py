@@ -1,4 +1,7 @@
-"""Produce. The gateway keeps nothing: it acknowledges a batch when the leader has."""
+"""Produce. The gateway keeps nothing: it acknowledges a batch when the leader has.
+
+A Kafka client has its own producer id and sequences, and repeats its requests itself. So there is no `PartitionWriter`.
+"""
 
 from __future__ import annotations
 

@@ -19,7 +19,7 @@ from zbroker.gateways.mqtt.store.order import Run, Track
 from zbroker.gateways.mqtt.store.pauses import Pauses
 from zbroker.gateways.mqtt.store.requests import Requests
 from zbroker.gateways.mqtt.tasks import Resignation
-from zbroker.protocol.batch import HEADER_SIZE, NO_PRODUCER, Headers, encode_batch
+from zbroker.protocol.batch import HEADER_SIZE, Headers, encode_batch
 from zbroker.protocol.markers import encode_fence
 from zbroker.protocol.messages import ProduceReply
 
@@ -118,7 +118,7 @@ class Writer:
 
     async def fence(self) -> None:
         """Writes a batch without a record. No batch of a predecessor, or of an earlier sequence, can follow it."""
-        reply = await self._send(encode_fence(NO_PRODUCER, -1), 1)
+        reply = await self._send(encode_fence(), 1)
         if reply.duplicate:  # if an old disk image has brought a generation back, more of its batches may follow
             self.end = await self.find_end()
 
