@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from zbroker.client.partition_reader import READ_ATTEMPTS, NamedPartition, PartitionReader
 from zbroker.errors import (
     CorruptBatch,
     DataDamaged,
@@ -14,16 +15,8 @@ from zbroker.errors import (
     UnsupportedAttribute,
 )
 from zbroker.protocol.batch import encode_batch, finish_batch, read_header, stamp
-from zbroker.protocol.chunks import (
-    HEADERS_MAX,
-    READ_ATTEMPTS,
-    SLICE_BYTES,
-    Batch,
-    checked_fetch,
-    joined,
-    single_batches,
-)
-from zbroker.protocol.messages import Fetch, FetchReply
+from zbroker.protocol.chunks import HEADERS_MAX, SLICE_BYTES, Batch, joined
+from zbroker.protocol.messages import FetchReply
 from zbroker.protocol.unreadable import find_gap, unreadable_offsets
 
 
@@ -37,10 +30,10 @@ def fetch(offset, next_offset, *chunks):
     """Returns the batches of a fetch whose attempts get the chunks in turn."""
     left = list(chunks)
 
-    async def exchange(_message):
+    async def exchange(_message, _body):
         return FetchReply(next_offset=next_offset), left.pop(0)
 
-    return asyncio.run(checked_fetch(exchange, Fetch(topic="t", partition=0, offset=offset), single_batches))[1]
+    return asyncio.run(PartitionReader(exchange, NamedPartition("t", "id", 0)).fetch(offset))[1]
 
 
 def test_a_chunk_is_cut_to_the_wanted_offsets():

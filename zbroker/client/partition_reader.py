@@ -10,9 +10,13 @@ from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple, Self, TypeVar
 
 from zbroker.client.periods import ALWAYS, Period
-from zbroker.protocol.batch import Buffer
-from zbroker.protocol.chunks import Batch, Grouping, checked_fetch, single_batches
+from zbroker.errors import CorruptBatch
+from zbroker.protocol.batch import Buffer, iter_batches
+from zbroker.protocol.chunks import Batch, Grouping, single_batches
 from zbroker.protocol.messages import Fetch, FetchReply, Isolation, ListOffsets, ListOffsetsReply, Request, Topic
+
+READ_ATTEMPTS = 3
+"""How often batches that arrive damaged are fetched before the node's copy counts as damaged."""
 
 T = TypeVar("T")
 Exchange = Callable[[Request, Buffer | None], Awaitable[tuple[Any, Buffer | None]]]
@@ -96,12 +100,23 @@ class PartitionReader:
             OffsetOutOfRange: the offset is outside the log.
             Diverged: the log no longer has the record before the offset.
             DataDamaged: the records at the offset are damaged.
+            UnknownTopic, TopicChanged: the topic was deleted, and possibly created again.
+            CorruptBatch: too many replies were damaged.
         """
+        attempts_left = READ_ATTEMPTS
         while True:
             message = Fetch(
                 *self.partition, offset, epoch, self._size if size is None else size, wait_ms, self._isolation,
                 packs=packs, erasure=self._last_erasure(),
             )  # fmt: skip
-            fetched = await checked_fetch(lambda fetch: self._exchange(fetch, None), period.narrow(message), group)
-            if message.erasure == self._last_erasure():  # else the reply may be older than that erasure
-                return fetched
+            reply, frame = await self._exchange(period.narrow(message), None)
+            if message.erasure != self._last_erasure():
+                continue  # the reply may be older than that erasure
+            chunk, end = frame or b"", reply.next_offset
+            wanted = ((at, one) for at, one in iter_batches(chunk) if offset < one.base_offset + one.span <= end)
+            try:
+                return reply, list(group(chunk, wanted))
+            except CorruptBatch:
+                attempts_left -= 1
+                if not attempts_left:
+                    raise

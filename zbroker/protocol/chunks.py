@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from operator import attrgetter
 from typing import Any, NamedTuple, TypeVar
 
 import msgpack
 import msgspec
 
-from zbroker.errors import CorruptBatch, InvalidBatch
+from zbroker.errors import InvalidBatch
 from zbroker.protocol.batch import (
     DECODE_ERRORS,
     BatchHeader,
@@ -20,14 +20,11 @@ from zbroker.protocol.batch import (
     check_attributes,
     decode_payload_records,
     decompress_payload,
-    iter_batches,
     malformed_records,
 )
-from zbroker.protocol.messages import Fetch, FetchReply
+from zbroker.protocol.messages import FetchReply
 from zbroker.protocol.strings import decode_with_strings
 
-READ_ATTEMPTS = 3
-"""How often batches that arrive damaged are fetched before the node's copy counts as damaged."""
 SLICE_BYTES = 128 << 10
 """About how much of a payload a server decodes in one call, during which no other thread of its process runs."""
 HEADERS_MAX = 50_000
@@ -138,29 +135,6 @@ def _cut(payload: memoryview, base: int) -> Iterator[tuple[range, memoryview]]:
             base, start = following, end
     if end != len(payload):
         raise InvalidBatch("other bytes follow the last record")
-
-
-async def checked_fetch(
-    exchange: Callable[[Fetch], Awaitable[tuple[FetchReply, Buffer | None]]], message: Fetch, group: Grouping[T]
-) -> tuple[FetchReply, list[T]]:
-    """Sends a fetch until its batches arrive intact. Returns the reply, and what `group` makes of the wanted batches.
-
-    Raises:
-        CorruptBatch: too many replies were damaged.
-    """
-    first = message.offset
-    attempts_left = READ_ATTEMPTS
-    while True:
-        reply, frame = await exchange(message)
-        chunk = frame or b""
-        end = reply.next_offset
-        wanted = ((at, one) for at, one in iter_batches(chunk) if first < one.base_offset + one.span <= end)
-        try:
-            return reply, list(group(chunk, wanted))
-        except CorruptBatch:
-            attempts_left -= 1
-            if not attempts_left:
-                raise
 
 
 def joined(batches: list[Batch]) -> memoryview:

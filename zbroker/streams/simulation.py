@@ -93,14 +93,8 @@ class MemoryHost:
 
     def call(self, function: Callable[[Scheduler], Coroutine[Any, Any, T]]) -> T:
         """Runs a coroutine that waits only for the broker's replies."""
-        scheduler = Scheduler(self, patient=False)
-        results: list[T] = []
-
-        async def run() -> None:
-            results.append(await function(scheduler))
-
-        scheduler.spawn(run())
-        with contextlib.closing(scheduler):
+        with contextlib.closing(Scheduler(self, patient=False)) as scheduler:
+            results = scheduler.start(function)
             while scheduler.wake_at <= self.seconds:
                 scheduler.step()
                 while self.requests and scheduler.wake_at > self.seconds:

@@ -11,12 +11,13 @@ import copy
 import math
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 from zbroker.client.admin import queue_operations, service_operations, user_operations
 from zbroker.client.admin.admin import Admin
 from zbroker.client.admin.operations import (
     Kind,
+    Operation,
     ask,
     delete_records,
     encode_settings,
@@ -108,11 +109,7 @@ class BatchClient(Admin):
 
     def ask_all(self, requests: list[AdminRequest]) -> list[ReplyOrError]:
         """Sends requests side by side, and returns the reply or the error of each."""
-
-        async def operation() -> list[ReplyOrError]:
-            return await send_all(requests)
-
-        return self._run(operation())
+        return self._run(cast("Operation[list[ReplyOrError]]", send_all(requests)))
 
     def frame_max(self) -> int:
         """Returns the largest frame size, in bytes, that all connected nodes accept."""
@@ -130,21 +127,7 @@ class BatchClient(Admin):
         period: Period = ALWAYS,
         packs: bool = False,
     ) -> FetchedBatches:
-        """Returns committed batches, starting at an offset.
-
-        Args:
-            epoch: the leader epoch of the record before the offset; -1 if it is not known.
-            size: the approximate number of bytes to read. The first batch is returned even if it is larger.
-            period: the leader may pass over offsets without a record of this period. There are no batches then.
-            packs: whether the leader may send packs in the place of small batches.
-
-        Raises:
-            OffsetOutOfRange: the offset is outside the log.
-            Diverged: the log no longer has the record before the offset.
-            DataDamaged: the records at the offset are damaged. The details say where to continue.
-            UnknownTopic: the topic was deleted.
-            TopicChanged: the topic was deleted, and possibly created again.
-        """
+        """Returns committed batches from an offset on. `PartitionReader.fetch_as` has the arguments and errors."""
         return retry_if_suspended(
             lambda: self._run(read_batches(topic, partition, offset, epoch, size, period, packs)), self._timeout
         )
@@ -415,7 +398,7 @@ def submit(
 
 async def _tell_all_nodes(requests: Sequence[messages.Request]) -> None:
     nodes = (await metadata([])).nodes
-    await send_all([optional_request(copy.copy(request), node) for node in nodes if node.alive for request in requests])
+    await send_all(optional_request(copy.copy(request), node) for node in nodes if node.alive for request in requests)
 
 
 async def read_batches(

@@ -104,9 +104,7 @@ async def erase(checked: messages.Topic, selection: Selection) -> list[SetAside]
         if not one.obstacle:
             await commit(one.topic, selection._replace(once=None).erasure(new_request_id(), one.ends))
     await commit(topic, selection.erasure(new_request_id(), ends))
-    await send_all(
-        [AdminRequest(messages.Metadata(topics=[]), attempts=1, delay=ANNOUNCING_S)]
-    )  # whatever its outcome is
+    await send_all([AdminRequest(messages.Metadata(topics=[]), attempts=1, delay=ANNOUNCING_S)])  # for the delay alone
     return set_aside
 
 

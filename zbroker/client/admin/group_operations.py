@@ -7,13 +7,24 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from typing import Literal
+from typing import Literal, cast
 
 from zbroker.base.text import command_line
-from zbroker.client.admin.operations import Operation, ask, describe_topic, expect_reply, find_topic, metadata, send_all
+from zbroker.client.admin.operations import (
+    OffsetSpec,
+    Operation,
+    ask,
+    describe_topic,
+    expect_reply,
+    find_topic,
+    list_offsets,
+    metadata,
+    send_all,
+)
 from zbroker.client.admin.requests import AdminRequest, GroupCoordinator
 from zbroker.client.network.request_size import split_partitions
 from zbroker.client.network.routed_request import with_unknown_outcome
+from zbroker.client.partition_reader import NamedPartition
 from zbroker.client.records import (
     APP_NOTES,
     GroupDescription,
@@ -55,10 +66,8 @@ async def groups() -> list[GroupSummary]:
     except (UnknownTopic, Forbidden):
         return []  # there has been no group yet, or the user has a right on none
     outcomes = await send_all(
-        [
-            AdminRequest(messages.ListGroups(partition=part.partition), TopicPartition(GROUPS_TOPIC, part.partition))
-            for part in topic.partitions
-        ]
+        AdminRequest(messages.ListGroups(partition=part.partition), TopicPartition(GROUPS_TOPIC, part.partition))
+        for part in topic.partitions
     )
     found = [group for outcome in outcomes for group in expect_reply(outcome, messages.ListGroupsReply).groups]
     return [GroupSummary(one.group, one.state, one.members) for one in sorted(found, key=lambda one: one.group)]
@@ -240,19 +249,10 @@ async def _target_offsets(
         partitions = {place: topic_id for place, topic_id in partitions.items() if place in committed}
         if not partitions:
             raise InvalidRequest("the group has committed nothing there that could be shifted")
-    outcomes = await send_all([
-        AdminRequest(
-            messages.ListOffsets(
-                topic=tp.topic, topic_id=topic_id, partition=tp.partition,
-                at=to if to in ("earliest", "latest") else "time" if _is_time(to) else "latest",
-                timestamp=to[1] if isinstance(to, tuple) and _is_time(to) else 0,
-            ),
-            tp,
-        )
-        for tp, topic_id in partitions.items()
-    ])  # fmt: skip
+    at = cast("OffsetSpec", to) if to == "earliest" or _is_time(to) else "latest"
+    outcomes = await list_offsets((NamedPartition(tp.topic, one, tp.partition) for tp, one in partitions.items()), at)
     found: dict[TopicPartition, tuple[int, int]] = {}
-    for place, outcome in zip(partitions, outcomes, strict=True):
+    for place, outcome in outcomes.items():
         reply = expect_reply(outcome, messages.ListOffsetsReply)
         if isinstance(to, int):
             offset, epoch = to, -1
@@ -284,7 +284,7 @@ async def _commit(name: str, offsets: dict[TopicPartition, tuple[int, int]]) -> 
         )
         for chunk in split_partitions(dict(sorted(offsets.items())))
     ]  # fmt: skip
-    outcomes = await send_all([AdminRequest(message, GroupCoordinator(name)) for message in commits])
+    outcomes = await send_all(AdminRequest(message, GroupCoordinator(name)) for message in commits)
     committed = 0
     errors: list[ZBrokerError] = []
     for message, outcome in zip(commits, outcomes, strict=True):

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from typing import cast
 
 from zbroker.client.admin.admin import Admin
-from zbroker.client.admin.operations import expect_reply, reader_of, send_all
+from zbroker.client.admin.operations import list_offsets, reader_of
 from zbroker.client.admin.partition_history import run_operation
-from zbroker.client.admin.requests import AdminRequest
+from zbroker.client.partition_reader import NamedPartition
 from zbroker.client.periods import ALWAYS, Period
 from zbroker.client.records import TopicPartition
 from zbroker.errors import ZBrokerError
@@ -23,7 +24,8 @@ Listed = dict[TopicPartition, messages.ListOffsetsReply | ZBrokerError]
 
 def list_ends(client: Admin, topics: Sequence[messages.Topic]) -> Listed:
     """Returns what `take_ends` rests on, which also says where each log starts."""
-    return run_operation(client, lambda: _list_ends(topics)) if topics else {}
+    partitions = [NamedPartition.of(topic, part.partition) for topic in topics for part in topic.partitions]
+    return cast("Listed", run_operation(client, lambda: list_offsets(partitions))) if topics else {}
 
 
 def take_ends(
@@ -36,23 +38,6 @@ def take_ends(
         tp: found if isinstance(found, ZBrokerError) else range(found.high_watermark, found.offset)
         for tp, found in ask(client, topics).items()
     }
-
-
-async def _list_ends(topics: Sequence[messages.Topic]) -> Listed:
-    ids = {TopicPartition(topic.name, part.partition): topic.topic_id for topic in topics for part in topic.partitions}
-    outcomes = await send_all(
-        [
-            AdminRequest(messages.ListOffsets(topic=tp.topic, topic_id=topic_id, partition=tp.partition), tp)
-            for tp, topic_id in ids.items()
-        ]
-    )
-    listed: Listed = {}
-    for tp, outcome in zip(ids, outcomes, strict=True):
-        try:
-            listed[tp] = expect_reply(outcome, messages.ListOffsetsReply)
-        except ZBrokerError as error:
-            listed[tp] = error
-    return listed
 
 
 async def may_hold_back(topic: messages.Topic, partition: int, held: range, period: Period) -> bool:

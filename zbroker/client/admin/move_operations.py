@@ -87,7 +87,7 @@ async def _survey(remove: str | None, delay: float = 0) -> Survey:
     metadata = await _metadata_from(basis.metadata_offset)
     status = messages.Status(include_sizes=True, include_logs=True)
     requests = [optional_request(replace(status), node) for node in metadata.nodes if node.alive]
-    outcomes = await send_all([replace(request, timeout=STATUS_TIMEOUT_S) for request in requests])
+    outcomes = await send_all(replace(request, timeout=STATUS_TIMEOUT_S) for request in requests)
     statuses = {each.node: each for each in outcomes if isinstance(each, messages.StatusReply)}
     return Survey(metadata, statuses, basis.voters, basis.mqtt)
 

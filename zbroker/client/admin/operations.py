@@ -60,9 +60,9 @@ MEASURE_TIMEOUT = 5.0
 
 
 @types.coroutine
-def send_all(requests: list[AdminRequest]) -> Generator[list[AdminRequest], list[ReplyOrError], list[ReplyOrError]]:
+def send_all(requests: Iterable[AdminRequest]) -> Generator[Any, list[ReplyOrError], list[ReplyOrError]]:
     """Sends requests side by side, and returns the reply or the error of each."""
-    return (yield requests)
+    return (yield list(requests))
 
 
 async def perform(
@@ -178,7 +178,7 @@ async def create_topics(names: Iterable[str], settings: dict[str, Any], exist_ok
     for first in range(0, len(wanted), CREATED_TOGETHER):
         step = wanted[first : first + CREATED_TOGETHER]
         requests = [messages.CreateTopic(name=name, request_id=new_request_id(), settings=encoded) for name in step]
-        outcomes = dict(zip(step, (await send_all([AdminRequest(request) for request in requests])), strict=True))
+        outcomes = dict(zip(step, (await send_all(AdminRequest(request) for request in requests)), strict=True))
         if exist_ok and (taken := [name for name in step if isinstance(outcomes[name], TopicExists)]):
             # The topic in the way may be another one, whose name differs only in case.
             found = {topic.name for topic in (await metadata(taken)).topics if topic.error is None}
@@ -263,11 +263,9 @@ async def describe_topic(name: str) -> TopicDescription:
             return describe(topic, stats)
         asked.update(leader for leader in leaders if leader is not None)
         outcomes = await send_all(
-            [
-                optional_request(messages.Stats(topic=name, topic_id=topic.topic_id), nodes[leader])
-                for leader in leaders
-                if leader is not None
-            ]
+            optional_request(messages.Stats(topic=name, topic_id=topic.topic_id), nodes[leader])
+            for leader in leaders
+            if leader is not None
         )
         for outcome in outcomes:
             if isinstance(outcome, messages.StatsReply):
@@ -291,7 +289,7 @@ async def cluster() -> ClusterDescription:
     """See `Admin.cluster`."""
     reply = await ask(messages.Metadata(include_findings=True), messages.MetadataReply)
     known_nodes = sorted(reply.nodes, key=lambda node: node.name)
-    outcomes = await send_all([optional_request(messages.Status(), node) for node in known_nodes])
+    outcomes = await send_all(optional_request(messages.Status(), node) for node in known_nodes)
     return cluster_description(reply, {node.name: one for node, one in zip(known_nodes, outcomes, strict=True)})
 
 
@@ -365,10 +363,8 @@ async def _measure_disks(topic: messages.Topic) -> messages.DiskUsage:
     reply = await ask(messages.Metadata(include_internal=True), messages.MetadataReply)
     addresses = [Address(node.host, node.port) for node in reply.nodes if node.alive]
     outcomes = await send_all(
-        [
-            AdminRequest(messages.Status(include_logs=True), address, attempts=1, timeout=MEASURE_TIMEOUT)
-            for address in addresses
-        ]
+        AdminRequest(messages.Status(include_logs=True), address, attempts=1, timeout=MEASURE_TIMEOUT)
+        for address in addresses
     )
     for address, outcome in zip(addresses, outcomes, strict=True):
         if isinstance(outcome, ZBrokerError):
@@ -437,20 +433,20 @@ async def offsets(
     """See `Admin.offsets`."""
     _, found = await find_topic(topic)
     numbers = [part.partition for part in found.partitions] if partitions is None else partitions
-    outcomes = await send_all([
-        AdminRequest(
-            messages.ListOffsets(
-                topic=topic, topic_id=found.topic_id, partition=number, isolation=isolation,
-                at="time" if isinstance(at, tuple) else at, timestamp=at[1] if isinstance(at, tuple) else 0,
-            ),
-            TopicPartition(topic, number),
-        )
-        for number in numbers
-    ])  # fmt: skip
-    return {
-        number: expect_reply(outcome, messages.ListOffsetsReply).offset
-        for number, outcome in zip(numbers, outcomes, strict=True)
-    }
+    outcomes = await list_offsets((NamedPartition.of(found, number) for number in numbers), at, isolation)
+    return {tp.partition: expect_reply(one, messages.ListOffsetsReply).offset for tp, one in outcomes.items()}
+
+
+async def list_offsets(
+    partitions: Iterable[NamedPartition], at: OffsetSpec = "latest", isolation: messages.Isolation | None = None
+) -> dict[TopicPartition, ReplyOrError]:
+    """Asks the leaders of some partitions for an offset. All requests are sent before an answer is awaited."""
+    fields: dict[str, Any] = {"at": "time", "timestamp": at[1]} if isinstance(at, tuple) else {"at": at}
+    asked = {TopicPartition(one.topic, one.partition): one for one in partitions}
+    requests = [
+        AdminRequest(messages.ListOffsets(*one, isolation=isolation, **fields), tp) for tp, one in asked.items()
+    ]
+    return dict(zip(asked, await send_all(requests), strict=True))
 
 
 def describe(topic: messages.Topic, stats: dict[int, messages.PartitionStats]) -> TopicDescription:

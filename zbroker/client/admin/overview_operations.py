@@ -51,7 +51,7 @@ async def overview(groups: bool) -> ClusterOverview:
     reply = await ask(messages.Metadata(include_internal=True, include_findings=True), messages.MetadataReply)
     is_moving = any(partition.target for topic in reply.topics for partition in topic.partitions)
     status = messages.Status(include_logs=True, include_sizes=is_moving)
-    outcomes = await send_all([optional_request(replace(status), node) for node in reply.nodes])
+    outcomes = await send_all(optional_request(replace(status), node) for node in reply.nodes)
     statuses = {one.node: one for one in outcomes if isinstance(one, messages.StatusReply)}
     voters = [node.name for node in reply.nodes if node.voter]
     found = replace(_overview(reply, statuses), moves=describe_progress(Survey(reply, statuses, voters)))
@@ -73,7 +73,7 @@ async def _with_groups(found: ClusterOverview, reply: messages.MetadataReply) ->
     nodes = {node.name: node for node in reply.nodes}
     shards = [part for topic in reply.topics if topic.name == GROUPS_TOPIC for part in topic.partitions]
     led = [(part.partition, nodes[part.leader]) for part in shards if part.leader]
-    outcomes = await send_all([optional_request(messages.ListGroups(partition=number), node) for number, node in led])
+    outcomes = await send_all(optional_request(messages.ListGroups(partition=number), node) for number, node in led)
     lists = [
         (one, node) for one, (_, node) in zip(outcomes, led, strict=True) if isinstance(one, messages.ListGroupsReply)
     ]
@@ -84,7 +84,7 @@ async def _with_groups(found: ClusterOverview, reply: messages.MetadataReply) ->
     }
     groups: list[GroupDescription] = []
     outcomes = await send_all(
-        [optional_request(messages.DescribeGroup(group=name), coordinators[name]) for name in names]
+        optional_request(messages.DescribeGroup(group=name), coordinators[name]) for name in names
     )
     for name, outcome in zip(names, outcomes, strict=True):
         if isinstance(outcome, messages.DescribeGroupReply):

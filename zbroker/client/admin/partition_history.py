@@ -13,10 +13,10 @@ from zbroker.client.admin.suspension import retry_if_suspended
 from zbroker.client.batch_records import records_of
 from zbroker.client.lineage import Lineage
 from zbroker.client.positions import Absence, absence_in
-from zbroker.client.records import Record, TopicPartition
+from zbroker.client.records import Record
 from zbroker.errors import CorruptBatch, DataDamaged, InvalidRecord, NotReady, OffsetOutOfRange
 from zbroker.protocol import messages
-from zbroker.protocol.batch import APPEND_TIME, NO_PRODUCER, BatchHeader, iter_batches
+from zbroker.protocol.batch import APPEND_TIME, NO_PRODUCER, BatchHeader
 from zbroker.protocol.chunks import Batch
 from zbroker.protocol.restored_writers import writer_of
 from zbroker.protocol.timestamps import TIMESTAMP_MAX
@@ -106,11 +106,8 @@ class PartitionHistory:
         self.removed_until = reply.removed_until
 
     def _list_offsets(self, at: Literal["latest", "time"], timestamp: int = 0) -> messages.ListOffsetsReply:
-        tp = TopicPartition(self.topic.name, self.partition)
-        message = messages.ListOffsets(
-            topic=tp.topic, topic_id=self.topic.topic_id, partition=tp.partition, at=at, timestamp=timestamp
-        )
-        return run_operation(self._client, lambda: operations.ask(message, messages.ListOffsetsReply, tp))
+        reader = operations.reader_of(self.topic, self.partition)
+        return run_operation(self._client, lambda: reader.offsets(at=at, timestamp=timestamp))
 
     def _fetch_around(self, offset: int) -> None:
         is_backwards = offset < self._fetched.start
@@ -129,8 +126,8 @@ class PartitionHistory:
             fetched = run_operation(
                 self._client, lambda: read_batches(self.topic, self.partition, first, -1, FETCH_BYTES)
             )
-            for at, header in iter_batches(fetched.batches):
-                self._decode(Batch(fetched.batches, at, header), first)
+            for batch in fetched.checked:
+                self._decode(batch, first)
         except OffsetOutOfRange as error:
             if (gap := find_gap(error, first)) is None:
                 raise NotReady(f"{self.topic.name}/{self.partition} has just lost records") from None

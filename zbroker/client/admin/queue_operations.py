@@ -69,7 +69,7 @@ async def queues() -> list[QueueDescription]:
     for first in range(0, len(names), DESCRIBED_TOGETHER):
         step = names[first : first + DESCRIBED_TOGETHER]
         outcomes = await send_all(
-            [AdminRequest(messages.DescribeQueue(queue=name), QueueCoordinator(name)) for name in step]
+            AdminRequest(messages.DescribeQueue(queue=name), QueueCoordinator(name)) for name in step
         )
         shown = (one for one in outcomes if not isinstance(one, UnknownQueue | Forbidden))
         found += [_describe(expect_reply(one, messages.DescribeQueueReply)) for one in shown]

@@ -9,13 +9,12 @@ from itertools import compress
 from operator import attrgetter
 from typing import Any, NamedTuple
 
-from zbroker.client.admin.operations import expect_reply, reader_of, send_all
-from zbroker.client.admin.requests import AdminRequest
+from zbroker.client.admin.operations import expect_reply, list_offsets, reader_of
 from zbroker.client.base_client import require
 from zbroker.client.consumer.consumer_settings import check_time, parse_until
 from zbroker.client.loads import LABEL, read_label
+from zbroker.client.partition_reader import NamedPartition
 from zbroker.client.periods import ALWAYS, EARLIEST, LATEST, Period
-from zbroker.client.records import TopicPartition
 from zbroker.errors import (
     DataDamaged,
     InvalidRecord,
@@ -135,16 +134,8 @@ class Tally:
 
 async def list_ends(topic: messages.Topic) -> Ends:
     """Returns each partition's start, high watermark and leader epoch."""
-    outcomes = await send_all(
-        [
-            AdminRequest(
-                messages.ListOffsets(topic=topic.name, topic_id=topic.topic_id, partition=number),
-                TopicPartition(topic.name, number),
-            )
-            for number in range(len(topic.partitions))
-        ]
-    )
-    return [expect_reply(outcome, messages.ListOffsetsReply) for outcome in outcomes]
+    outcomes = await list_offsets(NamedPartition.of(topic, number) for number in range(len(topic.partitions)))
+    return [expect_reply(outcome, messages.ListOffsetsReply) for outcome in outcomes.values()]
 
 
 def offsets_below(ends: Ends) -> list[range]:

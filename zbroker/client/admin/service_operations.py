@@ -92,7 +92,7 @@ async def _stop(name: str, copies: list[ServiceDescription], nodes: dict[str, me
 async def _not_stopped(name: str, expected: Collection[str], nodes: dict[str, messages.Node]) -> dict[str, str]:
     """Returns the state of each copy that is not known to be stopped, by node. Asks the nodes after a pause."""
     requests = [optional_request(messages.DescribeServices(name=name), node) for node in nodes.values()]
-    outcomes = await send_all([replace(request, delay=POLL_S) for request in requests])
+    outcomes = await send_all(replace(request, delay=POLL_S) for request in requests)
     states = dict.fromkeys(expected, "unknown")
     for outcome in outcomes:
         if isinstance(outcome, messages.DescribeServicesReply):
@@ -136,7 +136,7 @@ async def _copies_of(name: str, nodes: dict[str, messages.Node]) -> list[Service
 
 async def _copies(nodes: dict[str, messages.Node], request: messages.DescribeServices) -> list[ServiceDescription]:
     # Each node gets its own message, because sending sets the correlation number.
-    outcomes = await send_all([optional_request(replace(request), node) for node in nodes.values()])
+    outcomes = await send_all(optional_request(replace(request), node) for node in nodes.values())
     replies = [outcome for outcome in outcomes if isinstance(outcome, messages.DescribeServicesReply)]
     if not replies:
         for outcome in outcomes:

@@ -14,7 +14,6 @@ from zbroker.client.admin.admin import Admin
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.log_ends import Listed, list_ends
 from zbroker.client.admin.partition_history import run_operation
-from zbroker.client.records import TopicPartition
 from zbroker.errors import TopicChanged
 from zbroker.protocol import messages
 from zbroker.protocol.erasures import erasures_after
@@ -40,9 +39,7 @@ def list_current_ends(client: Admin, topics: Sequence[messages.Topic]) -> Listed
 
 def check_with_leader(client: Admin, topic: messages.Topic, partition: int) -> None:
     """Raises `LaterErasure` if one partition's leader knows one."""
-    request = messages.ListOffsets(topic=topic.name, topic_id=topic.topic_id, partition=partition)
-    tp = TopicPartition(topic.name, partition)
-    _check(topic, run_operation(client, lambda: operations.ask(request, messages.ListOffsetsReply, tp)))
+    _check(topic, run_operation(client, operations.reader_of(topic, partition).offsets))
 
 
 def with_current_erasures(client: BatchClient, attempt: Callable[[], Result]) -> Result:

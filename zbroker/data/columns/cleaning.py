@@ -40,7 +40,7 @@ async def remove_deleted(root: Path) -> messages.MetadataReply:
                     fetch = NamedPartition.of(topic, 0).probe(end)
                     asked.append((folder, 0, optional_request(fetch, nodes[one.leader])))
     if asked:
-        outcomes = await send_all([request for _, _, request in asked])
+        outcomes = await send_all(request for _, _, request in asked)
         for (folder, partition, _), outcome in zip(asked, outcomes, strict=True):
             if isinstance(outcome, messages.ListOffsetsReply) and outcome.log_start_offset:
                 folder.remove_before(partition, outcome.log_start_offset)

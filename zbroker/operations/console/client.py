@@ -51,7 +51,7 @@ class ConsoleClient(FetchingClient):
 async def _client_lists(with_writes: bool) -> tuple[bool, dict[str, messages.StatusReply | None]]:
     reply = await ask(messages.Metadata(topics=[]), messages.MetadataReply)
     status = messages.Status(include_clients=True, include_writes=with_writes)
-    outcomes = await send_all([optional_request(replace(status), node) for node in reply.nodes])
+    outcomes = await send_all(optional_request(replace(status), node) for node in reply.nodes)
     statuses = [one if isinstance(one, messages.StatusReply) else None for one in outcomes]
     return bool(reply.user), {node.name: status for node, status in zip(reply.nodes, statuses, strict=True)}
 
@@ -59,15 +59,13 @@ async def _client_lists(with_writes: bool) -> tuple[bool, dict[str, messages.Sta
 async def _past_ends(needed: Sequence[Past]) -> dict[Past, int]:
     """Returns where partitions ended some time ago, as far as their leaders answer."""
     outcomes = await send_all(
-        [
-            AdminRequest(
-                messages.ListOffsets(topic=topic, partition=number, ago=round(ago_s * 1_000_000)),
-                TopicPartition(topic, number),
-                attempts=1,
-                timeout=OPTIONAL_TIMEOUT,
-            )
-            for topic, number, ago_s in needed
-        ]
+        AdminRequest(
+            messages.ListOffsets(topic=topic, partition=number, ago=round(ago_s * 1_000_000)),
+            TopicPartition(topic, number),
+            attempts=1,
+            timeout=OPTIONAL_TIMEOUT,
+        )
+        for topic, number, ago_s in needed
     )
     answers = zip(needed, outcomes, strict=True)
     return {past: reply.offset for past, reply in answers if isinstance(reply, messages.ListOffsetsReply)}

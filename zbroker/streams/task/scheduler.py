@@ -10,7 +10,7 @@ from functools import partial
 from math import inf
 from typing import Any, NoReturn, Protocol
 
-from zbroker.client.runner import OnReply, Runner, result_of
+from zbroker.client.runner import OnReply, Runner, T, result_of
 from zbroker.errors import TopicChanged, UnknownTopic, ZBrokerError
 from zbroker.protocol import messages
 from zbroker.protocol.batch import Buffer
@@ -95,6 +95,16 @@ class Scheduler(Runner):
 
         self._waiting[lambda: on_reply(*answers[0])] = answers.__len__, inf
         self.host.submit(message, body, on_answer)
+
+    def start(self, function: Callable[[Scheduler], Coroutine[Any, Any, T]]) -> list[T]:
+        """Starts a coroutine function. Returns a list that gets its result."""
+        results: list[T] = []
+
+        async def run() -> None:
+            results.append(await function(self))
+
+        self.spawn(run())
+        return results
 
     def wake(self) -> None:
         """Has the conditions checked soon."""

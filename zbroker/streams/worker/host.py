@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import os
 import queue
@@ -103,18 +104,11 @@ class ClusterHost:
 
     def call(self, function: Callable[[Scheduler], Coroutine[Any, Any, T]]) -> T:
         """Runs a coroutine to its end. A request that is not answered within the client's timeout raises."""
-        scheduler, results = Scheduler(self, patient=False), []
-
-        async def run() -> None:
-            results.append(await function(scheduler))
-
-        scheduler.spawn(run())
-        try:
+        with contextlib.closing(Scheduler(self, patient=False)) as scheduler:
+            results = scheduler.start(function)
             while not results:
                 self.wait(scheduler.wake_at)
                 scheduler.step()
-        finally:
-            scheduler.close()
         return results[0]
 
     def clock(self) -> float:
