@@ -6,6 +6,8 @@ from collections.abc import Collection, Iterator
 
 from zbroker.errors import InvalidApp
 from zbroker.streams.aggregates import Aggregate
+from zbroker.streams.operators.process import ProcessFunction
+from zbroker.streams.operators.running import RunningAggregation
 from zbroker.streams.topology import (
     SINK,
     Node,
@@ -61,8 +63,8 @@ def has_named_results(*nodes: Node) -> bool:
 def has_new_state(pipeline: Pipeline) -> bool:
     """Returns whether a pipeline may store what version 0.26 would misread."""
     return any(
-        step.has_ttl
-        or (step.has_last and has_updates(step.inputs[0]))
+        (isinstance(step.operator, RunningAggregation | ProcessFunction) and step.operator.ttl is not None)
+        or (step.aggregates.has_last and has_updates(step.inputs[0]))
         or (step.takes_withdrawals and has_open_pairs(*step.inputs))
         for step in (planned.step for stage in pipeline.stages for planned in stage.steps)
     )
@@ -74,8 +76,8 @@ def lateness_of(*nodes: Node) -> int:
 
 
 def _lateness(node: Node) -> int:
-    if isinstance(node, Step) and node.lateness is not None:
-        return node.lateness
+    if isinstance(node, Step) and node.is_window:  # a session corrects no result
+        return max(node.allowed_lateness or 0, lateness_of(*node.inputs)) if node.is_time_window else 0
     return lateness_of(*_inputs(node))
 
 
@@ -124,7 +126,7 @@ def can_read_rows(stage: Stage, planned: StageInput, *, keeps_former_last: bool 
     is_rows = planned.source is not None and planned.source.is_rows
     if taker is None:
         return is_rows and bool(stage.pipeline.table)
-    wants_rows = taker.needs_rows if keeps_former_last else taker.uses_rows
+    wants_rows = taker.aggregates.need_rows if keeps_former_last else taker.aggregates.use_rows
     return taker.is_running and taker.takes_withdrawals and (is_rows or wants_rows)
 
 
@@ -172,7 +174,7 @@ def shows_results(stage: Stage, target: int, side: int) -> bool:
 def has_corrections(node: Node) -> bool:
     """Returns whether a stream has corrected results. A function with state gives results of its own."""
     if isinstance(node, Step) and node.is_window:
-        return bool(node.lateness)
+        return bool(_lateness(node))
     if isinstance(node, Step) and node.call and node.updates is False:
         return False
     return any(map(has_corrections, _inputs(node)))
@@ -267,7 +269,7 @@ def update_cautions(
             f"{name}={doubtful[name].description} gets results that replace each other, and treats each as a separate "
             "record"
         )
-        if step.adds_up and has_updates(origin):  # a topic may have other writers
+        if step.aggregates.add_up and has_updates(origin):  # a topic may have other writers
             raise InvalidApp(f"aggregate: {sentence}, so 1, 2, 3 would add up to 6; {advice}")
         yield f"{sentence}; how many there are depends on the commits, so a replay may differ; {advice}"
 
@@ -277,7 +279,7 @@ def hides_rows(stage: Stage, target: int) -> bool:
     steps = (planned.step for _, planned in later_steps(stage, target) if planned.step.keeps_records)
     for functions_passed, step in enumerate(steps):
         if not step.state.startswith("State["):
-            return functions_passed > 0 and step.needs_rows
+            return functions_passed > 0 and step.aggregates.need_rows
     return False
 
 

@@ -11,6 +11,7 @@ import itertools
 import math
 import re
 from collections.abc import Callable, Collection, Iterator, Mapping
+from functools import cached_property
 from typing import Any
 
 import msgspec
@@ -18,7 +19,18 @@ import msgspec
 from zbroker.client.serializers import ToBytes
 from zbroker.errors import InvalidApp
 from zbroker.streams.functions import Function
+from zbroker.streams.operators.aggregation import Aggregation
+from zbroker.streams.operators.alarm_operators import Alarm
+from zbroker.streams.operators.asof_join import AsOfJoin
 from zbroker.streams.operators.base import Operator, StepPlan
+from zbroker.streams.operators.columns import Aggregates
+from zbroker.streams.operators.join import RIGHT, StreamJoin
+from zbroker.streams.operators.process import ProcessFunction, TimerFunction
+from zbroker.streams.operators.running import RunningAggregation
+from zbroker.streams.operators.sessions import SessionAggregation
+from zbroker.streams.operators.stateless import Filter, FlatMap, FunctionOperator, Map, Print, RequireKey, SelectKey
+from zbroker.streams.operators.table_join import TableJoin
+from zbroker.streams.operators.time_windows import TimeWindowAggregation
 from zbroker.streams.windows import Windows
 
 PREFIX = "_streams"
@@ -51,76 +63,69 @@ class Source(msgspec.Struct, frozen=True, eq=False):
     """Whether each record replaces or withdraws its key's row (`Table.rows`)."""
 
 
-class Step(msgspec.Struct, frozen=True, eq=False):
+def _runs(*operators: type[Operator]) -> cached_property[bool]:
+    """Returns the property of whether a step's operator has one of some classes. Their subclasses do not count."""
+    return cached_property(lambda step: type(step.operator) in operators)
+
+
+class Step(msgspec.Struct, frozen=True, eq=False, dict=True):
     """An operator and its inputs.
+
+    What a step does follows from its `operator`, so a step is at most one of alarm, join, window and running aggregate.
+    The fields have the rest. Only a window has `windows`, `allowed_lateness` and `combine`. Only a window or a join of
+    streams has `late` and `grace`, and both are always `timed`.
 
     Attributes:
         state: what the operator's state means, for the fingerprint; empty if it has none.
         state_name: the name for `App.state`. None: the state is not shown; empty: the pipeline's name.
-        timed: whether the operator needs a watermark.
-        is_alarm: whether it is an alarm, which needs `KeyTiming.listened` also without a watermark or behind `.key()`.
-        is_running: whether it is an aggregate without a window.
-        late: the topic for late records.
-        combine: makes an operator that does part of the work in front of a repartition topic.
-        updates: whether a result may replace an earlier result that is not withdrawn.
-            None: if a record of its inputs may.
-        final_windows: the step's windows, if a record that is on time gives no result before one of them closes.
-        whole_side: the input that is read from its start, wherever the app begins.
-        lateness: for how many ms its results may be corrected. None: for as long as the records of its inputs.
-        drops: whether it may give no result for a record, as a filter does.
         call: the method and the name of the function of a step without state, to tell that the program has changed.
         functions: the functions of the program that the step calls, for the same purpose.
-        windows: the step's windows.
-        is_bounded: whether its accumulators have a bounded size.
-        takes_withdrawals: whether it is an aggregate in which a corrected result replaces the earlier result.
-        sets_lateness: whether the program has given the window an `allowed_lateness`, even one of 0.
-        uses_rows: whether it has an aggregate that uses only each row's newest update if it can: any but `fold`.
-        needs_rows: whether it has one that is otherwise wrong even if no row is ever withdrawn: not `last` either.
-        takes_each_update: whether it is a running aggregate with `fold` or `last`, which may keep a former version.
-        has_last, has_ttl: whether it has the aggregate `last`, and `ttl=`.
-        adds_up: whether it has an aggregate such as a sum, which is wrong if it takes each update as a record.
-        selects_key: whether it gives records new keys.
+        timed: whether the operator needs a watermark.
+        updates: whether a result may replace an earlier result that is not withdrawn.
+            None: if a record of its inputs may.
         has_key_parts: whether the keys that it selects or joins are from `.key()` with several fields.
-        keeps_rows: whether it makes at most one event of each, under the same key.
+        late: the topic for late records.
         grace: the program's `grace`, in ms. `reach`: how far apart the records of a join's pair may be.
+        allowed_lateness: the program's, in ms. None differs from 0, which limits the window (`task.window_rules`).
+        combine: makes an operator that does part of the work in front of a repartition topic.
     """
 
     inputs: tuple[Node, ...]
     make: Callable[[StepPlan], Operator]
     state: str = ""
     state_name: str | None = None
-    timed: bool = False
-    is_alarm: bool = False
-    is_window: bool = False
-    is_join: bool = False
-    is_running: bool = False
-    is_async: bool = False
-    late: str | None = None
-    combine: Callable[[StepPlan], Operator] | None = None
-    updates: bool | None = None
-    whole_side: int | None = None
-    lateness: int | None = None
-    drops: bool = False
     call: str = ""
     functions: tuple[Callable[..., Any] | None, ...] = ()
-    final_windows: Windows | None = None
-    windows: Windows | None = None
-    is_bounded: bool = False
-    takes_withdrawals: bool = False
-    sets_lateness: bool = False
-    uses_rows: bool = False
-    needs_rows: bool = False
-    takes_each_update: bool = False
-    has_last: bool = False
-    has_ttl: bool = False
-    adds_up: bool = False
-    selects_key: bool = False
+    timed: bool = False
+    updates: bool | None = None
     has_key_parts: bool = False
-    keeps_rows: bool = False
-    is_inner_join: bool = False
-    has_timers: bool = False
+    late: str | None = None
     grace: int = 0
     reach: int = 0
+    windows: Windows | None = None
+    allowed_lateness: int | None = None
+    combine: Callable[[StepPlan], Operator] | None = None
+
+    is_alarm = _runs(Alarm)
+    is_join = _runs(StreamJoin, AsOfJoin, TableJoin)
+    is_running = _runs(RunningAggregation)
+    is_window = _runs(TimeWindowAggregation, SessionAggregation)
+    is_time_window = _runs(TimeWindowAggregation)
+    has_timers = _runs(TimerFunction)
+    selects_key = _runs(SelectKey)
+    drops = _runs(Filter, FlatMap)
+    keeps_rows = _runs(Operator, Filter, Map, Print, RequireKey, TableJoin)
+    """Whether the step makes at most one event of each, under the same key. A plain `Operator` is a merge."""
+
+    @cached_property
+    def operator(self) -> Operator:
+        """An operator that only answers questions. It is never opened, since all tasks share the step."""
+        return self.make(StepPlan())
+
+    @property
+    def aggregates(self) -> Aggregates:
+        """The step's aggregates, if any."""
+        return self.operator.aggregates if isinstance(self.operator, Aggregation) else Aggregates({})
 
     @property
     def title(self) -> str:
@@ -128,14 +133,25 @@ class Step(msgspec.Struct, frozen=True, eq=False):
         return "aggregate" if self.is_running else self.state.partition(")")[0] + ")"
 
     @property
-    def is_time_window(self) -> bool:
-        """Whether the step has windows that are no sessions."""
-        return self.is_window and self.takes_withdrawals
+    def is_async(self) -> bool:
+        """Whether the function that gets the records is `async`."""
+        return isinstance(self.operator, FunctionOperator | ProcessFunction) and self.operator.function.is_async
+
+    @property
+    def final_windows(self) -> Windows | None:
+        """The step's windows, if a record that is on time gives no result before one of them closes."""
+        return None if self.updates else self.windows
+
+    @property
+    def takes_withdrawals(self) -> bool:
+        """Whether the step is an aggregate in which a corrected result replaces the earlier result."""
+        return self.is_time_window or (isinstance(self.operator, RunningAggregation) and self.operator.ttl is None)
 
     @property
     def may_correct_pairs(self) -> bool:
         """Whether the step is a left or as-of join of streams, whose pairs a later record can make wrong."""
-        return self.is_join and self.timed and not self.is_inner_join
+        operator = self.operator
+        return isinstance(operator, AsOfJoin) or (isinstance(operator, StreamJoin) and operator.keeps_left)
 
     @property
     def keeps_records(self) -> bool:
@@ -145,7 +161,7 @@ class Step(msgspec.Struct, frozen=True, eq=False):
     @property
     def takes_rows(self) -> bool:
         """Whether the step is an aggregate in which an update replaces its row's earlier update."""
-        return self.uses_rows and self.takes_withdrawals
+        return self.aggregates.use_rows and self.takes_withdrawals
 
     @property
     def is_keyed(self) -> bool:
@@ -450,5 +466,6 @@ def _add(
                 number,
                 numbers,
                 feeds_window=feeds_window or node.is_window,
-                whole=whole or number == node.whole_side,
+                # A version from before the app's beginning may still be the newest.
+                whole=whole or (number == RIGHT and isinstance(node.operator, AsOfJoin)),
             )

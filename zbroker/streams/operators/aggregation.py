@@ -30,7 +30,7 @@ class Aggregation(KeyedOperator):
         if plan.keeps_former_sets:
             sets = {name: one for name, one in aggregates.items() if one.is_set}
             aggregates = aggregates | {name: replace(one, accept=as_hashable) for name, one in sets.items()}
-        self._aggregates = Aggregates(aggregates)
+        self.aggregates = Aggregates(aggregates)
         self._set_slots = [slot for slot, aggregate in enumerate(aggregates.values()) if aggregate.is_set]
         self._unsettled: dict[int, Accumulators] = {}
         """By their ids, the accumulators with sets that this transaction has changed."""
@@ -42,7 +42,7 @@ class Aggregation(KeyedOperator):
 
     def _open_members(self, late: str | None = None) -> Members:
         log = ResultLog(self.context, self.prefix + b"M", self.plan.members_budget, late)
-        return Members(self.context, log, self._aggregates, self._sets, self._touch, sorts=self.plan.follows_window)
+        return Members(self.context, log, self.aggregates, self._sets, self._touch, sorts=self.plan.follows_window)
 
     def is_behind(self, until: int) -> bool:
         return super().is_behind(until) or self._sets.has_garbage
@@ -51,12 +51,12 @@ class Aggregation(KeyedOperator):
         """Adds each event to the accumulators under its key of the store, which is loaded. Returns these."""
         values = self.store.values
         targets = [values[key] or self._begin(key) for key in keys]
-        self._aggregates.add(targets, columns, origins)
+        self.aggregates.add(targets, columns, origins)
         self._touch(targets)
         return targets
 
     def _begin(self, key: bytes) -> Accumulators:
-        kept = self.store.values[key] = self._aggregates.initial()
+        kept = self.store.values[key] = self.aggregates.initial()
         return kept
 
     def _touch(self, targets: list[Accumulators]) -> None:
@@ -75,7 +75,7 @@ class Aggregation(KeyedOperator):
         self._unsettled.pop(id(kept), None)
         for slot in self._set_slots:
             self._sets.drop(kept[slot])
-        if len(kept) > len(self._aggregates.all) and kept[-1][BASE]:
+        if len(kept) > len(self.aggregates.all) and kept[-1][BASE]:
             self._forget(kept[-1][BASE])
 
     def _weigh_sets(self, packed: bytes) -> int:
@@ -90,7 +90,7 @@ class Aggregation(KeyedOperator):
             try:
                 if isinstance(kept, Exception):
                     raise kept
-                results.append(origin.key, self._aggregates.result(kept) | window, origin.timestamp, origin)
+                results.append(origin.key, self.aggregates.result(kept) | window, origin.timestamp, origin)
             except Exception as error:
                 raise EventsFailed({origin: error}) from error
 

@@ -30,10 +30,24 @@ class Column(NamedTuple):
 
 
 class Aggregates:
-    """The named aggregates of a step, applied to columns of events."""
+    """The named aggregates of a step, applied to columns of events.
+
+    Attributes:
+        use_rows: whether one uses only each row's newest update if it can: any but `fold`.
+        need_rows: whether one is otherwise wrong even if no row is ever withdrawn: not `last` either.
+        take_updates: whether one is `fold` or `last`, which may keep a row's former version.
+        add_up: whether one, such as a sum, is wrong if it takes each update as a record.
+        are_bounded: whether all accumulators have a bounded size.
+    """
 
     def __init__(self, aggregates: dict[str, Aggregate]) -> None:
         self.all = list(aggregates.values())
+        self.take_updates = any(one.of_updates == "right" for one in self.all)
+        self.has_last = any(one.of_updates == "right" and not one.is_fold for one in self.all)
+        self.use_rows = not all(one.is_fold for one in self.all)
+        self.need_rows = any(one.of_updates != "right" for one in self.all)
+        self.add_up = any(one.of_updates == "wrong" for one in self.all)
+        self.are_bounded = all(one.splits for one in self.all)
         self._initials = [aggregate.initial for aggregate in self.all]
         self._results = [(name, aggregate.result) for name, aggregate in aggregates.items()]
         self._getters = [aggregate.get and Function(aggregate.get) for aggregate in self.all]

@@ -71,7 +71,7 @@ class StreamJoin(RowHistoryOperator):
     def __init__(self, window: JoinWindow, keeps_left: bool, late: str | None, plan: StepPlan) -> None:
         super().__init__(plan)
         self._window = window
-        self._keeps_left = keeps_left
+        self.keeps_left = keeps_left
         self._late = late
         self._uncommitted: dict[bytes, list[bytes]] = {}
         """The store's keys of the records of this transaction, sorted, by side and key."""
@@ -129,7 +129,7 @@ class StreamJoin(RowHistoryOperator):
             if origin.stamp is not None:
                 self.store.insert(self.prefix + b"b" + own, origin.stamp)
             for stored, other in matches.items():
-                if side == RIGHT and self._keeps_left and not self._mark_matched(key, stored):
+                if side == RIGHT and self.keeps_left and not self._mark_matched(key, stored):
                     late[index] = None
                     continue
                 left, right = (packed[index], other) if side == LEFT else (other, packed[index])
@@ -138,7 +138,7 @@ class StreamJoin(RowHistoryOperator):
                     self._append_pair(results, key, pair, origin, (own, stored))
                 else:
                     results.append(key, pair, max(time, _time_of(stored)), origin)
-            if side == LEFT and self._keeps_left and not matches:
+            if side == LEFT and self.keeps_left and not matches:
                 place = [origin.topic, origin.partition, origin.offset, [list(header) for header in origin.headers]]
                 self.store.insert(self._unmatched_key(own), place)
         self.context.report_late(events.take(list(late)), self._late, self._why_late)
@@ -187,11 +187,11 @@ class StreamJoin(RowHistoryOperator):
         self.store.put(stored, None)
         self.store.put(self.prefix + b"c" + stored, None)
         self._removed.add(stored)
-        if side == LEFT and self._keeps_left:
+        if side == LEFT and self.keeps_left:
             self._mark_matched(key, stored)  # it gets no pair without a match
         for other in self._matches(key, side, stored):
             self._withdraw_pair(key, (stored, other))
-            if side == RIGHT and self._keeps_left and not self._matches(key, LEFT, other):
+            if side == RIGHT and self.keeps_left and not self._matches(key, LEFT, other):
                 self.store.put(self._unmatched_key(other), ["join", -1, -1, []])
 
     def _matches(self, key: bytes, side: int, stored: bytes) -> list[bytes]:
@@ -286,7 +286,7 @@ class StreamJoin(RowHistoryOperator):
         if self._totals.edges_size:
             self._forget_edges(entries)
         expired = [stored for _, stored in entries]
-        if self._keeps_left:
+        if self.keeps_left:
             expired += [self.prefix + b"m" + stored for _, stored in entries]
         if self.plan.follows_window:
             expired += [self.prefix + kind + stored for _, stored in entries for kind in (b"b", b"c")]

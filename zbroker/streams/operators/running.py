@@ -44,7 +44,7 @@ class RunningAggregation(Aggregation):
 
     def __init__(self, aggregates: dict[str, Aggregate], ttl: int | None, plan: StepPlan) -> None:
         super().__init__(aggregates, plan)
-        self._ttl = ttl
+        self.ttl = ttl
         self._changed: dict[bytes, int] = {}
         """The time of each key's last record in this transaction."""
         self._origins: dict[bytes, Origin] = {}
@@ -57,10 +57,10 @@ class RunningAggregation(Aggregation):
 
     def open(self, context: Context, prefix: bytes, links: Links) -> None:
         super().open(context, prefix, links)
-        self._lifetimes = Lifetimes(self.store, prefix, self._ttl)
+        self._lifetimes = Lifetimes(self.store, prefix, self.ttl)
         self._waiting = WaitingRoom(self, self._lifetimes)
         self.members = self._open_members()
-        self._rows = PresentRows(self.store, prefix, self._aggregates)
+        self._rows = PresentRows(self.store, prefix, self.aggregates)
         self._row_name = total_name(self.plan.name)
         self._unwritten = self._first_unwritten()
 
@@ -86,13 +86,13 @@ class RunningAggregation(Aggregation):
     @property
     def takes_any_since(self) -> int | None:
         horizon = self.members.log.history.horizon
-        return horizon if horizon > NO_TIME and self._ttl is None else None
+        return horizon if horizon > NO_TIME and self.ttl is None else None
 
     def process(self, events: Events, _side: int) -> None:
         if any(map(attrgetter("row"), events.origins)):
             self._take_updates(events.where(attrgetter("is_update")))
             events = events.where(lambda origin: not origin.is_update)
-        if self.plan.gets_results and self._ttl is None:
+        if self.plan.gets_results and self.ttl is None:
             events, named = split_by_names(events)
             self._take_members(named)
         elif self.plan.gets_results and any(origin.result for origin in events.origins):
@@ -102,7 +102,7 @@ class RunningAggregation(Aggregation):
 
     def _take_updates(self, events: Events) -> None:
         keys = self._load(events)
-        columns = self._rows.add(events, self._aggregates.columns(events, self.context.warn_for_pipeline))
+        columns = self._rows.add(events, self.aggregates.columns(events, self.context.warn_for_pipeline))
         origins = events.origins
         if any(map(attrgetter("repeats"), origins)):
             # `fold` must not get an update twice.
@@ -153,7 +153,7 @@ class RunningAggregation(Aggregation):
         keys = self._load(events)
         changed = []
         for index, members in self.members.log.withdraw(events, names).items():
-            if self._ttl is None and self.members.withdraw(keys[index], names[index], members):
+            if self.ttl is None and self.members.withdraw(keys[index], names[index], members):
                 changed.append(index)
         self._note_changes(events.take(changed))
 
@@ -173,7 +173,7 @@ class RunningAggregation(Aggregation):
             if number:
                 self._start_anew(events.keys[first], keys[first])
             part = events.slice(first, end)
-            columns = self._aggregates.columns(part, self.context.warn_for_pipeline)
+            columns = self.aggregates.columns(part, self.context.warn_for_pipeline)
             targets = self._add(keys[first:end], columns, part.origins)
             if self.plan.gets_results:
                 self.members.add_to_bases(targets, columns, part.origins)
@@ -222,7 +222,7 @@ class RunningAggregation(Aggregation):
         with_rows = self._with_rows() if self._rows.exist else {}
         self._settle()
         may_be_empty = self._shrunk or self.plan.gets_results
-        hides_outdated = self._ttl is not None and self.plan.replaces_updates  # the row would be withdrawn at once
+        hides_outdated = self.ttl is not None and self.plan.replaces_updates  # the row would be withdrawn at once
         for key, time in self._changed.items():
             kept = self.store.values[self.prefix + b"k" + key]
             if may_be_empty and self._is_empty(key, kept):
@@ -264,8 +264,8 @@ class RunningAggregation(Aggregation):
 
     def _is_empty(self, key: bytes, kept: Accumulators) -> bool:
         """Returns whether all that a key has got is withdrawn."""
-        if len(kept) > len(self._aggregates.all):
-            return is_empty(kept, self._aggregates) and not self._rows.has_rows(key)
+        if len(kept) > len(self.aggregates.all):
+            return is_empty(kept, self.aggregates) and not self._rows.has_rows(key)
         return (
             key in self._shrunk
             and not self._rows.has_rows(key)
@@ -280,7 +280,7 @@ class RunningAggregation(Aggregation):
             self._append_result(self._results, self._origin(key, time), kept, {})
         if key not in self._shrunk:
             return
-        if any(aggregate.is_fold for aggregate in self._aggregates.all):
+        if any(aggregate.is_fold for aggregate in self.aggregates.all):
             self.store.put(self.prefix + b"E" + key, True)
         else:
             self.store.values[self.prefix + b"k" + key] = None
@@ -294,12 +294,12 @@ class RunningAggregation(Aggregation):
 
     def entries(self, local: LocalStore, prefix: bytes, key: bytes | None) -> Iterator[tuple[bytes, Any]]:
         store = StateStore(local, 0)
-        former = FormerMembers(store, prefix, self._aggregates)
-        rows = PresentRows(store, prefix, self._aggregates)
+        former = FormerMembers(store, prefix, self.aggregates)
+        rows = PresentRows(store, prefix, self.aggregates)
         sets = DistinctSets(store, prefix)
         entries = super().entries(local, prefix, key)
-        for owner, kept in entries if self._ttl is None else unexpired(local, prefix, entries):
+        for owner, kept in entries if self.ttl is None else unexpired(local, prefix, entries):
             whole = rows.on_top_of(owner, former.on_top_of(kept, owner, NO_TIME, END_OF_TIME), sets)
             if isinstance(whole, Exception):
                 raise whole
-            yield owner, self._aggregates.result(whole)
+            yield owner, self.aggregates.result(whole)

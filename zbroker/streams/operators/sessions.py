@@ -78,7 +78,7 @@ class SessionAggregation(RowHistoryOperator, WindowAggregation):
     def process(self, events: Events, _side: int) -> None:
         self._load(events)
         late = []
-        columns = [column.items for column in self._aggregates.columns(events, self.context.warn_for_pipeline)]
+        columns = [column.items for column in self.aggregates.columns(events, self.context.warn_for_pipeline)]
         rows = zip(events.keys, events.times, self._watermarks(events), *columns, strict=True)
         last_closed = self._totals.latest - self._lifetime if self.has_history else NO_TIME
         for index, (key, time, watermark, *items) in enumerate(rows):
@@ -139,8 +139,8 @@ class SessionAggregation(RowHistoryOperator, WindowAggregation):
         return sessions
 
     def _combine(self, sessions: list[Accumulators], items: list[Any], origin: Origin) -> Accumulators:
-        kept, *others = sessions or [self._aggregates.initial()]
-        for slot, (aggregate, item) in enumerate(zip(self._aggregates.all, items, strict=True)):
+        kept, *others = sessions or [self.aggregates.initial()]
+        for slot, (aggregate, item) in enumerate(zip(self.aggregates.all, items, strict=True)):
             merge = self._sets.merge if aggregate.is_set else aggregate.merge
             try:
                 if item is not None:
@@ -279,7 +279,7 @@ class SessionAggregation(RowHistoryOperator, WindowAggregation):
         older = Series(StateStore(local, 0), prefix + b"s")
         for owner, newest in KeyedOperator.entries(self, local, prefix, key):
             sessions = [session for _, session in older.between(owner, NO_TIME, END_OF_TIME)] + sorted(newest, key=_end)
-            yield owner, [self._aggregates.result(one[2]) | {"start": one[0], "end": one[1]} for one in sessions]
+            yield owner, [self.aggregates.result(one[2]) | {"start": one[0], "end": one[1]} for one in sessions]
 
 
 def _inherit(session: Session, given: list[Bounds]) -> None:

@@ -96,7 +96,7 @@ class TimeWindowAggregation(WindowAggregation):
 
     def open(self, context: Context, prefix: bytes, links: Links) -> None:
         super().open(context, prefix, links)
-        self._panes = Panes(self.store, prefix, self._windows, self._aggregates)
+        self._panes = Panes(self.store, prefix, self._windows, self.aggregates)
         # An alarm cannot take back what a part of a window has raised, so a slow clock gets the time to fill it.
         patience = reach_of(self._windows) if self.plan.feeds_alarm else 0
         self._waiting = WaitingWindows(context, prefix, patience)
@@ -147,7 +147,7 @@ class TimeWindowAggregation(WindowAggregation):
         if refused or gone or len(keys) > len(events):
             events = events.take(indexes)
         warn = self.context.warn_for_pipeline
-        columns = self._aggregates.partial_columns(events) if are_partial else self._aggregates.columns(events, warn)
+        columns = self.aggregates.partial_columns(events) if are_partial else self.aggregates.columns(events, warn)
         if panes:
             first = dict(zip(reversed(keys), reversed(range(len(keys))), strict=True))
             begun = {key: (first[key], pane) for key, pane in panes.items()}
@@ -351,10 +351,10 @@ class TimeWindowAggregation(WindowAggregation):
     def _shown(self, windows: list[Window]) -> Iterator[Window]:
         """Yields the windows that have input left, and those whose empty result has to replace a row in the topic."""
         for number, (key, start, end, kept) in enumerate(windows):
-            if isinstance(kept, Exception) or not is_empty(kept, self._aggregates):
+            if isinstance(kept, Exception) or not is_empty(kept, self.aggregates):
                 yield key, start, end, kept
             elif (self._changes and not self.plan.replaces_updates) or (self.plan.is_shown and number in self._given):
-                yield key, start, end, self._aggregates.initial()
+                yield key, start, end, self.aggregates.initial()
 
     def _close(self, windows: list[Window]) -> None:
         if not windows:
@@ -406,18 +406,18 @@ class TimeWindowAggregation(WindowAggregation):
 
     def entries(self, local: LocalStore, prefix: bytes, key: bytes | None) -> Iterator[tuple[bytes, Any]]:
         self.store, self.prefix = StateStore(local, 0), prefix
-        self._panes = Panes(self.store, prefix, self._windows, self._aggregates)
+        self._panes = Panes(self.store, prefix, self._windows, self.aggregates)
         if key is None:
             scheduled = self.store.committed_keys(prefix + b"t", prefix + b"u", -1)
         else:
             heads = TimeIndex(self.store, prefix + b"t").heads_after(NO_TIME, 8)
             scheduled = [head + key for head in heads if self.store.get(head + key) is not None]
-        former = FormerMembers(self.store, prefix, self._aggregates)
+        former = FormerMembers(self.store, prefix, self.aggregates)
         found: dict[bytes, list[Any]] = {}
         for owner, start, end, kept in self._with_panes(scheduled, set(self._marks(scheduled, END_OF_TIME))):
             if isinstance(kept, Exception):
                 raise kept
             whole = former.on_top_of(kept, owner, start, end)
-            if not is_empty(whole, self._aggregates):
-                found.setdefault(owner, []).append(self._aggregates.result(whole) | {"start": start, "end": end})
+            if not is_empty(whole, self.aggregates):
+                found.setdefault(owner, []).append(self.aggregates.result(whole) | {"start": start, "end": end})
         yield from found.items()

@@ -77,6 +77,7 @@ def plan_stage(
         step = planned.step
         later = [one.step for _, one in lineage.later_steps(stage, planned.target)]
         follows_window = lineage.has_windows(*step.inputs)
+        is_bounded = step.is_window and step.aggregates.are_bounded
         held_back = added.get(planned.prefix, 0)
         lead = int(follows_window and step.is_join and step.timed)  # the end of a window counts as the ms before it
         replaces_updates = update_rules.replaces_updates(
@@ -100,15 +101,15 @@ def plan_stage(
             delay=step.grace - held_back + step.reach + lead,
             lag=lags[index] + held_back,
             lateness=lineage.own_lateness(step),
-            budget=budget(step, is_bounded=step.is_bounded),
-            members_budget=members_budget(*step.inputs, is_bounded=step.is_bounded),
+            budget=budget(step, is_bounded=is_bounded),
+            members_budget=members_budget(*step.inputs, is_bounded=is_bounded),
             names_results=any(one.keeps_records for one in later),
             replaces_updates=replaces_updates,
             table=table_version if repeats_rows or update_rules.writes_table(stage, planned) else "",
             gets_rows=step.is_join and step.keeps_rows and update_rules.passes_rows(stage, planned),
             reads_compacted=step.is_alarm and lineage.has_only_topics(step.inputs[0], compacted),
             feeds_alarm=step.is_window and any(one.is_alarm for one in later),
-            keeps_former_last=progress.began_before_0_27 and step.is_running and step.takes_each_update,
+            keeps_former_last=progress.began_before_0_27 and step.is_running and step.aggregates.take_updates,
             keeps_former_sets=progress.began_before_0_27,
             refuses_repeats=update_rules.refuses_repeats(step),
             keeps_float_keys=progress.first_format < 2,

@@ -124,10 +124,10 @@ class TableReader:
         self._context = context
         self._progress = progress
         taker = taker_of(stage, planned)
-        self._needs_rows = self._takes_rows or (taker is not None and taker.needs_rows)
-        self._may_warn = self._all_rows or (taker is not None and taker.needs_rows)
+        self._needs_rows = self._takes_rows or (taker is not None and taker.aggregates.need_rows)
+        self._may_warn = self._all_rows or (taker is not None and taker.aggregates.need_rows)
         """`last` is right even if each update counts as a record."""
-        self._has_last = taker is not None and taker.has_last
+        self._has_last = taker is not None and taker.aggregates.has_last
         self._counts_versions = is_compacted and is_aggregated(stage, planned)
         self._hides_rows = taker is not None and hides_rows(stage, planned.target)
         self._clears_alarms = is_compacted and clears_alarm(stage, planned)

@@ -39,7 +39,7 @@ def has_lasting_effect(stage: Stage, index: int) -> bool:
         return False
     origins = origins_of(stage.steps[index].step.inputs[0])
     gets_rows_again = all(isinstance(origin, Step) and origin.is_running for origin in origins)
-    are_replaced = all(step.is_running and step.takes_rows and not step.takes_each_update for step in keepers)
+    are_replaced = all(step.is_running and step.takes_rows and not step.aggregates.take_updates for step in keepers)
     return not (gets_rows_again and are_replaced)
 
 
@@ -54,9 +54,9 @@ def replaces_updates(
         return bool(stage.pipeline.table)
     if not taker.takes_rows or (step.is_running and taker.is_window):
         return False
-    if keeps_former_last and not taker.needs_rows:  # its state has no rows, so it cannot tell which are left
+    if keeps_former_last and not taker.aggregates.need_rows:  # its state has no rows, so it cannot tell which are left
         return False
-    if counts_updates and not taker.adds_up:  # earlier versions refused a sum of updates
+    if counts_updates and not taker.aggregates.add_up:  # earlier versions refused a sum of updates
         warn(former_rule(stage))
         return False
     return True

@@ -61,7 +61,7 @@ def _rule(stage: Stage, index: int, settings: TaskSettings, former: Rule, warn: 
     if wanted == "shared" or not is_time_window:
         return wanted
     limited: Rule = "key" if can_follow_keys(stage, index) else "shared"
-    if any(step.sets_lateness for step in windows):
+    if any(step.allowed_lateness is not None for step in windows):
         return limited
     if not can_take_back(stage, index):
         if former == "history":
@@ -76,7 +76,7 @@ def _can_keep_rows(stage: Stage, index: int, settings: TaskSettings, former: Rul
     if lateness_of(*steps[0].inputs):
         return False
     if steps[0].is_window:
-        return can_take_back(stage, index) and not any(step.sets_lateness for step in steps)
+        return can_take_back(stage, index) and all(step.allowed_lateness is None for step in steps)
     keepers = [(later, one) for later, one in later_steps(stage, stage.steps[index].target) if one.step.keeps_records]
 
     def has_history(later: Stage, planned: PlannedStep) -> bool:
@@ -90,7 +90,7 @@ def _can_keep_rows(stage: Stage, index: int, settings: TaskSettings, former: Rul
     return all(
         has_history(later, one)
         if one.step.may_correct_pairs
-        else one.step.is_window or one.step.takes_withdrawals or one.step.is_inner_join or one.step.is_alarm
+        else one.step.is_window or one.step.takes_withdrawals or one.step.is_join or one.step.is_alarm
         for later, one in keepers
     )
 
