@@ -1,6 +1,7 @@
 """The waiting that Windows uses works with sockets on every system, so it is tested on all."""
 
 import contextlib
+import select
 import selectors
 import socket
 
@@ -20,6 +21,16 @@ def waiting():
         outer.register(waker.reader, READABLE)
         yield outer, inner, waker
         waker.close()
+
+
+@pytest.mark.parametrize("calls", [1, 1000])
+def test_one_wait_takes_all_calls(calls):
+    with contextlib.closing(Waker()) as waker:
+        for _ in range(calls):
+            waker.wake()
+        assert select.select([waker.reader], [], [], PATIENCE)[0]
+        waker.wait(PATIENCE)
+        assert not select.select([waker.reader], [], [], 0)[0]
 
 
 def test_a_waker_is_readable_until_it_is_drained(waiting):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from math import inf
 from time import monotonic
 from typing import Any
@@ -10,12 +11,12 @@ from celery import signals
 from celery.worker.consumer.mingle import Mingle
 from kombu.transport import virtual
 
+from zbroker.base.system.waiting import Waker
 from zbroker.celery.channel import Channel
 from zbroker.celery.failures import Unavailable, Unreachable, connection_errors
 from zbroker.celery.namespace import flush_all, is_in_task, namespace_of
 from zbroker.celery.options import read_options
 from zbroker.celery.refusals import check_worker
-from zbroker.celery.waker import Waker
 from zbroker.client.admin.admin import Admin
 from zbroker.client.latch import WAIT_MAX
 from zbroker.version import __version__
@@ -36,6 +37,8 @@ class Transport(virtual.Transport):  # type: ignore[misc]
     implements = virtual.Transport.implements.extend(
         asynchronous=True, exchange_type=frozenset(["direct", "topic", "fanout"])
     )
+    _waker: Waker | None = None
+    """Made when it is needed, since most connections only send."""
 
     def __init__(self, client: Any, **options: Any) -> None:
         super().__init__(client, **options)
@@ -43,8 +46,6 @@ class Transport(virtual.Transport):  # type: ignore[misc]
         self.state = self._namespace.state
         # A task's first step is to connect, and Kombu tries that for so long.
         client.connect_timeout = min(client.connect_timeout or inf, self._namespace.options.delivery_timeout)
-        self._waker: Waker | None = None
-        """Made when it is needed, since most connections only send."""
         self._hub: Any = None
         self._timer_at = -inf
 
@@ -79,10 +80,15 @@ class Transport(virtual.Transport):  # type: ignore[misc]
             hub.remove(self._get_waker().reader)
         super().close_connection(connection)
 
+    def __del__(self) -> None:
+        if self._waker is not None:  # not earlier: another thread could write to a descriptor that has a new owner
+            self._waker.close()
+
     def _wake(self) -> None:
         """Has the loop look at the channels. Any thread may call it."""
         if self._waker is not None:
-            self._waker.wake()
+            with contextlib.suppress(OSError):  # full, and so readable; or closed
+                self._waker.wake()
 
     def drain_events(self, _connection: Any, timeout: float | None = None) -> None:
         """Gives one message to its consumer, or raises `TimeoutError` after `timeout` seconds."""

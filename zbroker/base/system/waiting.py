@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import select
 import selectors
@@ -59,6 +60,19 @@ class Waker:
             """Closes both descriptors."""
             os.close(self.reader)
             os.close(self.writer)
+
+    def clear(self) -> None:
+        """Forgets all calls of `wake` so far."""
+        with contextlib.suppress(OSError):
+            while self.drain():
+                pass
+
+    def wait(self, seconds: float) -> None:
+        """Waits for `wake` alone, and clears it."""
+        with BriefSelector() as selector:
+            selector.register(self.reader, READABLE)
+            selector.select(seconds)
+        self.clear()
 
 
 class SelectInnerSelector(selectors.SelectSelector):
