@@ -17,6 +17,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from bench import peers
+from bench.harness.command import recording
 from bench.harness.results import Results, head
 from bench.harness.worker import BenchError
 from bench.lan import goals
@@ -48,17 +49,13 @@ def main(argv: Sequence[str]) -> int:
         else:
             versions[name] = system.version()
     found.head = head(["python -m bench lan", *argv], versions, runs=args.runs, seconds=args.seconds)
-    try:
+    with recording(found, args.json):
         for case in args.cases:
             runs = range(args.runs)
             runs_by_cluster = [[run] for run in runs] if case.late_nodes else [list(runs)]
             systems = [name for name in versions if name in case.systems]
             for name, shared_runs in itertools.product(systems, runs_by_cluster):
                 measure(case, name, shared_runs, args, found)
-    except KeyboardInterrupt:
-        found.fail("", "", "", "interrupted")
-    if args.json:
-        found.write(args.json)
     missed = [row for row in found.rows if goals.is_missed(row)]
     for row in missed:
         print(f"MISSED: {row.case}: {row.metric} {row.values}, with a goal of {goals.limit_of(row):g}")

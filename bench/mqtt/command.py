@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from bench.harness import keys
+from bench.harness.command import recording
 from bench.harness.results import Results, head
 from bench.harness.session import Plan, Session
 from bench.mqtt import goals
@@ -40,15 +41,11 @@ def main(argv: Sequence[str]) -> int:
     versions = {system.name: system.version() for system in systems}
     command = ["python -m bench mqtt", *argv]
     found.head = head(command, versions, runs=args.runs, seconds=args.seconds)
-    try:
+    with recording(found, args.json):
         for case in args.cases:
             runs = 1 if case.name == CROWD else args.runs  # memory hardly varies, and NATS takes long to get there
             plan = Plan(runs=runs, seconds=args.seconds)
             Session(plan, systems, [case], found, lambda line: print(line, flush=True)).run()
-    except KeyboardInterrupt:
-        found.fail("", "", "", "interrupted")
-    if args.json:
-        found.write(args.json)
     print("", *table.lines(found), "", sep="\n")
     return goals.GOALS.judge(found)
 

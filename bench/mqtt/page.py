@@ -6,6 +6,7 @@ from bench.harness.results import Results, Row
 from bench.mqtt import cases
 from bench.mqtt.command import SECONDS
 from bench.mqtt.servers import SYSTEMS
+from bench.report.features import describe_run
 from bench.report.figures import is_lower_bound, with_spread
 
 TITLES = {
@@ -34,12 +35,8 @@ def faults(results: Results) -> dict[str, bool]:
 
 def conditions(results: Results) -> str:
     """Returns a sentence on what was run, where, and beside what."""
-    head, machine, versions = results.head, results.head["machine"], results.head["versions"]
-    return (
-        f"`python -m bench mqtt` measured commit `{head['commit']}` on {head['date'].split()[0]}: "
-        f"{machine['cores']} cores ({machine['cpu']}), Python {machine['python']}, "
-        f"beside Mosquitto {versions['mosquitto']} and NATS {versions['nats']}.\n"
-    )
+    versions = results.head["versions"]
+    return f"{describe_run('mqtt', results)}, beside Mosquitto {versions['mosquitto']} and NATS {versions['nats']}.\n"
 
 
 def medians(results: Results) -> list[list[str]]:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from bench.harness.results import Results
+from bench.report.features import beside_postgres, by_system
 from bench.sql.goals import SYSTEMS
-from bench.views import page as views_page
 
 
 def faults(results: Results) -> dict[str, bool]:
@@ -12,11 +14,5 @@ def faults(results: Results) -> dict[str, bool]:
     return {"it is of --quick": results.head["quick"]}
 
 
-def conditions(results: Results) -> str:
-    """Returns a sentence on what was run, where, and beside what."""
-    return views_page.conditions(results, "sql")
-
-
-def medians(results: Results) -> list[list[str]]:
-    """Returns a table with its header: a column for each system, and a row for each figure."""
-    return views_page.medians(results, SYSTEMS)
+conditions = partial(beside_postgres, "sql")
+medians = partial(by_system, SYSTEMS)

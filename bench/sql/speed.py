@@ -6,10 +6,15 @@ import math
 import resource
 import statistics
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from types import ModuleType
 from typing import Any, NamedTuple
 
+import psycopg
+
+from bench.harness.results import Results
 from bench.harness.worker import BenchError
+from bench.peers.base import Client, Unsupported
 from bench.sql import goals
 from bench.sql.port import Connection
 from bench.sql.site import Site
@@ -28,6 +33,25 @@ class Figure(NamedTuple):
     metric: str
     value: float
     system: str = goals.PORT
+
+
+def measure(name: str, run: Callable[[], Iterator[Figure]], names: ModuleType, found: Results, skipped: str) -> None:
+    """Adds a measurement's figures to the results, unless an answer is wrong.
+
+    Args:
+        names: the command's module `goals`.
+        skipped: the system that is noted as skipped if the measurement cannot run here.
+    """
+    began = time.monotonic()
+    try:
+        for case, metric, value, system in list(run()):
+            client = Client(names.SYSTEMS[system], (), frozenset(), python=True)
+            found.add(names.SCENARIO, case, system, client, metric, value)
+    except Unsupported as reason:
+        found.skip(skipped, names.SCENARIO, name, str(reason))
+    except (BenchError, psycopg.Error) as error:
+        found.fail(goals.PORT, names.SCENARIO, name, str(error))
+    print(f"{name}: took {time.monotonic() - began:.0f} s", flush=True)
 
 
 def warm(site: Site) -> Iterator[Figure]:

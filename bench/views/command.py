@@ -19,6 +19,7 @@ from typing import NamedTuple
 import duckdb
 
 from bench.harness import keys
+from bench.harness.command import new_parser, parse_cases, recording
 from bench.harness.results import Results, head
 from bench.harness.worker import BenchError
 from bench.peers.base import Client, Unsupported
@@ -61,17 +62,16 @@ def main(argv: Sequence[str]) -> int:
     found = Results()
     versions = {goals.VIEW: f"DuckDB {duckdb.__version__}"}
     found.head = head(["python -m bench views", *argv], versions, **size._asdict())
-    try:
-        with tempfile.TemporaryDirectory(prefix="bench-views-") as folder, Site(Path(folder), size) as site:
-            if any(one.case in (goals.HISTORY, goals.IDLE, goals.RESTART) for one in args.todo):
-                site.hours.program.check()  # starts the worker, which can load the week while memory is measured
-            for measurement in args.todo:
-                measure(site, measurement, found)
-            found.head["versions"] |= site.versions
-    except KeyboardInterrupt:
-        found.fail("", "", "", "interrupted")
-    if args.json:
-        found.write(args.json)
+    with (
+        recording(found, args.json),
+        tempfile.TemporaryDirectory(prefix="bench-views-") as folder,
+        Site(Path(folder), size) as site,
+    ):
+        if any(one.case in (goals.HISTORY, goals.IDLE, goals.RESTART) for one in args.todo):
+            site.hours.program.check()  # starts the worker, which can load the week while memory is measured
+        for measurement in args.todo:
+            measure(site, measurement, found)
+        found.head["versions"] |= site.versions
     print("", *table.medians(found), *table.omissions(found), sep="\n")
     return goals.GOALS.judge(found)
 
@@ -94,19 +94,12 @@ def measure(site: Site, measurement: Measurement, found: Results) -> None:
 
 def arguments(argv: Sequence[str]) -> argparse.Namespace:
     """Returns what the command line says, with the chosen measurements as `todo`."""
-    names = "; ".join(dict.fromkeys(one.case for one in measurements()))
-    parser = argparse.ArgumentParser(
-        "python -m bench views", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    parser.add_argument("--case", default="", help=f"only cases whose name has this in it: {names}")
+    parser = new_parser("views", __doc__)
     parser.add_argument("--scale", type=float, default=1.0, help="a factor for the numbers of records and rows")
     parser.add_argument("--runs", type=int, default=3, help="3; memory is measured once")
     parser.add_argument("--seconds", type=float, default=goals.SECONDS, help="of a run: %(default)g")
-    parser.add_argument("--json", type=Path, help="where every value goes")
-    args = parser.parse_args(argv)
-    args.todo = [one for one in measurements() if args.case in one.case]
-    if not args.todo:
-        parser.error(f"no case has {args.case!r} in its name; there are: {names}")
+    args = parse_cases(parser, argv, (one.case for one in measurements()))
+    args.todo = [one for one in measurements() if one.case in args.todo]
     if args.runs < 1 or args.seconds <= 0 or args.scale <= 0:
         parser.error("--scale, --runs and --seconds must be above 0")
     return args

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from functools import partial
 
 from bench.harness.results import Results
-from bench.report.figures import number, with_spread
-from bench.views.goals import POSTGRES, SECONDS, SYSTEMS, VIEW
+from bench.report.features import beside_postgres, by_system
+from bench.views.goals import SECONDS, SYSTEMS
 
 
 def faults(results: Results) -> dict[str, bool]:
@@ -17,21 +17,5 @@ def faults(results: Results) -> dict[str, bool]:
     }
 
 
-def conditions(results: Results, command: str = "views") -> str:
-    """Returns a sentence on what was run, where, and beside what."""
-    head, machine, versions = results.head, results.head["machine"], results.head["versions"]
-    return (
-        f"`python -m bench {command}` measured commit `{head['commit']}` on {head['date'].split()[0]}: "
-        f"{machine['cores']} cores ({machine['cpu']}), Python {machine['python']}, "
-        f"{versions[VIEW]}, beside PostgreSQL {versions[POSTGRES]}.\n"
-    )
-
-
-def medians(results: Results, systems: Mapping[str, str] = SYSTEMS) -> list[list[str]]:
-    """Returns a table with its header: a column for each system, and a row for each figure."""
-    cells: dict[str, dict[str, str]] = {}
-    for row in results.rows:
-        cell = with_spread(row) if len(row.values) > 1 else f"**{number(row.median)}**"
-        cells.setdefault(f"{row.case}: {row.metric}", {})[row.system] = cell
-    body = [[title, *(found.get(system, "") for system in systems)] for title, found in cells.items()]
-    return [["case", *systems.values()], *body]
+conditions = partial(beside_postgres, "views")
+medians = partial(by_system, SYSTEMS)

@@ -19,6 +19,7 @@ from pathlib import Path
 
 import duckdb
 
+from bench.harness.command import new_parser, recording
 from bench.harness.results import Results, head
 from bench.peers.base import Client, Unsupported
 from bench.report import table
@@ -43,19 +44,14 @@ def main(argv: Sequence[str]) -> int:
         for case, job in cases.items()
     }
     found.head = head(["python -m bench wide", *argv], versions, quick=args.quick, case=args.case, runs=runs, jobs=jobs)
-    try:
-        with tempfile.TemporaryDirectory(prefix="bench-wide-") as inputs:
-            for feature, cases in args.todo.items():
-                with (
-                    tempfile.TemporaryDirectory(dir=inputs) as folder,
-                    Site(Path(folder), FEATURES[feature][0], calls) as site,
-                ):
-                    for case, job in cases.items():
-                        measure(site, case, job, runs, found)
-    except KeyboardInterrupt:
-        found.fail("", "", "", "interrupted")
-    if args.json:
-        found.write(args.json)
+    with recording(found, args.json), tempfile.TemporaryDirectory(prefix="bench-wide-") as inputs:
+        for feature, cases in args.todo.items():
+            with (
+                tempfile.TemporaryDirectory(dir=inputs) as folder,
+                Site(Path(folder), FEATURES[feature][0], calls) as site,
+            ):
+                for case, job in cases.items():
+                    measure(site, case, job, runs, found)
     print(*table.aligned(page.medians(found)), *table.omissions(found), sep="\n")
     is_met = all(goal.is_met(growth) for goal, growth in page.goals(found).measured(found))
     return 0 if is_met and not found.failed else 1
@@ -96,12 +92,8 @@ def measure(site: Site, case: str, job: Job, runs: int, found: Results) -> None:
 def arguments(argv: Sequence[str]) -> argparse.Namespace:
     """Returns what the command line says. `todo` has the chosen jobs, by feature and by the name of their case."""
     features = "; ".join(FEATURES)
-    parser = argparse.ArgumentParser(
-        "python -m bench wide", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
+    parser = new_parser("wide", __doc__, quick="a tenth of the sizes, once")
     parser.add_argument("--case", default="", help=f"only jobs whose name has this in it. Names begin with: {features}")
-    parser.add_argument("--quick", action="store_true", help="a tenth of the sizes, once; never published")
-    parser.add_argument("--json", type=Path, help="where every value goes")
     args = parser.parse_args(argv)
     args.todo = {}
     for feature, (_, jobs) in FEATURES.items():

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from bench.harness.goals import Goal, Goals
 from bench.harness.results import Results
+from bench.report.features import describe_run
 from bench.report.figures import number
 
 SCENARIO = "wide"
@@ -38,11 +39,7 @@ def faults(results: Results) -> dict[str, bool]:
 
 def conditions(results: Results) -> str:
     """Returns a sentence on what was run, and where."""
-    head, machine = results.head, results.head["machine"]
-    return (
-        f"`python -m bench wide` measured commit `{head['commit']}` on {head['date'].split()[0]}: "
-        f"{machine['cores']} cores ({machine['cpu']}), Python {machine['python']}, {head['versions'][OWN]}.\n"
-    )
+    return f"{describe_run('wide', results)}, {results.head['versions'][OWN]}.\n"
 
 
 def medians(results: Results) -> list[list[str]]:

@@ -10,20 +10,17 @@ from __future__ import annotations
 
 import argparse
 import tempfile
-import time
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 
 import duckdb
-import psycopg
 
 from bench.harness import keys
+from bench.harness.command import new_parser, parse_cases, recording
 from bench.harness.results import Results, head
-from bench.harness.worker import BenchError
-from bench.peers.base import Client, Unsupported
 from bench.report import table
-from bench.sql.speed import Figure
+from bench.sql.speed import Figure, measure
 from bench.years import cases, goals
 from bench.years.site import FULL, QUICK, Site
 
@@ -56,47 +53,22 @@ def main(argv: Sequence[str]) -> int:
     versions = {goals.OWN: f"DuckDB {duckdb.__version__}"}
     found.head = head(["python -m bench years", *argv], versions, quick=args.quick, **size._asdict())
     against = args.against and args.against.absolute()
-    try:
-        with tempfile.TemporaryDirectory(prefix="bench-years-") as folder, Site(Path(folder), size, against) as site:
-            for name in args.todo:
-                measure(site, name, found)
-            found.head["versions"] |= site.versions
-    except KeyboardInterrupt:
-        found.fail("", "", "", "interrupted")
-    if args.json:
-        found.write(args.json)
+    with (
+        recording(found, args.json),
+        tempfile.TemporaryDirectory(prefix="bench-years-") as folder,
+        Site(Path(folder), size, against) as site,
+    ):
+        for name in args.todo:
+            measure(name, partial(MEASUREMENTS[name], site), goals, found, skipped=goals.OWN)
+        found.head["versions"] |= site.versions
     print("", *table.medians(found), *table.omissions(found), sep="\n")
     return goals.GOALS.judge(found)
 
 
-def measure(site: Site, name: str, found: Results) -> None:
-    """Adds a measurement's figures to the results, unless an answer is wrong."""
-    began = time.monotonic()
-    try:
-        for case, metric, value, system in list(MEASUREMENTS[name](site)):
-            client = Client(goals.SYSTEMS[system], (), frozenset(), python=True)
-            found.add(goals.SCENARIO, case, system, client, metric, value)
-    except Unsupported as reason:
-        found.skip(goals.OWN, goals.SCENARIO, name, str(reason))
-    except (BenchError, psycopg.Error) as error:
-        found.fail(goals.OWN, goals.SCENARIO, name, str(error))
-    print(f"{name}: took {time.monotonic() - began:.0f} s", flush=True)
-
-
 def arguments(argv: Sequence[str]) -> argparse.Namespace:
     """Returns what the command line says, with the names of the chosen measurements as `todo`."""
-    names = "; ".join(MEASUREMENTS)
-    parser = argparse.ArgumentParser(
-        "python -m bench years", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    parser.add_argument("--case", default="", help=f"only cases whose name has this in it: {names}")
+    parser = new_parser("years", __doc__, quick="few readings, once")
     parser.add_argument(
         "--against", type=Path, metavar="CHECKOUT", help=f"of 0.25.1, the commit {goals.EARLIER_COMMIT}"
     )
-    parser.add_argument("--quick", action="store_true", help="few readings, once; never published")
-    parser.add_argument("--json", type=Path, help="where every value goes")
-    args = parser.parse_args(argv)
-    args.todo = [name for name in MEASUREMENTS if args.case in name]
-    if not args.todo:
-        parser.error(f"no case has {args.case!r} in its name; there are: {names}")
-    return args
+    return parse_cases(parser, argv, MEASUREMENTS)

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from bench.harness.results import Results
-from bench.views import page as views_page
+from bench.report.features import beside_postgres, by_system
 from bench.years.goals import CHECKOUT, EARLIER_COMMIT, SYSTEMS
 
 
@@ -16,11 +18,5 @@ def faults(results: Results) -> dict[str, bool]:
     }
 
 
-def conditions(results: Results) -> str:
-    """Returns a sentence on what was run, where, and beside what."""
-    return views_page.conditions(results, "years")
-
-
-def medians(results: Results) -> list[list[str]]:
-    """Returns a table with its header: a column for each system, and a row for each figure."""
-    return views_page.medians(results, SYSTEMS)
+conditions = partial(beside_postgres, "years")
+medians = partial(by_system, SYSTEMS)

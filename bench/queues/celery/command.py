@@ -12,10 +12,10 @@ import importlib.metadata
 import importlib.util
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from pathlib import Path
 from typing import NamedTuple
 
 from bench.harness import keys
+from bench.harness.command import new_parser, recording
 from bench.harness.results import Results, head
 from bench.harness.worker import BenchError
 from bench.peers.base import Client
@@ -49,16 +49,13 @@ def main(argv: Sequence[str]) -> int:
     keys.choose(False)
     versions = installed(found, with_peers=args.peers != "none")
     found.head = head(["python -m bench queues celery", *argv], versions, quick=args.quick, **size._asdict())
-    try:
-        with contextlib.ExitStack() as stack:
-            sites = [stack.enter_context(Site(system, setting)) for setting in goals.SETTINGS for system in versions]
-            measure(sites, size, found)
-    except BenchError as error:
-        found.fail("", goals.SCENARIO, "", str(error))
-    except KeyboardInterrupt:
-        found.fail("", "", "", "interrupted")
-    if args.json:
-        found.write(args.json)
+    sites = (Site(system, setting) for setting in goals.SETTINGS for system in versions)
+    with recording(found, args.json):
+        try:
+            with contextlib.ExitStack() as stack:
+                measure([stack.enter_context(site) for site in sites], size, found)
+        except BenchError as error:
+            found.fail("", goals.SCENARIO, "", str(error))
     print()
     for case, metric in dict.fromkeys((row.case, row.metric) for row in found.rows):
         cells = (f"{row.system} {number(row.median):<8}" for row in found.of(goals.SCENARIO, case, metric))
@@ -69,10 +66,8 @@ def main(argv: Sequence[str]) -> int:
 
 def arguments(argv: Sequence[str]) -> argparse.Namespace:
     """Returns what the command line says."""
-    parser = argparse.ArgumentParser("python -m bench queues celery", description=__doc__)
+    parser = new_parser("queues celery", __doc__, quick="one short run")
     parser.add_argument("--peers", choices=["all", "none"], default="all")
-    parser.add_argument("--quick", action="store_true", help="one short run; never published")
-    parser.add_argument("--json", type=Path, help="where every value goes")
     args = parser.parse_args(argv)
     if not importlib.util.find_spec("celery"):
         parser.error("Celery on zbroker needs the extra `celery`")

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from bench.harness.results import Results
 from bench.queues.celery.goals import FLUSHED, OWN, SYSTEMS
-from bench.views import page as views_page
+from bench.report.features import by_system, describe_run
 
 
 def faults(results: Results) -> dict[str, bool]:
@@ -14,14 +16,9 @@ def faults(results: Results) -> dict[str, bool]:
 
 def conditions(results: Results) -> str:
     """Returns a sentence on what was run, where, and beside what."""
-    head, machine, versions = results.head, results.head["machine"], results.head["versions"]
-    return (
-        f"`python -m bench queues celery` measured commit `{head['commit']}` on {head['date'].split()[0]}: "
-        f"{machine['cores']} cores ({machine['cpu']}) with a load of {machine['load_before']:g} before the run, "
-        f"Python {machine['python']}, {versions[OWN]}. The peer: Redis {versions[FLUSHED]}.\n"
-    )
+    load, versions = results.head["machine"]["load_before"], results.head["versions"]
+    run = describe_run("queues celery", results, f" with a load of {load:g} before the run")
+    return f"{run}, {versions[OWN]}. The peer: Redis {versions[FLUSHED]}.\n"
 
 
-def medians(results: Results) -> list[list[str]]:
-    """Returns a table with its header: a column for each system, and a row for each figure."""
-    return views_page.medians(results, SYSTEMS)
+medians = partial(by_system, SYSTEMS)
