@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import shutil
 
@@ -57,35 +58,12 @@ def test_a_running_worker_gets_only_the_unfinished_tasks_of_the_backup(tmp_path)
         assert second.poll() is None, shop.said("second")
 
 
-@pytest.mark.parametrize("kept", ["shop.celery", "door-events"])
-def test_a_topic_with_a_task_and_a_topic_that_is_not_celerys_are_in_the_way(tmp_path, kept):
-    def create(admin):
-        admin.create_topics(["shop-control", "door-events"], partitions=1, **SETTINGS)
-        admin.create_topic("shop.celery")
-        admin.declare_queue("shop.celery", "shop.celery")
-
-    with running_node(tmp_path / "node") as node:
-        with Admin(node.servers, PATIENCE) as admin:
-            create(admin)
-        backup(node.servers, tmp_path / "saved", timeout=PATIENCE)
-        replace_disk(node)
-        with Admin(node.servers, PATIENCE) as admin, Producer(node.servers) as producer:
-            create(admin)
-            if kept == "shop.celery":
-                admin.delete_topic("door-events")
-                producer.send(kept, b"task").result()
-            before = {topic.name: topic.id for topic in admin.topics()}
-            with pytest.raises(TopicExists, match=f"nothing is restored: {kept};"):
-                restore(node.servers, tmp_path / "saved", timeout=PATIENCE)
-            assert {topic.name: topic.id for topic in admin.topics()} == before
-
-
-@pytest.fixture
-def new_cluster(tmp_path):
+@contextlib.contextmanager
+def made_again(tmp_path, *like_control):
     """Yields a node on which a worker has made its topics again, the backup's folder, and an `Admin`."""
 
     def create(admin):
-        admin.create_topic("shop-control", partitions=1, **SETTINGS)
+        admin.create_topics(["shop-control", *like_control], partitions=1, **SETTINGS)
         admin.create_topic("shop.celery")
         admin.declare_queue("shop.celery", "shop.celery")
 
@@ -97,6 +75,24 @@ def new_cluster(tmp_path):
         with Admin(node.servers, PATIENCE) as admin:
             create(admin)
             yield node, tmp_path / "saved", admin
+
+
+@pytest.fixture
+def new_cluster(tmp_path):
+    with made_again(tmp_path) as made:
+        yield made
+
+
+@pytest.mark.parametrize("kept", ["shop.celery", "door-events"])
+def test_a_topic_with_a_task_and_a_topic_that_is_not_celerys_are_in_the_way(tmp_path, kept):
+    with made_again(tmp_path, "door-events") as (node, saved, admin), Producer(node.servers) as producer:
+        if kept == "shop.celery":
+            admin.delete_topic("door-events")
+            producer.send(kept, b"task").result()
+        before = {topic.name: topic.id for topic in admin.topics()}
+        with pytest.raises(TopicExists, match=f"nothing is restored: {kept};"):
+            restore(node.servers, saved, timeout=PATIENCE)
+        assert {topic.name: topic.id for topic in admin.topics()} == before
 
 
 def before_first_call(monkeypatch, name, step):
