@@ -6,8 +6,7 @@ import random
 
 from gateways.mqtt.machines import ServerProcess
 
-from zbroker.client.admin.requests import AdminRequests
-from zbroker.gateways.mqtt.process.host import admin_request
+from zbroker.client.admin.requests import AdminRequests, admin_request
 from zbroker.gateways.mqtt.process.main import REQUEST_TIMEOUT_S
 from zbroker.testing.simulator.clients import FallibleClient
 from zbroker.testing.simulator.timeline import MS

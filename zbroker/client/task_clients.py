@@ -13,8 +13,7 @@ from typing import Any
 
 from zbroker.base.text import command_line
 from zbroker.client.admin import operations, queue_operations
-from zbroker.client.admin.admin import Admin
-from zbroker.client.admin.partition_history import run_operation
+from zbroker.client.admin.admin import Admin, run_operation
 from zbroker.client.producer.producer import Producer
 from zbroker.client.worker.shared_connection import SharedConnection
 from zbroker.errors import (

@@ -7,9 +7,9 @@ import zmq
 from support.bridges import fill
 
 from zbroker.client.admin.batch_client import BatchClient
+from zbroker.client.admin.requests import admin_request
 from zbroker.data.bridge.outbound.first_start import choose_start
 from zbroker.data.bridge.settings import BridgeSettings, parse_sink, parse_source
-from zbroker.gateways.mqtt.process.host import admin_request
 from zbroker.protocol import messages
 from zbroker.protocol.markers import encode_fence
 

@@ -545,7 +545,8 @@ def _warn_of_expiry(
     admin: Admin, partitions: Mapping[TopicPartition, PartitionDescription], start: Start, until: int | None
 ) -> None:
     """Warns of each partition in which records of the period have expired."""
-    from zbroker.client.admin.partition_history import find_topic, run_operation
+    from zbroker.client.admin.admin import run_operation
+    from zbroker.client.admin.partition_history import find_topic
     from zbroker.client.expiry import find_expiry_note
     from zbroker.client.periods import Period
 

@@ -18,9 +18,10 @@ import msgspec
 
 from zbroker.base.text import quote_word
 from zbroker.cli.loading.key_spelling import Spelling
+from zbroker.client.admin.admin import run_operation
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.operations import ask
-from zbroker.client.admin.partition_history import PartitionHistory, find_topic, run_operation
+from zbroker.client.admin.partition_history import PartitionHistory, find_topic
 from zbroker.client.admin.requests import GroupCoordinator
 from zbroker.client.consumer.offset_committer import Transaction
 from zbroker.client.lineage import ancestors_of

@@ -31,6 +31,7 @@ from zbroker.client.admin.operations import OffsetSpec, Operation, Result, Voter
 from zbroker.client.admin.requests import AdminRequest, AdminRequests
 from zbroker.client.admin.schema_operations import Encoding, SchemaSource
 from zbroker.client.admin.selected_records import parse_selection
+from zbroker.client.admin.suspension import retry_if_suspended
 from zbroker.client.admin.user_operations import Grants, new_user
 from zbroker.client.base_client import BaseClient, parse_server_argument, require
 from zbroker.client.consumer.consumer_settings import check_choice, parse_start
@@ -917,3 +918,8 @@ def _counts(partitions: int | None, replicas: int | None) -> dict[str, int]:
     """Those that are given, as settings."""
     counts = {"partitions": partitions, "replicas": replicas}
     return {setting: count for setting, count in counts.items() if count is not None}
+
+
+def run_operation(client: Admin, operation: Callable[[], Operation[Result]]) -> Result:
+    """Runs an operation that may be repeated, and runs it again if this process was suspended meanwhile."""
+    return retry_if_suspended(lambda: client._run(operation()), client._timeout)

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple, cast
 
 from zbroker.client.admin import queue_operations, service_operations, user_operations
-from zbroker.client.admin.admin import Admin
+from zbroker.client.admin.admin import Admin, run_operation
 from zbroker.client.admin.operations import (
     Kind,
     Operation,
@@ -25,14 +25,13 @@ from zbroker.client.admin.operations import (
     metadata,
     new_request_id,
     optional_request,
+    past_end,
     reader_of,
     send_all,
 )
-from zbroker.client.admin.past_ends import past_end
 from zbroker.client.admin.requests import AdminRequest, AdminRequests, GroupCoordinator, QueueCoordinator, target_of
 from zbroker.client.admin.right_probes import PROBE_PASSED, manage_probe, write_probe
 from zbroker.client.admin.sampling import sample_records
-from zbroker.client.admin.suspension import retry_if_suspended
 from zbroker.client.network.network_client import Body, ReplyOrError
 from zbroker.client.network.request_size import split_list
 from zbroker.client.periods import ALWAYS, Period
@@ -95,11 +94,11 @@ class BatchClient(Admin):
 
     def metadata(self) -> messages.MetadataReply:
         """Returns the metadata of the cluster and of all topics except internal topics."""
-        return retry_if_suspended(lambda: self._run(metadata(None)), self._timeout)
+        return run_operation(self, lambda: metadata(None))
 
     def transactions_topic(self) -> messages.Topic:
         """Returns the metadata of `__transactions`, which have an error if the topic is unknown or forbidden."""
-        reply = retry_if_suspended(lambda: self._run(metadata([TRANSACTIONS_TOPIC])), self._timeout)
+        reply = run_operation(self, lambda: metadata([TRANSACTIONS_TOPIC]))
         return next(topic for topic in reply.topics if topic.name == TRANSACTIONS_TOPIC)
 
     def feature_level(self) -> int:
@@ -128,9 +127,7 @@ class BatchClient(Admin):
         packs: bool = False,
     ) -> FetchedBatches:
         """Returns committed batches from an offset on. `PartitionReader.fetch_as` has the arguments and errors."""
-        return retry_if_suspended(
-            lambda: self._run(read_batches(topic, partition, offset, epoch, size, period, packs)), self._timeout
-        )
+        return run_operation(self, lambda: read_batches(topic, partition, offset, epoch, size, period, packs))
 
     def sample(self, topic: messages.Topic, count: int, take: Callable[[Record], None], *, oldest: bool) -> None:
         """Calls `take` with the records of a topic's last `count` offsets, or of its first."""
@@ -150,9 +147,8 @@ class BatchClient(Admin):
             timeout=int(self._timeout * 1000),
         )  # fmt: skip
         tp = TopicPartition(topic.name, partition)
-        return retry_if_suspended(
-            lambda: self._run(ask(message, messages.RestoreRecordsReply, tp, timeout=self._timeout, body=batches)),
-            self._timeout,
+        return run_operation(
+            self, lambda: ask(message, messages.RestoreRecordsReply, tp, timeout=self._timeout, body=batches)
         ).end_offset
 
     def check_manage_right(self, name: str) -> None:
@@ -217,7 +213,7 @@ class BatchClient(Admin):
 
     def stopped_services(self) -> list[str]:
         """Returns the names of the stopped services."""
-        return retry_if_suspended(lambda: self._run(service_operations.stopped_services()), self._timeout)
+        return run_operation(self, lambda: service_operations.stopped_services())
 
     def restore_stop(self, name: str) -> None:
         """Stops a service as `stop_service` does, even if no node's file has its entry yet."""
@@ -248,9 +244,7 @@ class BatchClient(Admin):
 
         def fetch(partitions: list[messages.TopicPartitions] | None) -> messages.FetchOffsetsReply:
             message, coordinator = messages.FetchOffsets(group=group, partitions=partitions), GroupCoordinator(group)
-            return retry_if_suspended(
-                lambda: self._run(ask(message, messages.FetchOffsetsReply, coordinator)), self._timeout
-            )
+            return run_operation(self, lambda: ask(message, messages.FetchOffsetsReply, coordinator))
 
         reply = fetch(None)
         with contextlib.suppress(NotReady):
@@ -303,7 +297,7 @@ class BatchClient(Admin):
 
     def declared_queues(self) -> list[messages.Queue]:
         """Returns the queues for which the user has a right."""
-        return retry_if_suspended(lambda: self._run(queue_operations.declared()), self._timeout)
+        return run_operation(self, lambda: queue_operations.declared())
 
     def queue_cursors(self, queue: str) -> messages.DescribeQueueReply:
         """Returns a queue's description, including its committed cursors.
@@ -362,7 +356,7 @@ class BatchClient(Admin):
         message: messages.DescribeQueue | messages.ListJobs | messages.AlterJobs | messages.RevokeTasks,
         kind: type[Kind],
     ) -> Kind:
-        return retry_if_suspended(lambda: self._run(ask(message, kind, QueueCoordinator(message.queue))), self._timeout)
+        return run_operation(self, lambda: ask(message, kind, QueueCoordinator(message.queue)))
 
 
 class StreamsClient(BatchClient):

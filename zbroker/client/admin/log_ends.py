@@ -5,9 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import cast
 
-from zbroker.client.admin.admin import Admin
+from zbroker.client.admin.admin import Admin, run_operation
 from zbroker.client.admin.operations import list_offsets, reader_of
-from zbroker.client.admin.partition_history import run_operation
 from zbroker.client.partition_reader import NamedPartition
 from zbroker.client.periods import ALWAYS, Period
 from zbroker.client.records import TopicPartition

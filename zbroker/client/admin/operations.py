@@ -15,7 +15,7 @@ import msgspec
 
 from zbroker.base.units import Address
 from zbroker.client.admin.disk_usage import disk_usage
-from zbroker.client.admin.requests import AdminRequest, Target, target_of
+from zbroker.client.admin.requests import AdminRequest, Target, admin_request
 from zbroker.client.logger import log
 from zbroker.client.network.network_client import Body, ReplyOrError
 from zbroker.client.network.request_size import names_fit
@@ -95,9 +95,8 @@ async def ask(message: messages.Request, kind: type[Kind], target: Target = None
 async def exchange(message: messages.Request, body: Body = None, **options: Any) -> tuple[Any, Body]:
     """Sends a request to the node that can answer it. This is the `Exchange` of operations."""
     frames: list[Body] = []
-    on_body = frames.append if isinstance(message, messages.Fetch) else None  # it would lengthen another's timeout
-    reply = await ask(message, messages.Message, target_of(message), body=body, on_body=on_body, **options)
-    return reply, frames[0] if frames else None
+    (outcome,) = await send_all([admin_request(message, body, frames.append, **options)])
+    return expect_reply(outcome, messages.Message), frames[0] if frames else None
 
 
 def reader_of(topic: messages.Topic, partition: int, **options: Any) -> PartitionReader:
@@ -447,6 +446,12 @@ async def list_offsets(
         AdminRequest(messages.ListOffsets(*one, isolation=isolation, **fields), tp) for tp, one in asked.items()
     ]
     return dict(zip(asked, await send_all(requests), strict=True))
+
+
+async def past_end(tp: TopicPartition, topic_id: str | None, ago_ms: int, **options: Any) -> messages.ListOffsetsReply:
+    """Returns the first offset that could not be read so long ago, or an earlier one, which may repeat records."""
+    request = messages.ListOffsets(tp.topic, topic_id, tp.partition, ago=max(1, ago_ms) * 1000, errs_early=True)
+    return await ask(request, messages.ListOffsetsReply, tp, **options)
 
 
 def describe(topic: messages.Topic, stats: dict[int, messages.PartitionStats]) -> TopicDescription:

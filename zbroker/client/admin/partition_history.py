@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Literal
 
 from zbroker.client.admin import operations
-from zbroker.client.admin.admin import Admin
+from zbroker.client.admin.admin import Admin, run_operation
 from zbroker.client.admin.batch_client import read_batches
-from zbroker.client.admin.operations import Operation, Result
-from zbroker.client.admin.suspension import retry_if_suspended
 from zbroker.client.batch_records import records_of
 from zbroker.client.lineage import Lineage
 from zbroker.client.positions import Absence, absence_in
@@ -30,11 +28,6 @@ STEP_BACK_MAX = 8192
 def find_topic(client: Admin, name: str) -> messages.Topic:
     """Returns a topic's metadata, with its ancestors. Raises `UnknownTopic`."""
     return run_operation(client, lambda: operations.find_topic(name))[1]
-
-
-def run_operation(client: Admin, operation: Callable[[], Operation[Result]]) -> Result:
-    """Runs an operation that only reads, and runs it again if this process was suspended meanwhile."""
-    return retry_if_suspended(lambda: client._run(operation()), client._timeout)
 
 
 class PartitionHistory:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from itertools import islice
+from typing import Any
 
 import msgspec
 
@@ -107,6 +108,14 @@ class AdminRequest(msgspec.Struct, frozen=True):
     def outlasts_slow_link(self) -> bool:
         """Whether it carries batches, in either direction. The call's timeout then counts from the last progress."""
         return self.body is not None or self.on_body is not None
+
+
+def admin_request(
+    message: messages.Request, body: Body, on_body: Callable[[Body], None], **options: Any
+) -> AdminRequest:
+    """Returns a request to the node that can answer it. Only a fetch calls `on_body`, which lengthens its timeout."""
+    is_fetch = isinstance(message, messages.Fetch)
+    return AdminRequest(message, target_of(message), body=body, on_body=on_body if is_fetch else None, **options)
 
 
 class _HeldRequest(msgspec.Struct, frozen=True):

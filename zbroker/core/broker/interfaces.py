@@ -51,11 +51,6 @@ class RequestContext(msgspec.Struct, frozen=True):
     principal: User = ANONYMOUS
     screen: Screen | None = None
 
-    @property
-    def delimited(self) -> bool:
-        """Whether the client sends an envelope, as a REQ socket does."""
-        return bool(self.envelope)
-
 
 class WaitingProducer(msgspec.Struct):
     """A request that waits until the offsets from `base_offset` to below `next_offset` are safe.

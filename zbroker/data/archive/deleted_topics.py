@@ -15,8 +15,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from zbroker.client.admin import operations
-from zbroker.client.admin.admin import Admin
-from zbroker.client.admin.partition_history import run_operation
+from zbroker.client.admin.admin import Admin, run_operation
 from zbroker.client.lineage import ancestors_of
 from zbroker.data.archive.continuation import generations_of
 from zbroker.data.archive.files import DataFile, Generation

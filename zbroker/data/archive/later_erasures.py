@@ -10,10 +10,9 @@ from collections.abc import Callable, Sequence
 from typing import TypeVar
 
 from zbroker.client.admin import operations
-from zbroker.client.admin.admin import Admin
+from zbroker.client.admin.admin import Admin, run_operation
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.log_ends import Listed, list_ends
-from zbroker.client.admin.partition_history import run_operation
 from zbroker.errors import TopicChanged
 from zbroker.protocol import messages
 from zbroker.protocol.erasures import erasures_after

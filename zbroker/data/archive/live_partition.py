@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
+from zbroker.client.admin.admin import run_operation
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.log_ends import may_hold_back
-from zbroker.client.admin.partition_history import PartitionHistory, run_operation
+from zbroker.client.admin.partition_history import PartitionHistory
 from zbroker.client.expiry import find_newest_before
 from zbroker.client.periods import EARLIEST, LATEST, Period
 from zbroker.client.positions import find_resumption

@@ -7,8 +7,8 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 
+from zbroker.client.admin.admin import run_operation
 from zbroker.client.admin.batch_client import BatchClient
-from zbroker.client.admin.partition_history import run_operation
 from zbroker.client.batch_records import records_of, records_of_run
 from zbroker.client.expiry import find_arrival
 from zbroker.client.periods import ALWAYS, Period

@@ -5,8 +5,7 @@ from __future__ import annotations
 from math import inf
 
 from zbroker.client.admin import operations
-from zbroker.client.admin.admin import Admin
-from zbroker.client.admin.partition_history import run_operation
+from zbroker.client.admin.admin import Admin, run_operation
 from zbroker.client.base_client import BaseClient
 from zbroker.client.consumer.consumer import Consumer
 from zbroker.client.producer.producer import Producer

@@ -24,9 +24,8 @@ import msgspec
 from zbroker.base.local_state import local_state_folder
 from zbroker.base.system.locks import create_locked, lock_file, remove_locked_file
 from zbroker.base.system.users import make_private
-from zbroker.client.admin.admin import Admin
+from zbroker.client.admin.admin import Admin, run_operation
 from zbroker.client.admin.operations import metadata
-from zbroker.client.admin.partition_history import run_operation
 from zbroker.data.archive.checked_files import CheckedFiles
 from zbroker.data.columns.cleaning import remove_deleted
 from zbroker.data.columns.parts import Part

@@ -150,11 +150,6 @@ def unqualified(expression: Node, tables: Collection[str]) -> Node:
     return bare
 
 
-def column_named(name: str) -> Node:
-    """Returns a node that refers to a column."""
-    return {"class": "COLUMN_REF", "type": "COLUMN_REF", "column_names": [name]}
-
-
 def _listed(parameters: Any) -> list[Any]:
     return list(parameters) if isinstance(parameters, list | tuple) else []
 

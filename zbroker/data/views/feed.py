@@ -13,8 +13,9 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
 
+from zbroker.client.admin.admin import run_operation
 from zbroker.client.admin.batch_client import BatchClient
-from zbroker.client.admin.partition_history import PartitionHistory, run_operation
+from zbroker.client.admin.partition_history import PartitionHistory
 from zbroker.client.expiry import find_newest_before
 from zbroker.client.periods import ALWAYS, EARLIEST, LATEST, Period
 from zbroker.data.archive.later_erasures import list_current_ends

@@ -14,8 +14,8 @@ import duckdb
 import msgspec
 
 from zbroker.client.admin import operations
+from zbroker.client.admin.admin import run_operation
 from zbroker.client.admin.batch_client import StreamsClient
-from zbroker.client.admin.partition_history import run_operation
 from zbroker.client.network.network_client import Body, ReplyOrError
 from zbroker.client.partition_reader import NamedPartition
 from zbroker.data.archive.folders import archived_topics, is_rewritten

@@ -13,10 +13,11 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 import duckdb
 import pyarrow as pa
 
+from zbroker.client.admin.admin import run_operation
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.erase_operations import compact_topic
 from zbroker.client.admin.log_ends import list_ends
-from zbroker.client.admin.partition_history import PartitionHistory, find_topic, run_operation
+from zbroker.client.admin.partition_history import PartitionHistory, find_topic
 from zbroker.client.periods import EARLIEST, LATEST, Period
 from zbroker.client.producer.producer import Producer
 from zbroker.client.records import Headers, Record

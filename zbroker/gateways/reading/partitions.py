@@ -9,8 +9,7 @@ from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
-from zbroker.client.admin.operations import Operation, Result, ask
-from zbroker.client.admin.past_ends import past_end
+from zbroker.client.admin.operations import Operation, Result, ask, past_end
 from zbroker.client.periods import ALWAYS, Period
 from zbroker.client.positions import Absence, Verdict, absence_in, judge
 from zbroker.client.records import Record, TopicPartition

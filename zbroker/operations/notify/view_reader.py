@@ -6,8 +6,8 @@ from math import inf
 from time import monotonic
 from typing import TYPE_CHECKING
 
+from zbroker.client.admin.admin import run_operation
 from zbroker.client.admin.operations import ask
-from zbroker.client.admin.partition_history import run_operation
 from zbroker.client.table.table import KeyValueTable
 from zbroker.errors import ClientClosed, Forbidden, InvalidRequest, UnknownTopic, ZBrokerError
 from zbroker.operations.notify.context import Context

@@ -18,7 +18,7 @@ from zbroker.base import listening
 from zbroker.base.dns import resolve_host
 from zbroker.base.units import Address
 from zbroker.client.admin.cluster import Cluster
-from zbroker.client.admin.requests import AdminRequest, target_of
+from zbroker.client.admin.requests import admin_request
 from zbroker.client.network.network_client import Body
 from zbroker.client.runner import OnReply
 from zbroker.gateways.mqtt.interfaces import Level, Socket
@@ -32,12 +32,6 @@ ACCEPTS_A_TURN = 32
 ACCEPT_PAUSE_S = 0.5
 
 logger = logging.getLogger("zbroker.mqtt")
-
-
-def admin_request(message: messages.Request, body: Buffer | None, on_body: Callable[[Body], None]) -> AdminRequest:
-    """Returns a request of the server with the node that can answer it."""
-    is_fetch = isinstance(message, messages.Fetch)
-    return AdminRequest(message, target_of(message), body=body, on_body=on_body if is_fetch else None)
 
 
 class LoopHost:

@@ -6,8 +6,8 @@ from collections.abc import Iterable
 from functools import partial
 
 from zbroker.client.admin import operations
+from zbroker.client.admin.admin import run_operation
 from zbroker.client.admin.batch_client import BatchClient
-from zbroker.client.admin.partition_history import run_operation
 from zbroker.client.admin.requests import AdminRequest
 from zbroker.client.partition_reader import NamedPartition
 from zbroker.client.records import TopicPartition

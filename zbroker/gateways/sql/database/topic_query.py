@@ -9,9 +9,9 @@ from typing import NamedTuple
 
 import duckdb
 
+from zbroker.client.admin.admin import run_operation
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.log_ends import list_ends
-from zbroker.client.admin.partition_history import run_operation
 from zbroker.client.expiry import find_expiry_note
 from zbroker.client.periods import ALWAYS, LATEST, Period
 from zbroker.data.archive.columns import RAW_COLUMNS
