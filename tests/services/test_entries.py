@@ -48,7 +48,7 @@ def test_an_entry_is_one_of_all_nodes_and_runs_in_the_folder_of_its_file(tmp_pat
         (["command: a", "nodes: [hal]"], 1, "did you mean 'hall'"),
         (["command: a", "nodes: hall"], 1, "such as [hall]"),
         (["command: a", "nodes: all", "one_of: all"], 2, "both 'nodes'"),
-        (["command: a", "schedule: 0 2 * * *"], 1, "a schedule needs 'nodes'"),
+        (["command: a", "one_of: all", "schedule: 0 2 * * *"], 2, "a schedule needs 'nodes'"),
         (["command: a", "nodes: all", "schedule: 0 25 * * *"], 2, "bad hour"),
         (["command: a", "nodes: all", "schedule: 0 2 30 2 *"], 2, "bad day"),
         (["command: a", "timeout: 1h"], 1, "add a 'schedule'"),
@@ -70,7 +70,7 @@ def test_an_entry_is_one_of_all_nodes_and_runs_in_the_folder_of_its_file(tmp_pat
         (["zbroker: app run a.py --afresh --yes"], 0, "once by hand"),
         (["command: python3 -m zbroker app run --yes --afresh a.py"], 0, "once by hand"),
         (["zbroker: console"], 0, "a link that signs in"),
-        (["zbroker: bridge sub:tcp://hall:1 topic:a"], 0, "store twice"),
+        (["zbroker: bridge sub:tcp://hall:1 topic:a", "one_of: all"], 0, "store twice"),
     ],
 )
 def test_a_node_refuses_a_wrong_entry_with_its_line(lines, line, says):
@@ -91,9 +91,58 @@ def test_what_a_shell_would_take_as_text_stays_text():
     assert service.words == ("a", "%t_%p", "mqtt://h/$SYS/#", "$B", ">c", ";", "d \\ e", "f>g")
 
 
-def test_a_cluster_with_keys_needs_a_key_for_each_service():
-    with pytest.raises(ConfigError, match="needs a 'key'"):
-        config.loads(text_of("command: a") + "  key: cluster.key\n")
+@pytest.mark.parametrize(
+    "lines", [["command: a", "schedule: '@daily'"], ["zbroker: sql"], ["zbroker: bridge sub:tcp://hall:1 topic:a"]]
+)
+def test_a_service_that_cannot_move_stays_on_the_first_node_when_the_cluster_grows(lines, tmp_path):
+    grown = text_of(*lines)
+    alone = grown.replace(', store: "127.0.0.1:5560"', "")
+    for text in alone, grown, grown.replace("node: hall", "node: store"):
+        (service,) = config.loads(text).services
+        assert (service.one_of, service.nodes) == (False, ("hall",))
+    (tmp_path / "dev.yaml").write_text("services:\n" + grown.partition("services:\n")[2])
+    (service,) = read_dev_services(tmp_path / "dev.yaml", ["n1", "n2"], None)
+    assert (service.one_of, service.nodes) == (False, ("n1",))
+
+
+@pytest.mark.parametrize(
+    "lines",
+    [["zbroker: sql --listen=0.0.0.0:5532"], ["zbroker: sql", "one_of: all"], ["zbroker: web"], ["command: sql"]],
+)
+def test_other_services_move(lines):
+    (service,) = config.loads(text_of(*lines)).services
+    assert (service.one_of, service.nodes) == (True, ("hall", "store"))
+
+
+@pytest.mark.parametrize("command", ["view run --config views.yaml", "notify", "backup nas", "sql"])
+def test_a_command_without_an_open_socket_borrows_the_clusters_key(command, tmp_path):
+    def key(*lines, cluster="  key: secret/cluster.key\n"):
+        (service,) = config.loads(text_of(f"zbroker: {command}", *lines) + cluster, tmp_path / "node.yaml").services
+        return service.key
+
+    assert key() == tmp_path / "secret/cluster.key"
+    assert key("key: own.key") == tmp_path / "own.key"
+    assert key(cluster="") is None
+
+
+@pytest.mark.parametrize(
+    "entry",
+    [
+        "command: backup",
+        "zbroker: app run a.py",
+        "zbroker: work a --queue b -- sql",
+        "zbroker: bridge pull:tcp://127.0.0.1:1 topic:a --bind",
+        "zbroker: bridge --config bridges.yaml",
+        "zbroker: web",
+        "zbroker: kafka",
+        "zbroker: console --behind-proxy",
+        "zbroker: consume a",
+    ],
+)
+def test_any_other_service_needs_its_own_key(entry):
+    with pytest.raises(ConfigError, match="needs a 'key'") as caught:
+        config.loads(text_of(entry) + "  key: cluster.key\n")
+    assert caught.value.details["line"] == FIRST_LINE - 1
 
 
 @pytest.mark.parametrize(

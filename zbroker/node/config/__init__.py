@@ -270,7 +270,7 @@ def _services(fields: Mapping[str, YamlValue], cluster: YamlValue, config: Confi
     if "dev_services" in fields:  # `zbroker dev --services` writes this key
         return read_dev_services(_path(fields["dev_services"], "the path of a YAML file"), names, key)
     shared = cluster.fields(_CLUSTER_KEYS, expected="a cluster").get("services")
-    return read_services(fields.get("services"), shared, config.node, names, has_keys=key is not None)
+    return read_services(fields.get("services"), shared, config.node, names, key)
 
 
 def _path(item: YamlValue, expected: str) -> Path:

@@ -124,9 +124,7 @@ nodes:
 #     nodes: all                 # a copy on each node
 #   nightly:
 #     zbroker: backup /mnt/nas/zbroker
-#     key: cluster.key
-#     nodes: [{first}]
-#     schedule: "0 2 * * *"
+#     schedule: "0 2 * * *"      # on {first}, the first node
 """
 _DEFAULTS = """\
 # topics: {partitions: 4}        # defaults for new topics

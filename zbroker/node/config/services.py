@@ -51,6 +51,7 @@ class Needs(msgspec.Struct, frozen=True):
     reports: bool = False  # it can fail without ending, and may tell its node what it moves and waits for
     is_notifier: bool = False
     serves_tls: bool = False  # with --tls-cert, whose files it follows, and whose end it tells its node
+    borrows_key: bool = False  # it runs no user's program, and has no socket without a login: `key` is optional
 
 
 COMMANDS = {
@@ -59,10 +60,11 @@ COMMANDS = {
     "work": Needs(runs_own_code=True, rereads_program=True),
     "table lock": Needs(runs_own_code=True),
     "bridge": Needs(reports=True),
-    "view run": Needs(reports=True),
-    "notify": Needs(reports=True, is_notifier=True),
+    "view run": Needs(reports=True, borrows_key=True),
+    "notify": Needs(reports=True, is_notifier=True, borrows_key=True),
+    "backup": Needs(borrows_key=True),
     "web": Needs(serves_tls=True),
-    "sql": Needs(serves_tls=True),
+    "sql": Needs(serves_tls=True, borrows_key=True),
     "console": Needs(serves_tls=True),
     "kafka": Needs(serves_tls=True),
 }
@@ -116,25 +118,25 @@ class ServiceConfig(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def read_services(
-    own: YamlValue | None, shared: YamlValue | None, node: str, nodes: Sequence[str], *, has_keys: bool
+    own: YamlValue | None, shared: YamlValue | None, node: str, nodes: Sequence[str], cluster_key: Path | None
 ) -> tuple[ServiceConfig, ...]:
     """Returns the services of the cluster's file (`shared`) and of the node's file (`own`)."""
     services: dict[str, ServiceConfig] = {}
     for name, (key, value) in _entries(shared).items():
-        fields = _fields(key, value, has_keys=has_keys)
+        fields = _fields(key, value)
         listed = _listed_nodes(fields, nodes, known=nodes)
-        services[name] = _service(name, fields, listed, is_shared=True, has_keys=has_keys)
+        services[name] = _with_key(_service(name, fields, listed, is_shared=True), key, fields, cluster_key)
     for name, (key, value) in _entries(own).items():
         if name in services:
             key.fail(f"the service {name!r} is in the cluster's file too; give one of them another name")
-        fields = _fields(key, value, has_keys=has_keys)
+        fields = _fields(key, value)
         for placement in ("nodes", "one_of"):
             if placement in fields:
                 fields[placement].fail(
                     f"found {placement!r} in a node's file, whose services run on that node; remove it, or move the "
                     "service to the cluster's file"
                 )
-        services[name] = _service(name, fields, (node,), is_shared=False, has_keys=has_keys)
+        services[name] = _with_key(_service(name, fields, (node,), is_shared=False), key, fields, cluster_key)
     return tuple(services.values())
 
 
@@ -148,7 +150,7 @@ def read_dev_services(file: Path, nodes: Sequence[str], key: Path | None) -> tup
     listed: tuple[str, ...]
     services = []
     for name, (name_item, value) in _entries(entries["services"][1]).items():
-        fields = _fields(name_item, value, has_keys=False)
+        fields = _fields(name_item, value)
         if "node" in entries:
             listed = (nodes[0],)
         else:
@@ -156,7 +158,7 @@ def read_dev_services(file: Path, nodes: Sequence[str], key: Path | None) -> tup
         for each in listed:
             stand_ins.setdefault(each, each if each in nodes else nodes[len(stand_ins) % len(nodes)])
         placed = tuple(dict.fromkeys(stand_ins[each] for each in listed))
-        service = _service(name, fields, placed, is_shared="node" not in entries, has_keys=False)
+        service = _service(name, fields, placed, is_shared="node" not in entries)
         services.append(msgspec.structs.replace(service, key=key))
     return tuple(services)
 
@@ -208,7 +210,7 @@ def _entries(item: YamlValue | None) -> dict[str, tuple[YamlValue, YamlValue]]:
     return entries
 
 
-def _fields(key: YamlValue, value: YamlValue, *, has_keys: bool) -> dict[str, YamlValue]:
+def _fields(key: YamlValue, value: YamlValue) -> dict[str, YamlValue]:
     """Returns an entry's keys, once they fit together."""
     name = key.string("a service's name")
     if not _NAME.fullmatch(name):
@@ -221,11 +223,27 @@ def _fields(key: YamlValue, value: YamlValue, *, has_keys: bool) -> dict[str, Ya
     for setting in ("timeout", "catch_up"):
         if setting in fields and "schedule" not in fields:
             fields[setting].fail(f"found {setting!r}, which applies to scheduled runs; remove it, or add a 'schedule'")
-    if has_keys and "key" not in fields:
-        key.fail(
-            f"the service {name!r} needs a 'key', since the cluster has keys; `zbroker user add` writes a key file"
-        )
     return fields
+
+
+def _with_key(
+    service: ServiceConfig, name: YamlValue, fields: Mapping[str, YamlValue], cluster_key: Path | None
+) -> ServiceConfig:
+    """Returns a service with the key file that it runs with: its own, or the cluster's if it may borrow that."""
+    if cluster_key is None:
+        return service
+    if "key" in fields:
+        return msgspec.structs.replace(service, key=_path(fields["key"], "the path of a key file"))
+    if not service.needs.borrows_key:
+        name.fail(
+            f"the service {service.name!r} needs a 'key', since the cluster has keys; `zbroker user add` writes a key "
+            "file"
+        )
+    return msgspec.structs.replace(service, key=cluster_key)
+
+
+def _path(item: YamlValue, expected: str) -> Path:
+    return paths.absolute(paths.file_path(item, expected))
 
 
 def _listed_nodes(
@@ -252,16 +270,27 @@ def _listed_nodes(
     return tuple(listed)
 
 
-def _service(
-    name: str, fields: Mapping[str, YamlValue], nodes: tuple[str, ...], *, is_shared: bool, has_keys: bool
-) -> ServiceConfig:
+def _is_tied_to_a_machine(words: Sequence[str]) -> bool:
+    """Returns whether a move would break the command after `zbroker`, as it breaks an SQL port on loopback."""
+    is_local_port = words[0] == "sql" and not any(word.partition("=")[0] == "--listen" for word in words)
+    return is_local_port or _is_bridge_from_sub(words)
+
+
+def _is_bridge_from_sub(words: Sequence[str]) -> bool:
+    return words[0] == "bridge" and any(word.startswith("sub:") for word in words)
+
+
+def _service(name: str, fields: Mapping[str, YamlValue], nodes: tuple[str, ...], *, is_shared: bool) -> ServiceConfig:
     def path(key: str, expected: str) -> Path | None:
-        return paths.absolute(paths.file_path(fields[key], expected)) if key in fields else None
+        return _path(fields[key], expected) if key in fields else None
 
     is_zbroker = "zbroker" in fields
     command = fields["zbroker" if is_zbroker else "command"]
     words = _words(command.as_secret())
     one_of = is_shared and "nodes" not in fields
+    if one_of and "one_of" not in fields and ("schedule" in fields or (is_zbroker and _is_tied_to_a_machine(words))):
+        # A cluster grows at the end of its list, so the service stays where it has always run.
+        nodes, one_of = nodes[:1], False
     if is_zbroker:
         _check_zbroker(command, words, one_of=one_of)
     if "schedule" not in fields and "--afresh" in words and ("app", "run") in pairwise(words):
@@ -273,7 +302,9 @@ def _service(
     if "schedule" in fields:
         schedule = fields["schedule"].parsed(check_schedule, 'a cron expression in quotes, such as "0 2 * * *"')
         if one_of:
-            fields["schedule"].fail("a schedule needs 'nodes', since a node keeps the last run in its data folder")
+            fields["schedule"].fail(
+                "a schedule needs 'nodes' instead of 'one_of', since a node keeps the last run in its data folder"
+            )
     file = paths.absolute(command.file)
     return ServiceConfig(
         name=name,
@@ -282,7 +313,6 @@ def _service(
         nodes=nodes,
         one_of=one_of,
         is_shared=is_shared,
-        key=path("key", "the path of a key file") if has_keys else None,
         env=_env(fields["env"].as_secret()) if "env" in fields else (),
         env_file=path("env_file", "the path of a file with lines of NAME=value"),
         folder=path("folder", "the path of a folder") or file.parent,
@@ -339,7 +369,7 @@ def _check_zbroker(item: YamlValue, words: Sequence[str], *, one_of: bool) -> No
         item.fail(
             "a personal console would write a link that signs in to the log; share it with --tls-cert or --behind-proxy"
         )
-    if words[0] == "bridge" and one_of and any(word.startswith("sub:") for word in words):
+    if one_of and _is_bridge_from_sub(words):
         item.fail(SUB_NEEDS_NODE)
 
 
