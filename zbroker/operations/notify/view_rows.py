@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 ROWS_MAX = 1000
 """More rows are one problem, since their messages would bury all others."""
 FIELD_MAX = 100
-MISSING = "the view has not run yet; start its `zbroker view run`, or correct the name"
+MISSING = "the view has not run yet; start its `zbroker view run`, send its first records, or correct the name"
 NO_VIEW = "it is no view with one partition; name the topic of a `zbroker view run`, or send its records with --topic"
 NUMBERED = (
     "its rows are numbered, so a key does not stay with its row; run the view with --key-field for each column that "
