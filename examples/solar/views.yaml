@@ -12,5 +12,5 @@ views:
     every: 1m
   hot:
     sql: |
-      select _key as inverter, arg_max(celsius, (_timestamp, _offset)) as latest
+      select _key as inverter, arg_max(celsius::double, (_timestamp, _offset)) as latest
       from readings group by all having latest > 80
