@@ -94,7 +94,10 @@ class Scheduler(Runner):
             self.wake()
 
         self._waiting[lambda: on_reply(*answers[0])] = answers.__len__, inf
-        self.host.submit(message, body, on_answer)
+        try:
+            self.host.submit(message, body, on_answer)
+        except ZBrokerError as error:  # the client has ended, which the coroutine has to learn
+            on_answer(error, None)
 
     def start(self, function: Callable[[Scheduler], Coroutine[Any, Any, T]]) -> list[T]:
         """Starts a coroutine function. Returns a list that gets its result."""
