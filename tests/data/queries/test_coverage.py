@@ -116,8 +116,8 @@ def test_a_file_knows_the_times_of_the_deleted_files_before_it(archive, topic, a
 
 
 def test_without_the_logs_time_the_first_kept_records_arrival_counts(archive, topic, admin, monkeypatch):
-    def ask_older_node(*arguments):
-        return replace((yield from find_first(*arguments)), removed_until=None)
+    async def ask_older_node(*arguments):
+        return replace(await find_first(*arguments), removed_until=None)
 
     find_first = expiry._find_first
     monkeypatch.setattr(expiry, "_find_first", ask_older_node)
