@@ -53,7 +53,8 @@ def serve_empty_route(port: int, *, with_c_extensions: bool) -> None:
     from starlette.responses import Response
     from starlette.routing import Route
 
-    from zbroker.gateways.http.server import HttpServer, open_listener
+    from zbroker.base.listening import open_listener
+    from zbroker.gateways.http.server import HttpServer
     from zbroker.gateways.web.connection import WebConnection
 
     async def empty(request: Request) -> Response:
