@@ -268,13 +268,9 @@ def _services(fields: Mapping[str, YamlValue], cluster: YamlValue, config: Confi
     names = [node.name for node in config.cluster.nodes]
     key = config.cluster.key
     if "dev_services" in fields:  # `zbroker dev --services` writes this key
-        return read_dev_services(_path(fields["dev_services"], "the path of a YAML file"), names, key)
+        return read_dev_services(paths.absolute_file(fields["dev_services"], "the path of a YAML file"), names, key)
     shared = cluster.fields(_CLUSTER_KEYS, expected="a cluster").get("services")
     return read_services(fields.get("services"), shared, config.node, names, key)
-
-
-def _path(item: YamlValue, expected: str) -> Path:
-    return paths.absolute(paths.file_path(item, expected))
 
 
 def _listen_address(
@@ -311,7 +307,7 @@ def _kafka(item: YamlValue, config: Config) -> GatewaySettings:
             if values[name] not in FETCH_COMPRESSIONS:
                 value.fail(f"found {values[name]!r}, expected {' or '.join(FETCH_COMPRESSIONS)}")
         elif name != "listen":
-            values[name] = str(_path(value, "the path of a PEM file"))
+            values[name] = str(paths.absolute_file(value, "the path of a PEM file"))
     settings = GatewaySettings(
         listen=listen, servers=config.servers,
         node=own.name, key=str(config.cluster.key or ""), open=config.cluster.open, **values,
@@ -432,7 +428,7 @@ def _cluster(item: YamlValue, limits: Limits) -> ClusterConfig:
     is_open = "open" in fields and fields["open"].flag()
     if is_open and "key" in fields:
         fields["open"].fail("found both 'key' and 'open: true', expected one: keys let only known users in")
-    key = _path(fields["key"], "the path of a key file") if "key" in fields else None
+    key = paths.absolute_file(fields["key"], "the path of a key file") if "key" in fields else None
     cluster = ClusterConfig(
         name=name, nodes=nodes, voters=voters, topics=MappingProxyType(defaults), key=key, open=is_open
     )

@@ -126,7 +126,7 @@ def _is_wildcard_for(listen: str, host: str) -> bool:
 
 
 def _pem_file(item: YamlValue) -> str:
-    return str(paths.absolute(paths.file_path(item, "the path of a PEM file")))
+    return str(paths.absolute_file(item, "the path of a PEM file"))
 
 
 def _anonymous(item: YamlValue, *, has_keys: bool) -> str:

@@ -36,6 +36,11 @@ def file_path(item: YamlValue, expected: str) -> Path:
     return _expanded(item, expected)
 
 
+def absolute_file(item: YamlValue, expected: str) -> Path:
+    """Returns the absolute path of a file, which a process in another folder can open too."""
+    return absolute(file_path(item, expected))
+
+
 def data_folder(item: YamlValue) -> tuple[Path, str]:
     """The absolute path of the data folder, and a warning if that may not be the folder that is meant."""
     literal = _literal(item)

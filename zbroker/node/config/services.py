@@ -233,17 +233,13 @@ def _with_key(
     if cluster_key is None:
         return service
     if "key" in fields:
-        return msgspec.structs.replace(service, key=_path(fields["key"], "the path of a key file"))
+        return msgspec.structs.replace(service, key=paths.absolute_file(fields["key"], "the path of a key file"))
     if not service.needs.borrows_key:
         name.fail(
             f"the service {service.name!r} needs a 'key', since the cluster has keys; `zbroker user add` writes a key "
             "file"
         )
     return msgspec.structs.replace(service, key=cluster_key)
-
-
-def _path(item: YamlValue, expected: str) -> Path:
-    return paths.absolute(paths.file_path(item, expected))
 
 
 def _listed_nodes(
@@ -282,7 +278,7 @@ def _is_bridge_from_sub(words: Sequence[str]) -> bool:
 
 def _service(name: str, fields: Mapping[str, YamlValue], nodes: tuple[str, ...], *, is_shared: bool) -> ServiceConfig:
     def path(key: str, expected: str) -> Path | None:
-        return _path(fields[key], expected) if key in fields else None
+        return paths.absolute_file(fields[key], expected) if key in fields else None
 
     is_zbroker = "zbroker" in fields
     command = fields["zbroker" if is_zbroker else "command"]
