@@ -24,7 +24,10 @@ Exchange = Callable[[Request, Buffer | None], Awaitable[tuple[Any, Buffer | None
 
 
 class NamedPartition(NamedTuple):
-    """A partition with its topic's id, so that a later topic of the same name is never mistaken for it."""
+    """A partition with its topic's id, so that a later topic of the same name is never mistaken for it.
+
+    Each request to a partition's leader begins with these three fields.
+    """
 
     topic: str
     topic_id: str
@@ -39,11 +42,6 @@ class NamedPartition(NamedTuple):
     def name(self) -> str:
         """Its name for people, such as `readings/0`. MQTT's snapshots store it too."""
         return f"{self.topic}/{self.partition}"
-
-    @property
-    def fields(self) -> dict[str, Any]:
-        """The fields that name it in a request."""
-        return self._asdict()
 
     def probe(self, offset: int, wait_ms: int = 0) -> Fetch:
         """Returns a fetch for a caller that needs only the reply, and reads no record."""

@@ -48,6 +48,6 @@ class PartitionWriter:
     async def send(self, body: Buffer, **fields: Any) -> ProduceReply:
         """Does what `append` does, but leaves the bytes and the sequence as they are."""
         kind = ProduceIf if "expected_end_offset" in fields else Produce
-        message = kind(**self._partition.fields, timeout=self._timeout_ms, **fields)
+        message = kind(*self._partition, timeout=self._timeout_ms, **fields)
         reply: ProduceReply = (await self._exchange(message, body))[0]
         return reply

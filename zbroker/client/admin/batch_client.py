@@ -213,7 +213,7 @@ class BatchClient(Admin):
 
     def stopped_services(self) -> list[str]:
         """Returns the names of the stopped services."""
-        return run_operation(self, lambda: service_operations.stopped_services())
+        return run_operation(self, service_operations.stopped_services)
 
     def restore_stop(self, name: str) -> None:
         """Stops a service as `stop_service` does, even if no node's file has its entry yet."""
@@ -297,7 +297,7 @@ class BatchClient(Admin):
 
     def declared_queues(self) -> list[messages.Queue]:
         """Returns the queues for which the user has a right."""
-        return run_operation(self, lambda: queue_operations.declared())
+        return run_operation(self, queue_operations.declared)
 
     def queue_cursors(self, queue: str) -> messages.DescribeQueueReply:
         """Returns a queue's description, including its committed cursors.

@@ -80,8 +80,7 @@ class RemotePartition(PartitionReader):
 
     async def delete_before(self, offset: int, removed_until: int | None = None) -> None:
         """Deletes the records before an offset."""
-        message = messages.DeleteRecords(**self.partition.fields, before_offset=offset, removed_until=removed_until)
-        await self._exchange(message, None)
+        await self._exchange(messages.DeleteRecords(*self.partition, offset, removed_until=removed_until), None)
 
 
 async def describe(scheduler: Scheduler, names: list[str], right: Right = "read") -> dict[str, messages.Topic]:

@@ -166,6 +166,6 @@ class Scheduler(Runner):
         finally:
             self.problems.pop(name, None)
 
-    async def request(self, message: messages.Request, body: Buffer | None = None) -> Any:
+    async def request(self, message: messages.Request) -> Any:
         """A request's reply."""
-        return (await self.exchange(message, body))[0]
+        return (await self.exchange(message))[0]

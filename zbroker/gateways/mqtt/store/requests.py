@@ -73,6 +73,6 @@ class Requests:
             self.exchange, partition, PRODUCE_TIMEOUT_MS, claim.producer_id, claim.generation, sequence
         )
 
-    async def ask(self, message: messages.Request, body: Buffer | None = None) -> Any:
+    async def ask(self, message: messages.Request) -> Any:
         """Returns a request's reply. Raises as `exchange` does."""
-        return (await self.exchange(message, body))[0]
+        return (await self.exchange(message))[0]
