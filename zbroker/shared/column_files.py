@@ -16,14 +16,17 @@ import os
 import re
 import shutil
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from zbroker.base.local_state import local_state_path
 from zbroker.base.system.locks import lock_file
 from zbroker.protocol.erasures import Rule, erasure_mark
 from zbroker.protocol.messages import Erasure
 
+SQL_PART, VIEWS_PART = "sql", "views"
+"""The parts of an account's state folder that have `columns`, and the databases of views."""
 FOLDER = "columns"
 TOPICS = "topics"
 READERS = "readers"
@@ -163,6 +166,19 @@ def topic_folders(root: Path) -> list[TopicFolder]:
             cluster_id = name = ""
         found.append(TopicFolder(path, cluster_id, name))
     return found
+
+
+def own_topic_folders(topic_ids: Container[str]) -> list[TopicFolder]:
+    """Returns this account's folders of some topics."""
+    return [one for one in topic_folders(local_state_path(SQL_PART) / FOLDER) if one.topic_id in topic_ids]
+
+
+def remove_own_erased(topic_id: str, erasures: Sequence[Erasure]) -> None:
+    """Removes this account's files that may have a topic's erased records, and all that killed readers have left."""
+    for folder in own_topic_folders({topic_id}):
+        folder.remove_erased(erasures)
+    remove_dead_readers(local_state_path(SQL_PART) / FOLDER / READERS, TOKEN)
+    remove_dead_readers(local_state_path(VIEWS_PART), VIEW_CACHES)
 
 
 def write_label(folder: Path, cluster_id: str, name: str) -> None:

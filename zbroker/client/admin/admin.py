@@ -529,7 +529,8 @@ class Admin(BaseAdmin):
 
         Returns once no running node serves these records. The nodes remove them from their disks later. Records that
         are written later stay, whatever their key and time. The call also erases the topic's failed records, and in a
-        compacted topic writes a tombstone for each key. Needs the rights `manage` and `read`.
+        compacted topic writes a tombstone for each key. It cleans this account's cache for queries. A view that is not
+        running keeps its rows until it runs. Needs the rights `manage` and `read`.
 
         Args:
             keys: defaults to all keys. An empty list is refused.

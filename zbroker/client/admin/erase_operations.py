@@ -1,7 +1,7 @@
 """The operations that erase records; see `operations`.
 
-The erasure's commit is the last step. Whoever finds its name in the topic can rely on all earlier steps, and a process
-that is killed before the commit only has to begin again.
+The erasure's commit is the last step in the cluster. Whoever finds its name in the topic can rely on all earlier steps,
+and a process that is killed before the commit only has to begin again.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from zbroker.protocol import messages
 from zbroker.protocol.batch import HEADER_SIZE, encode_batch
 from zbroker.protocol.erasures import make_erasure, once_digest
 from zbroker.protocol.loaded_history import ERASING
+from zbroker.shared.column_files import remove_own_erased
 from zbroker.shared.mqtt.routes import refused_topic
 from zbroker.shared.topics import is_error_topic
 
@@ -83,6 +84,7 @@ async def erase(checked: messages.Topic, selection: Selection) -> list[SetAside]
         raise TopicChanged(f"topic {topic.name!r} was deleted and created again meanwhile", topic=topic.name)
     if is_made(topic, selection):
         await commit(topic, selection.erasure(new_request_id(), ()))  # compares the selections, and waits
+        remove_own_erased(topic.topic_id, topic.erasures)
         return []
     set_aside = await find_set_aside(topic, selection)
     ends, doomed = await _take_ends(topic, selection)
@@ -102,8 +104,8 @@ async def erase(checked: messages.Topic, selection: Selection) -> list[SetAside]
             await compact_topic(topic.name)
     for one in set_aside:  # after the tombstones, which the user may have no right to write
         if not one.obstacle:
-            await commit(one.topic, selection._replace(once=None).erasure(new_request_id(), one.ends))
-    await commit(topic, selection.erasure(new_request_id(), ends))
+            await _commit_and_clean(one.topic, selection._replace(once=None).erasure(new_request_id(), one.ends))
+    await _commit_and_clean(topic, selection.erasure(new_request_id(), ends))
     await send_all(
         [AdminRequest(messages.Metadata(topics=[]), attempts=1, delay=ANNOUNCING_S)]
     )  # whatever its outcome is
@@ -121,6 +123,12 @@ async def commit(topic: messages.Topic, erasure: messages.Erasure) -> None:
         f"the records of {topic.name} are erased, but {', '.join(late)} has not confirmed it, and may still serve "
         "them; see `zbroker cluster status`"
     )
+
+
+async def _commit_and_clean(topic: messages.Topic, erasure: messages.Erasure) -> None:
+    """Commits an erasure, and removes its records from this account's cache, where no query may ever run again."""
+    await commit(topic, erasure)
+    remove_own_erased(topic.topic_id, (*topic.erasures, erasure))
 
 
 async def compact_topic(name: str, erasure_id: str = "") -> None:

@@ -72,7 +72,7 @@ class ColumnFolder:
         chosen = int(os.environ.get(TEST_VARIABLE) or 0)
         self.records_min = chosen or FILE_RECORDS_MIN
         self.records_max = chosen or FILE_RECORDS_MAX
-        self.root = local_state_folder("sql") / column_files.FOLDER
+        self.root = local_state_folder(column_files.SQL_PART) / column_files.FOLDER
         self._is_trusted = self._make_root()
         self._own: Path | None = None
         self._stack = contextlib.ExitStack()

@@ -22,7 +22,14 @@ from zbroker.data.queries.session import explaining_errors, prepare_connection
 from zbroker.data.queries.sql_errors import first_line
 from zbroker.data.queries.statement import literal
 from zbroker.errors import InvalidRequest
-from zbroker.shared.column_files import LOCK, VIEW_CACHE_PREFIX, VIEW_CACHES, lacking_bytes, remove_dead_readers
+from zbroker.shared.column_files import (
+    LOCK,
+    VIEW_CACHE_PREFIX,
+    VIEW_CACHES,
+    VIEWS_PART,
+    lacking_bytes,
+    remove_dead_readers,
+)
 
 MEMORY_BYTES = 192 << 20
 SPILL_BYTES = 2 << 30
@@ -91,7 +98,7 @@ class Cache:
         try:
             self.folder = self._stack.enter_context(_own_folder())
         except OSError as error:
-            raise CacheFailed(local_state_folder("views"), error) from None
+            raise CacheFailed(local_state_folder(VIEWS_PART), error) from None
         self.columns = self._stack.enter_context(contextlib.closing(ColumnFolder()))
         self._numbers = itertools.count(1)
         self.connection = duckdb.connect(
@@ -269,7 +276,7 @@ def limiting_time(connection: duckdb.DuckDBPyConnection) -> Iterator[None]:
 @contextlib.contextmanager
 def _own_folder() -> Iterator[Path]:
     """Yields a new folder, and removes the folders that killed processes have left behind."""
-    parent = local_state_folder("views")
+    parent = local_state_folder(VIEWS_PART)
     try:
         parent.mkdir(parents=True, exist_ok=True)
         folder = Path(tempfile.mkdtemp(prefix=VIEW_CACHE_PREFIX, dir=parent))
