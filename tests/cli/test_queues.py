@@ -140,7 +140,8 @@ def test_an_erasure_counts_the_jobs_whose_records_only_queues_have(tmp_path, mon
         wait_for(lambda: admin.describe_topic("t").partitions[0].start_offset == 3, PATIENCE, "the retention")
         done = erase("ann")
         assert (done.exit_code, [job.offset for queue in "qr" for job in admin.jobs(queue, "dead")]) == (0, [1, 1])
-        assert done.stderr.startswith("zbroker: erased 2 records of t")
+        lost = "".join(f"zbroker: warning: the queue {queue} loses 2 dead jobs\n" for queue in "qr")
+        assert done.stderr.startswith(f"{lost}zbroker: erased 2 records of t")
 
         declared = queue_operations.declared
         admin.delete_queue("q")

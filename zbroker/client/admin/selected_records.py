@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import datetime
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -53,6 +54,11 @@ class Selection(NamedTuple):
     def period(self) -> Period:
         """The selected times."""
         return Period(EARLIEST if self.since is None else self.since, LATEST if self.until is None else self.until)
+
+    def matcher(self) -> Callable[[bytes | None, int], bool]:
+        """Returns a function that says whether the record with a key and a timestamp is selected."""
+        keys, period = frozenset(self.keys), self.period
+        return lambda key, timestamp: period.since <= timestamp < period.until and (not keys or key in keys)
 
     def erasure(self, erasure_id: str, ends: Ends) -> messages.Erasure:
         """Returns the erasure of these records below some ends."""
@@ -164,6 +170,30 @@ async def tally(
     found.is_complete = await scan(
         topic, offsets, found.period, found.add, on_progress=on_progress, on_malformed=found.add_malformed
     )
+    return found
+
+
+async def selected_offsets(
+    topic: messages.Topic, partition: int, offsets: Iterable[int], selection: Selection
+) -> set[int]:
+    """Returns those of some offsets whose records are selected. It does not read the long stretches between them."""
+    wanted, is_selected = set(offsets), selection.matcher()
+    found: set[int] = set()
+    reader = reader_of(topic, partition, isolation="uncommitted")
+    read_to = 0
+    for first in sorted(wanted):
+        if first < read_to:
+            continue
+        reply, batches = await reader.fetch(first)
+        read_to = reply.next_offset
+        for batch in batches:
+            header = batch.header
+            if header.is_control or wanted.isdisjoint(range(header.base_offset, header.next_offset)):
+                continue
+            with contextlib.suppress(InvalidRecord, UnsupportedAttribute):  # nothing is erased in such a batch
+                for offset, row in zip(*batch.records(first), strict=True):
+                    if offset in wanted and is_selected(row.key, header.timestamp_of(row.timestamp_delta)):
+                        found.add(offset)
     return found
 
 

@@ -8,8 +8,8 @@ from collections.abc import Iterator, Sequence
 import msgspec
 
 from zbroker.base.text import format_count
-from zbroker.client.records import QueueDescription
 from zbroker.errors import ZBrokerError
+from zbroker.operations.consequences.jobs import lost_jobs
 from zbroker.operations.consequences.settings import count_records
 from zbroker.operations.console.apps import reading_apps
 from zbroker.operations.console.client import ConsoleClient
@@ -61,7 +61,7 @@ async def consequences_of_deletion(client: ConsoleClient, names: Sequence[str]) 
             f"these depend on the readers of {name}": found.indirect,
         }
         notices += [Notice(text, parts) for text, parts in lists.items() if parts]
-        notices += map(Notice, _lost_jobs(reader.facts.queues, name))
+        notices += map(Notice, lost_jobs(reader.facts.queues, name))
         notices += map(Notice, _unarchived(reader.facts, name, is_unknown=reader.groups_missing))
     if flow["only_own"]:
         notices.append(Notice("this key sees only the readers on which it has a right"))
@@ -77,18 +77,6 @@ def _describe_content(facts: Facts, names: Sequence[str]) -> str:
             has_gaps = count and "compact" in str(topic.settings.get("cleanup"))
             records[topic.name] = f"{'up to ' if has_gaps else ''}{format_count(count, 'record')}"
     return ", ".join(f"topic {name} with {records.get(name, 'all its records')}" for name in names)
-
-
-def _lost_jobs(queues: Sequence[QueueDescription], name: str) -> Iterator[str]:
-    for queue in queues:
-        counts = {"waiting": queue.waiting, "delayed": queue.delayed, "leased": queue.leased, "dead": queue.dead}
-        jobs = ", ".join(format_count(count, f"{state} job") for state, count in counts.items() if count)
-        if jobs and name in queue.topics:
-            jobs = f"at least {jobs}" if queue.incomplete else jobs
-            if len(queue.topics) == 1:
-                yield f"the queue {queue.name} loses {jobs}"
-            else:  # a queue does not count its jobs by topic
-                yield f"the queue {queue.name} loses its jobs from {name}; in all its topics, it has {jobs}"
 
 
 def _unarchived(facts: Facts, name: str, *, is_unknown: bool) -> Iterator[str]:
