@@ -208,7 +208,7 @@ def test_a_user_with_few_rights_is_told_that_there_may_be_more(tmp_path):
 
 @pytest.mark.parametrize("by_command", [True, False])
 def test_the_accounts_cache_loses_only_the_files_with_erased_records(admin, tmp_path, monkeypatch, by_command):
-    state = StateFolder(tmp_path, monkeypatch)
+    state = StateFolder(tmp_path, monkeypatch, is_of_the_eraser=True)
     topic = Topic(admin, partitions=1)
     with Producer(admin.address) as producer:
         for number in range(6):
@@ -228,7 +228,7 @@ def test_the_accounts_cache_loses_only_the_files_with_erased_records(admin, tmp_
 
 
 def test_the_accounts_cache_loses_the_snapshots_of_views(admin, tmp_path, monkeypatch):
-    state = StateFolder(tmp_path, monkeypatch, records=0)
+    state = StateFolder(tmp_path, monkeypatch, records=0, is_of_the_eraser=True)
     topic = customers(admin)
     run_once(admin, "cached", f'select name from "{topic.name}" group by all')
     folder = tmp_path / "columns" / "topics" / find_topic(admin, "cached").topic_id / "0123456789abcdef" / "snapshot"

@@ -146,8 +146,8 @@ def test_an_erasure_counts_the_jobs_whose_records_only_queues_have(tmp_path, mon
         declared = queue_operations.declared
         admin.delete_queue("q")
 
-        def with_a_deleted_queue():
-            return [messages.Queue(name="q", topics=["t"]), *(yield from declared())]
+        async def with_a_deleted_queue():
+            return [messages.Queue(name="q", topics=["t"]), *(await declared())]
 
         monkeypatch.setattr(queue_operations, "declared", with_a_deleted_queue)
         done = erase("bob")

@@ -4,19 +4,25 @@ from __future__ import annotations
 
 import shutil
 
+from zbroker.client.admin import erase_operations
 from zbroker.data.columns.folder import TEST_VARIABLE
 from zbroker.data.columns.pieces import PieceMaker
 
 
 class StateFolder:
-    """`converted` counts the records that this process converts."""
+    """`converted` counts the records that this process converts.
 
-    def __init__(self, path, monkeypatch, records=3):
+    Unless `is_of_the_eraser`, erasures act as another account's, so that the readers have to notice them.
+    """
+
+    def __init__(self, path, monkeypatch, records=3, *, is_of_the_eraser=False):
         self.path = path
         self.converted = 0
         self._monkeypatch = monkeypatch
         monkeypatch.setenv("ZBROKER_STATE_DIR", str(path))
         self.set_records(records)
+        if not is_of_the_eraser:
+            monkeypatch.setattr(erase_operations, "remove_own_erased", lambda *_: None)
         pieces = PieceMaker.pieces
 
         def count(maker, records, first):
