@@ -11,6 +11,7 @@ import re
 from zbroker.data.queries.sent_values import parts
 from zbroker.data.queries.sent_values.parts import NUMBER_TEXT, WHOLE_MAX, let, when
 from zbroker.data.queries.sent_values.values import INTEGERS, NUMBERS, TEXTS, Value, of_parts
+from zbroker.formats.record_table import EXACT_IN_FLOAT
 
 OPERATORS = frozenset(("+", "-", "*", "/", "//", "%"))
 ALIASES = {"add": "+", "subtract": "-", "multiply": "*", "divide": "//", "mod": "%"}
@@ -86,8 +87,17 @@ def _decimal_product(factor: Value, decimal: Value) -> Value | None:
     if not (is_field and decimal.is_decimal and decimal.is_exact):
         return None
     places = int(decimal.type.removesuffix(")").partition(",")[2]) + FACTOR_PLACES
-    sql = f"(try_cast({factor.number().sql} as decimal(28, {FACTOR_PLACES})) * {decimal.sql})::decimal(38, {places})"
+    sql = f"({_as_decimal(factor)} * {decimal.sql})::decimal(38, {places})"
     return Value(sql, f"DECIMAL(38,{places})", is_from_field=True, is_exact=True, is_padded=True)
+
+
+def _as_decimal(factor: Value) -> str:
+    target = f"DECIMAL(28,{FACTOR_PLACES})"
+    number = factor.number().sql
+    if factor.is_native_number:
+        return parts.decimal_of(number, target, "try_cast")
+    short = let(number, lambda n: when(f"abs({n}) < {EXACT_IN_FLOAT}", parts.decimal_of(n, target, "try_cast")))
+    return f"coalesce({short}, try_cast({factor.parts.whole} as {target}))"
 
 
 def _is_unsigned(value: Value) -> bool:

@@ -9,7 +9,7 @@ import duckdb
 from duckdb.sqltypes import DuckDBPyType
 
 from zbroker.data.queries.sent_values import arithmetic, inside
-from zbroker.data.queries.sent_values.parts import NUMBER_TEXT, SENT, let, when
+from zbroker.data.queries.sent_values.parts import NUMBER_TEXT, SENT, Kind, decimal_of, let, when
 from zbroker.data.queries.sent_values.values import FLOATS, INTEGERS, NUMBERS, TEXTS, Takes, Value
 from zbroker.data.queries.statement import identifier, literal
 
@@ -44,6 +44,10 @@ def converted(value: Value, target: str, word: str) -> str:
             item = converted(value.item("zb__each"), target.removesuffix("[]"), word)
             return f"list_transform({value.sql}, lambda zb__each: {item})"
         return f"{word}({as_json(value)} as {target})"
+    if wanted.is_decimal and value.type == "DOUBLE":
+        return decimal_of(value.sql, target, word)
+    if target == "INTERVAL" and value.is_open:  # a number counts seconds, as its text does
+        return f"{word}({value.text} as {target})"
     if not value.is_open or (value.is_native_number and (target != "VARCHAR" or value.type != "DOUBLE")):
         return f"{word}({value.sql} as {target})"
     if wanted.kinds == NUMBERS and value.type != "BOOLEAN":
@@ -54,7 +58,8 @@ def converted(value: Value, target: str, word: str) -> str:
         return value.truth
     if wanted.is_list and target != "JSON[]":
         return converted(inside.items(value), target, word)
-    if value.is_sent and (target == "JSON" or target.startswith(("STRUCT", "MAP", "JSON"))):
+    is_sent_text = value.kinds == TEXTS and value.origin is not None
+    if (value.is_sent and target.startswith(("STRUCT", "MAP", "JSON"))) or (is_sent_text and target == "JSON"):
         return f"{word}(coalesce({value.parts.inside}, {value.parts.json})::json as {target})"
     return f"{word}({value.spelt} as {target})"
 
@@ -70,8 +75,11 @@ def number_cast(value: Value, target: str, word: str) -> str:
 
     if not value.is_sent:
         return let(value.sql, of_text)
-    rest = value.parts.t
-    return f"case when ({rest}) is null then {word}({value.parts.n} as {target}) else {let(rest, of_text)} end"
+    number, rest = value.parts.n, value.parts.t
+    if target in INTEGERS:  # DuckDB rounds a text's half away from zero, and a double's to the even number
+        number = f"if(({value.parts.k}) = {Kind.TEXT:d}, round({number}), {number})"
+    plain = decimal_of(number, target, word) if Value("", target).is_decimal else f"{word}({number} as {target})"
+    return f"case when ({rest}) is null then {plain} else {let(rest, of_text)} end"
 
 
 def with_all_digits(value: Value, word: str) -> Value:

@@ -28,6 +28,8 @@ NO_WHOLE = "null::hugeint"
 
 _WHOLE_DOUBLE_MAX = "1e19"
 _FINITE_DIGITS_MAX = 308
+_UNITS_MAX = 1e13
+"""Up to so many units of a decimal's last place, a double is off by less than a hundredth of one."""
 _NAME = re.compile(r"\w+")
 _VARIABLE = re.compile(r"zb__v(\d+)")
 
@@ -111,6 +113,24 @@ def pack(n: str, t: str, k: str, present: str) -> str:
 def spelling(double: str) -> str:
     """Returns a double's text, which is `4` for 4.0."""
     return let(double, lambda n: f"case when {_is_whole(n)} then {n}::hugeint::varchar else {n}::varchar end")
+
+
+def decimal_of(double: str, target: str, word: str) -> str:
+    """Returns a double's cast to a DECIMAL, by its digits. DuckDB's own makes 1.00 of 1.005, and invents last digits.
+
+    Spelling a double is slow, so it is done only near a tie, and where the decimal is finer than the double.
+    """
+    unit = f"1e{target.removesuffix(')').partition(',')[2]}"
+
+    def cast(n: str) -> str:
+        units = f"abs({n} * {unit})"
+        is_clear = f"{units} < {_UNITS_MAX:g} and abs({units} - trunc({units}) - 0.5) > 0.01"
+        return (
+            f"case when {is_clear} then {word}({n} as {target}) when {_is_whole(n)} then "
+            f"{word}({n}::hugeint as {target}) else {word}({n}::varchar as {target}) end"
+        )
+
+    return let(double, cast)
 
 
 def _is_whole(n: str) -> str:

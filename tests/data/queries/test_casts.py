@@ -1,0 +1,94 @@
+"""A record's cast does not depend on what other records have in the field, and a decimal has the digits as sent."""
+
+from __future__ import annotations
+
+import functools
+import random
+from decimal import ROUND_HALF_UP, Context, Decimal
+
+import duckdb
+import pytest
+from data.queries.sent_json import Topics
+
+TIDY = [
+    [0, 1, -3, 300, 20260615, 5000000001, 2**53 + 1],
+    [1.005, 0.285, 2.5, -0.5, 4.0, 0.1, 1e-7, 1e22, 1234567.005],
+    [True, False],
+    [
+        *("1.005", "0.285", "2.5", "2.50", "-0.5", "0", "4", "4.0", "007", "1e3", "20260615", "9007199254740993"),
+        *("1000000000000000128", "true", "t", "n/a", "nan", "", " 5", "12:30", "2026-06-15", "2026-06-15T09:30:00Z"),
+    ],
+]
+"""Each list alone is stored in a column of its own type."""
+
+
+@pytest.fixture(scope="module")
+def topics():
+    with duckdb.connect(config={"threads": 1}) as connection:
+        yield functools.partial(Topics, connection)
+
+
+@pytest.fixture(scope="module")
+def fields(topics):
+    """Makes the tidy topics, and `mixed` with all their values. Each of its fields begins with another kind."""
+    tidy = {f"tidy{number}": [{"v": one} for one in values] for number, values in enumerate(TIDY)}
+    first = {f"v{number}": values[0] for number, values in enumerate(TIDY)}
+    records = [dict.fromkeys(first, one) | {"o": {"v": one}} for values in TIDY for one in values]
+    ask = topics(**tidy, mixed=[*[first] * len(records), *records], piece=len(records))
+    return ask, list(tidy), [*first, "o.v"]
+
+
+def cast_to(targets):
+    return [f"try_cast(V as {target})" for target in targets.split()]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "expressions",
+    [
+        [*cast_to("decimal(18,2) decimal(38,18) numeric double real"), "V::decimal(38,2)", "V * 1.5::decimal(4,2)"],
+        [*cast_to("tinyint bigint ubigint"), "V::hugeint", "V::boolean", "V::varchar"],
+        cast_to("date time timestamp timestamptz interval"),
+        ["round(V)", "round(V, 2)", "round(V, -1)", "round(V::numeric, 2)", "(V + 0)::decimal(38,2)"],
+    ],
+    ids=["fractions", "others", "times", "round"],
+)
+def test_a_cast_does_not_depend_on_the_kinds_of_other_records(expressions, fields):
+    ask, tidy, names = fields
+
+    def answers(topic, name):
+        cells = ", ".join(f"({one.replace('V', name)})::varchar" for one in expressions)
+        rows = ask(f"select {cells} from {topic} order by _offset")
+        return [[cell.rstrip("0") if cell and "." in cell else cell for cell in row] for row in rows]
+
+    alone = [row for topic in tidy for row in answers(topic, "v")]
+    for name in names:
+        assert answers("mixed", name)[len(alone) :] == alone, name
+
+
+def test_a_text_is_the_same_json_beside_a_number(topics):
+    texts = [{"v": one} for one in ("4", "n/a", '{"a":1}')]
+    for others in ([], [{"v": 5}]):
+        ask = topics(t=[*texts, *others])
+        assert ask("select v::json from t order by _offset limit 3") == [('"4"',), ('"n/a"',), ('{"a":1}',)]
+
+
+@pytest.mark.parametrize("strays", [[], ["n/a"]], ids=str)
+def test_a_decimal_is_rounded_from_the_digits_that_were_sent(strays, topics):
+    chance = random.Random(1)
+    texts = [
+        f"{chance.choice('+-')}{chance.randrange(10 ** chance.randrange(14))}{chance.choice('45')}e-{places}"
+        for places in range(12)
+        for _ in range(60)
+    ]
+    ask = topics(t=[{"v": one} for one in [*map(float, texts), *strays]])
+    scales = (0, 2, 6, 18)
+    found = ask(f"select {', '.join(f'v::decimal(38, {one})' for one in scales)} from t order by _offset")
+    context = Context(prec=38, rounding=ROUND_HALF_UP)
+    rounded = [tuple(context.quantize(Decimal(text), Decimal(f"1e-{one}")) for one in scales) for text in texts]
+    assert found[: len(texts)] == rounded
+
+
+def test_a_cast_takes_a_boolean_that_a_calculation_leaves_out(topics):
+    ask = topics(t=[{"v": True}, {"v": 5}])
+    assert ask("select sum(v)::int, sum(v::int), sum(v::decimal(18, 2)) from t") == [(5, 6, 6)]
