@@ -1,4 +1,4 @@
-"""Three nodes with keys and four workers, through kills of both."""
+"""Kills of nodes and workers."""
 
 from __future__ import annotations
 
@@ -11,9 +11,21 @@ from shared.security.lab import Lab
 from support.celery_shop import Shop, kill
 from support.patience import PATIENCE
 
-from zbroker.testing.nodes import wait_for
+from zbroker import Admin
+from zbroker.celery.shared_topics import make_shared_topic
+from zbroker.testing.nodes import running_node, wait_for
 
 POOLS = ["prefork", "prefork", "threads", "solo"]
+
+
+def test_a_killed_node_reports_no_loss_in_a_shared_topic(tmp_path):
+    with running_node(tmp_path / "node") as node, Admin(node.servers, PATIENCE) as admin:
+        make_shared_topic(admin, "shop-events")
+        node.kill()
+        node.start(PATIENCE)
+        wait_for(lambda: admin.describe_topic("shop-events").partitions[0].leader, PATIENCE)
+        [partition] = admin.describe_topic("shop-events").partitions
+        assert (partition.unclean, partition.lost_from) == (False, None)
 
 
 @pytest.mark.long

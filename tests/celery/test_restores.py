@@ -85,7 +85,7 @@ def new_cluster(tmp_path):
     """Yields a node on which a worker has made its topics again, the backup's folder, and an `Admin`."""
 
     def create(admin):
-        admin.create_topic("shop-control", partitions=1, **SETTINGS)
+        admin.create_topic("shop-control", partitions=1, fsync="interval", **SETTINGS)  # as earlier releases made it
         admin.create_topic("shop.celery")
         admin.declare_queue("shop.celery", "shop.celery")
 

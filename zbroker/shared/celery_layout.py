@@ -9,8 +9,8 @@ import msgspec
 from zbroker.protocol.batch import DECODE_ERRORS
 
 CONTROL, REPLIES, EVENTS = SHARED_KINDS = "control", "replies", "events"
-SETTINGS = {"retention": "1h", "retention_size": "256MiB", "fsync": "interval"}
-"""The settings of a shared topic."""
+SETTINGS = {"retention": "1h", "retention_size": "256MiB"}
+"""The settings of a shared topic. With a weaker `fsync`, a node would warn of a loss after each crash."""
 PRIORITY_MAX = 9
 REVOKED_HEADER = "zbroker-revoked"
 """A coordinator adds this header to a job whose task is revoked."""
