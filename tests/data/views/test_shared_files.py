@@ -14,6 +14,7 @@ from zbroker.data.archive.store import ArchiveError
 from zbroker.data.queries.column_types.binding import Binder
 from zbroker.data.views import cache
 from zbroker.data.views.cache import Cache
+from zbroker.data.views.feeds import DAMAGES_MAX
 from zbroker.shared.topics import DAY
 
 SUMS = "select _key as k, count(*) as records, sum(n) as n from T group by all"
@@ -70,6 +71,19 @@ def test_deleted_and_damaged_files_change_no_row(site, state, seed):
         running.settle()
         assert (site.rows("U"), site.rows()) == (site.query(SUMS), site.query(DAILY))
         assert "state folder" not in running.said
+
+
+def test_many_files_that_are_damaged_at_once_are_no_failure(site, state):
+    site.create(retention="forever")
+    site.send(*({"n": n} for n in range(43)))
+    running = site.start("select median(n) as n from T")
+    running.settle()
+    assert len(state.links()) > DAMAGES_MAX + 1
+    for path in state.links():
+        path.write_bytes(bytes(path.stat().st_size))
+    site.send({"n": 1000})
+    running.until(lambda: site.rows() == [{"n": 21.5}], "the new median")
+    assert "state folder" not in running.said
 
 
 def test_an_archives_damaged_file_fails_the_view_and_stays(site, archive, state):

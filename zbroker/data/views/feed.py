@@ -307,7 +307,10 @@ class Feed:
         self._metadata, self.erasure = metadata, erasure
         is_wider = need.since < self._copied.since
         copy.reach_back(need.since)
-        for number, ends in self._list_ends(copy).items():
+        all_ends = self._list_ends(copy)
+        if copy.is_damaged:  # a query ends at its first damaged file, so each other one would cost another run
+            copy.find_damaged_files()
+        for number, ends in all_ends.items():
             self._follow(copy, number, ends, need, is_wider=is_wider)
         if is_wider:
             # What the topic has deleted of the earlier period cannot be added.

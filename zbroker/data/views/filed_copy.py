@@ -6,6 +6,7 @@ each offset only once.
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
@@ -15,7 +16,7 @@ from zbroker.data.archive.columns import Layout
 from zbroker.data.archive.traits import Trait
 from zbroker.data.columns.chains import uncovered
 from zbroker.data.columns.partition_files import PartitionFiles
-from zbroker.data.columns.parts import Part
+from zbroker.data.columns.parts import ColumnsDamaged, Part
 from zbroker.data.columns.summary import Summary
 from zbroker.data.columns.union import Cut, select_cuts, select_nothing
 from zbroker.data.queries.stored_fields import add_stored_fields
@@ -82,6 +83,12 @@ class FiledCopy(TopicCopy):
                 large = {column.field for column in part.columns if column.type == "unsigned"}  # has the trait too
                 found |= {field for field, traits in part.summary.traits.items() if traits & _FRACTIONS} - large
         return found
+
+    def find_damaged_files(self) -> None:
+        for part, _ in self._cuts():
+            if not (part.is_damaged or part.is_in_memory):
+                with contextlib.suppress(ColumnsDamaged):
+                    part.verify(raw=self._origin.raw)
 
     def follow(self, number: int, ends: messages.ListOffsetsReply) -> None:
         if ends.offset < self.ends.get(number, 0):

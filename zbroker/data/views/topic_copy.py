@@ -137,6 +137,9 @@ class TopicCopy(abc.ABC):
         """Whether a file has failed since the last `follow`."""
         return False
 
+    def find_damaged_files(self) -> None:  # noqa: B027
+        """Checks the files that the log can replace, so that `follow` drops all that are damaged."""
+
     @abc.abstractmethod
     def follow(self, number: int, ends: messages.ListOffsetsReply) -> None:
         """Takes note of where a partition's log starts and ends. Raises `CopyIsWrong`."""
