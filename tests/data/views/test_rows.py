@@ -149,6 +149,16 @@ def test_one_odd_first_value_does_not_fix_a_fields_type(site):
     assert running.said.count("of the field 'n'") == 1
 
 
+def test_the_first_record_that_is_no_json_gets_a_note(site):
+    site.create(retention="forever")
+    site.send({"n": 1})
+    running = site.start("select sum(n) as total from T")
+    running.settle()
+    site.send('{"n": 2', {"n": 4})
+    running.until(lambda: site.rows() == [{"total": 5}], "the new total")
+    assert running.said.count("all fields are null in 1 record") == 1
+
+
 def test_a_make_that_comes_later_gets_its_own_kind_of_values(site):
     site.create(retention="forever")
     site.send(*[{"n": {"tC": 40}}] * 5, key="relay")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import re
 from collections.abc import Callable, Collection, Iterator, Mapping
+from functools import partial
 
 import duckdb
 
@@ -19,6 +20,7 @@ from zbroker.data.queries.column_types.topic_fields import Input
 from zbroker.data.queries.expressions import Expressions
 from zbroker.data.queries.left_out import AHEAD_MAX_MS, describe_far_ahead
 from zbroker.data.queries.names import UnknownField, check_syntax, explaining_columns, topics_by_path, unknown_topic
+from zbroker.data.queries.record_notes import about_unreadable
 from zbroker.data.queries.scope import Rows, Scope
 from zbroker.data.queries.session import explaining_errors
 from zbroker.data.queries.sql_errors import may_lack_column
@@ -281,6 +283,9 @@ class LiveQuery:
                 scopes = {name: Scope(self.nodes, name, expressions, is_fetched_now=True) for name in copies}
                 notes = [*binder.notes, *self._catalog.notes(self._sql, None, scopes)]
                 notes += [] if self.mistake else binder.unknown_members
+                for name, view in binder.views.items():
+                    queried = partial(scopes[name].narrowed, view.rows)
+                    notes += about_unreadable(self.connection, view.layout, queried, self._sql, self.nodes)
                 for note in (*notes, *binder.notes_on_other_values(scopes)):
                     self._note(note)
         self._check_files(copies)
