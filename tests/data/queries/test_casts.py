@@ -50,8 +50,9 @@ def cast_to(targets):
         [*cast_to("tinyint bigint ubigint"), "V::hugeint", "V::boolean", "V::varchar"],
         cast_to("date time timestamp timestamptz interval"),
         ["round(V)", "round(V, 2)", "round(V, -1)", "round(V::numeric, 2)", "(V + 0)::decimal(38,2)"],
+        ["([V]::decimal(38,2)[])[1]"],
     ],
-    ids=["fractions", "others", "times", "round"],
+    ids=["fractions", "others", "times", "round", "lists"],
 )
 def test_a_cast_does_not_depend_on_the_kinds_of_other_records(expressions, fields):
     ask, tidy, names = fields

@@ -37,12 +37,13 @@ def converted(value: Value, target: str, word: str) -> str:
         return as_json(value)
     if target == "VARCHAR" and value.is_list and value.has_field_doubles:
         return f"list_transform({value.sql}, lambda zb__each: {value.item('zb__each').text})::varchar"
-    if SENT in value.type and not value.is_sent:
+    has_sent_inside = SENT in value.type and not value.is_sent
+    if value.is_list and wanted.is_list and (has_sent_inside or value.has_field_doubles):
+        item = converted(value.item("zb__each"), target.removesuffix("[]"), word)
+        return f"list_transform({value.sql}, lambda zb__each: {item})"
+    if has_sent_inside:
         if target == "VARCHAR":
             return f"({each_sent(value.sql, duckdb.sqltype(value.type), lambda one, _place: one.text)})::varchar"
-        if value.is_list and wanted.is_list:
-            item = converted(value.item("zb__each"), target.removesuffix("[]"), word)
-            return f"list_transform({value.sql}, lambda zb__each: {item})"
         return f"{word}({as_json(value)} as {target})"
     if wanted.is_decimal and value.type == "DOUBLE":
         return decimal_of(value.sql, target, word)
