@@ -63,7 +63,8 @@ def made_again(tmp_path, *like_control):
     """Yields a node on which a worker has made its topics again, the backup's folder, and an `Admin`."""
 
     def create(admin):
-        admin.create_topics(["shop-control", *like_control], partitions=1, **SETTINGS)
+        # As earlier releases made it.
+        admin.create_topics(["shop-control", *like_control], partitions=1, fsync="interval", **SETTINGS)
         admin.create_topic("shop.celery")
         admin.declare_queue("shop.celery", "shop.celery")
 
