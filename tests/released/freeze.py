@@ -13,8 +13,8 @@ from pathlib import Path
 
 from released.releases import HERE, Release
 
-WRITERS = ("shop", "depot", "bakery", "mill", "garage", "kiln", "dairy", "market", "laundry")
-"""The programs that leave files. `fleet`, `cellar`, `orchard` and `write_state` were written for certain releases."""
+WRITERS = ("shop", "depot", "bakery", "mill", "garage", "kiln", "dairy", "market", "pharmacy")
+"""The programs that leave files. `fleet`, `cellar`, `orchard`, `laundry` and `write_state` need certain releases."""
 
 
 def anonymous(member: tarfile.TarInfo) -> tarfile.TarInfo:
@@ -28,7 +28,7 @@ def freeze(commit: str, folder: Path) -> None:
     for program in WRITERS:
         file = HERE / f"data/{program}-{commit}.tar.gz"
         if not file.exists():
-            release.python(HERE / f"programs/{program}.py", folder / program)
+            release.python(HERE / f"programs/{program}.py", folder / program, timeout=1200)
             with tarfile.open(file, "w:gz") as archive:
                 archive.add(folder / program, ".", filter=anonymous)
 

@@ -33,6 +33,8 @@ LAST = "644840c"
 """Version 0.25.1. Its programs and nodes run beside this version's. Of the others, only stored data counts."""
 FOURTEENTH = "20099e7"
 """Version 0.26.0."""
+FIFTEENTH = "47b1c51"
+"""Version 0.27.0."""
 HERE = Path(__file__).parent
 
 
@@ -61,7 +63,7 @@ class Release:
         with patch.dict(os.environ, self.variables):
             yield
 
-    def python(self, *arguments: object, given: str = "") -> subprocess.CompletedProcess[str]:
+    def python(self, *arguments: object, given: str = "", timeout: float = 100) -> subprocess.CompletedProcess[str]:
         """Runs Python with this release until it ends, which it must do without an error."""
         done = subprocess.run(
             [sys.executable, *map(str, arguments)],
@@ -69,7 +71,7 @@ class Release:
             input=given,
             capture_output=True,
             text=True,
-            timeout=100,
+            timeout=timeout,
         )
         assert done.returncode == 0, done.stderr
         return done

@@ -10,6 +10,7 @@ from backup.sales import Sales
 from released.programs import shop
 from released.releases import (
     EIGHTH,
+    FIFTEENTH,
     FIFTH,
     FOURTH,
     HERE,
@@ -49,6 +50,7 @@ pytestmark = [
         TWELFTH,
         pytest.param(THIRTEENTH, marks=pytest.mark.long),
         LAST,
+        pytest.param(FIFTEENTH, marks=pytest.mark.long),
     ]
 )
 def expected(request, tmp_path):

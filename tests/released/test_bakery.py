@@ -10,7 +10,20 @@ import msgpack
 import pyarrow.parquet as pq
 import pytest
 from released.programs import bakery
-from released.releases import EIGHTH, FIFTH, FOURTH, HERE, LAST, NINTH, SEVENTH, SIXTH, TENTH, THIRTEENTH, TWELFTH
+from released.releases import (
+    EIGHTH,
+    FIFTEENTH,
+    FIFTH,
+    FOURTH,
+    HERE,
+    LAST,
+    NINTH,
+    SEVENTH,
+    SIXTH,
+    TENTH,
+    THIRTEENTH,
+    TWELFTH,
+)
 from released.stored import snapshot_of
 from support.bridges import fill, stored
 from support.inboxes import Webhook
@@ -44,6 +57,7 @@ only_the_folder = pytest.mark.parametrize("servers", ["data"], indirect=True)
         pytest.param(TWELFTH, marks=pytest.mark.long),
         pytest.param(THIRTEENTH, marks=pytest.mark.long),
         LAST,
+        pytest.param(FIFTEENTH, marks=pytest.mark.long),
     ]
 )
 def kept(request, tmp_path):
@@ -95,7 +109,16 @@ def test_an_archive_is_queried_and_continued(servers, tmp_path, request):
     after = snapshot_of(tmp_path / "archive/ovens")
     assert after.items() >= before.items()
     files = sorted(path.name for path in after.keys() - before.keys())
-    if request.node.callspec.params["kept"] not in (SEVENTH, EIGHTH, NINTH, TENTH, TWELFTH, THIRTEENTH, LAST):
+    if request.node.callspec.params["kept"] not in (
+        SEVENTH,
+        EIGHTH,
+        NINTH,
+        TENTH,
+        TWELFTH,
+        THIRTEENTH,
+        LAST,
+        FIFTEENTH,
+    ):
         assert files.pop(0).startswith("0_columns_")  # it adds `_arrival`
     assert files == ["2026-01-01_p0_000002_g1_2-2.parquet", "2026-01-01_p1_000002_g1_2-2.parquet"]
 

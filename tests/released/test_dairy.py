@@ -14,7 +14,7 @@ import pytest
 from released.clocks import node_at
 from released.programs import dairy
 from released.programs.dairy import BEGIN, HOUR, MINUTE, STOPPED_AT, order
-from released.releases import HERE, LAST, TENTH, THIRTEENTH, TWELFTH
+from released.releases import FIFTEENTH, HERE, LAST, TENTH, THIRTEENTH, TWELFTH
 from support.bridges import stored, values
 from support.patience import PATIENCE
 
@@ -39,6 +39,7 @@ NEW_ORDERS = [order(8, "ash", 256, -48), order(9, "fir", 3, 58), order(10, "ash"
         pytest.param(TWELFTH, marks=pytest.mark.long),
         pytest.param(THIRTEENTH, marks=pytest.mark.long),
         LAST,
+        pytest.param(FIFTEENTH, marks=pytest.mark.long),
     ]
 )
 def commit(request):

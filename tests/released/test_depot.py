@@ -13,6 +13,7 @@ import pytest
 from released.programs import depot
 from released.releases import (
     EIGHTH,
+    FIFTEENTH,
     FIFTH,
     FOURTH,
     HERE,
@@ -53,6 +54,7 @@ only_the_folder = pytest.mark.parametrize("origin", ["data"])
         pytest.param(TWELFTH, marks=pytest.mark.long),
         pytest.param(THIRTEENTH, marks=pytest.mark.long),
         LAST,
+        pytest.param(FIFTEENTH, marks=pytest.mark.long),
     ]
 )
 def commit(request):

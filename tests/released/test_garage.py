@@ -8,7 +8,7 @@ import shutil
 import pytest
 from client.outbox.devices import logged
 from released.programs import garage
-from released.releases import EIGHTH, HERE, LAST, NINTH, SEVENTH, SIXTH, TENTH, THIRTEENTH, TWELFTH
+from released.releases import EIGHTH, FIFTEENTH, HERE, LAST, NINTH, SEVENTH, SIXTH, TENTH, THIRTEENTH, TWELFTH
 from support.bridges import stored
 from support.mqtt_devices import connected, publish, subscribe
 from support.patience import PATIENCE
@@ -28,7 +28,17 @@ print(sum(len(known) for body in input().split() for known in decode(bytes.fromh
 
 
 @pytest.fixture(
-    params=[SIXTH, SEVENTH, EIGHTH, NINTH, TENTH, TWELFTH, pytest.param(THIRTEENTH, marks=pytest.mark.long), LAST]
+    params=[
+        SIXTH,
+        SEVENTH,
+        EIGHTH,
+        NINTH,
+        TENTH,
+        TWELFTH,
+        pytest.param(THIRTEENTH, marks=pytest.mark.long),
+        LAST,
+        pytest.param(FIFTEENTH, marks=pytest.mark.long),
+    ]
 )
 def commit(request):
     return request.param

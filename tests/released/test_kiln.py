@@ -8,7 +8,7 @@ import shutil
 import pytest
 from released.clocks import node_at
 from released.programs import bakery, kiln
-from released.releases import EIGHTH, HERE, LAST, NINTH, SEVENTH, TENTH, THIRTEENTH, TWELFTH
+from released.releases import EIGHTH, FIFTEENTH, HERE, LAST, NINTH, SEVENTH, TENTH, THIRTEENTH, TWELFTH
 from support.bridges import stored
 from support.mqtt_devices import connected, publish, subscribe
 from support.patience import PATIENCE
@@ -25,7 +25,18 @@ pytestmark = [
 SOON = kiln.STOPPED_AT + 120_000
 
 
-@pytest.fixture(params=[SEVENTH, EIGHTH, NINTH, TENTH, TWELFTH, pytest.param(THIRTEENTH, marks=pytest.mark.long), LAST])
+@pytest.fixture(
+    params=[
+        SEVENTH,
+        EIGHTH,
+        NINTH,
+        TENTH,
+        TWELFTH,
+        pytest.param(THIRTEENTH, marks=pytest.mark.long),
+        LAST,
+        pytest.param(FIFTEENTH, marks=pytest.mark.long),
+    ]
+)
 def key(request, tmp_path, monkeypatch):
     """Unpacks the release's files, and returns the cluster's key file."""
     shutil.unpack_archive(HERE / f"data/kiln-{request.param}.tar.gz", tmp_path)

@@ -12,7 +12,7 @@ from typing import NamedTuple
 import pytest
 from released.clocks import node_at
 from released.programs import cellar, market, orchard
-from released.releases import HERE, LAST, THIRTEENTH, TWELFTH
+from released.releases import FIFTEENTH, HERE, LAST, THIRTEENTH, TWELFTH
 from support.bridges import query, stored, values
 
 from zbroker import Producer
@@ -41,7 +41,14 @@ class Site(NamedTuple):
         return query(f"sqlite:///{self.folder}/market.db", "select article, qty from bestsellers order by article")
 
 
-@pytest.fixture(params=[TWELFTH, pytest.param(THIRTEENTH, marks=pytest.mark.long), LAST])
+@pytest.fixture(
+    params=[
+        TWELFTH,
+        pytest.param(THIRTEENTH, marks=pytest.mark.long),
+        LAST,
+        pytest.param(FIFTEENTH, marks=pytest.mark.long),
+    ]
+)
 def commit(request):
     return request.param
 
@@ -65,11 +72,11 @@ def test_packs_are_read_whole_and_the_backup_ends_at_its_cut(site):
     assert values(site.servers, "payments") == {"data": [b"settled", b"open"], "backup": [b"settled"]}[site.origin]
 
 
-def test_views_change_no_row_until_records_come_and_then_keep_their_keys(site):
+def test_views_change_no_row_until_records_come_and_then_keep_their_keys(site, commit):
     rows = json.loads((site.folder / "kept.json").read_text())
     changes = site.changes()
-    for view in ("takings", "harvest"):  # one row tells readers the types of their decimals and dates
-        changes[view] += 1
+    for view in ("takings", "harvest"):  # before 0.27.0, no row told readers the types of decimals and dates
+        changes[view] += commit != FIFTEENTH
     for _ in range(2):
         market.run_views(site.servers)
         assert (site.rows(), site.changes()) == (rows, changes)

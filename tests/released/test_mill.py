@@ -8,7 +8,7 @@ import shutil
 import msgspec
 import pytest
 from released.programs import mill
-from released.releases import EIGHTH, FIFTH, HERE, LAST, NINTH, SEVENTH, SIXTH, TENTH, THIRTEENTH, TWELFTH
+from released.releases import EIGHTH, FIFTEENTH, FIFTH, HERE, LAST, NINTH, SEVENTH, SIXTH, TENTH, THIRTEENTH, TWELFTH
 from support.bridges import stored
 from support.inboxes import Webhook
 from support.patience import PATIENCE
@@ -41,6 +41,7 @@ DAY = 86_400_000
         pytest.param(TWELFTH, marks=pytest.mark.long),
         pytest.param(THIRTEENTH, marks=pytest.mark.long),
         LAST,
+        pytest.param(FIFTEENTH, marks=pytest.mark.long),
     ]
 )
 def commit(request):
@@ -74,7 +75,9 @@ def test_the_journal_tickets_and_cursors_continue(commit, kept, tmp_path):
         assert read_with(node, kept["cursor"], 3) == ["b", "c", "d"]
         # In the other releases' folders, this member's session had ended, so its last reply comes again.
         expected = (
-            ["b", "c", "d"] if commit in (SIXTH, EIGHTH, TENTH, TWELFTH, THIRTEENTH, LAST) else ["a", "b", "c", "d"]
+            ["b", "c", "d"]
+            if commit in (SIXTH, EIGHTH, TENTH, TWELFTH, THIRTEENTH, LAST, FIFTEENTH)
+            else ["a", "b", "c", "d"]
         )
         assert read_with(node, kept["member"], len(expected)) == expected
 

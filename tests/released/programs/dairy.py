@@ -141,13 +141,13 @@ def let_the_doors_be_silent(servers, watchers):
     skipped = []
 
     def skip_once(timing, name, seconds):
-        if timing.reads_sources and timing not in skipped:
+        if timing not in skipped:
             skipped.append(timing)
             seconds = (STOPPED_AT - BEGIN - timing.listened) / 1000
         on_read_to_end(timing, name, seconds)
 
     with patch.object(TaskKeyTiming, "on_read_to_end", skip_once), running(servers, watchers) as catch_up:
-        wait_for(lambda: len(skipped) == len(ALARMS), PATIENCE, "the silence")
+        wait_for(lambda: len(skipped) > len(ALARMS), PATIENCE, "the silence")  # one alarm has two stages
         send_doors(servers, *((door, 1, STOPPED_AT) for door in ("repeating", "brief", "lasting")))
         catch_up()
 

@@ -64,7 +64,7 @@ def use_plain_port(address):
 def leave_a_mark(servers, admin, producer):
     """Lets a group begin at the end of one partition. A second partition is added later, and gets a record."""
     producer.send("flour", "before").result()
-    with Consumer(servers, "flour", group="scales", until_end=True) as consumer:
+    with Consumer(servers, "flour", group="scales", start="latest", until_end=True) as consumer:
         assert list(consumer) == []
     admin.alter_topic("flour", partitions=2)
     with Producer(servers) as fresh:
@@ -112,7 +112,7 @@ def deploy(target):
     """Plans two deployments of a folder, which differ in a program. Returns what each machine remembers of them."""
     plant = target / "plant"
     contents = model.Contents()
-    package = Package("zbroker.whl", {}, "0.7.2", "code", is_offline=False, notifies_systemd=True)
+    package = Package("zbroker.whl", {}, "0.7.2", "code", is_offline=False)
     write_folders(plant, "mill", [parse_node("a=10.0.0.1"), parse_node("b=10.0.0.2")], cluster_key(plant, KeyPair()))
     with (plant / "shared/cluster.yaml").open("a") as file:
         file.write(SERVICE)
