@@ -184,6 +184,9 @@ class LogReader:
         if (columns := run.decode()) is None:
             return None
         records = records_of_run(columns, self._topic.name, self._partition)
+        may_note = len(records) < run.header.span and (self._compacts or first < self.compacted_below)
+        if may_note and len(records) + sum(one.span for one in run.headers if is_blank(one)) < run.header.span:
+            return None  # `_decode` notes the missing records
         return self._period.select(records) if is_pack else records
 
     def _decode(self, batch: Batch, end: int) -> list[Record]:
