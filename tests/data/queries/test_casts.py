@@ -10,6 +10,8 @@ import duckdb
 import pytest
 from data.queries.sent_json import Topics
 
+from zbroker.data.queries.sql_errors import message_of
+
 TIDY = [
     [0, 1, -3, 300, 20260615, 5000000001, 2**53 + 1],
     [1.005, 0.285, 2.5, -0.5, 4.0, 0.1, 1e-7, 1e22, 1234567.005],
@@ -93,3 +95,15 @@ def test_a_decimal_is_rounded_from_the_digits_that_were_sent(strays, topics):
 def test_a_cast_takes_a_boolean_that_a_calculation_leaves_out(topics):
     ask = topics(t=[{"v": True}, {"v": 5}])
     assert ask("select sum(v)::int, sum(v::int), sum(v::decimal(18, 2)) from t") == [(5, 6, 6)]
+
+
+def test_a_decimal_without_whole_digits_takes_tiny_numbers(topics):
+    ask = topics(t=[{"v": 5e-05}, {"v": -4.99e-05}])
+    found = ask("select v::decimal(4, 4), round(v::decimal(38, 38), 7) from t order by _offset")
+    assert found == [(Decimal("0.0001"), Decimal("0.00005")), (0, Decimal("-0.0000499"))]
+
+
+def test_an_overflow_names_nothing_of_the_rewritten_query(topics):
+    with pytest.raises(duckdb.ConversionException) as raised:
+        topics(t=[{"v": 250.5}])("select (v * 2)::decimal(4, 2) from t")
+    assert message_of(raised.value).endswith("501.000000 to DECIMAL(4,2)")

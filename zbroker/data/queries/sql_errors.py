@@ -24,7 +24,7 @@ from zbroker.data.queries.statement import Node, identifier, literal, nodes_in
 
 LINES_MAX = 8
 
-_TOKEN_START = re.compile(r"\bzb__\d+_(\.|(?=\w))")
+_OWN_NAME = re.compile(r"\bzb__\d+_(\.|(?=\w))| when casting from source column zb__[a-z]\w*")
 _FAILED_CALL = re.compile(r"""(?:argument types '|function call ")"?(.+?)"?\(""")
 _FAILED_COMPARISON = re.compile(r"Cannot (compare|mix) values")
 _MISSING_COLUMN = re.compile("[Cc]olumn|Referenced table")
@@ -49,7 +49,7 @@ def first_line(error: Exception) -> str:
 
 def _in_users_words(text: str) -> str:
     """Returns a message without the names and the type that only a rewritten query has."""
-    return _TOKEN_START.sub("", text).replace(SENT, "ANY")
+    return _OWN_NAME.sub("", text).replace(SENT, "ANY")
 
 
 def may_lack_column(error: Exception) -> bool:

@@ -120,14 +120,16 @@ def decimal_of(double: str, target: str, word: str) -> str:
 
     Spelling a double is slow, so it is done only near a tie, and where the decimal is finer than the double.
     """
-    unit = f"1e{target.removesuffix(')').partition(',')[2]}"
+    width, _, places = target.removeprefix("DECIMAL(").removesuffix(")").partition(",")
 
     def cast(n: str) -> str:
-        units = f"abs({n} * {unit})"
+        units, digits = f"abs({n} * 1e{places})", f"{n}::varchar"
+        if width == places:  # DuckDB wants room for the 5 of "5e-05" before the point
+            digits = f"{word}({digits} as decimal(38, {places}))" if width != "38" else n
         is_clear = f"{units} < {_UNITS_MAX:g} and abs({units} - trunc({units}) - 0.5) > 0.01"
         return (
             f"case when {is_clear} then {word}({n} as {target}) when {_is_whole(n)} then "
-            f"{word}({n}::hugeint as {target}) else {word}({n}::varchar as {target}) end"
+            f"{word}({n}::hugeint as {target}) else {word}({digits} as {target}) end"
         )
 
     return let(double, cast)
