@@ -21,6 +21,7 @@ from zbroker.data.views.definition import Definition, Note
 from zbroker.data.views.findings import Reporter, Trouble
 from zbroker.data.views.view import Messages
 from zbroker.data.views.worker import Settings, Worker
+from zbroker.errors import NotReady
 from zbroker.operations.consequences.erased_views import StoredView, dependent_views, refresh_command
 from zbroker.protocol import messages
 from zbroker.shared.security.keys import cluster_key
@@ -91,6 +92,7 @@ def test_it_names_the_stopped_views_with_commands_that_make_them_follow(admin):
     assert "old rows; after names, run `" in said
     assert "views remove stay readable, also in backups, for at least tombstone_grace (1d, 7d)" in said
     first, second = (shlex.split(command) for command in re.findall(r"run `zbroker (.*)`", said))
+    assert first[-2:] == ["--servers", admin.address]
     run(admin, *first)
     assert named_views(topic.erase("--record-key", "17")) == ["capitals"]  # as after a command that was killed
     run(admin, *second)
@@ -135,10 +137,11 @@ def test_views_come_after_their_inputs_and_may_form_a_circle():
 
 def test_a_views_command_gives_the_same_definition():
     definition = Definition("select '$a', _timestamp", ("a", "b"), "day", 90_000, ("w",), "-3d", "Europe/Berlin")
-    _, _, _, *words = shlex.split(refresh_command(stored("v", definition=definition)))
+    _, _, _, *words = shlex.split(refresh_command(stored("v", definition=definition), {}))
     with view_commands.run.make_context("run", words) as ctx:
         assert view_commands.read_views(ctx, ctx.params)[0] == {"v": definition}
-    assert not refresh_command(stored("v", is_cut=True))
+    assert not refresh_command(stored("v", is_cut=True), {})
+    assert not refresh_command(stored("v", definition=Definition("select 1", margin=-1)), {})
 
 
 # Queues ---
@@ -203,7 +206,38 @@ def test_a_user_with_few_rights_is_told_that_there_may_be_more(tmp_path):
     assert "warning" not in said
 
 
+@pytest.mark.keyless("it makes its own key")
+def test_a_user_who_is_no_admin_is_told_of_a_failing_view(tmp_path, monkeypatch):
+    key = tmp_path / "cluster.key"
+    cluster_key(key).write()
+    monkeypatch.setenv("ZBROKER_KEY", str(key))
+    with running_node(tmp_path / "node", key=key) as node:
+        node.admin.address = node.servers
+        topic = customers(node.admin)
+        node.admin.add_user("ada", tmp_path / "ada.key", read="*", manage=topic.name, group="*")
+        with stepped(node.admin, "live", f'select name from "{topic.name}" group by all') as worker:
+            Reporter(worker.client).report({"live": Trouble("no memory", ("live",), is_warning=False)}, 0)
+            wait_for(lambda: "view_failing" in [one.code for one in node.admin.cluster().findings], PATIENCE, "it")
+            said = topic.erase("--record-key", "17", "--key", str(tmp_path / "ada.key"))
+    assert named_views(said) == ["live"]
+
+
 # The account's cache ---
+
+
+def test_the_accounts_cache_is_cleaned_although_a_node_has_not_confirmed(admin, tmp_path, monkeypatch):
+    async def commit_late(topic, erasure, commit=erase_operations.commit):
+        await commit(topic, erasure)
+        raise NotReady("node2 has not confirmed it")
+
+    state = StateFolder(tmp_path, monkeypatch, is_of_the_eraser=True)
+    topic = customers(admin)
+    run(admin, "query", f'select name from "{topic.name}"')
+    assert state.files()
+    monkeypatch.setattr(erase_operations, "commit", commit_late)
+    with pytest.raises(NotReady):
+        admin.erase_records(topic.name, keys=["17"])
+    assert not state.files()
 
 
 @pytest.mark.parametrize("by_command", [True, False])

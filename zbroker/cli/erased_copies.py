@@ -38,11 +38,12 @@ class Copies(NamedTuple):
     view_ids: list[str]
 
 
-async def find_copies(before: messages.Topic, *, is_new: bool) -> Copies:
+async def find_copies(before: messages.Topic, connection: Mapping[str, str], *, is_new: bool) -> Copies:
     """Returns a line about the replicas, and one about each kind of copy that the cluster has.
 
     Args:
         before: the topic as it was before the erasure.
+        connection: the options that suggested commands need to reach this cluster.
         is_new: whether any record was erased. If not, views have only the earlier erasures to follow.
     """
     groups, silent = await _fetch_groups()
@@ -52,7 +53,7 @@ async def find_copies(before: messages.Topic, *, is_new: bool) -> Copies:
     # The answering node may not know the erasure yet, and no view can have followed it then.
     is_unknown = is_new and len(topic.erasures) <= len(before.erasures)
     behind = views if is_unknown else erased_views.views_behind(topic if is_new else before, views)
-    warnings = [line for view in behind if (line := await _describe_view(view, behind, cluster))]
+    warnings = [line for view in behind if (line := await _describe_view(view, behind, cluster, connection))]
     if silent:
         warnings.append(f"these groups do not answer, and may be views that are not running: {join_names(silent)}")
     notes = [describe_replicas(topic, cluster.nodes)]
@@ -89,15 +90,17 @@ def _readers(topic: messages.Topic, groups: Groups) -> Iterator[str]:
             yield name
 
 
-async def _describe_view(view: StoredView, behind: Sequence[StoredView], cluster: messages.MetadataReply) -> str:
+async def _describe_view(
+    view: StoredView, behind: Sequence[StoredView], cluster: messages.MetadataReply, connection: Mapping[str, str]
+) -> str:
     """Returns what to do about a view that is behind; empty if it follows by itself."""
     name = view.topic.name
     if view.note.worker == "running":
         # A single run would fence a worker that is only failing, so the finding has the better advice.
-        if any(one.unhealthy and (one.code, one.subject) == ("view_failing", name) for one in cluster.findings):
+        if name in cluster.failing_views:
             return f"the view {name} keeps its old rows until it works again; see `zbroker cluster status`"
         return ""
-    command = erased_views.refresh_command(view)
+    command = erased_views.refresh_command(view, connection)
     advice = f"run `{command}`" if command else "run it as before, with --until-end"
     if command and await _may_have_archive(view, cluster.topics):
         advice = f"with its --archive if it has one, {advice}"

@@ -12,6 +12,7 @@ from zbroker.base.text import format_count
 from zbroker.cli.erased_copies import Copies, describe_unreached, find_copies, join_names
 from zbroker.cli.errors import error_sentence
 from zbroker.cli.formatting import format_timestamp
+from zbroker.cli.parsing import connection_options
 from zbroker.cli.terminal import confirm, print_error, print_info, progress_bar
 from zbroker.client.admin import erase_operations, queue_operations
 from zbroker.client.admin.erase_operations import SetAside
@@ -184,7 +185,7 @@ def _describe(selection: Selection) -> str:
 def _report_copies(run: Callable[[Operation[Copies]], Copies], topic: messages.Topic, *, is_new: bool) -> None:
     """Says where erased records remain. If no further record was erased, it names only the views that are behind."""
     try:
-        copies = run(find_copies(topic, is_new=is_new))
+        copies = run(find_copies(topic, connection_options(), is_new=is_new))
     except ZBrokerError as error:  # the erasure stands, and a script goes on to its load
         problem = f"cannot tell which nodes, groups, views and queues still have copies: {error_sentence(error)}"
         copies = Copies([describe_unreached()], [problem], [])

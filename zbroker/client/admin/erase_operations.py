@@ -125,8 +125,10 @@ async def commit(topic: messages.Topic, erasure: messages.Erasure) -> None:
 
 async def _commit_and_clean(topic: messages.Topic, erasure: messages.Erasure) -> None:
     """Commits an erasure, and removes its records from this account's cache, where no query may ever run again."""
-    await commit(topic, erasure)
-    remove_own_erased(topic.topic_id, (*topic.erasures, erasure))
+    try:
+        await commit(topic, erasure)
+    finally:  # it may stand in spite of an error, and the cache loses nothing that it cannot make again
+        remove_own_erased(topic.topic_id, (*topic.erasures, erasure))
 
 
 async def compact_topic(name: str, erasure_id: str = "") -> None:

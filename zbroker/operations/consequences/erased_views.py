@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from zbroker.base.text import command_line
-from zbroker.base.units import format_duration
+from zbroker.base.units import INT64_MAX, format_duration
 from zbroker.data.views import rules
 from zbroker.data.views.definition import Note, find_note
 from zbroker.data.views.erasures import unfollowed
@@ -70,11 +70,15 @@ def has_expiring_input(view: StoredView, topics: Iterable[messages.Topic]) -> bo
     return any(rules.source_of(one, is_archived=False).expires for one in topics if one.topic_id in view.inputs)
 
 
-def refresh_command(view: StoredView) -> str:
-    """Returns the command that brings a view up to date, without `--archive`. It is empty if the SQL is not known."""
-    if view.note.is_cut:
-        return ""
+def refresh_command(view: StoredView, connection: Mapping[str, str]) -> str:
+    """Returns the command that brings a view up to date, without `--archive`; empty if the definition is not known.
+
+    Args:
+        connection: the options by which the command reaches this cluster.
+    """
     definition = view.note.definition
+    if view.note.is_cut or not 0 <= definition.margin <= INT64_MAX:  # any client of the group can write a note
+        return ""
     return command_line(
         "view run",
         view.topic.name,
@@ -86,4 +90,5 @@ def refresh_command(view: StoredView) -> str:
         **{"from": definition.start or None},
         time_zone=definition.time_zone or None,
         until_end=True,
+        **connection,
     )
