@@ -70,10 +70,10 @@ def test_a_cast_does_not_depend_on_the_kinds_of_other_records(expressions, field
 
 
 def test_a_text_is_the_same_json_beside_a_number(topics):
-    texts = [{"v": one} for one in ("4", "n/a", '{"a":1}')]
+    texts = [{"v": one} for one in ("4", "n/a", '{"a":1}', "\n [1]")]
     for others in ([], [{"v": 5}]):
         ask = topics(t=[*texts, *others])
-        assert ask("select v::json from t order by _offset limit 3") == [('"4"',), ('"n/a"',), ('{"a":1}',)]
+        assert ask("select v::json from t order by _offset limit 4") == [('"4"',), ('"n/a"',), ('{"a":1}',), ("[1]",)]
 
 
 @pytest.mark.parametrize("strays", [[], ["n/a"]], ids=str)

@@ -9,7 +9,7 @@ import duckdb
 from duckdb.sqltypes import DuckDBPyType
 
 from zbroker.data.queries.sent_values import arithmetic, inside
-from zbroker.data.queries.sent_values.parts import NUMBER_TEXT, SENT, Kind, decimal_of, let, when
+from zbroker.data.queries.sent_values.parts import NUMBER_TEXT, SENT, Kind, decimal_of, json_in, let, when
 from zbroker.data.queries.sent_values.values import FLOATS, INTEGERS, NUMBERS, TEXTS, Takes, Value
 from zbroker.data.queries.statement import identifier, literal
 
@@ -61,7 +61,8 @@ def converted(value: Value, target: str, word: str) -> str:
         return converted(inside.items(value), target, word)
     is_sent_text = value.kinds == TEXTS and value.origin is not None
     if (value.is_sent and target.startswith(("STRUCT", "MAP", "JSON"))) or (is_sent_text and target == "JSON"):
-        return f"{word}(coalesce({value.parts.inside}, {value.parts.json})::json as {target})"
+        indented = let(f"ltrim({value.text}, ' ' || chr(9) || chr(10) || chr(13))", json_in)
+        return f"{word}(coalesce({value.parts.inside}, {indented}, {value.parts.json})::json as {target})"
     return f"{word}({value.spelt} as {target})"
 
 

@@ -166,7 +166,8 @@ def whole_in(text: str, n: str) -> str:
     )
 
 
-def _json_in(text: str) -> str:
+def json_in(text: str) -> str:
+    """Returns a text if it is an object or a list in JSON."""
     return when(f"ascii({text}) in (91, 123) and json_valid({text})", text)
 
 
@@ -174,7 +175,7 @@ def _of_one_kind(name: str, kind: Kind, n: str, t: str, text: str, whole: str) -
     k = when(f"{name} is not null", f"{kind:d}::tinyint")
     json = f"to_json({text})::varchar" if kind == Kind.TEXT else text
     plain = when(f"abs({n}) < {EXACT_IN_FLOAT}", n) if kind == Kind.NUMBER else NO_NUMBER
-    inside = _json_in(text) if kind == Kind.TEXT else NO_TEXT
+    inside = json_in(text) if kind == Kind.TEXT else NO_TEXT
     return Parts(n, t, k, pack(n, t, f"{kind:d}", name), k, text, json, whole, plain, inside)
 
 
@@ -268,7 +269,7 @@ def of_members(n: str, t: str, k: str, packed: str = "") -> Parts:
         json=f"if({k} = {Kind.TEXT:d}, to_json({text})::varchar, {text})",
         whole=whole_in(t, n),
         plain=when(f"{k} = {Kind.NUMBER:d} and {t} is null", n),
-        inside=f"if({k} >= {Kind.LIST:d}, {t}, {_json_in(t)})",
+        inside=f"if({k} >= {Kind.LIST:d}, {t}, {json_in(t)})",
     )
 
 
