@@ -120,14 +120,16 @@ def decimal_of(double: str, target: str, word: str) -> str:
 
     Spelling a double is slow, so it is done only near a tie, and where the decimal is finer than the double.
     """
-    unit = f"1e{target.removesuffix(')').partition(',')[2]}"
+    width, _, places = target.removeprefix("DECIMAL(").removesuffix(")").partition(",")
 
     def cast(n: str) -> str:
-        units = f"abs({n} * {unit})"
+        units, digits = f"abs({n} * 1e{places})", f"{n}::varchar"
+        if width == places:  # DuckDB wants room for the 5 of "5e-05" before the point
+            digits = f"{word}({digits} as decimal(38, {places}))" if width != "38" else n
         is_clear = f"{units} < {_UNITS_MAX:g} and abs({units} - trunc({units}) - 0.5) > 0.01"
         return (
             f"case when {is_clear} then {word}({n} as {target}) when {_is_whole(n)} then "
-            f"{word}({n}::hugeint as {target}) else {word}({n}::varchar as {target}) end"
+            f"{word}({n}::hugeint as {target}) else {word}({digits} as {target}) end"
         )
 
     return let(double, cast)
@@ -164,7 +166,8 @@ def whole_in(text: str, n: str) -> str:
     )
 
 
-def _json_in(text: str) -> str:
+def json_in(text: str) -> str:
+    """Returns a text if it is an object or a list in JSON."""
     return when(f"ascii({text}) in (91, 123) and json_valid({text})", text)
 
 
@@ -172,7 +175,7 @@ def _of_one_kind(name: str, kind: Kind, n: str, t: str, text: str, whole: str) -
     k = when(f"{name} is not null", f"{kind:d}::tinyint")
     json = f"to_json({text})::varchar" if kind == Kind.TEXT else text
     plain = when(f"abs({n}) < {EXACT_IN_FLOAT}", n) if kind == Kind.NUMBER else NO_NUMBER
-    inside = _json_in(text) if kind == Kind.TEXT else NO_TEXT
+    inside = json_in(text) if kind == Kind.TEXT else NO_TEXT
     return Parts(n, t, k, pack(n, t, f"{kind:d}", name), k, text, json, whole, plain, inside)
 
 
@@ -266,7 +269,7 @@ def of_members(n: str, t: str, k: str, packed: str = "") -> Parts:
         json=f"if({k} = {Kind.TEXT:d}, to_json({text})::varchar, {text})",
         whole=whole_in(t, n),
         plain=when(f"{k} = {Kind.NUMBER:d} and {t} is null", n),
-        inside=f"if({k} >= {Kind.LIST:d}, {t}, {_json_in(t)})",
+        inside=f"if({k} >= {Kind.LIST:d}, {t}, {json_in(t)})",
     )
 
 
