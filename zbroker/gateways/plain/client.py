@@ -62,8 +62,6 @@ class UserClient(ReadingClient):
         """Runs an operation. The timeout counts for each of its steps."""
         return await perform(operation, self._send_all)
 
-    _call = run
-
     async def _send_all(self, requests: list[AdminRequest]) -> list[ReplyOrError]:
         sent = [self.send(request) for request in requests]
         return [await future for future in sent]

@@ -57,20 +57,20 @@ class Fetcher(ABC):
     timeout: float
 
     @abstractmethod
-    async def _call(self, operation: Operation[Result], /) -> Result:
-        """Runs an operation."""
+    async def run(self, operation: Operation[Result]) -> Result:
+        """Runs an operation. The timeout counts for each of its steps."""
 
     async def _fetch_batches(
         self, partition: NamedPartition, offset: int, size: int, wait_ms: int = 0, period: Period = ALWAYS,
         **options: Any,
     ) -> tuple[messages.FetchReply, list[Batch]]:  # fmt: skip
         reader = PartitionReader(partial(exchange, timeout=self.timeout), partition, size=size, **options)
-        return await self._call(reader.fetch(offset, wait_ms=wait_ms, period=period))
+        return await self.run(reader.fetch(offset, wait_ms=wait_ms, period=period))
 
     async def ends(self, topic: messages.Topic, partition: int, time: int | None = None) -> messages.ListOffsetsReply:
         """A partition's readable ends, and the offset of the first record not before a time (ms since the epoch)."""
         at = "latest" if time is None else "time"
-        return await self._call(reader_of(topic, partition).offsets(at=at, timestamp=time or 0, isolation="committed"))
+        return await self.run(reader_of(topic, partition).offsets(at=at, timestamp=time or 0, isolation="committed"))
 
     async def fetch(
         self,
@@ -107,6 +107,10 @@ class FetchingClient(AsyncAdmin, Fetcher):
     def __init__(self, servers: list[str], timeout: float, key: KeyFile | None, client_id: str) -> None:
         super().__init__(servers, timeout, key=key or "", client_id=client_id)
         self.servers, self.timeout, self.key = servers, timeout, key or ""
+
+    async def run(self, operation: Operation[Result]) -> Result:
+        """See `Fetcher`."""
+        return await self._call(operation, timeout_each_step=True)
 
     async def find(self, name: str) -> messages.Topic:
         """A topic's id and leaders."""

@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
-from zbroker.client.admin.operations import Operation, Result, ask, past_end
+from zbroker.client.admin.operations import ask, past_end
 from zbroker.client.periods import ALWAYS, Period
 from zbroker.client.positions import Absence, Verdict, absence_in, judge
 from zbroker.client.records import Record, TopicPartition
@@ -46,10 +46,6 @@ class ReadingClient(Fetcher):
     @abstractmethod
     def disconnects(self) -> int:
         """How many connections the client has lost."""
-
-    @abstractmethod
-    async def run(self, operation: Operation[Result]) -> Result:
-        """Runs an operation. The timeout counts for each of its steps."""
 
 
 class PositionReader:

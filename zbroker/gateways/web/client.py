@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from zbroker.client.admin.operations import Operation, Result
 from zbroker.errors import ZBrokerError
 from zbroker.gateways.reading.client import FetchingClient
 from zbroker.gateways.reading.partitions import ReadingClient
@@ -22,7 +21,3 @@ class WebClient(FetchingClient, ReadingClient):
     def disconnects(self) -> int:
         """How many connections the client has lost."""
         return self._requests.network.disconnects
-
-    async def run(self, operation: Operation[Result]) -> Result:
-        """Runs an operation. The timeout counts for each of its steps."""
-        return await self._call(operation, timeout_each_step=True)
