@@ -161,5 +161,7 @@ def test_only_a_new_cluster_is_told_that_a_restore_comes_first(new, monkeypatch)
     new.admin.create_topic("zbroker.notify.3f9a61c2")
     describe = f"topic describe readings --servers {new.servers}"
     assert zbroker(describe, status=1).endswith(f". {RESTORE_FIRST}\n")
+    Path("views.yaml").write_text("views: {total: {sql: select count(*) from readings}}")
+    assert RESTORE_FIRST in zbroker("view run --config views.yaml --until-end --servers", new.servers, status=1)
     new.admin.create_topic("orders")
     assert "restore" not in zbroker(describe, status=1)

@@ -13,8 +13,9 @@ import click
 from zbroker.base.service_reports import NAME_VARIABLE
 from zbroker.base.units import parse_duration, parse_size
 from zbroker.base.working_folder import working_folder
-from zbroker.cli.errors import CommandGroup, advising_to_wait, error_sentence
+from zbroker.cli.errors import CommandGroup, advising_to_wait
 from zbroker.cli.help import epilog
+from zbroker.cli.new_cluster import explainer
 from zbroker.cli.parsing import ParsedText, TopicName, client_options, wait_for_cluster_option
 from zbroker.cli.terminal import log_to_stderr, print_error, print_info
 from zbroker.data.archive.locations import check_location
@@ -149,7 +150,8 @@ def run(ctx: click.Context, /, **options: Any) -> None:
 
     is_named = options["config"] is not None
     settings = settings._replace(is_service=bool(os.environ.get(NAME_VARIABLE)))
-    worker = Worker(definitions, settings, partial(_messages, is_named=is_named), error_sentence)
+    explain = explainer(settings.servers, settings.key)
+    worker = Worker(definitions, settings, partial(_messages, is_named=is_named), explain)
     try:
         run_worker(worker, until_end=settings.until_end)
     except KeyboardInterrupt:
