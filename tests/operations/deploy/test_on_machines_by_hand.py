@@ -12,7 +12,7 @@ pytestmark = [pytest.mark.long, pytest.mark.keyless("`cluster init` makes the ke
 
 def test_the_steps_start_a_node_and_its_service(tmp_path):
     debian_image()
-    packages = wheels(tmp_path / "wheels", extras=EXTRAS)
+    packages = wheels(tmp_path / "wheels", extras=f"{EXTRAS},query")
     with fresh_plant(tmp_path) as plant:
         hall = plant.machines["hall"]
         plant.run(f"zbroker cluster init plant --node hall={hall.address}")
