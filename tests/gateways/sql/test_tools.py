@@ -4,11 +4,12 @@ import json
 import os
 import subprocess
 import sys
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from urllib.parse import quote
 
 import pytest
+from docs.pages import DOCS, examples
 from gateways.sql.ovens import COLUMNS, NOON, READINGS, write_ovens, write_topic
 from gateways.sql.ports import login_of, running_port
 from support.tools import library, missing
@@ -24,9 +25,13 @@ def url(servers, tmp_path_factory):
     values = ["off", {"old": 1}, *({"kwh": number} for number in range(200))]
     write_topic(servers, "meters", [("hall", NOON + timedelta(hours=n), value) for n, value in enumerate(values)])
     write_topic(servers, "_streams.app.pipelines", [])
-    user, password = (quote(text, safe="") for text in login_of().values())
     with running_port(tmp_path_factory.mktemp("sql"), servers, "--time-zone", "UTC") as port:
-        yield f"postgresql://{user}:{password}@127.0.0.1:{port.port}/plant"
+        yield url_of(port)
+
+
+def url_of(port):
+    user, password = (quote(text, safe="") for text in login_of().values())
+    return f"postgresql://{user}:{password}@127.0.0.1:{port.port}/plant"
 
 
 def output_of(*words, **options):
@@ -102,13 +107,30 @@ def test_pgcli(url, tmp_path):
     assert "| ovens" in screen
 
 
-def test_superset(url, tmp_path):
+@pytest.fixture
+def energy(servers, admin):
+    """A view with a row for each month of 2025 and 2026. Its kWh spell the month, as in 202601."""
+    sql = """select day::date as day, year(day) * 100 + month(day) as kwh
+        from range(date '2025-01-01', date '2027-01-01', interval 1 month) days(day) where exists (from ovens)"""
+    output_of(sys.executable, "-m", "zbroker", "view", "run", "energy", sql, "--until-end", "--servers", servers)
+    yield
+    admin.delete_topic("energy")
+
+
+@pytest.mark.usefixtures("url", "energy")
+def test_superset(servers, tmp_path):
     python = os.environ.get("SUPERSET_PYTHON") or missing("SUPERSET_PYTHON does not name a Python with Superset")
     env = os.environ | {"SUPERSET_HOME": str(tmp_path), "SUPERSET_SECRET_KEY": os.urandom(32).hex()}
     program = Path(__file__).parent / "programs" / "superset_session.py"
-    found = json.loads(output_of(python, program, url, env=env, cwd=tmp_path).splitlines()[-1])
-    assert (found["schemas"], found["tables"]) == (["public"], TABLES)
+    page = examples((DOCS / "guides/grafana.md").read_text(encoding="utf-8"))
+    [parameters] = [block.text for block in page if "connect_args" in block.text]
+    with running_port(tmp_path, servers, "--time-zone", "Europe/Berlin") as port:
+        found = json.loads(output_of(python, program, url_of(port), parameters, env=env, cwd=tmp_path).splitlines()[-1])
+    assert (found["schemas"], found["tables"]) == (["public"], ["energy", *TABLES])
     assert found["columns"] == list(found["preview"][0]) == list(found["samples"][0]) == list(COLUMNS)
     assert [row["celsius"] for row in found["preview"]] == [180.5, 90.25, 182.5]
     minute = round(NOON.timestamp() * 1000) + 60_000
     assert found["chart"] == [{"_timestamp": minute, "mean": 90.25}, {"_timestamp": minute + 60_000, "mean": 182.5}]
+    assert found["default_time"] == "_timestamp"  # which is why the guide says to change it
+    starts = {month: datetime(2026, month, 1, tzinfo=UTC).timestamp() * 1000 for month in range(1, 13)}
+    assert found["months"] == [[start, 202600 + month, 202500 + month] for month, start in starts.items()]

@@ -1,9 +1,13 @@
-"""Sets Superset up, sends it the requests of its pages for the URL in the first argument, and prints what they show."""
+"""Sets Superset up, sends it the requests of its pages for a database, and prints what they show.
+
+The arguments are the URL of the database and its engine parameters.
+"""
 
 import json
 import sys
 
 from flask_migrate import upgrade
+from sqlalchemy.engine import make_url
 from superset.app import create_app
 
 app = create_app()
@@ -26,7 +30,14 @@ def ask(path, **body):
     return reply.json
 
 
-source = {"database_name": "plant", "sqlalchemy_uri": sys.argv[1]}
+url = make_url(sys.argv[1])
+source = {
+    "database_name": "plant",
+    "engine": "postgresql",
+    "configuration_method": "dynamic_form",
+    "parameters": {name: getattr(url, name) for name in ("host", "port", "username", "password", "database")},
+    "extra": json.dumps({"engine_params": json.loads(sys.argv[2])}),
+}
 ask("/api/v1/database/test_connection/", **source)
 database = ask("/api/v1/database/", **source)["id"]
 schemas = ask(f"/api/v1/database/{database}/schemas/")["result"]
@@ -45,6 +56,17 @@ query = {
     "row_limit": 1000,
 }
 chart = ask("/api/v1/chart/data", datasource={"id": dataset, "type": "table"}, queries=[query])
+energy = ask("/api/v1/dataset/", database=database, schema="public", table_name="energy")
+year = "2026-01-01 : 2027-01-01"
+query = {
+    "columns": [time | {"sqlExpression": "day", "label": "day", "timeGrain": "P1M"}],
+    "metrics": [{"expressionType": "SIMPLE", "aggregate": "SUM", "column": {"column_name": "kwh"}, "label": "kwh"}],
+    "filters": [{"col": "day", "op": "TEMPORAL_RANGE", "val": year}],
+    "time_range": year,
+    "time_offsets": ["1 year ago"],
+    "extras": {"time_grain_sqla": "P1M"},
+}
+months = ask("/api/v1/chart/data", datasource={"id": energy["id"], "type": "table"}, queries=[query])
 found = {
     "schemas": schemas,
     "tables": [one["value"] for one in tables],
@@ -52,5 +74,7 @@ found = {
     "preview": preview["data"],
     "samples": samples["result"]["data"],
     "chart": sorted(chart["result"][0]["data"], key=lambda row: row["_timestamp"]),
+    "default_time": energy["data"]["main_dttm_col"],
+    "months": sorted([row["day"], row["kwh"], row["kwh__1 year ago"]] for row in months["result"][0]["data"]),
 }
 print(json.dumps(found))
