@@ -12,7 +12,7 @@ services:
   sql:
     zbroker: sql --time-zone Europe/Berlin
   notify:
-    zbroker: notify --view hot --silent readings=10m
+    zbroker: notify --view faults --silent readings=10m
     env: {ZBROKER_NOTIFY: "syslog://"}
   backup:
     zbroker: backup backups

@@ -53,8 +53,15 @@ RESETS = {
     datetime(2025, 8, 5, 6, tzinfo=UTC),
     datetime(2025, 8, 5, 15, tzinfo=UTC),
 }
-FALSE_ZERO = datetime(2025, 7, 1, 10, tzinfo=UTC)
+WILD = {
+    SILENCE[1]: 0.1,  # the first reading after the silence
+    datetime(2025, 7, 1, 10, tzinfo=UTC): 0,
+    datetime(2025, 7, 3, 10, tzinfo=UTC): 4294967.295,
+    datetime(2025, 7, 4, 22, tzinfo=UTC): 0.1,  # a day's first reading
+}
 DIP = datetime(2025, 7, 2, 10, tzinfo=UTC)
+REPLACED = {datetime(2025, 9, day, 10, tzinfo=UTC): kwh for day, kwh in {1: 1250, 2: 7200, 3: 7100}.items()}
+"""Where the counters of roof17's next inverters begin."""
 
 
 class Reading(NamedTuple):
@@ -63,7 +70,7 @@ class Reading(NamedTuple):
     kw: float
     kwh: float
     made: float | None
-    """The energy since the inverter's previous reading."""
+    """The energy since the inverter's previous true reading."""
 
 
 def history():
@@ -75,9 +82,14 @@ def history():
             kw = 1 + (hour * 7 + number) % 11 / 4
             counter = kw if key == ROOF02 and time in RESETS else counter + kw
             made += kw
+            if key == ROOF17 and time in REPLACED:
+                counter, made = REPLACED[time], 0.0
             if key == ROOF01 and SILENCE[0] <= time < SILENCE[1]:
                 continue
-            yield Reading(key, time, kw, {FALSE_ZERO: 0, DIP: counter - 5}.get(time, counter), made if hour else None)
+            if time in WILD or time == DIP:
+                yield Reading(key, time, kw, WILD.get(time, counter - 5), None)
+                continue
+            yield Reading(key, time, kw, counter, made if hour else None)
             made = 0.0
 
 
@@ -236,7 +248,13 @@ def load_history(owner, readings):
     (owner.folder / "bin/influx").write_text("#!/bin/sh\ncat influx.csv\n")
     (owner.folder / "bin/influx").chmod(0o755)
     owner.run(LOAD)
-    owner.wait_for_panel(DAYS, lambda rows: any(kwh > 1e6 for *_, kwh in rows if kwh))
+    owner.wait_for_panel(DAYS, lambda rows: (midnight(date(2025, 6, 4)), ROOF01, 0) in rows)
+    [comparison] = re.findall(r"`(select _key, count.*?)`", PAGE)
+    loaded = csv.reader(owner.run(f'zbroker query "{comparison}" --csv 2> log').splitlines()[1:])
+    counters = {key: [one.kwh for one in wrong if one.key == key] for key in (ROOF01, ROOF02, ROOF17)}
+    assert {key: (int(count), float(total)) for key, count, total in loaded} == {
+        key: (len(own), pytest.approx(sum(own))) for key, own in counters.items()
+    }
 
 
 def sees_filled_gaps(owner, readings):
@@ -289,12 +307,14 @@ def test_the_page_runs_from_the_first_command_to_the_reboot(owner):
     publish(ROOF01, celsius=85)
     publish(ROOF02, celsius=40)
     load_history(owner, old)
+    owner.publish(ROOF17, "131 kWh", "92 C")
     sees_filled_gaps(owner, readings)
     with pytest.raises(psycopg.OperationalError, match=r"password|secret"):
         owner.connect("anybody", "")
 
-    hot, silent = ALARMS.replace("10m", "3s").splitlines()
-    wait_for(lambda: owner.told(hot) and owner.told(silent), PATIENCE, "the alarms")
+    counter = str(readings[-2].kwh).removesuffix(".0")
+    hot, text, silent = ALARMS.replace("10m", "3s").replace("18250.5", counter).splitlines()
+    wait_for(lambda: all(map(owner.told, (hot, text, silent))), PATIENCE, "the alarms")
     owner.run(SET_POINT)
 
     (owner.folder / "fix.csv").write_text(export(filter(is_in_wrong_week, readings)))
@@ -308,7 +328,9 @@ def test_the_page_runs_from_the_first_command_to_the_reboot(owner):
     assert owner.device("mosquitto_sub -t solar/roof01/limit -C 1") == "60\n"
     publish(ROOF01, celsius=40)
     owner.sees_energy(readings)
-    wait_for(lambda: owner.told("Resolved: hot no longer has the row"), PATIENCE, "the alarm's end")
+    wait_for(
+        lambda: owner.told(f"Resolved: faults no longer has the row inverter={ROOF01}"), PATIENCE, "the alarm's end"
+    )
     assert owner.told(hot) == 1
 
     assert restored(owner) == {(one.key, one.kwh) for one in readings}

@@ -365,12 +365,24 @@ def test_the_table_for_excel_and_the_hourly_view_have_the_hours_of_the_local_clo
     assert site.query(hourly, time_zone=zone) == [{"at": at, "readings": 2} for at in starts]
 
 
+WILD_DAYS = {
+    "2026-10-26": ([18000, 18001, 4294967.295, 18003, 0.1, 18005, 18006, 1250, 1251], 7),
+    "2026-10-27": ([7200, 7202, 7100, 7100.5, 7101], 3),
+    "2026-10-28": ([7090, 7091], 1),
+}
+"""The hourly counters of plug-3, and what it has used."""
+
+
 def daily_use(readings):
+    """Returns each plug's days. Apart from plug-3, a counter falls only at a reset."""
     days = {}
     for plug, own in by_key_in_time(row for row in readings if row["kwh"]):
         for before, row in itertools.pairwise([own[0], *own]):
-            place = (plug, day_of(row["_timestamp"]))
-            days[place] = days.get(place, 0) + max(row["kwh"] - before["kwh"], 0)
+            day, step = day_of(row["_timestamp"]), row["kwh"] - before["kwh"]
+            if plug == "plug-3":
+                days[plug, day] = WILD_DAYS[day][1]
+            else:
+                days[plug, day] = days.get((plug, day), 0) + (step if step >= 0 else row["kwh"])
     return [{"plug": plug, "day": day, "kwh": kwh} for (plug, day), kwh in days.items()]
 
 
@@ -383,12 +395,18 @@ def test_daily_use_allows_for_late_readings_resets_and_silences(sent, worker, di
     for part in in_rounds(dice, readings):
         for reading in part:
             sent.send("meters", *reading)
-        for view in ("energy", "usage"):
-            worker.expect(view, daily_use(sent.rows("meters")))
+        worker.expect("energy", daily_use(sent.rows("meters")))
     sent.send("meters", "plug-1", {"kwh": totals["plug-1"] + 70}, AUTUMN + 12 * DAY)
     worker.expect("meter_days", by_duckdb(sent, "meter_days"))
-    worker.expect("usage", daily_use(sent.rows("meters")))
-    assert {"plug": "plug-1", "day": "2026-11-06", "kwh": 70} in worker.rows("usage")
+    worker.expect("energy", daily_use(sent.rows("meters")))
+    assert {"plug": "plug-1", "day": "2026-11-06", "kwh": 70} in worker.rows("energy")
+
+
+def test_daily_use_skips_wild_values_and_the_jumps_of_replaced_counters(sent, worker):
+    for day, (counters, _) in enumerate(WILD_DAYS.values(), 1):
+        for hour, kwh in enumerate(counters):
+            sent.send("meters", "plug-3", {"kwh": kwh}, AUTUMN + day * DAY + hour * HOUR)
+    worker.expect("energy", daily_use(sent.rows("meters")))
 
 
 def hours_in_states(changes):
