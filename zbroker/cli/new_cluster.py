@@ -19,7 +19,7 @@ LOOK_TIMEOUT_S = 2.0
 _CREATING_COMMANDS = ("`zbroker topic create", "`zbroker mqtt init")
 
 
-def with_restore_first(advice: str, servers: str, key: KeyOption = None) -> str:
+def with_restore_first(advice: str, servers: str | None, key: KeyOption = None) -> str:
     """Returns advice to create a topic, followed by the remark if the cluster has no topics of its users."""
     # These load the socket library, which would slow down `--help`.
     from zbroker.client.admin.batch_client import BatchClient
@@ -35,7 +35,7 @@ def with_restore_first(advice: str, servers: str, key: KeyOption = None) -> str:
     return f"{advice}. {RESTORE_FIRST}" if sees_all and is_unused(one.name for one in cluster.topics) else advice
 
 
-def explainer(servers: str, key: KeyOption) -> Callable[[Exception], str]:
+def explainer(servers: str | None, key: KeyOption) -> Callable[[Exception], str]:
     """Returns `error_sentence` with the remark, for a command that logs its errors and keeps trying."""
     # Such a command explains the same error again and again, which must not cost a connection each time.
     with_remark = functools.lru_cache(lambda sentence: with_restore_first(sentence, servers, key))
