@@ -3,6 +3,8 @@
 import contextlib
 import re
 import shlex
+import subprocess
+import sys
 
 import pytest
 from click.testing import CliRunner
@@ -123,6 +125,32 @@ def test_a_running_view_is_named_only_if_it_fails(admin):
         said = topic.erase("--record-key", "1")
     assert named_views(said) == ["live", "count_of_live"]
     assert "live keeps its old rows until it works again" in said
+
+
+def test_it_names_a_view_with_final_rows_and_its_advice_removes_them(admin, tmp_path):
+    topic = Topic(admin, partitions=1)
+    with Producer(admin.address, serializer="json") as producer:
+        for day, key in (1, "gone"), (1, "oven 'b'"), (2, "oven 'b'"), (2, "a"), (5, "oven 'b'"), (6, "a"), (7, "a"):
+            producer.send(topic.name, {"n": 1}, key, timestamp=1_700_000_000_000 + day * 86_400_000).result(PATIENCE)
+    sql = f"""select _key as k, date_trunc('hour', _timestamp) as hour, sum(n) from "{topic.name}" group by all"""
+    options = [sql, "--each", "hour", "--time-zone", "UTC", "--until-end"]
+    run(admin, "view", "run", "hourly", *options)
+    admin.delete_records(topic.name, 0, 4)
+    for name in "hourly", "younger":
+        run(admin, "view", "run", name, *options)
+
+    def advice(*selection, status=0):
+        return re.findall(r"the view (\S+) keeps its final rows.*run `(.*)`", topic.erase(*selection, status=status))
+
+    assert not advice("--from", "2023-11-21T00:00:00Z")
+    assert advice("--record-key", "gone", status=1)
+    [(name, command)] = advice("--record-key", "oven 'b'")
+    assert name == "hourly"
+    lines = run(admin, "table", "list", name).splitlines(keepends=True)
+    (tmp_path / "rows.txt").write_text("".join(line for line in lines if "oven" in line))
+    command = command.replace("-0 zbroker", f"-0 {shlex.quote(sys.executable)} -m zbroker")
+    subprocess.run(["sh", "-c", command], cwd=tmp_path, check=True)
+    assert run(admin, "query", "select distinct k from hourly order by k", "--csv").split() == ["k", "a", "gone"]
 
 
 def stored(name, *inputs, definition=None, is_cut=False):

@@ -9,11 +9,15 @@ from typing import NamedTuple
 from zbroker.client.admin import group_operations
 from zbroker.client.admin.operations import ask, send_all
 from zbroker.client.admin.requests import AdminRequest, GroupCoordinator
-from zbroker.client.admin.selected_records import list_ends
+from zbroker.client.admin.selected_records import list_ends, offsets_below, scan
+from zbroker.client.periods import Period
+from zbroker.data.views.erasures import advise_on_final_rows
 from zbroker.errors import Forbidden, ZBrokerError
+from zbroker.formats.times import now_ms
 from zbroker.operations.consequences import erased_views
 from zbroker.operations.consequences.erased_views import StoredView
 from zbroker.protocol import messages
+from zbroker.protocol.batch import PayloadRecord
 from zbroker.protocol.view_notes import is_view_note
 from zbroker.shared.celery_layout import SHARED_KINDS, possible_namespaces, shared_topic
 from zbroker.shared.lag import LOAD_PREFIX
@@ -38,11 +42,12 @@ class Copies(NamedTuple):
     view_ids: list[str]
 
 
-async def find_copies(before: messages.Topic, connection: Mapping[str, str], *, is_new: bool) -> Copies:
+async def find_copies(before: messages.Topic, period: Period, connection: Mapping[str, str], *, is_new: bool) -> Copies:
     """Returns a line about the replicas, and one about each kind of copy that the cluster has.
 
     Args:
         before: the topic as it was before the erasure.
+        period: the timestamps that the erasure selects.
         connection: the options that suggested commands need to reach this cluster.
         is_new: whether any record was erased. If not, views have only the earlier erasures to follow.
     """
@@ -54,6 +59,12 @@ async def find_copies(before: messages.Topic, connection: Mapping[str, str], *, 
     is_unknown = is_new and len(topic.erasures) <= len(before.erasures)
     behind = views if is_unknown else erased_views.views_behind(topic if is_new else before, views)
     warnings = [line for view in behind if (line := await _describe_view(view, behind, cluster, connection))]
+    for view in views:
+        if (times := erased_views.final_times(view, topic, period, now_ms())) and await _may_have_rows(view, times):
+            warnings.append(
+                f"the view {view.topic.name} keeps its final rows, which may count erased records; "
+                f"{advise_on_final_rows(view.topic.name, **connection)}"
+            )
     if silent:
         warnings.append(f"these groups do not answer, and may be views that are not running: {join_names(silent)}")
     notes = [describe_replicas(topic, cluster.nodes)]
@@ -107,6 +118,21 @@ async def _describe_view(
     if awaited := erased_views.awaited_inputs(view, behind):
         advice = f"after {join_names(awaited)}, {advice}"
     return f"the view {name} is not running, and keeps its old rows; {advice}"
+
+
+async def _may_have_rows(view: StoredView, times: Period) -> bool:
+    """Returns whether a view's topic has a row with one of these times, or cannot be read."""
+    has_row = False
+
+    def take(_partition: int, timestamps: list[int], rows: list[PayloadRecord]) -> None:
+        nonlocal has_row
+        has_row |= any(time in times and row.value is not None for time, row in zip(timestamps, rows, strict=True))
+
+    try:
+        await scan(view.topic, offsets_below(await list_ends(view.topic)), times, take, is_done=lambda: has_row)
+    except ZBrokerError:
+        return True
+    return has_row
 
 
 async def _may_have_archive(view: StoredView, topics: Sequence[messages.Topic]) -> bool:

@@ -42,7 +42,7 @@ def erase(admin: Admin, name: str, selection: Selection, *, yes: bool) -> None:
     if erase_operations.is_made(topic, selection):
         run(erase_operations.erase(topic, selection))
         print_info(f"the erasure {selection.once!r} of {name} was made before, so nothing more is erased")
-        _report_copies(run, topic, is_new=False)
+        _report_copies(run, topic, selection, is_new=False)
         return
     found, jobs, doubt = run(_count(topic, selection))
     # An erasure leaves tombstones in a compacted topic, and the next one would count them.
@@ -70,9 +70,9 @@ def erase(admin: Admin, name: str, selection: Selection, *, yes: bool) -> None:
         print_error(f"erased 0 records, since {name} has none {_describe(selection)}", kind="warning")
     _report_malformed(name, found)
     _report_set_aside(set_aside)
+    _report_copies(run, topic, selection, is_new=not is_empty)  # final rows outlast a key's last record
     if is_empty and doubt:
         raise click.ClickException(f"erased 0 records of {name}. `zbroker query` shows a record's key as _key")
-    _report_copies(run, topic, is_new=not is_empty)
 
 
 # Before the question ---
@@ -182,10 +182,12 @@ def _describe(selection: Selection) -> str:
 # Afterwards ---
 
 
-def _report_copies(run: Callable[[Operation[Copies]], Copies], topic: messages.Topic, *, is_new: bool) -> None:
-    """Says where erased records remain. If no further record was erased, it names only the views that are behind."""
+def _report_copies(
+    run: Callable[[Operation[Copies]], Copies], topic: messages.Topic, selection: Selection, *, is_new: bool
+) -> None:
+    """Says where erased records remain. If no further record was erased, it names only views that keep rows."""
     try:
-        copies = run(find_copies(topic, connection_options(), is_new=is_new))
+        copies = run(find_copies(topic, selection.period, connection_options(), is_new=is_new))
     except ZBrokerError as error:  # the erasure stands, and a script goes on to its load
         problem = f"cannot tell which nodes, groups, views and queues still have copies: {error_sentence(error)}"
         copies = Copies([describe_unreached()], [problem], [])

@@ -195,6 +195,10 @@ def test_final_rows_stay_and_are_reported_if_the_erasure_overlaps_them(site, day
     assert "are final and may still count them" in str(running.trouble(site.v))
     last_final = str(site.query(f"select epoch_ms({FIRST + 3 * DAY})::date as day")[0]["day"])
     assert site.rows() == [row for row in before if row["k"] == "a" or row["day"] <= last_final]
+    assert "--record-key=" in running.worker.troubles[site.v].cause
+    erase(site, "V", keys={record.key for record in site.records() if NAME.encode() in record.key})
+    running.until(lambda: not running.worker.troubles)
+    assert NAME not in str(site.rows())
 
 
 def test_a_worker_that_dies_before_the_compaction_leaves_it_to_the_next(site, days):

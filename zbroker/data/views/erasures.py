@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from zbroker.base.text import command_line
 from zbroker.client.periods import Period
 from zbroker.data.views.definition import digest_of
 from zbroker.protocol.erasures import last_erasure_id
@@ -36,3 +37,12 @@ def last_followed(source: Topic, output: Topic) -> str:
 def period_of(erasure: Erasure) -> Period:
     """Returns the timestamps of the records that an erasure selects."""
     return Period.between(("time", erasure.since), ("time", erasure.until))
+
+
+def advise_on_final_rows(view: str, **connection: str) -> str:
+    """Returns how to erase rows of a view. A device has a key in each period, so nobody can type them."""
+    options = r"sed 's/={.*//; s/^/--record-key=/' rows.txt | tr '\n' '\0'"
+    return (
+        f"to remove rows, put their lines from `{command_line('table list', view, **connection)}` into rows.txt, and "
+        f"run `{options} | xargs -0 {command_line('topic erase', view, **connection)}`"
+    )

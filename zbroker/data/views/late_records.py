@@ -6,11 +6,11 @@ import time
 from collections.abc import Iterable
 
 from zbroker.base.log_limits import LogLimiter
-from zbroker.base.text import command_line
 from zbroker.client.periods import EARLIEST
 from zbroker.data.queries.left_out import LeftOut
 from zbroker.data.views.calendar import Calendar
 from zbroker.data.views.definition import Definition
+from zbroker.data.views.erasures import advise_on_final_rows
 from zbroker.data.views.feed import Feed
 from zbroker.data.views.periods import Periods
 from zbroker.data.views.progress import Offsets, Progress, offsets_of
@@ -62,8 +62,12 @@ class Losses:
         self._note(
             "erased",
             f"records of {source} were erased, but the rows before {self._periods.calendar.describe(open_from)} are "
-            f"final and may still count them; `{command_line('topic erase', view)} --record-key KEY` removes a row",
+            f"final and may still count them; {advise_on_final_rows(view)}",
         )
+
+    def forget_final_rows(self) -> None:
+        """Ends the report of `note_final_rows`, once somebody has followed its advice."""
+        self._found.pop("erased", None)
 
     def note_done(self, inputs: Iterable[Feed]) -> None:
         """Notes the records that are in the rows, so that they are not late when their period becomes final."""

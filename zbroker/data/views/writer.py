@@ -143,6 +143,9 @@ class Writer:
                 if topic.topic_id != self.output.topic.topic_id:
                     raise TopicChanged(self._name)
                 rules.check_output(topic, self._definition)
+                # An input's erasure begins a new turn, so these erasures of rows are later.
+                if not all(one.is_compaction for one in topic.erasures[len(self.output.topic.erasures) :]):
+                    self.losses.forget_final_rows()
             except (UnknownTopic, TopicChanged):
                 self.close()
         self.looked_at = time.monotonic()
