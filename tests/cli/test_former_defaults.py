@@ -20,10 +20,14 @@ def test_the_listed_commands_lift_the_former_defaults_and_nothing_else(tmp_path)
         admin.create_topic("table", retention="7d", cleanup="compact")
         admin.declare_queue("resize", "photos", keep_dead="14d")
         admin.declare_queue("celery.celery", "celery.celery", keep_dead="1d")
+        admin.create_topic("shop-control", retention="1h")
+        for topics in ["dramatiq.default"], ["shop.mail", "shop.mail.p1"], ["jobs.pdf"]:
+            admin.create_topics(topics, retention="7d")
+            admin.declare_queue(topics[0], *topics)
         found = commands(node.servers)
         assert found == [
             "topic alter sales --set retention=forever",
-            "topic alter celery.celery photos --set retention=forever",
+            "topic alter jobs.pdf photos --set retention=forever",
             "queue declare resize --set keep_dead=forever",
         ]
         assert admin.describe_topic("sales").settings["retention"] == "7d"
