@@ -11,7 +11,7 @@ from support.views import TODAY
 
 from zbroker.client.admin.batch_client import StreamsClient
 from zbroker.client.admin.partition_history import find_topic
-from zbroker.data.views import cache, feeds, output, runs
+from zbroker.data.views import cache, feeds, output, runs, view, worker
 from zbroker.data.views.follow import Follower
 from zbroker.errors import InvalidRequest, NotReady
 from zbroker.shared.topics import DAY
@@ -61,6 +61,17 @@ def test_rows_follow_and_the_topic_is_compacted_once(site, days, sql, options, i
         assert NAME not in str(site.rows())
     [end] = find_topic(site.admin, site.v).erasures[0].ends
     assert end[0] == site.admin.offsets(site.v)[0], "the compaction covers the tombstones"
+
+
+def test_a_view_does_not_rest_before_it_has_followed(site, days, monkeypatch):
+    running = site.start(DAILY, each="day")
+    running.settle()
+    rests = []
+    monkeypatch.setattr(view, "SLICE_S", 0)  # two periods in each turn
+    monkeypatch.setattr(worker, "rest_after", lambda _: rests.append(len(site.rows())) or 0)
+    erase(site, keys=["a"])
+    follow(site, running, DAILY)
+    assert set(rests) - {8} == {3}, "it rests only with all rows, or with those that stay"
 
 
 def test_a_view_never_counts_a_record_beside_its_correction(site, days, monkeypatch):

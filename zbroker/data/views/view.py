@@ -85,6 +85,11 @@ class View:
         return self._was_stored or self._writer.has_taken_over
 
     @property
+    def has_backlog(self) -> bool:
+        """Whether records wait to be copied, or periods to be computed again after a new start, as for an erasure."""
+        return self.query.complete() != ALWAYS or not (self.is_current or self._writer.has_caught_up)
+
+    @property
     def error(self) -> Exception | None:
         """Why a period's rows are not up to date."""
         return self._periods.schedule.error

@@ -369,7 +369,7 @@ class Worker:
             self._has_reached_cluster = True
             self._cluster_wait.end()
             job.turn_at = time.monotonic()
-            if job.has_caught_up and job.view.query.complete() == ALWAYS:  # a backlog is copied at full speed
+            if job.has_caught_up and not job.view.has_backlog:
                 job.rests_until = time.monotonic() + rest_after(time.thread_time() - cpu_before)
 
     def _on_success(self, job: _Job) -> None:

@@ -38,6 +38,7 @@ class Writer:
     Attributes:
         output: the present turn, if there is one.
         has_taken_over: whether there has ever been a turn.
+        has_caught_up: whether all periods have been written since the last `start_over`.
         looked_at: when `look` last succeeded.
     """
 
@@ -57,6 +58,7 @@ class Writer:
         self.losses = Losses(definition, periods, self.progress)
         self.output: Output | None = None
         self.has_taken_over = False
+        self.has_caught_up = False
         self.looked_at = -math.inf
         self._name = name
         self._definition = definition
@@ -70,8 +72,6 @@ class Writer:
         """Whether the topic may have rows of periods whose records are all erased, or newer than a restored backup."""
         self._erasures: list[str] | None = None
         """Each input's last erasure, as of the last refresh."""
-        self._has_caught_up = False
-        """Whether all periods have been written since the last `start_over`."""
         self._followed: set[str] = set()
         """The ids of the compactions that this worker has asked for."""
         self._awaited: tuple[Offsets, set[Period]] | None = None
@@ -260,7 +260,7 @@ class Writer:
         progress = self.progress
         self.losses.find()
         self._advance(output)
-        if self._has_caught_up and not self._may_have_lost_periods:
+        if self.has_caught_up and not self._may_have_lost_periods:
             self._follow_erasures(output)
         is_settled = not (is_doubted or self._periods.schedule.due or self._may_have_lost_periods)
         basis = self._find_basis() if is_settled and len(output.topic.partitions) == 1 else None
@@ -291,7 +291,7 @@ class Writer:
         """Ends the present turn, and forgets the periods that it waits for."""
         self.close()
         self._awaited = None
-        self._has_caught_up = False
+        self.has_caught_up = False
         self._fingerprints.forget()
 
     @contextlib.contextmanager
@@ -347,7 +347,7 @@ class Writer:
                 done = offsets_of(feeds)
             elif self._awaited is not None:
                 done = self._awaited[0]
-            self._has_caught_up |= self._awaited is not None or not due
+            self.has_caught_up |= self._awaited is not None or not due
             self._awaited = None
             if done != progress.done or output.written != self._written_before or not progress.refreshed_at:
                 progress.refreshed_at = now_ms()
