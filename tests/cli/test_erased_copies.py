@@ -13,7 +13,7 @@ from support.loading import Topic
 from support.patience import PATIENCE
 from support.state_folder import StateFolder
 
-from zbroker import Admin, Producer
+from zbroker import Admin, Consumer, Producer
 from zbroker.cli import terminal
 from zbroker.cli.commands import view as view_commands
 from zbroker.cli.root import cli
@@ -170,6 +170,14 @@ def test_a_views_command_gives_the_same_definition():
         assert view_commands.read_views(ctx, ctx.params)[0] == {"v": definition}
     assert not refresh_command(stored("v", is_cut=True), {})
     assert not refresh_command(stored("v", definition=Definition("select 1", margin=-1)), {})
+
+
+def test_the_groups_of_notify_are_named_once(admin):
+    topic = customers(admin)
+    for group in "notify", "notify.followed", "notify.d85eac21471b", "shop.followed":
+        with Consumer(admin.address, topic.name, group=group, start="earliest", until_end=True) as consumer:
+            list(consumer)
+    assert "may have copies: notify and shop.followed\n" in topic.erase("--record-key", "17")
 
 
 # Queues ---

@@ -16,6 +16,7 @@ from zbroker.errors import Forbidden, ZBrokerError
 from zbroker.formats.times import now_ms
 from zbroker.operations.consequences import erased_views
 from zbroker.operations.consequences.erased_views import StoredView
+from zbroker.operations.console.flow_notify import named_group
 from zbroker.protocol import messages
 from zbroker.protocol.batch import PayloadRecord
 from zbroker.protocol.view_notes import is_view_note
@@ -70,7 +71,7 @@ async def find_copies(before: messages.Topic, period: Period, connection: Mappin
     notes = [describe_replicas(topic, cluster.nodes)]
     if nodes := sorted({finding.subject for finding in cluster.findings if finding.code == "records_set_aside"}):
         notes.append(f"the folder set-aside on {join_names(nodes)} may have copies; see `zbroker cluster status`")
-    if readers := list(_readers(topic, groups)):
+    if readers := dict.fromkeys(named_group(name, groups) for name in _readers(topic, groups)):
         notes.append(f"these groups have read the topic, and may have copies: {join_names(readers)}")
     notes += [_describe_tombstones(topic, views), _describe_queues(topic, cluster), describe_unreached(cluster)]
     return Copies(list(filter(None, notes)), warnings, [view.topic.topic_id for view in views])

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 
 from zbroker.client.part_names import NOTIFY
 from zbroker.client.records import GroupDescription
@@ -22,6 +22,16 @@ def without_helper_groups(groups: Sequence[GroupDescription]) -> list[GroupDescr
     # A stopped command has no members that would tell.
     notifiers = {group.name for group in groups if is_notifier(group) or group.name + NOTIFY_FOLLOWED_SUFFIX in names}
     return [group for group in groups if not (group.name.startswith(LOAD_PREFIX) or _is_helper(group, notifiers))]
+
+
+def named_group(name: str, names: Container[str]) -> str:
+    """Returns the `--group` of `zbroker notify` that a group helps, or else the group itself.
+
+    >>> [named_group(f"{one}.d85eac21471b", {"notify", "notify.followed"}) for one in ("notify", "app")]
+    ['notify', 'app.d85eac21471b']
+    """
+    found = _HELPER.fullmatch(name)
+    return found[1] if found and found[1] + NOTIFY_FOLLOWED_SUFFIX in names and found[1] in names else name
 
 
 def is_notifier(group: GroupDescription) -> bool:
