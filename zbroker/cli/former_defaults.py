@@ -27,7 +27,8 @@ def find_former_defaults(
     expiring = [
         topic.name
         for topic in topics
-        if topic.settings.get("retention") == FORMER_RETENTION and topic.settings.get("cleanup") != "compact"
+        if topic.settings.get("retention") == FORMER_RETENTION
+        and topic.settings.get("cleanup") != "compact"
         and topic.name not in of_tasks
     ]
     of_queues = {name for queue in queues for name in queue.topics}

@@ -43,6 +43,6 @@ def advise_on_final_rows(view: str, **connection: str) -> str:
     """Returns how to erase rows of a view. A device has a key in each period, so nobody can type them."""
     options = r"sed 's/={.*//; s/^/--record-key=/' rows.txt | tr '\n' '\0'"
     return (
-        f"to remove rows, put their lines from `{command_line('table list', view, **connection)}` into rows.txt, and "
-        f"run `{options} | xargs -0 {command_line('topic erase', view, **connection)}`"
+        f"to remove rows, put only their lines from `{command_line('table list', view, **connection)}` in rows.txt, "
+        f"and run `{options} | xargs -0 {command_line('topic erase', view, **connection)}`"
     )
