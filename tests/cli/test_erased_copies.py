@@ -3,6 +3,8 @@
 import contextlib
 import re
 import shlex
+import subprocess
+import sys
 
 import pytest
 from click.testing import CliRunner
@@ -11,7 +13,7 @@ from support.loading import Topic
 from support.patience import PATIENCE
 from support.state_folder import StateFolder
 
-from zbroker import Admin, Producer
+from zbroker import Admin, Consumer, Producer
 from zbroker.cli import terminal
 from zbroker.cli.commands import view as view_commands
 from zbroker.cli.root import cli
@@ -125,6 +127,32 @@ def test_a_running_view_is_named_only_if_it_fails(admin):
     assert "live keeps its old rows until it works again" in said
 
 
+def test_it_names_a_view_with_final_rows_and_its_advice_removes_them(admin, tmp_path):
+    topic = Topic(admin, partitions=1)
+    with Producer(admin.address, serializer="json") as producer:
+        for day, key in (1, "gone"), (1, "oven 'b'"), (2, "oven 'b'"), (2, "a"), (5, "oven 'b'"), (6, "a"), (7, "a"):
+            producer.send(topic.name, {"n": 1}, key, timestamp=1_700_000_000_000 + day * 86_400_000).result(PATIENCE)
+    sql = f"""select _key as k, date_trunc('hour', _timestamp) as hour, sum(n) from "{topic.name}" group by all"""
+    options = [sql, "--each", "hour", "--time-zone", "UTC", "--until-end"]
+    run(admin, "view", "run", "hourly", *options)
+    admin.delete_records(topic.name, 0, 4)
+    for name in "hourly", "younger":
+        run(admin, "view", "run", name, *options)
+
+    def advice(*selection, status=0):
+        return re.findall(r"the view (\S+) keeps its final rows.*run `(.*)`", topic.erase(*selection, status=status))
+
+    assert not advice("--from", "2023-11-21T00:00:00Z")
+    assert advice("--record-key", "gone", status=1)
+    [(name, command)] = advice("--record-key", "oven 'b'")
+    assert name == "hourly"
+    lines = run(admin, "table", "list", name).splitlines(keepends=True)
+    (tmp_path / "rows.txt").write_text("".join(line for line in lines if "oven" in line))
+    command = command.replace("-0 zbroker", f"-0 {shlex.quote(sys.executable)} -m zbroker")
+    subprocess.run(["sh", "-c", command], cwd=tmp_path, check=True)
+    assert run(admin, "query", "select distinct k from hourly order by k", "--csv").split() == ["k", "a", "gone"]
+
+
 def stored(name, *inputs, definition=None, is_cut=False):
     note = Note(definition or Definition("select 1"), "", 1, is_cut=is_cut)
     return StoredView(messages.Topic(name=name, topic_id=name), note, frozenset(inputs))
@@ -142,6 +170,14 @@ def test_a_views_command_gives_the_same_definition():
         assert view_commands.read_views(ctx, ctx.params)[0] == {"v": definition}
     assert not refresh_command(stored("v", is_cut=True), {})
     assert not refresh_command(stored("v", definition=Definition("select 1", margin=-1)), {})
+
+
+def test_the_groups_of_notify_are_named_once(admin):
+    topic = customers(admin)
+    for group in "notify", "notify.followed", "notify.d85eac21471b", "shop.followed":
+        with Consumer(admin.address, topic.name, group=group, start="earliest", until_end=True) as consumer:
+            list(consumer)
+    assert "may have copies: notify and shop.followed\n" in topic.erase("--record-key", "17")
 
 
 # Queues ---
