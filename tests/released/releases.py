@@ -34,7 +34,7 @@ LAST = "644840c"
 FOURTEENTH = "20099e7"
 """Version 0.26.0."""
 FIFTEENTH = "47b1c51"
-"""Version 0.27.0."""
+"""Version 0.27.0, shortly before its release, with the same formats."""
 HERE = Path(__file__).parent
 
 
