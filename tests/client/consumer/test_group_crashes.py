@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import threading
 import time
@@ -80,6 +81,8 @@ class Scene:
         self.committed: list[tuple[float, dict[int, int]]] = []
         self._numbers = itertools.count(1)
         self._ended = threading.Event()
+        self._sending = threading.Lock()
+        self._sent = 0  # to each partition
         self._threads = [threading.Thread(target=run) for run in (self._produce, self._watch)]
 
     def start(self) -> None:
@@ -91,8 +94,10 @@ class Scene:
     def _produce(self) -> None:
         with Producer(self.cluster.servers) as producer:
             while not self._ended.wait(0.005):
-                for partition in range(PARTITIONS):
-                    producer.send("t", b"x" * 50, partition=partition)
+                with self._sending:
+                    for partition in range(PARTITIONS):
+                        producer.send("t", b"x" * 50, partition=partition)
+                    self._sent += 1
 
     def _watch(self) -> None:
         while not self._ended.wait(0.1):
@@ -127,6 +132,14 @@ class Scene:
             return found.state == "stable" and len(there) == count and held == PARTITIONS
 
         wait_for(shared, 40, f"{count} members to share everything")
+
+    @contextlib.contextmanager
+    def idle(self) -> Iterator[None]:
+        """Sends nothing during the block, which begins when the members have handled all records."""
+        with self._sending:
+            ends = dict.fromkeys(range(PARTITIONS), self._sent)
+            wait_for(lambda: not missing([one.journal() for one in self.members], ends), 40, "all to be handled")
+            yield
 
     def end(self) -> dict[int, int]:
         """Sends no more and waits until all is read and committed; answers the partitions' ends."""
@@ -185,7 +198,8 @@ def test_a_group_survives_what_its_members_and_its_coordinator_do_not(scene: Sce
     scene.wait_for_members(3)
     scene.cluster.restart(coordinator)
 
-    frozen.freeze()
+    with scene.idle():  # a batch that it had in hand would get into its journal only after the thaw
+        frozen.freeze()
     scene.wait_for_members(2)
     frozen.thaw()
     woke = frozen.frozen[-1][1]

@@ -84,10 +84,10 @@ def test_the_producer_and_the_bridges_store_the_others_once_and_in_order_while_l
             send_more()
             cluster.kill(victim)
             send_more()
-            producer.flush(PATIENCE)
+            assert [value for value, one in zip(sent, deliveries, strict=True) if one.exception(PATIENCE)] == bad(sent)
+            producer.flush(PATIENCE)  # raises only failures that nobody has asked for
             cluster.restart(victim)
             cluster.wait_until_healed()
-        assert [value for value, one in zip(sent, deliveries, strict=True) if one.exception(PATIENCE)] == bad(sent)
         for name in names:
             wait_for(lambda name=name: count(admin, name) >= len(good(sent)), PATIENCE, name)
         assert [process.stop() for process in bridges] == [0, 0, 0]
