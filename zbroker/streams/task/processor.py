@@ -54,8 +54,11 @@ TRANSACTION_SECONDS = 0.2
 CORRECTIONS_SECONDS = 2.0
 """The same between withdrawals and their corrections. A result of that moment would lack both versions."""
 RECORDS_MAX = 100_000
-MEMORY_PER_RECORD = 2048
-"""Bytes of `memory` for each record or window of a transaction. Time alone would let a fast machine take too many."""
+MEMORY_PER_RECORD = 4096
+"""Bytes of `memory` for each record or window of a transaction. Time alone would let a fast machine take too many.
+
+A window that closes needs about 2 KiB until the commit, so a full transaction adds half of `memory` to the process.
+"""
 SLICE_MAX = 2000
 """The most records that pass through the operators at a time. More would not fit into the processor's cache."""
 ASYNC_ROUNDS = 8
