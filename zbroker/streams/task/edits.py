@@ -18,13 +18,14 @@ import msgspec
 from zbroker.base.text import command_line
 from zbroker.errors import InvalidApp
 from zbroker.protocol import messages
+from zbroker.protocol.chunks import Batch
 from zbroker.shared.topics import app_errors
 from zbroker.streams.events import END_OF_TIME, Origin
 from zbroker.streams.lineage import has_replaced_updates, lateness_of, own_lateness
 from zbroker.streams.task.commit_log import read_progress
 from zbroker.streams.task.function_marks import code_of, meaning_of
 from zbroker.streams.task.grace import added_grace
-from zbroker.streams.task.partition import CATCH_UP_WAIT_MS, RemotePartition, describe, partitions_of
+from zbroker.streams.task.partition import RemotePartition, describe, partitions_of
 from zbroker.streams.task.progress import Offsets, Position, unmarked
 from zbroker.streams.task.restored_inputs import carry_offsets, carry_position
 from zbroker.streams.task.scheduler import Scheduler
@@ -267,13 +268,11 @@ async def _has_records(partition: RemotePartition, offset: int) -> bool:
     """Whether a repartition topic has more than watermarks from an offset on."""
     ends = await partition.offsets()
     offset = max(offset, ends.log_start_offset)
-    while offset < ends.offset:
-        reply, batches = await partition.fetch(offset, wait_ms=CATCH_UP_WAIT_MS)
-        rows = (_decode_row(record.value or b"") for batch in batches for record in batch.records(offset)[1])
-        if any(type(row) is not Marker for row in rows):
-            return True
-        offset = reply.next_offset
-    return False
+
+    def has_record(batch: Batch) -> bool:
+        return any(type(_decode_row(record.value or b"")) is not Marker for record in batch.records(offset)[1])
+
+    return await partition.read(offset, ends.offset, has_record)
 
 
 def describe_change(stage: Stage, stored: str, owner: str) -> str:

@@ -144,7 +144,6 @@ class Input:
         reply, batches = await self.partition.fetch_as(
             group, self.fetched, self._fetched_epoch, size=size, wait_ms=wait_ms, packs=group is join_runs
         )
-        batches = [batch for batch in batches if not batch.header.is_control]
         if self._takes_deletions and self.error is None:
             self._check_tombstones(reply.tombstones_removed_below, scheduler, skips_deleted=skips_deleted)
         if wait_ms and reply.replicated_end > reply.high_watermark == self.fetched:

@@ -12,7 +12,7 @@ from zbroker.client.partition_writer import PartitionWriter
 from zbroker.errors import Forbidden, InvalidApp, InvalidBatch, InvalidRequest
 from zbroker.protocol import messages
 from zbroker.protocol.batch import NO_PRODUCER, PayloadRecord
-from zbroker.protocol.chunks import Batch
+from zbroker.protocol.chunks import Batch, Grouping
 from zbroker.shared.security.read_probes import read_probes, refused_topics
 from zbroker.shared.security.rights import ADMIN, ANONYMOUS, Right, forbidden
 from zbroker.streams.task.scheduler import Scheduler
@@ -35,19 +35,21 @@ class RemotePartition(PartitionReader):
         self.number = number
         self.name = self.partition.name
 
-    async def fetch(self, offset: int, epoch: int = -1, **options: Any) -> tuple[messages.FetchReply, list[Batch]]:
+    async def fetch_as(
+        self, group: Grouping[Any], offset: int, epoch: int = -1, **options: Any
+    ) -> tuple[messages.FetchReply, list[Any]]:
         """Returns the reply and the batches, without the markers of transactions."""
-        reply, batches = await super().fetch(offset, epoch, **options)
+        reply, batches = await super().fetch_as(group, offset, epoch, **options)
         return reply, [batch for batch in batches if not batch.header.is_control]
 
-    async def read(self, first: int, end: int, on_batch: Callable[[Batch], object]) -> None:
-        """Calls a function with each batch between two committed offsets."""
+    async def read(self, first: int, end: int, on_batch: Callable[[Batch], bool | None]) -> bool:
+        """Passes the batches between two committed offsets to a function until it returns True, and says if it has."""
         while first < end:
             reply, batches = await self.fetch(first, wait_ms=CATCH_UP_WAIT_MS)
-            for batch in batches:
-                if batch.header.base_offset < end:
-                    on_batch(batch)
+            if any(on_batch(batch) for batch in batches if batch.header.base_offset < end):
+                return True
             first = reply.next_offset
+        return False
 
     async def scan(self, first: int, end: int, on_records: Callable[[list[PayloadRecord]], object]) -> None:
         """Passes the records between two committed offsets, which are not far apart, to a function, part by part.

@@ -23,7 +23,7 @@ from zbroker.protocol.chunks import Batch
 from zbroker.protocol.messages import Topic
 from zbroker.protocol.restored_writers import FIRST_UNIQUE_ID, writer_of
 from zbroker.streams.task.commit_log import FORMER_IDENTITY, IDENTITY, read_progress
-from zbroker.streams.task.partition import CATCH_UP_WAIT_MS, RemotePartition, partitions_of
+from zbroker.streams.task.partition import RemotePartition, partitions_of
 from zbroker.streams.task.scheduler import Scheduler
 from zbroker.streams.topology import Pipeline
 
@@ -151,18 +151,19 @@ async def _identity(log: RemotePartition) -> list[int]:
 
     The first batch that the task writes has the id, and is never compacted away. Restored state comes before it.
     """
+    ids: list[int] = []
+
+    def take(batch: Batch) -> bool:
+        if batch.header.producer_id >= 0:
+            ids.append(batch.header.producer_id)
+            return True
+        with suppress(InvalidRecord, ValueError):  # a reset must work whatever the log contains
+            ids.extend(_ids_in(batch))
+        return False
+
     ends = await log.offsets()
-    offset = ends.log_start_offset
-    restored: list[int] = []
-    while offset < ends.offset:
-        reply, batches = await log.fetch(offset, wait_ms=CATCH_UP_WAIT_MS)
-        for batch in batches:
-            if batch.header.producer_id >= 0:
-                return [*restored, batch.header.producer_id]
-            with suppress(InvalidRecord, ValueError):  # a reset must work whatever the log contains
-                restored += _ids_in(batch)
-        offset = reply.next_offset
-    return restored
+    await log.read(ends.log_start_offset, ends.offset, take)
+    return ids
 
 
 def _ids_in(batch: Batch) -> list[int]:
