@@ -141,7 +141,7 @@ def test_offsets_hold_where_records_were_removed(source: NodeProcess, target: No
     assert ends(target.servers, "sales") == [(30, 50), (50, 50)]
     with BatchClient(target.servers) as client:
         (topic,) = client.metadata().topics
-        assert [client.read(topic, number, 50, size=1).removed_until for number in (0, 1)] == [1058, 1099]
+        assert [client.read(topic, number, 50, size=1)[0].removed_until for number in (0, 1)] == [1058, 1099]
     assert content(target.servers) == content(source.servers)
     with Producer(target.servers) as producer:
         assert producer.send("sales", b"x", partition=1).result(30).offset == 50

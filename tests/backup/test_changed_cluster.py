@@ -18,7 +18,7 @@ from zbroker.backup.backup_job import BackupJob
 from zbroker.backup.manifest import OUTSIDE_CUT, Manifest, SavedTopic
 from zbroker.backup.partition_copier import BackupReport
 from zbroker.backup.topic_choice import choose_topics
-from zbroker.client.admin.batch_client import BatchClient, FetchedBatches
+from zbroker.client.admin.batch_client import BatchClient
 from zbroker.errors import (
     BackupError,
     DataDamaged,
@@ -28,9 +28,9 @@ from zbroker.errors import (
     TopicChanged,
     ZBrokerError,
 )
-from zbroker.protocol.batch import HEADER_SIZE, encode_batch, read_header, stamp
-from zbroker.protocol.chunks import Batch
-from zbroker.protocol.messages import GroupOffset, MetadataReply, Partition, Topic
+from zbroker.protocol.batch import HEADER_SIZE, encode_batch, iter_batches, stamp
+from zbroker.protocol.chunks import single_batches
+from zbroker.protocol.messages import FetchReply, GroupOffset, MetadataReply, Partition, Topic
 
 
 def batch(offset: int, epoch: int = 1) -> bytes:
@@ -38,6 +38,15 @@ def batch(offset: int, epoch: int = 1) -> bytes:
     made = encode_batch([(0, b"k", b"%d of %d" % (offset, epoch), ())], base_timestamp=1, max_timestamp=1)
     stamp(made, base_offset=offset, append_time=1, run_time=1, leader_epoch=epoch)
     return bytes(made)
+
+
+def fetched(chunk, next_offset, cluster):
+    """Returns what `BatchClient.read` does."""
+    reply = FetchReply(
+        next_offset=next_offset, last_fetched_epoch=cluster.epoch, leader_epoch=cluster.epoch,
+        high_watermark=cluster.end, log_start_offset=cluster.start, tombstones_removed_below=cluster.tombstones,
+    )  # fmt: skip
+    return reply, single_batches(chunk, iter_batches(chunk))
 
 
 class Cluster:
@@ -76,7 +85,7 @@ class Cluster:
     def committed(self, group: str) -> list[GroupOffset]:
         return [GroupOffset(topic_id="t" * 32, topic="t", offset=self.committed_offset)]
 
-    def read(self, topic: Topic, partition: int, offset: int, epoch=-1, *, size: int, packs=False) -> FetchedBatches:
+    def read(self, topic: Topic, partition: int, offset: int, epoch=-1, *, size: int, packs=False):
         self.reads.append((partition, offset, epoch))
         errors = self.errors.get((partition, offset))
         if errors:
@@ -84,11 +93,7 @@ class Cluster:
         if offset < self.start:
             raise OffsetOutOfRange(start=self.start, end=self.end)
         more = offset < self.end
-        data = memoryview(batch(offset, self.epoch) if more else b"")
-        return FetchedBatches(
-            data, int(more), offset + more, self.epoch, self.epoch, self.end, self.start, self.tombstones,
-            checked=[Batch(data, 0, read_header(data))] if more else [],
-        )  # fmt: skip
+        return fetched(batch(offset, self.epoch) if more else b"", offset + more, self)
 
     def close(self) -> None:
         """Nothing waits."""
@@ -180,7 +185,7 @@ def test_a_log_that_ends_before_its_backup_is_another_history(cluster: Cluster, 
 
 
 def test_a_log_that_loses_its_end_while_it_is_read_is_reported(cluster: Cluster, saved: Path, monkeypatch) -> None:
-    def read(*args: Any, **options: Any) -> FetchedBatches:
+    def read(*args: Any, **options: Any):
         chunk, cluster.end = Cluster.read(cluster, *args, **options), 2
         return chunk
 
@@ -222,7 +227,7 @@ def test_a_compacted_topic_is_read_to_where_it_ends_now(saved: Path) -> None:
     for cleanup, end in (("compact", 8), ("delete", 5)):
         cluster = Cluster(cleanup=cleanup)
 
-        def read(*place: Any, cluster: Cluster = cluster, **size: int) -> FetchedBatches:
+        def read(*place: Any, cluster: Cluster = cluster, **size: int):
             chunk = Cluster.read(cluster, *place, **size)
             cluster.end = 8
             return chunk
@@ -253,10 +258,10 @@ def test_records_that_were_deleted_up_to_the_middle_of_a_batch_are_no_other_hist
     several = encode_batch([(0, b"k", b"v", ())] * 3, base_timestamp=1, max_timestamp=1)
     stamp(several, base_offset=6, append_time=1, run_time=1, leader_epoch=1)
 
-    def read(topic: Topic, partition: int, offset: int, epoch: int, *, size: int, packs: bool) -> FetchedBatches:
+    def read(topic: Topic, partition: int, offset: int, epoch: int, *, size: int, packs: bool):
         if offset != 7:
             return Cluster.read(cluster, topic, partition, offset, epoch, size=size)
-        return FetchedBatches(memoryview(several), 3, 9, 1, 1, 9, 7, 0)
+        return fetched(several, 9, cluster)
 
     cluster.read = read  # type: ignore[method-assign]
     assert run(cluster, saved).notes == ["offsets 5 to 6 of t/0 were deleted before they were saved"]
@@ -313,7 +318,7 @@ def test_no_position_of_an_earlier_run_points_behind_a_shorter_log(ends: bool, s
     cluster.epoch, cluster.end = 2, 2
     first_done = threading.Event()
 
-    def read(topic: Topic, partition: int, *place: int, size: int, packs: bool) -> FetchedBatches:
+    def read(topic: Topic, partition: int, *place: int, size: int, packs: bool):
         if partition == 1:
             assert first_done.wait(20)
             raise ServersUnreachable("no answer") if ends else BackupError("the disk is full")
@@ -366,7 +371,7 @@ def test_a_write_that_failed_is_never_counted(cluster: Cluster, saved: Path, mon
 
     original = cluster.read
 
-    def read(*place: Any, **size: int) -> FetchedBatches:
+    def read(*place: Any, **size: int):
         if place[2] == 8:
             monkeypatch.setattr(os, "fsync", fails_once)
             monkeypatch.setattr(partition_copier, "SAVE_EVERY", 0.0)

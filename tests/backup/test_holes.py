@@ -5,17 +5,16 @@ from __future__ import annotations
 import shutil
 
 import pytest
-from backup.test_changed_cluster import Cluster, batch, manifest, run, values
+from backup.test_changed_cluster import Cluster, batch, fetched, manifest, run, values
 from click.testing import CliRunner
 
 from zbroker import Consumer, Producer
 from zbroker.backup.backup_folder import BackupFolder
 from zbroker.backup.holes import describe_holes
 from zbroker.cli.root import cli
-from zbroker.client.admin.batch_client import BatchClient, FetchedBatches
+from zbroker.client.admin.batch_client import BatchClient
 from zbroker.errors import DataDamaged, Diverged
 from zbroker.protocol.batch import COMPACTED, encode_batch, read_header, stamp
-from zbroker.protocol.chunks import Batch
 from zbroker.testing.nodes import running_node
 
 
@@ -34,12 +33,12 @@ class DamagedCluster(Cluster):
         if offset in self.damaged:
             following = next(one for one in range(offset, 99) if one not in self.damaged)
             raise DataDamaged("bad disk", first=offset, next=following)
-        found = super().read(topic, partition, offset, epoch, size=size)
-        if topic.settings["cleanup"] == "delete" or not found.records:
-            return found
+        reply, batches = super().read(topic, partition, offset, epoch, size=size)
+        if topic.settings["cleanup"] == "delete" or not batches:
+            return reply, batches
         made = encode_batch([(0, b"k", b"v", ())], base_timestamp=1, max_timestamp=1)
         stamp(made, base_offset=offset, append_time=1, run_time=1, leader_epoch=1, stamp_attributes=COMPACTED)
-        return found._replace(batches=memoryview(made), checked=[Batch(made, 0, read_header(made))])
+        return fetched(made, reply.next_offset, self)
 
 
 def offsets(saved):
@@ -111,7 +110,7 @@ def test_a_hole_is_filled_if_the_log_begins_inside_its_batch(tmp_path):
     run(cluster, tmp_path)
     both = encode_batch([(0, b"k", b"v", ())] * 2, base_timestamp=1, max_timestamp=1)
     stamp(both, base_offset=2, append_time=1, run_time=1, leader_epoch=1)
-    repaired = FetchedBatches(memoryview(both), 2, 4, 1, 1, 8, 3, 0, checked=[Batch(both, 0, read_header(both))])
+    repaired = fetched(both, 4, cluster)
     read = cluster.read
     cluster.read = lambda *place, **options: repaired if place[2] == 3 else read(*place, **options)
     assert (run(cluster, tmp_path).problems, offsets(tmp_path)) == ([], [2, 4, 5, 6, 7])

@@ -56,7 +56,7 @@ def delete_and_compact(node, topic):
 
         def is_removed():
             producer.send(topic, b"z", b"z").result(PATIENCE)
-            return client.read(described, 0, 0, size=1).tombstones > tombstone
+            return client.read(described, 0, 0, size=1)[0].tombstones_removed_below > tombstone
 
         wait_for(is_removed, PATIENCE)
 

@@ -103,9 +103,9 @@ def test_groups_alarms_and_the_archive_continue(origin, commit, kept, tmp_path):
 
         (grain,) = (topic for topic in admin.metadata().topics if topic.name == "grain")
         removed_until = None if commit == FIFTH else mill.bakery.BEGIN + DAY  # the fifth release did not store it
-        assert admin.read(grain, 0, 6, size=1).removed_until == removed_until
+        assert admin.read(grain, 0, 6, size=1)[0].removed_until == removed_until
         admin.delete_records("grain", 0, 6)
-        assert admin.read(grain, 0, 6, size=1).removed_until >= mill.bakery.BEGIN + 5 * DAY
+        assert admin.read(grain, 0, 6, size=1)[0].removed_until >= mill.bakery.BEGIN + 5 * DAY
         rows = zbroker.query("select n from grain order by n", servers=node.servers, archive=tmp_path / "archive")
         assert rows.fetchall() == [(2,), (3,), (4,), (5,)]
 

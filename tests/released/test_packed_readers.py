@@ -21,6 +21,7 @@ from zbroker.backup.backup_folder import BackupFolder
 from zbroker.backup.partition_copier import BackupReport, PartitionCopier, PartitionEnd
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.protocol import runs
+from zbroker.protocol.chunks import joined
 from zbroker.streams import App
 from zbroker.testing.nodes import running_node
 
@@ -188,4 +189,4 @@ def test_a_copy_ends_at_a_cut_inside_a_pack_and_goes_on_from_there(packed, tmp_p
         folder.make_readable()
         rebuilt = b"".join(piece for piece, _ in folder.batches(copy, 0, 5000))
         assert copy.files[0].saved_by_packs
-        assert rebuilt == client.read(topic, 0, 0, size=1 << 20).batches
+        assert rebuilt == joined(client.read(topic, 0, 0, size=1 << 20)[1])

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from zbroker.backup.app_logs import app_of
 from zbroker.backup.topic_choice import join_names
 from zbroker.base.text import command_line
-from zbroker.client.admin.batch_client import BatchClient
+from zbroker.client.admin.batch_client import BatchClient, count_records
 from zbroker.client.table.table import KeyValueTable
 from zbroker.errors import OffsetOutOfRange, ZBrokerError
 from zbroker.gateways.mqtt.snapshot import POSITIONS_KEY, SERVER_KEY
@@ -77,14 +77,14 @@ def _has_only_fences(client: BatchClient, topic: messages.Topic, partition: int)
     offset = 0
     while True:
         try:
-            found = client.read(topic, partition, offset, size=READ_BYTES)
+            reply, batches = client.read(topic, partition, offset, size=READ_BYTES)
         except OffsetOutOfRange:  # its first records are deleted
             return False
-        if found.records or found.replicated_end > found.high_watermark:
+        if count_records(batches) or reply.replicated_end > reply.high_watermark:
             return False
-        if found.next_offset >= found.high_watermark:
+        if reply.next_offset >= reply.high_watermark:
             return True
-        offset = found.next_offset
+        offset = reply.next_offset
 
 
 def advise_replacing(call: RestoreCall, in_the_way: Sequence[str], unwritten: Sequence[str]) -> str:

@@ -35,7 +35,7 @@ from zbroker.backup.backup_folder import BackupFolder, partition_folder
 from zbroker.backup.manifest import Manifest, SavedPartition, SavedTopic
 from zbroker.backup.parallel import run_parallel
 from zbroker.backup.partition_copier import BackupReport, PartitionCopier, next_folder, now_ms
-from zbroker.client.admin.batch_client import BatchClient
+from zbroker.client.admin.batch_client import BatchClient, count_records
 from zbroker.client.topic_patterns import matches
 from zbroker.errors import BackupError, ClientClosed, ZBrokerError
 from zbroker.protocol import messages
@@ -269,7 +269,7 @@ class AppBackup:
         for log in self._logs:
             if is_commit_log(log.topic.name) and log.progress is None and log.app not in self._failed:
                 try:
-                    if self._client.read(log.topic, log.number, log.copy.end_offset, size=1).records:
+                    if count_records(self._client.read(log.topic, log.number, log.copy.end_offset, size=1)[1]):
                         self._failed[log.app] = began
                 except ZBrokerError as error:
                     self._failed[log.app] = f"{log.topic.name}/{log.number} cannot be read: {error}"

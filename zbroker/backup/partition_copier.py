@@ -33,7 +33,7 @@ from zbroker.backup.backup_folder import BackupFolder
 from zbroker.backup.holes import Hole, compacts, holes_of, uncovered
 from zbroker.backup.manifest import Manifest, SavedPartition, SavedTopic
 from zbroker.base.units import parse_duration
-from zbroker.client.admin.batch_client import BatchClient, FetchedBatches
+from zbroker.client.admin.batch_client import BatchClient, count_records
 from zbroker.client.held_back import open_transaction
 from zbroker.errors import (
     BackupError,
@@ -47,10 +47,10 @@ from zbroker.errors import (
     ZBrokerError,
 )
 from zbroker.protocol import messages
-from zbroker.protocol.batch import iter_batches, read_header
-from zbroker.protocol.chunks import joined
+from zbroker.protocol.batch import iter_batches
+from zbroker.protocol.chunks import Batch, joined
 from zbroker.protocol.erasures import last_erasure_id, rules_for
-from zbroker.protocol.markers import is_blank
+from zbroker.protocol.messages import FetchReply
 from zbroker.protocol.unreadable import LogGap, find_gap
 
 CHUNK = 4 << 20
@@ -228,18 +228,19 @@ class PartitionCopier:
         while copy.end_offset < end.offset:
             try:
                 # Without packs: the cut may lie inside a pack.
-                chunk = self._client.read(topic, copy.partition, copy.end_offset, copy.epoch, size=CHUNK)
+                reply, batches = self._client.read(topic, copy.partition, copy.end_offset, copy.epoch, size=CHUNK)
             except (OffsetOutOfRange, Diverged, DataDamaged, UnknownTopic, TopicChanged):
                 return None
-            if chunk.compacted_below > stable_end or chunk.tombstones > copy.end_offset or _overlaps(copy, chunk):
+            is_compacted = reply.compacted_below > stable_end or reply.tombstones_removed_below > copy.end_offset
+            if is_compacted or _overlaps(copy, batches):
                 return None
-            if chunk.next_offset <= copy.end_offset:
-                self._wait(open_transaction(topic.name, copy.partition, chunk.high_watermark), moved_at)
+            if reply.next_offset <= copy.end_offset:
+                self._wait(open_transaction(topic.name, copy.partition, reply.high_watermark), moved_at)
                 continue
             moved_at = time.monotonic()
-            chunk = _before(chunk, end.offset)
-            _add_open_records(omitted, chunk, end.open_from)
-            self._append(copy, chunk)
+            reply, batches = _before(reply, batches, end.offset)
+            _add_open_records(omitted, batches, end.open_from)
+            self._append(copy, reply, batches)
         is_same_history = copy.epoch == end.epoch or min(copy.epoch, end.epoch) < 0
         return omitted if copy.end_offset == end.offset and is_same_history else None
 
@@ -250,32 +251,32 @@ class PartitionCopier:
         moved_at = time.monotonic()
         copy.behind = True
         while target is None or copy.end_offset < target:
-            chunk = self._read(topic, copy)
-            if chunk is None:
+            if (chunk := self._read(topic, copy)) is None:
                 continue
+            reply, batches = chunk
             if copy.read_at < 0:
                 copy.compacted = _finished_compaction(topic, copy.partition)
-                copy.tombstones_at_start = chunk.tombstones
-                copy.read_at, copy.read_in_epoch = begun, chunk.epoch
-                copy.tombstones = chunk.tombstones
-            if copy.files and _lacks_tombstones(copy, chunk, grace):
+                copy.tombstones_at_start = reply.tombstones_removed_below
+                copy.read_at, copy.read_in_epoch = begun, reply.leader_epoch
+                copy.tombstones = reply.tombstones_removed_below
+            if copy.files and _lacks_tombstones(copy, reply, grace):
                 raise _LacksTombstones
-            if copy.files and target is None and _has_erased_keys(topic, copy, chunk):
+            if copy.files and target is None and _has_erased_keys(topic, copy, reply):
                 raise _HasErasedKeys
-            end = max(chunk.high_watermark, chunk.replicated_end)
-            target = end if target is None else max(target, chunk.high_watermark if compacts(topic.settings) else 0)
-            copy.log_start = chunk.start_offset
-            copy.removed_until = chunk.removed_until
-            if chunk.next_offset > copy.end_offset:
+            end = max(reply.high_watermark, reply.replicated_end)
+            target = end if target is None else max(target, reply.high_watermark if compacts(topic.settings) else 0)
+            copy.log_start = reply.log_start_offset
+            copy.removed_until = reply.removed_until
+            if reply.next_offset > copy.end_offset:
                 moved_at = time.monotonic()
-            elif chunk.high_watermark < min(target, end):
-                self._wait(open_transaction(topic.name, copy.partition, chunk.high_watermark), moved_at)
+            elif reply.high_watermark < min(target, end):
+                self._wait(open_transaction(topic.name, copy.partition, reply.high_watermark), moved_at)
             elif end < target:  # a new leader does not know its end yet, or a loss was accepted
                 self._wait(f"offset {target} of {topic.name}/{copy.partition}, which now ends at {end}", moved_at)
-            if _overlaps(copy, chunk):
+            if _overlaps(copy, batches):
                 ended = copy.files[-1].end_offset
                 raise _HistoryReplaced(f"a batch begins before offset {ended}, where another ended")
-            self._append(copy, chunk)
+            self._append(copy, reply, batches)
         copy.behind = False
         copy.read_at, copy.read_in_epoch, copy.tombstones = begun, -1, 0
 
@@ -286,7 +287,7 @@ class PartitionCopier:
             raise NotReady(f"it waits for {what}; run the backup again, or give a longer --timeout")
         time.sleep(HELD_BACK_PAUSE)
 
-    def _read(self, topic: messages.Topic, copy: SavedPartition) -> FetchedBatches | None:
+    def _read(self, topic: messages.Topic, copy: SavedPartition) -> tuple[FetchReply, list[Batch]] | None:
         """The next chunk. None if the copy has to go on at another offset, which is set."""
         name, offset = f"{topic.name}/{copy.partition}", copy.end_offset
         try:
@@ -332,7 +333,7 @@ class PartitionCopier:
             while offset < end:
                 try:
                     # Without packs: a hole may begin or end inside a pack.
-                    chunk = self._client.read(topic, copy.partition, offset, size=CHUNK)
+                    reply, batches = self._client.read(topic, copy.partition, offset, size=CHUNK)
                 except OffsetOutOfRange as error:
                     if (gap := find_gap(error, offset)) is None:
                         raise _HistoryReplaced(f"its log ends before offset {offset}") from None
@@ -345,13 +346,13 @@ class PartitionCopier:
                     remaining.append((offset, min(end, self._end_of_hole(copy, offset, error))))
                     offset = remaining[-1][1]
                 else:
-                    if chunk.next_offset <= offset:  # an open transaction holds the records back
+                    if reply.next_offset <= offset:  # an open transaction holds the records back
                         remaining.append((offset, end))
                         break
                     # One chunk answers for many of the gaps that compaction has left.
-                    reached = chunk.next_offset if is_compacted else 0
-                    self._fill(copy, chunk, asked[index:] if is_compacted else [(offset, end)], is_compacted)
-                    offset = chunk.next_offset
+                    reached = reply.next_offset if is_compacted else 0
+                    self._fill(copy, reply, batches, asked[index:] if is_compacted else [(offset, end)], is_compacted)
+                    offset = reply.next_offset
         with self.lock:
             copy.holes = remaining
         self._asked.add(copy.folder)
@@ -377,28 +378,30 @@ class PartitionCopier:
             except BackupError:
                 yield file.base_offset, file.end_offset
 
-    def _fill(self, copy: SavedPartition, chunk: FetchedBatches, holes: list[Hole], is_compacted: bool) -> None:
+    def _fill(
+        self, copy: SavedPartition, reply: FetchReply, batches: list[Batch], holes: list[Hole], is_compacted: bool
+    ) -> None:
         """Saves those batches of a chunk that lie in holes, in files of their own."""
         found = []
-        for batch in chunk.checked:
+        for batch in batches:
             # The log, and so the first hole, may begin inside a batch.
             at = bisect_right(holes, max(batch.header.base_offset, holes[0][0]), key=itemgetter(0))
             if at and batch.header.next_offset <= holes[at - 1][1]:
                 found.append(batch)
-        records = sum(batch.header.span for batch in found if not is_blank(batch.header))
-        if is_compacted and (records or (copy.holes is not None and chunk.tombstones > holes[0][0])):
+        records = count_records(found)
+        if is_compacted and (records or (copy.holes is not None and reply.tombstones_removed_below > holes[0][0])):
             raise _LacksTombstones  # the hole may have had tombstones that are gone by now
         if is_compacted or not found:
             return
-        batches = joined(found)
+        chunk = joined(found)
         with self.lock:
             copy.leave_cut()
             filling = replace(copy, files=[])
-            self._folder.append(filling, batches, records, found[-1].header.next_offset)
+            self._folder.append(filling, chunk, records, found[-1].header.next_offset)
             copy.files = sorted(copy.files + filling.files, key=attrgetter("name"))
-            self._report.new_bytes += len(batches)
+            self._report.new_bytes += len(chunk)
             self._report.new_records += records
-            self.advance(len(batches))
+            self.advance(len(chunk))
 
     def _on_removed(self, name: str, copy: SavedPartition, gap: LogGap, /) -> None:
         """Notes that the cluster has removed the records that follow the copy's end."""
@@ -407,16 +410,17 @@ class PartitionCopier:
         elif gap.is_loss:
             self._report.notes.append(f"{gap.describe(name)} before they were saved")
 
-    def _append(self, copy: SavedPartition, chunk: FetchedBatches) -> None:
-        size = len(chunk.batches)
-        saved_by_packs = sum(header.plain_size - header.size for _, _, header in chunk.checked if header.is_pack)
+    def _append(self, copy: SavedPartition, reply: FetchReply, batches: list[Batch]) -> None:
+        chunk, records = joined(batches), count_records(batches)
+        size = len(chunk)
+        saved_by_packs = sum(header.plain_size - header.size for _, _, header in batches if header.is_pack)
         with self.lock:
             if size:
                 copy.leave_cut()
-                self._folder.append(copy, chunk.batches, chunk.records, chunk.next_offset, saved_by_packs)
-            copy.end_offset, copy.epoch = chunk.next_offset, chunk.next_epoch
+                self._folder.append(copy, chunk, records, reply.next_offset, saved_by_packs)
+            copy.end_offset, copy.epoch = reply.next_offset, reply.last_fetched_epoch
             self._report.new_bytes += size
-            self._report.new_records += chunk.records
+            self._report.new_records += records
             if time.monotonic() - self._saved_at > SAVE_EVERY:
                 self._folder.save(self._manifest)
                 self._saved_at = time.monotonic()
@@ -428,46 +432,41 @@ def now_ms() -> int:
     return int(time.time() * 1000)
 
 
-def _overlaps(copy: SavedPartition, chunk: FetchedBatches) -> bool:
+def _overlaps(copy: SavedPartition, batches: list[Batch]) -> bool:
     """Returns whether a chunk begins inside the last file. Behind a gap, it may rightly begin before `end_offset`."""
-    return bool(copy.files and chunk.batches) and read_header(chunk.batches).base_offset < copy.files[-1].end_offset
+    return bool(copy.files and batches) and batches[0].header.base_offset < copy.files[-1].end_offset
 
 
-def _before(chunk: FetchedBatches, end: int) -> FetchedBatches:
+def _before(reply: FetchReply, batches: list[Batch], end: int) -> tuple[FetchReply, list[Batch]]:
     """Returns a chunk without the batches from an offset on."""
-    if chunk.next_offset <= end:
-        return chunk
-    kept = [header for _, header in iter_batches(chunk.batches) if header.base_offset < end]
-    reaches_end = bool(kept) and kept[-1].next_offset >= end
-    return chunk._replace(
-        batches=chunk.batches[: sum(header.size for header in kept)],
-        checked=chunk.checked[: len(kept)],
-        records=sum(header.span for header in kept if not is_blank(header)),
-        next_offset=kept[-1].next_offset if reaches_end else end,
-        next_epoch=kept[-1].leader_epoch if reaches_end else -1,
-    )
+    if reply.next_offset <= end:
+        return reply, batches
+    kept = [batch for batch in batches if batch.header.base_offset < end]
+    if kept and (last := kept[-1].header).next_offset >= end:
+        return replace(reply, next_offset=last.next_offset, last_fetched_epoch=last.leader_epoch), kept
+    return replace(reply, next_offset=end, last_fetched_epoch=-1), kept
 
 
-def _add_open_records(ranges: list[tuple[int, int]], chunk: FetchedBatches, open_from: dict[int, int]) -> None:
+def _add_open_records(ranges: list[tuple[int, int]], batches: list[Batch], open_from: dict[int, int]) -> None:
     """Adds the offsets of the chunk's batches that belong to open transactions. An aborted batch has no producer."""
-    for _, header in iter_batches(chunk.batches) if open_from else ():
+    for _, _, header in batches if open_from else ():
         if header.producer_id in open_from and header.base_offset >= open_from[header.producer_id]:
             is_adjacent = bool(ranges) and ranges[-1][1] == header.base_offset
             first = ranges.pop()[0] if is_adjacent else header.base_offset
             ranges.append((first, header.next_offset))
 
 
-def _lacks_tombstones(copy: SavedPartition, chunk: FetchedBatches, grace: int) -> bool:
+def _lacks_tombstones(copy: SavedPartition, reply: FetchReply, grace: int) -> bool:
     """Whether the cluster may have removed a tombstone that the copy needs.
 
     Only half of the grace counts, since the clocks of this machine and of the nodes may differ.
     """
-    if chunk.tombstones <= copy.end_offset:
+    if reply.tombstones_removed_below <= copy.end_offset:
         return False
-    if copy.read_in_epoch not in (-1, chunk.epoch):
+    if copy.read_in_epoch not in (-1, reply.leader_epoch):
         return True
     in_time = 0 <= now_ms() - copy.read_at < grace // 2
-    return chunk.tombstones > copy.tombstones and not in_time
+    return reply.tombstones_removed_below > copy.tombstones and not in_time
 
 
 def forced_end(erasures: Sequence[messages.Erasure], number: int) -> int:
@@ -481,11 +480,11 @@ def _finished_compaction(topic: messages.Topic, number: int) -> str:
     return "" if topic.partitions[number].leader in (None, *topic.erasing) else last_erasure_id(forced)
 
 
-def _has_erased_keys(topic: messages.Topic, copy: SavedPartition, chunk: FetchedBatches) -> bool:
+def _has_erased_keys(topic: messages.Topic, copy: SavedPartition, reply: FetchReply) -> bool:
     """Returns whether a forced compaction has removed records, or their tombstones have gone, since a copy began."""
     end = forced_end(topic.erasures, copy.partition)
     is_older = _finished_compaction(topic, copy.partition) not in ("", copy.compacted)
-    return end > 0 and (is_older or copy.tombstones_at_start < min(end, chunk.tombstones))
+    return end > 0 and (is_older or copy.tombstones_at_start < min(end, reply.tombstones_removed_below))
 
 
 def next_folder(folder: str) -> str:

@@ -13,7 +13,7 @@ from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.log_ends import take_ends
 from zbroker.errors import Forbidden, NotReady, TopicChanged, UnknownTopic, ZBrokerError
 from zbroker.protocol import messages
-from zbroker.protocol.batch import NO_PRODUCER, iter_batches
+from zbroker.protocol.batch import NO_PRODUCER
 from zbroker.protocol.markers import is_blank
 
 
@@ -65,13 +65,13 @@ class TransactionWatch:
     def _may_have_marker(self, topic: messages.Topic, number: int, offset: int, end: int) -> bool:
         while offset < end:
             try:
-                chunk = self._client.read(topic, number, offset, size=CHUNK, packs=True)
+                reply, batches = self._client.read(topic, number, offset, size=CHUNK, packs=True)
             except ZBrokerError:
                 return True
-            is_held_back = chunk.next_offset <= offset
+            is_held_back = reply.next_offset <= offset
             # A blank with a producer is a fence, which has nothing to do with transactions.
-            blanks = (header for _, header in iter_batches(chunk.batches) if is_blank(header))
+            blanks = (batch.header for batch in batches if is_blank(batch.header))
             if is_held_back or any(header.producer_id == NO_PRODUCER for header in blanks):
                 return True
-            offset = chunk.next_offset
+            offset = reply.next_offset
         return False

@@ -11,6 +11,7 @@ from zbroker.client.periods import Period
 from zbroker.data.archive.log_reader import LogReader
 from zbroker.protocol.batch import iter_batches, read_header
 from zbroker.protocol.chunks import single_batches
+from zbroker.protocol.messages import FetchReply
 
 TOPIC = SimpleNamespace(name="t", settings={"cleanup": "compact"})
 
@@ -20,9 +21,7 @@ def read(batches, first, end, **options):
 
     def fetch(_topic, _partition, offset, _epoch, **_):
         chunk = b"".join(batch for batch in batches if read_header(batch).next_offset > offset)
-        ends = {"next_offset": log_end, "high_watermark": log_end}
-        checked = single_batches(chunk, iter_batches(chunk))
-        return SimpleNamespace(batches=chunk, checked=checked, compacted_below=0, tombstones=0, next_epoch=-1, **ends)
+        return FetchReply(next_offset=log_end, high_watermark=log_end), single_batches(chunk, iter_batches(chunk))
 
     damage = []
     client = SimpleNamespace(read=fetch)

@@ -12,7 +12,11 @@ from zbroker.testing.nodes import wait_for
 def wait_until_tombstone_is_gone(servers, topic, offset):
     with BatchClient(servers, PATIENCE) as client:
         found = find_topic(client, topic)
-        wait_for(lambda: client.read(found, 0, offset, size=1).tombstones > offset, PATIENCE, "the tombstone to go")
+        wait_for(
+            lambda: client.read(found, 0, offset, size=1)[0].tombstones_removed_below > offset,
+            PATIENCE,
+            "the tombstone to go",
+        )
 
 
 def test_a_bridge_whose_group_was_deleted_deletes_the_keys_whose_tombstones_are_gone(servers, admin, topic, url, load):

@@ -126,7 +126,13 @@ def test_a_copy_of_a_view_lets_go_of_an_erased_key_with_its_tombstone(site, days
     [feed] = running.worker._jobs[site.u].view.query.feeds
     first, end = feed.copy, site.admin.offsets(site.v)[0]
     read = StreamsClient.read
-    monkeypatch.setattr(StreamsClient, "read", lambda *call, **more: read(*call, **more)._replace(tombstones=end))
+
+    def read_without_tombstones(*call, **more):
+        reply, batches = read(*call, **more)
+        reply.tombstones_removed_below = end
+        return reply, batches
+
+    monkeypatch.setattr(StreamsClient, "read", read_without_tombstones)
     for is_first in (True, False):
         site.send({"n": 1})
         site.refresh(SUMS)

@@ -11,7 +11,7 @@ from support.bridges import fill
 from support.patience import PATIENCE
 from support.rows import START, replacing, send_result
 
-from zbroker.client.admin.batch_client import BatchClient, StreamsClient
+from zbroker.client.admin.batch_client import BatchClient, StreamsClient, count_records
 from zbroker.client.periods import ALWAYS, EARLIEST, Period
 from zbroker.data.columns.pieces import PieceMaker
 from zbroker.data.views import feed, feeds, filed_copy
@@ -206,7 +206,7 @@ def test_a_long_history_and_a_wrong_clock_cost_nothing(site, servers, send, open
 
     def count(*arguments, **options):
         found = read(*arguments, **options)
-        fetched.append(found.records)
+        fetched.append(count_records(found[1]))
         return found
 
     monkeypatch.setattr(BatchClient, "read", count)

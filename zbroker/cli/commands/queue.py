@@ -239,9 +239,6 @@ def _with_records(
     client: BatchClient, found: Sequence[JobDescription]
 ) -> Iterator[tuple[JobDescription, Record | PayloadRecord | None]]:
     """Each job with its record, or with None and a warning. Jobs come by offset, so each batch is read once."""
-    from zbroker.protocol.batch import iter_batches
-    from zbroker.protocol.chunks import Batch
-
     topics = {topic.name: topic for topic in client.metadata().topics} if found else {}
     for (topic, partition), some in groupby(found, lambda job: (job.topic, job.partition)):
         records: dict[int, PayloadRecord] = {}
@@ -252,11 +249,10 @@ def _with_records(
                 continue
             try:
                 if job.offset >= end and not is_down:
-                    read = client.read(topics[topic], partition, job.offset, size=READ_BYTES)
-                    batches = (Batch(read.batches, *one) for one in iter_batches(read.batches))
+                    reply, batches = client.read(topics[topic], partition, job.offset, size=READ_BYTES)
                     parts = (part for batch in batches for part in batch.slices(job.offset))
                     records = {at: one for part in parts for at, one in zip(*part, strict=True)}
-                    end, why = read.next_offset, "it was removed"
+                    end, why = reply.next_offset, "it was removed"
             except ZBrokerError as error:
                 why, is_down = str(error), error.retriable  # or each job would wait as long again
             if job.offset not in records:

@@ -11,7 +11,7 @@ import copy
 import math
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import NamedTuple, cast
+from typing import cast
 
 from zbroker.client.admin import queue_operations, service_operations, user_operations
 from zbroker.client.admin.admin import Admin, run_operation
@@ -38,7 +38,7 @@ from zbroker.client.periods import ALWAYS, Period
 from zbroker.client.records import Record, TopicPartition
 from zbroker.errors import Forbidden, NotReady, UnknownQueue, UnknownTopic, ZBrokerError, error_from_code
 from zbroker.protocol import messages
-from zbroker.protocol.chunks import Batch, joined
+from zbroker.protocol.chunks import Batch
 from zbroker.protocol.erasures import last_erasure_id
 from zbroker.protocol.features import COPY_LEVEL
 from zbroker.protocol.markers import is_blank
@@ -50,38 +50,6 @@ FRAME_MAX = 64 << 10
 """Bytes that every node takes in a frame."""
 COMMIT_BACKOFF = 0.05
 """Seconds before a refused commit is repeated."""
-
-
-class FetchedBatches(NamedTuple):
-    """Batches of one partition, back to back, and the state of its log.
-
-    Attributes:
-        batches: whole batches; empty if there is nothing to read, or if the leader has passed over the offsets.
-        records: how many offsets the batches cover, including records that compaction removed, but no blanks.
-        next_offset: the offset for the next read.
-        next_epoch: the leader epoch of the record before `next_offset`, for the next read; -1 if it is not known.
-        epoch: the partition's leader epoch.
-        high_watermark: the partition's last stable offset.
-        start_offset: the partition's log start offset.
-        tombstones: below this offset tombstones may be missing.
-        replicated_end: the high watermark, if an open transaction lies before it; else -1.
-        compacted_below: each record that compaction has removed was replaced below this offset.
-        removed_until: the newest timestamp below `start_offset`, if the leader knows it.
-        checked: the same batches one by one, so that a reader need not check them again.
-    """
-
-    batches: memoryview
-    records: int
-    next_offset: int
-    next_epoch: int
-    epoch: int
-    high_watermark: int
-    start_offset: int
-    tombstones: int
-    replicated_end: int = -1
-    compacted_below: int = 0
-    removed_until: int | None = None
-    checked: Sequence[Batch] = ()
 
 
 class BatchClient(Admin):
@@ -125,9 +93,10 @@ class BatchClient(Admin):
         size: int,
         period: Period = ALWAYS,
         packs: bool = False,
-    ) -> FetchedBatches:
+    ) -> tuple[messages.FetchReply, list[Batch]]:
         """Returns committed batches from an offset on. `PartitionReader.fetch_as` has the arguments and errors."""
-        return run_operation(self, lambda: read_batches(topic, partition, offset, epoch, size, period, packs))
+        reader = reader_of(topic, partition, size=size, last_erasure=lambda: last_erasure_id(topic.erasures))
+        return run_operation(self, lambda: reader.fetch(offset, epoch, period=period, packs=packs))
 
     def sample(self, topic: messages.Topic, count: int, take: Callable[[Record], None], *, oldest: bool) -> None:
         """Calls `take` with the records of a topic's last `count` offsets, or of its first."""
@@ -395,21 +364,6 @@ async def _tell_all_nodes(requests: Sequence[messages.Request]) -> None:
     await send_all(optional_request(copy.copy(request), node) for node in nodes if node.alive for request in requests)
 
 
-async def read_batches(
-    topic: messages.Topic,
-    partition: int,
-    offset: int,
-    epoch: int,
-    size: int,
-    period: Period = ALWAYS,
-    packs: bool = False,
-) -> FetchedBatches:
-    """See `BatchClient.read`."""
-    reader = reader_of(topic, partition, size=size, last_erasure=lambda: last_erasure_id(topic.erasures))
-    reply, batches = await reader.fetch(offset, epoch, period=period, packs=packs)
-    records = sum(batch.header.span for batch in batches if not is_blank(batch.header))
-    return FetchedBatches(
-        joined(batches), records, reply.next_offset, reply.last_fetched_epoch, reply.leader_epoch,
-        reply.high_watermark, reply.log_start_offset, reply.tombstones_removed_below, reply.replicated_end,
-        reply.compacted_below, reply.removed_until, batches,
-    )  # fmt: skip
+def count_records(batches: Iterable[Batch]) -> int:
+    """Returns how many offsets some batches cover, including records that compaction has removed, but no blanks."""
+    return sum(batch.header.span for batch in batches if not is_blank(batch.header))

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Literal
 
 from zbroker.client.admin import operations
 from zbroker.client.admin.admin import Admin, run_operation
-from zbroker.client.admin.batch_client import read_batches
 from zbroker.client.batch_records import records_of
 from zbroker.client.lineage import Lineage
 from zbroker.client.positions import Absence, absence_in
@@ -16,6 +14,7 @@ from zbroker.errors import CorruptBatch, DataDamaged, InvalidRecord, NotReady, O
 from zbroker.protocol import messages
 from zbroker.protocol.batch import APPEND_TIME, NO_PRODUCER, BatchHeader
 from zbroker.protocol.chunks import Batch
+from zbroker.protocol.erasures import last_erasure_id
 from zbroker.protocol.restored_writers import writer_of
 from zbroker.protocol.timestamps import TIMESTAMP_MAX
 from zbroker.protocol.unreadable import find_gap, unreadable_offsets
@@ -45,6 +44,9 @@ class PartitionHistory:
         self.lineage = Lineage(topic, partition)
         self.compacts = "compact" in str(topic.settings["cleanup"])
         self._client = client
+        self._reader = operations.reader_of(
+            topic, partition, size=FETCH_BYTES, last_erasure=lambda: last_erasure_id(topic.erasures)
+        )
         self.start = self.end = 0
         self.removed_until: int | None = None
         self.last_erased: dict[int, int] = {}
@@ -73,7 +75,7 @@ class PartitionHistory:
     def first_newer(self, timestamp: int) -> int:
         """Returns the offset of the first record with a higher timestamp, or else the end."""
         wanted = min(timestamp + 1, TIMESTAMP_MAX)
-        return self._list_offsets("time", wanted).offset
+        return run_operation(self._client, lambda: self._reader.offsets(at="time", timestamp=wanted)).offset
 
     def records_before(self, end: int) -> Iterator[Record]:
         """Yields the records before an offset, the newest first."""
@@ -93,14 +95,10 @@ class PartitionHistory:
         return record.offset in self._stamped
 
     def _refresh_ends(self) -> None:
-        reply = self._list_offsets("latest")
+        reply = run_operation(self._client, self._reader.offsets)
         self.start = reply.log_start_offset
         self.end = reply.offset
         self.removed_until = reply.removed_until
-
-    def _list_offsets(self, at: Literal["latest", "time"], timestamp: int = 0) -> messages.ListOffsetsReply:
-        reader = operations.reader_of(self.topic, self.partition)
-        return run_operation(self._client, lambda: reader.offsets(at=at, timestamp=timestamp))
 
     def _fetch_around(self, offset: int) -> None:
         is_backwards = offset < self._fetched.start
@@ -116,10 +114,8 @@ class PartitionHistory:
         self._stamped = set()
         self._headers = []
         try:
-            fetched = run_operation(
-                self._client, lambda: read_batches(self.topic, self.partition, first, -1, FETCH_BYTES)
-            )
-            for batch in fetched.checked:
+            reply, batches = run_operation(self._client, lambda: self._reader.fetch(first))
+            for batch in batches:
                 self._decode(batch, first)
         except OffsetOutOfRange as error:
             if (gap := find_gap(error, first)) is None:
@@ -137,10 +133,10 @@ class PartitionHistory:
             self._is_readable = False
             self._fetched = unreadable_offsets(error, first) or range(first, first + 1)
             return
-        if fetched.next_offset <= first:
+        if reply.next_offset <= first:
             raise NotReady(f"offset {first} of {self.topic.name}/{self.partition} is behind an open transaction")
         self._is_readable = True
-        self._fetched = range(first, fetched.next_offset)
+        self._fetched = range(first, reply.next_offset)
 
     def _decode(self, batch: Batch, first: int) -> None:
         self._headers.append(batch.header)

@@ -130,16 +130,16 @@ class LogReader:
         first = self.offset
         self.malformed = None
         read = partial(self._client.read, self._topic, self._partition, first, self._epoch, size=size, packs=True)
-        fetched = read(period=self._period)
-        if not fetched.batches and first < min(fetched.compacted_below, fetched.next_offset):
-            fetched = read()  # only the batches show what compaction has removed
-        self.stable_end = fetched.high_watermark
-        self.compacted_below = fetched.compacted_below
-        self.tombstones_removed_below = fetched.tombstones
-        if fetched.next_offset <= first:
+        reply, batches = read(period=self._period)
+        if not batches and first < min(reply.compacted_below, reply.next_offset):
+            reply, batches = read()  # only the batches show what compaction has removed
+        self.stable_end = reply.high_watermark
+        self.compacted_below = reply.compacted_below
+        self.tombstones_removed_below = reply.tombstones_removed_below
+        if reply.next_offset <= first:
             return
         expected = first
-        for header, batch in self._decode_runs(fetched.checked, first, end):
+        for header, batch in self._decode_runs(batches, first, end):
             if header.base_offset >= end:
                 break
             self.offset = max(first, header.base_offset)
@@ -156,8 +156,8 @@ class LogReader:
             if self.arrival is not None:  # or erased records alone could use up a file's size, again and again
                 self.size += header.plain_size
             yield records, header.uncompressed_size
-        self.offset = min(fetched.next_offset, end)
-        self._epoch = fetched.next_epoch if fetched.next_offset <= end else -1
+        self.offset = min(reply.next_offset, end)
+        self._epoch = reply.last_fetched_epoch if reply.next_offset <= end else -1
         self._note_removed(expected, self.offset)
 
     def _decode_runs(

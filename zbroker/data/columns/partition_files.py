@@ -183,15 +183,14 @@ class PartitionFiles:
         """Returns whether the log has a part's records."""
         last = part.summary.last
         try:
-            fetched = self._client.read(self._topic, self._partition, last.offset, size=1)
-            batches = fetched.checked[:1]
-            records = [one for batch in batches for one in records_of(batch, "", self._partition, last.offset)]
+            reply, batches = self._client.read(self._topic, self._partition, last.offset, size=1)
+            records = [one for batch in batches[:1] for one in records_of(batch, "", self._partition, last.offset)]
         except ZBrokerError as error:
             if isinstance(error, OffsetOutOfRange) or unreadable_offsets(error, last.offset) is not None:
                 return False
             raise
-        self.compacted_below = max(self.compacted_below, fetched.compacted_below)
-        if part.shared is not None and part.offsets.start < fetched.compacted_below:
+        self.compacted_below = max(self.compacted_below, reply.compacted_below)
+        if part.shared is not None and part.offsets.start < reply.compacted_below:
             return False  # the topic was compacted for a while
         return bool(records) and Fingerprint.of(records[0]) == last
 

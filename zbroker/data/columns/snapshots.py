@@ -81,14 +81,14 @@ class Snapshots:
         """Returns whether the log still has a snapshot's values, and every record that replaces one."""
         last = summary.last
         try:
-            fetched = self._client.read(self._topic, 0, last.offset, size=1)
-            records = [one for batch in fetched.checked[:1] for one in records_of(batch, "", 0, last.offset)]
+            reply, batches = self._client.read(self._topic, 0, last.offset, size=1)
+            records = [one for batch in batches[:1] for one in records_of(batch, "", 0, last.offset)]
         except ZBrokerError as error:
             if isinstance(error, OffsetOutOfRange) or unreadable_offsets(error, last.offset) is not None:
                 return False
             raise
-        is_whole = max(fetched.compacted_below, fetched.tombstones) <= summary.end <= fetched.high_watermark
-        is_whole &= fetched.start_offset <= summary.first
+        is_whole = max(reply.compacted_below, reply.tombstones_removed_below) <= summary.end <= reply.high_watermark
+        is_whole &= reply.log_start_offset <= summary.first
         return is_whole and bool(records) and Fingerprint.of(records[0]) == last
 
     def write(self, tables: Iterable[pa.Table], summary: SnapshotSummary, *, shares: bool) -> Snapshot | None:

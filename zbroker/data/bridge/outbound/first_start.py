@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from zbroker.client.admin.batch_client import BatchClient
+from zbroker.client.admin.batch_client import BatchClient, count_records
 from zbroker.client.admin.partition_history import find_topic
 from zbroker.data.bridge.endpoint import BridgeError
 from zbroker.data.bridge.settings import SOCKET_SINKS, BridgeSettings
@@ -57,10 +57,10 @@ def _has_records(admin: BatchClient, topic: messages.Topic) -> bool:
     """Returns whether a topic has records. Its offsets do not tell: an MQTT server begins with a blank batch."""
     for partition, offset in admin.offsets(topic.name, "earliest").items():
         while True:
-            found = admin.read(topic, partition, offset, size=READ_BYTES)
-            if found.records:
+            reply, batches = admin.read(topic, partition, offset, size=READ_BYTES)
+            if count_records(batches):
                 return True
-            if found.next_offset >= found.high_watermark:
+            if reply.next_offset >= reply.high_watermark:
                 break
-            offset = found.next_offset
+            offset = reply.next_offset
     return False

@@ -45,6 +45,7 @@ from zbroker.errors import (
     UnknownTopic,
     ZBrokerError,
 )
+from zbroker.protocol.chunks import joined
 
 POLL_S = 0.2
 ERASING_S = 2.0
@@ -196,14 +197,14 @@ class ParquetSink:
         search = LateRecordSearch(period, stop, end)
         while not search.is_done:
             try:
-                fetched = self._admin.read(topic, tp.partition, search.offset, size=FETCH_BYTES, period=period)
+                reply, batches = self._admin.read(topic, tp.partition, search.offset, size=FETCH_BYTES, period=period)
             except (DataDamaged, OffsetOutOfRange) as error:
                 search.give_up(str(error))
                 break
-            if fetched.next_offset <= search.offset:
+            if reply.next_offset <= search.offset:
                 search.give_up("an open transaction holds them back")
                 break
-            search.on_fetch(fetched.batches, fetched.next_offset, fetched.high_watermark)
+            search.on_fetch(joined(batches), reply.next_offset, reply.high_watermark)
         search.warn(tp)
 
     # As a member ---

@@ -67,16 +67,16 @@ class StaleRows:
         if "compact" not in str(topic.settings["cleanup"]):
             return
         try:
-            fetched = self._admin.read(topic, tp.partition, fetch_offset, size=1)
+            reply, _ = self._admin.read(topic, tp.partition, fetch_offset, size=1)
         except ZBrokerError:
             return  # the bridge's consumer reports a partition that cannot be read
         position = self._positions.next_offset(tp) or 0
         known, known_at = self._removed_below.get((topic.topic_id, tp.partition), (0, 0))
         if position < known_at:  # the database was restored
             known = 0
-        if position and fetched.tombstones > max(position, known):
-            self._delete_stale(tp, range(fetched.start_offset, position))
-        self._removed_below[topic.topic_id, tp.partition] = max(known, fetched.tombstones), position
+        if position and reply.tombstones_removed_below > max(position, known):
+            self._delete_stale(tp, range(reply.log_start_offset, position))
+        self._removed_below[topic.topic_id, tp.partition] = max(known, reply.tombstones_removed_below), position
 
     def _delete_stale(self, tp: TopicPartition, offsets: range) -> None:
         """Deletes the rows from some offsets whose keys the partition lacks. Retention has not reached these."""
