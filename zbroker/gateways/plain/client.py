@@ -14,7 +14,7 @@ from zbroker.client.admin.operations import Operation, Result, find_topic, perfo
 from zbroker.client.admin.requests import AdminRequest
 from zbroker.client.network.network_client import ReplyOrError
 from zbroker.client.partition_reader import NamedPartition
-from zbroker.gateways.reading.partitions import ReadingClient
+from zbroker.gateways.reading.client import Fetcher
 from zbroker.protocol import messages
 from zbroker.protocol.chunks import Batch
 from zbroker.protocol.erasures import last_erasure_id
@@ -30,7 +30,7 @@ class _KnownTopic(NamedTuple):
     expires_at: float
 
 
-class UserClient(ReadingClient):
+class UserClient(Fetcher):
     """Sends requests for the user with a public key, or with the port's own key if `key` is empty."""
 
     def __init__(self, cluster: Cluster, key: str = "", isolation: messages.Isolation = "committed") -> None:

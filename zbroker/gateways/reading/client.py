@@ -33,28 +33,32 @@ class Fetched(NamedTuple):
     """A fetch whose records are not decoded yet. A few bytes can hold a million, so `decode` is for a thread.
 
     Attributes:
-        leader_epoch: -1 if the offsets could not be read.
+        reply: an empty one if the offsets could not be read.
         are_deleted: whether the offsets lie before the log's start.
-        last_epoch: the leader epoch of the last offset that was fetched; -1 if it is not known.
-        missing_tombstones: the offsets, from the log's start on, at which compaction may have removed tombstones.
-        compacted_below: a tombstone below this offset has no earlier record of its key left.
         first_batch: the header of the first batch, if there is one.
     """
 
     has_offsets: bool
     decode: Callable[[], Chunk]
-    leader_epoch: int = -1
+    reply: messages.FetchReply
+    first_batch: Sequence[BatchHeader] = ()
     are_deleted: bool = False
-    last_epoch: int = -1
-    missing_tombstones: range = range(0)
-    compacted_below: int = 0
-    first_batch: tuple[BatchHeader, ...] = ()
+
+    @property
+    def compacted_below(self) -> int:
+        """A tombstone below this offset has no earlier record of its key left."""
+        return max(self.reply.compacted_below, self.reply.tombstones_removed_below)
 
 
 class Fetcher(ABC):
     """Fetches records at any offset, through any client that runs operations."""
 
     timeout: float
+
+    @property
+    @abstractmethod
+    def disconnects(self) -> int:
+        """How many connections the client has lost."""
 
     @abstractmethod
     async def run(self, operation: Operation[Result]) -> Result:
@@ -91,14 +95,9 @@ class Fetcher(ABC):
             reply, batches = await self._fetch_batches(named, offset, size, wait_ms, period)
         except (OffsetOutOfRange, DataDamaged, InvalidRecord) as error:
             gap = _gap(error, partition, offset)
-            return Fetched(True, lambda: gap, are_deleted=isinstance(error, OffsetOutOfRange))
+            return Fetched(True, lambda: gap, messages.FetchReply(), are_deleted=isinstance(error, OffsetOutOfRange))
         decode = partial(_decode, named, batches, offset, reply, period)
-        return Fetched(
-            reply.next_offset > offset, decode, reply.leader_epoch, last_epoch=reply.last_fetched_epoch,
-            missing_tombstones=range(reply.log_start_offset, reply.tombstones_removed_below),
-            compacted_below=max(reply.compacted_below, reply.tombstones_removed_below),
-            first_batch=tuple(batch.header for batch in batches[:1]),
-        )  # fmt: skip
+        return Fetched(reply.next_offset > offset, decode, reply, [batch.header for batch in batches[:1]])
 
 
 class FetchingClient(AsyncAdmin, Fetcher):
@@ -107,6 +106,11 @@ class FetchingClient(AsyncAdmin, Fetcher):
     def __init__(self, servers: list[str], timeout: float, key: KeyFile | None, client_id: str) -> None:
         super().__init__(servers, timeout, key=key or "", client_id=client_id)
         self.servers, self.timeout, self.key = servers, timeout, key or ""
+
+    @property
+    def disconnects(self) -> int:
+        """See `Fetcher`."""
+        return self._requests.network.disconnects
 
     async def run(self, operation: Operation[Result]) -> Result:
         """See `Fetcher`."""
@@ -132,7 +136,7 @@ def _gap(error: ZBrokerError, partition: int, offset: int) -> Chunk:
 
 
 def _decode(
-    named: NamedPartition, batches: list[Batch], offset: int, reply: messages.FetchReply, period: Period = ALWAYS
+    named: NamedPartition, batches: list[Batch], offset: int, reply: messages.FetchReply, period: Period
 ) -> Chunk:
     records: list[Record] = []
     size = work = 0

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from abc import abstractmethod
 from collections import deque
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, TypeVar
@@ -39,19 +38,10 @@ async def for_each(items: Sequence[T], work: Callable[[T], Coroutine[Any, Any, o
     await together(take_turns() for _ in items[:AT_ONCE_MAX])
 
 
-class ReadingClient(Fetcher):
-    """What a `PositionReader` needs of a client."""
-
-    @property
-    @abstractmethod
-    def disconnects(self) -> int:
-        """How many connections the client has lost."""
-
-
 class PositionReader:
     """Reads committed records for one reader, and notices when the log no longer has what that reader has read."""
 
-    def __init__(self, client: ReadingClient, topic: Topic, partition: int) -> None:
+    def __init__(self, client: Fetcher, topic: Topic, partition: int) -> None:
         self.topic = topic
         self.partition = partition
         self._client = client
@@ -102,9 +92,9 @@ class PositionReader:
             return Position(offset)  # the log has lost its end, which the next read reports
         records = (await self._decoded(fetched.decode)).records
         if records and records[0].offset == offset - 1:
-            epoch = fetched.last_epoch if self._keeps_epochs else NONE
+            epoch = fetched.reply.last_fetched_epoch if self._keeps_epochs else NONE
             return Position.behind(records[0], epoch, fetched.compacted_below)
-        return Position(offset, epoch=fetched.last_epoch, excused_below=fetched.compacted_below)
+        return Position(offset, epoch=fetched.reply.last_fetched_epoch, excused_below=fetched.compacted_below)
 
     async def read(
         self, position: Position, size: int = FETCH_BYTES, *, wait: bool = False, period: Period = ALWAYS
@@ -114,7 +104,7 @@ class PositionReader:
             fetched = await self._client.fetch(
                 self.topic, self.partition, position.offset, size, wait=wait, period=period
             )
-            seen = (self._client.disconnects, fetched.leader_epoch)
+            seen = (self._client.disconnects, fetched.reply.leader_epoch)
             if seen != self._verified and not await self._has_record_before(position):
                 return await self._after_divergence(position)
         except OffsetOutOfRange:
@@ -122,7 +112,7 @@ class PositionReader:
         self._verified = seen
         if not fetched.has_offsets:
             return Span([], position, is_last=True)
-        missing = fetched.missing_tombstones
+        missing = range(fetched.reply.log_start_offset, fetched.reply.tombstones_removed_below)
         if position.excused_below == NONE or position.offset <= missing.start:
             position = replace(position, excused_below=fetched.compacted_below)
         elif max(position.offset, position.excused_below) < missing.stop:
@@ -144,7 +134,7 @@ class PositionReader:
             return Span([], Position(chunk.next_offset, excused_below=position.excused_below), (gap,))
         if chunk.records:
             position = Position.behind(chunk.records[-1], excused_below=position.excused_below)
-        epoch = fetched.last_epoch if self._keeps_epochs or position.fingerprint == NONE else NONE
+        epoch = fetched.reply.last_fetched_epoch if self._keeps_epochs or position.fingerprint == NONE else NONE
         entries = [Entry(record, epoch, position.excused_below) for record in chunk.records]
         position = position.moved_to(chunk.next_offset, epoch)
         return Span(entries, position, is_last=chunk.next_offset >= chunk.high_watermark, fetched_size=chunk.size)

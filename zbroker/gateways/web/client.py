@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from zbroker.errors import ZBrokerError
 from zbroker.gateways.reading.client import FetchingClient
-from zbroker.gateways.reading.partitions import ReadingClient
 
 
-class WebClient(FetchingClient, ReadingClient):
+class WebClient(FetchingClient):
     """A client that lives for long, and so learns of new leaders as consumers do."""
 
     _follows_changes = True
@@ -16,8 +15,3 @@ class WebClient(FetchingClient, ReadingClient):
     def error(self) -> ZBrokerError | None:
         """Why the client has ended, such as a key that was removed."""
         return self._connection.error
-
-    @property
-    def disconnects(self) -> int:
-        """How many connections the client has lost."""
-        return self._requests.network.disconnects
