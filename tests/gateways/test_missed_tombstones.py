@@ -82,7 +82,7 @@ def test_a_cursor_reads_again_if_it_has_missed_a_tombstone_and_only_then(node, p
     delete_and_compact(node, topic)
     # Another place than the one at which the port has read ahead, as if that had expired.
     stored = parse_token(cursor, Cursor)
-    stored.places[0] = (stored.places[0][0], NONE, 0, NONE)
+    stored.positions[0] = (stored.positions[0][0], NONE, 0, NONE)
     status, cursor, code, *_ = port.ask("fetch", format_token(stored))
     assert (status, code) == (b"warning", b"deleted")
     assert port.read(cursor, 3)[1] == KEPT

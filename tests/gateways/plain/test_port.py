@@ -259,9 +259,9 @@ def test_a_cursor_notices_another_history(ann, topic):
     ann.token("produce", topic, "d", "1")
     cursor = ann.token("consume", topic)
     ann.token("produce", topic, "d", "2")
-    offset, fingerprint, since, epoch = parse_token(cursor, Cursor).places[0]
+    offset, fingerprint, since, epoch = parse_token(cursor, Cursor).positions[0]
     assert epoch >= 0
-    other = forged(cursor, Cursor, places={0: (offset, fingerprint ^ 1, since, epoch)})
+    other = forged(cursor, Cursor, positions={0: (offset, fingerprint ^ 1, since, epoch)})
     assert ann.ask("fetch", other)[::2] == [b"warning", b"diverged"]
     reply = ann.ask("fetch", forged(cursor, Cursor, topic_id="other"))
     assert reply[::2] == [b"warning", b"topic_changed"]
@@ -299,7 +299,7 @@ def test_the_later_program_keeps_a_name(ann, topic):
 def test_an_assignment_is_repeated_while_the_cursor_lacks_it(ann, topic):
     cursor = ann.token("fetch", ann.token("consume", topic, f"group={topic}"))
     for _ in range(3):
-        assert parse_token(ann.token("fetch", forged(cursor, Cursor, places={})), Cursor).places.keys() == {0, 1}
+        assert parse_token(ann.token("fetch", forged(cursor, Cursor, positions={})), Cursor).positions.keys() == {0, 1}
 
 
 def test_no_right_follows_from_a_token_or_from_kept_records(connect, ann, admin, topic):
@@ -353,7 +353,7 @@ def test_lost_replies_lose_and_double_nothing(ann, topic, seed, members):
         if len(read) >= len(written):
             break
     assert sorted(read, key=lambda record: record[0]) == sorted(written, key=lambda record: record[0])
-    ends = parse_token(ann.token("consume", topic), Cursor).places.values()
+    ends = parse_token(ann.token("consume", topic), Cursor).positions.values()
     assert sum(end[0] for end in ends) == len(written)
     assert all(ann.ask("leave", cursor) == [b"ok"] for cursor in cursors)
 
@@ -401,7 +401,7 @@ def test_tokens_outlive_the_node_and_have_each_records_epoch(connect, tmp_path):
         for expected in (b"1", b"2"):
             cursor, values = caller.read(cursor, 1)
             assert values == [expected]
-            epochs.append(parse_token(cursor, Cursor).places[0][3])
+            epochs.append(parse_token(cursor, Cursor).positions[0][3])
         assert 0 == epochs[0] < epochs[1]
 
 

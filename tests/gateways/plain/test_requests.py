@@ -107,7 +107,7 @@ def test_a_cursor_goes_on_behind_what_a_restored_topic_shares():
     partitions = [Partition(partition=number) for number in range(2)]
     topic = Topic(name="t", topic_id="b", partitions=partitions, ancestors=(Ancestor("a", end_offsets=(8, 8)),))
     reply = move_to_topic(Cursor("t", "a", 1, False, {0: (5, 9, 0, 1), 1: (12, 9, 0, 1)}), topic)
-    assert parse_token(reply[1], Cursor).places == {0: (5, 9, 0, -1), 1: (8, -1, 0, -1)}
+    assert parse_token(reply[1], Cursor).positions == {0: (5, 9, 0, -1), 1: (8, -1, 0, -1)}
 
 
 @pytest.mark.parametrize("index", range(len(VALID)))

@@ -20,7 +20,7 @@ from zbroker.errors import (
 )
 from zbroker.formats.times import now_ms
 from zbroker.gateways.plain.client import UserClient
-from zbroker.gateways.plain.reads import Reader, place_of
+from zbroker.gateways.plain.reads import Reader, fields_of
 from zbroker.gateways.plain.replies import Frames, warning
 from zbroker.gateways.plain.tokens import Cursor, Member, format_token
 from zbroker.gateways.reading.partitions import for_each
@@ -55,17 +55,17 @@ class Membership:
     async def renew(self) -> Frames | None:
         """Commits, and sends the heartbeat. Returns the reply if the member's partitions have changed."""
         began = _began(self._member.id)
-        if self._member.epoch == 0 and _began(await self._holder_of_name()) > began:
+        if self._member.epoch == 0 and _began(await self._member_with_name()) > began:
             # A node that was frozen passes on the first fetch of a program that has ended. Clocks can differ, so the
             # refusal lasts only as long as the other member.
             raise NotReady(self._name_taken())
         try:
             await self._commit()
             assigned = await self._heartbeat()
-            return None if assigned == self._cursor.places.keys() else await self._take(assigned)
+            return None if assigned == self._cursor.positions.keys() else await self._take(assigned)
         except MemberFenced:
-            holder = await self._holder_of_name()
-            if holder and not "" < _began(holder) <= began:  # else two programs would take turns for ever
+            other = await self._member_with_name()
+            if other and not "" < _began(other) <= began:  # else two programs would take turns for ever
                 raise MemberFenced(self._name_taken()) from None
             return self._after_fence()
 
@@ -101,7 +101,7 @@ class Membership:
             messages.GroupOffset(
                 topic_id=cursor.topic_id, partition=number, offset=offset, leader_epoch=epoch, metadata=mark
             )
-            for number, (offset, _, _, epoch) in cursor.places.items()
+            for number, (offset, _, _, epoch) in cursor.positions.items()
             if number in member.uncommitted
         ]
         member.uncommitted = set()
@@ -116,8 +116,8 @@ class Membership:
                 member.uncommitted.add(refused.partition)
 
     def _error_of(self, offset: messages.GroupOffset) -> Exception:
-        place = f"{self._cursor.topic}/{offset.partition}"
-        sentence = f"group {self._member.group!r} cannot use its offset in {place} ({offset.error})"
+        partition = f"{self._cursor.topic}/{offset.partition}"
+        sentence = f"group {self._member.group!r} cannot use its offset in {partition} ({offset.error})"
         if offset.error == UnknownTopic.code:  # the coordinator may not know the topic yet
             return NotReady(sentence)
         return error_from_code(offset.error or "internal", sentence, {})
@@ -131,7 +131,7 @@ class Membership:
         impossible = random.randrange(PARTITIONS_MAX, 2**31)
         request = messages.GroupHeartbeat(
             group=member.group, member_id=member.id, member_epoch=member.epoch,
-            owned=self._named([*cursor.places, impossible]),
+            owned=self._named([*cursor.positions, impossible]),
         )  # fmt: skip
         if member.epoch == 0:
             request.subscribed_topics = [cursor.topic]
@@ -142,14 +142,14 @@ class Membership:
         reply = await self._ask(request, messages.GroupHeartbeatReply)
         member.epoch = reply.member_epoch
         if reply.assignment is None:
-            return set(cursor.places)
+            return set(cursor.positions)
         return {number for one in reply.assignment if one.topic_id == cursor.topic_id for number in one.partitions}
 
     async def _take(self, assigned: set[int]) -> Frames:
         """Gives the cursor its new partitions. The next heartbeat releases the others."""
         cursor = self._cursor
-        cursor.places = {number: place for number, place in cursor.places.items() if number in assigned}
-        added = assigned - cursor.places.keys()
+        cursor.positions = {number: fields for number, fields in cursor.positions.items() if number in assigned}
+        added = assigned - cursor.positions.keys()
         if added and (sentence := await self._locate(added)):
             # No commit yet: it would hide the expiry from a repeated request.
             return warning(format_token(cursor), "offsets_expired", sentence)
@@ -157,7 +157,7 @@ class Membership:
         return [b"ok", format_token(cursor)]
 
     async def _locate(self, added: set[int]) -> str:
-        """Finds the places of new partitions. Returns a warning if the group has lost their offsets."""
+        """Finds the positions of new partitions. Returns a warning if the group has lost their offsets."""
         cursor = self._cursor
         reply = await self.committed(sorted({0, *added}))
         for one in reply.offsets:
@@ -166,8 +166,8 @@ class Membership:
             if first_added := first_added_of(one):
                 del self._member.starts[first_added:]
             if one.partition in added and one.offset >= 0:
-                cursor.places[one.partition] = place_of(Position(one.offset, epoch=one.leader_epoch))
-        new = sorted(added - cursor.places.keys())
+                cursor.positions[one.partition] = fields_of(Position(one.offset, epoch=one.leader_epoch))
+        new = sorted(added - cursor.positions.keys())
         await for_each(new, self._begin)
         expired = {number for one in reply.expired if one.topic_id == cursor.topic_id for number in one.partitions}
         if expired & added:
@@ -180,10 +180,10 @@ class Membership:
             position = Position(offset, epoch=epoch)
         else:
             position = Position(await Reader(self._client, self._topic, number).offset_of("earliest"))
-        self._cursor.places[number] = place_of(position)
+        self._cursor.positions[number] = fields_of(position)
         self._member.uncommitted.add(number)
 
-    async def _holder_of_name(self) -> str:
+    async def _member_with_name(self) -> str:
         """Returns the id of the group's member with this member's name; empty if there is none."""
         member = self._member
         if not member.name:
@@ -203,7 +203,7 @@ class Membership:
         member.id = new_member_id(member.id)
         member.epoch = 0
         member.uncommitted = set()
-        self._cursor.places = {}
+        self._cursor.positions = {}
         sentence = (
             f"this reader was no longer in group {member.group!r}, so the records of its last reply may come again; "
             f"if it needs more than {member.timeout} s between two fetches, lower max= or raise timeout="

@@ -13,7 +13,7 @@ from zbroker.formats.message_parts import FRAME_HEADER, describe_omission
 from zbroker.gateways.plain.client import UserClient
 from zbroker.gateways.plain.leaders import Leaders, check_elected
 from zbroker.gateways.plain.members import Membership, new_member_id
-from zbroker.gateways.plain.reads import Read, Reader, Reads, place_of, wake
+from zbroker.gateways.plain.reads import Read, Reader, Reads, fields_of, wake
 from zbroker.gateways.plain.replies import Frames, add_records, warning
 from zbroker.gateways.plain.requests import Consume
 from zbroker.gateways.plain.tokens import Cursor, Member, format_token
@@ -28,7 +28,7 @@ FETCH_BYTES_A_RECORD = 1000
 FETCH_BYTES_MIN = 4 << 10
 FETCH_ALL_EVERY = 256
 """Requests after which all partitions are fetched in any case, so that no partition starves."""
-_BEGINNING = place_of(Position(0))
+_BEGINNING = fields_of(Position(0))
 _ALL_EXCUSED = 2**62
 """For a member, whose group keeps the tombstones that it has not read."""
 
@@ -45,9 +45,9 @@ async def consume(client: UserClient, request: Consume) -> Frames:
         if request.group:
             starts[number] = ends.offset, ends.last_fetched_epoch
         elif request.from_earliest:
-            cursor.places[number] = place_of(Position(ends.log_start_offset))
+            cursor.positions[number] = fields_of(Position(ends.log_start_offset))
         else:
-            cursor.places[number] = place_of(await reader.position_at(ends.offset))
+            cursor.positions[number] = fields_of(await reader.position_at(ends.offset))
 
     wanted = set(range(len(starts)))
     if request.group:
@@ -72,7 +72,7 @@ async def leave(client: UserClient, cursor: Cursor) -> Frames:
         return [b"ok"]
     topic = await client.topic(cursor.topic, "read", partial(_fits, cursor))
     if topic.topic_id != cursor.topic_id:
-        cursor.places = {}
+        cursor.positions = {}
     cursor.turn += 1
     return await Membership(client, topic, cursor, cursor.member).leave()
 
@@ -89,34 +89,34 @@ async def fetch(client: UserClient, cursor: Cursor, reads: Reads, leaders: Leade
         raise InvalidRequest(f"the cursor has partitions that {topic.name!r} lacks; get a new cursor with `consume`")
     epoch = _member_epoch(cursor)
     if cursor.member is None:
-        for number in range(len(cursor.places), len(topic.partitions)):
-            cursor.places[number] = _BEGINNING
+        for number in range(len(cursor.positions), len(topic.partitions)):
+            cursor.positions[number] = _BEGINNING
     elif reply := await Membership(client, topic, cursor, cursor.member).renew():
         return reply
     own = _start_reads(client, topic, cursor, reads)
     if all(read.result is None for read in own):
-        leaders.probe(topic, cursor.places)
+        leaders.probe(topic, cursor.positions)
         await _wait(own, until)
         # `again` has no cursor, and a member that keeps an old epoch is fenced in the end.
         if epoch == _member_epoch(cursor) and not any(isinstance(read.result, Span) for read in own):
-            leaders.check(topic, cursor.places, monotonic())
+            leaders.check(topic, cursor.positions, monotonic())
     return await _reply(client, topic, cursor, own, reads)
 
 
 def _start_reads(client: UserClient, topic: Topic, cursor: Cursor, reads: Reads) -> list[Read]:
-    """Returns the reads at a cursor's places. The partitions take turns to come first."""
-    share = REPLY_BYTES // max(1, len(cursor.places))
+    """Returns the reads at a cursor's positions. The partitions take turns to come first."""
+    share = REPLY_BYTES // max(1, len(cursor.positions))
     size = max(FETCH_BYTES_MIN, min(share, cursor.records_max * FETCH_BYTES_A_RECORD))
-    places = [
-        (number, (place, _ALL_EXCUSED if cursor.member else cursor.excused.get(number, 0)))
-        for number, place in cursor.places.items()
+    starts = [
+        (number, (fields, _ALL_EXCUSED if cursor.member else cursor.excused.get(number, 0)))
+        for number, fields in cursor.positions.items()
     ]
-    first = cursor.turn % max(1, len(places))
-    places = places[first:] + places[:first]
+    first = cursor.turn % max(1, len(starts))
+    starts = starts[first:] + starts[:first]
     # With little room, further fetches would push out records that were fetched, and not delivered yet.
     may_fetch = reads.has_room or cursor.turn % FETCH_ALL_EVERY == 0
-    own = [] if may_fetch else reads.finished(client, topic, places)
-    return own or [reads.at(client, topic, number, place, size) for number, place in places]
+    own = [] if may_fetch else reads.finished(client, topic, starts)
+    return own or [reads.at(client, topic, number, start, size) for number, start in starts]
 
 
 async def _reply(client: UserClient, topic: Topic, cursor: Cursor, own: Sequence[Read], reads: Reads) -> Frames:
@@ -129,7 +129,7 @@ async def _reply(client: UserClient, topic: Topic, cursor: Cursor, own: Sequence
             raise
         return move_to_topic(cursor, present)
     except ServersUnreachable:
-        check_elected(topic, cursor.places)  # names the cause, where the error blames nodes that are up
+        check_elected(topic, cursor.positions)  # names the cause, where the error blames nodes that are up
         raise
 
 
@@ -138,23 +138,23 @@ def _member_epoch(cursor: Cursor) -> int | None:
 
 
 def _fits(cursor: Cursor, topic: Topic) -> bool:
-    return topic.topic_id == cursor.topic_id and max(cursor.places, default=0) < len(topic.partitions)
+    return topic.topic_id == cursor.topic_id and max(cursor.positions, default=0) < len(topic.partitions)
 
 
 def move_to_topic(cursor: Cursor, topic: Topic) -> Frames:
     """Returns the warning for a cursor of another topic of the same name. Reading goes on behind what both share."""
-    places = {}
+    positions = {}
     if cursor.member is None:
         for number in range(len(topic.partitions)):
             shared_end = Lineage(topic, number).shared_ends.get(cursor.topic_id, 0)
-            offset, fingerprint, since, _ = cursor.places.get(number, _BEGINNING)  # a restore changes leader epochs
+            offset, fingerprint, since, _ = cursor.positions.get(number, _BEGINNING)  # a restore changes leader epochs
             position = Position(offset, fingerprint, since) if offset <= shared_end else Position(shared_end)
-            places[number] = place_of(position)
+            positions[number] = fields_of(position)
         where = "with the first records that this cursor has not read"
     else:
         cursor.member.starts = []
         where = "at the group's offsets, or else at the beginning"
-    cursor.places = places
+    cursor.positions = positions
     cursor.topic_id = topic.topic_id
     sentence = (
         f"the cursor is from another cluster, or topic {topic.name!r} was restored or created again; reading goes on "
@@ -192,7 +192,7 @@ def _collect(cursor: Cursor, own: Sequence[Read], reads: Reads) -> Frames:
 
     def advance(read: Read, span: Span, taken: int) -> None:
         number = read.reader.partition
-        cursor.places[number], excused_below = reads.advance(read, span, taken)
+        cursor.positions[number], excused_below = reads.advance(read, span, taken)
         if cursor.member is not None:
             cursor.member.uncommitted.add(number)
         elif excused_below:

@@ -24,9 +24,9 @@ READ_BYTES = 1000
 """What a read counts as, beside its records."""
 
 T = TypeVar("T")
-Place = tuple[PositionFields, int]
+Start = tuple[PositionFields, int]
 """A position's first fields, and its `excused_below` if that lies ahead."""
-_Key = tuple[UserClient, tuple[str, str], int, Place]
+_Key = tuple[UserClient, tuple[str, str], int, Start]
 
 
 def _version_of(topic: Topic) -> tuple[str, str]:
@@ -34,7 +34,7 @@ def _version_of(topic: Topic) -> tuple[str, str]:
     return topic.topic_id, last_erasure_id(topic.erasures)
 
 
-def place_of(position: Position) -> PositionFields:
+def fields_of(position: Position) -> PositionFields:
     """Returns a position as a cursor holds it."""
     return position.offset, position.fingerprint, position.since, position.epoch
 
@@ -61,7 +61,7 @@ class Reader(PositionReader):
 
 
 class Read:
-    """What follows one place of a partition. `result` is None until there is something."""
+    """What follows one position of a partition. `result` is None until there is something."""
 
     __slots__ = ("expires_at", "key", "reader", "result", "size", "waiters")
 
@@ -87,14 +87,14 @@ class Reads:
         """Whether there is plenty of room for further records."""
         return self._kept_bytes < KEPT_BYTES_MAX // 4
 
-    def finished(self, client: UserClient, topic: Topic, places: Iterable[tuple[int, Place]]) -> list[Read]:
-        """Returns the reads that have a result, given each partition's place."""
-        kept = (self._kept.get((client, _version_of(topic), number, place)) for number, place in places)
+    def finished(self, client: UserClient, topic: Topic, starts: Iterable[tuple[int, Start]]) -> list[Read]:
+        """Returns the reads that have a result, given each partition's start."""
+        kept = (self._kept.get((client, _version_of(topic), number, start)) for number, start in starts)
         return [read for read in kept if read is not None and read.result is not None]
 
-    def at(self, client: UserClient, topic: Topic, partition: int, place: Place, size: int) -> Read:
-        """Returns the read at a place, and starts a fetch of about `size` bytes if that is needed."""
-        key = client, _version_of(topic), partition, place
+    def at(self, client: UserClient, topic: Topic, partition: int, start: Start, size: int) -> Read:
+        """Returns the read from a start on, and begins a fetch of about `size` bytes if that is needed."""
+        key = client, _version_of(topic), partition, start
         if running := self._running.get(key):
             return running[0]
         read = self._kept.get(key) or Read(key, Reader(client, topic, partition))
@@ -122,12 +122,12 @@ class Reads:
         for waiter in read.waiters:
             wake(waiter)
 
-    def advance(self, read: Read, span: Span, taken: int) -> Place:
-        """Returns the place behind the first records of a read's span, and keeps the others for the next request."""
+    def advance(self, read: Read, span: Span, taken: int) -> Start:
+        """Returns the start behind the first records of a read's span, and keeps the others for the next request."""
         rest = span.entries[taken:]
         position = span.entries[taken - 1].position if rest else span.position
-        place = place_of(position), position.excused_below if position.excused_below > position.offset else 0
-        key = *read.key[:3], place
+        start = fields_of(position), position.excused_below if position.excused_below > position.offset else 0
+        key = *read.key[:3], start
         if rest:
             self.forget(read)
         if key not in self._kept and key not in self._running:
@@ -137,7 +137,7 @@ class Reads:
                 following.result = Span(rest, span.position)
                 following.size = read.size * len(rest) // len(span.entries)
             self._keep(following)
-        return place
+        return start
 
     def _keep(self, read: Read) -> None:
         read.expires_at = monotonic() + KEPT_S
@@ -147,7 +147,7 @@ class Reads:
         self._kept[read.key] = read
 
     def forget(self, read: Read) -> None:
-        """Drops a read, so that the next request at its place fetches again."""
+        """Drops a read, so that the next request at its start fetches again."""
         if self._kept.get(read.key) is read:
             del self._kept[read.key]
             self._kept_bytes -= READ_BYTES + read.size

@@ -31,7 +31,7 @@ PositionFields = tuple[_Count, Annotated[int, Meta(ge=-1, le=2**63 - 1)], _Count
 
 
 class Ticket(msgspec.Struct, array_like=True, frozen=True):
-    """A writer's place.
+    """A writer's state.
 
     Attributes:
         partitions: the count by which keys are placed, so that a repeated request goes where it went before.
@@ -55,7 +55,7 @@ class Member(msgspec.Struct, array_like=True):
     Attributes:
         starts: by partition, the offset and leader epoch at which to begin without a committed offset. Further
             partitions are read whole.
-        uncommitted: the partitions whose places the next request commits.
+        uncommitted: the partitions whose positions the next request commits.
     """
 
     group: GroupName
@@ -68,7 +68,7 @@ class Member(msgspec.Struct, array_like=True):
 
 
 class Cursor(msgspec.Struct, array_like=True):
-    """A reader's place.
+    """A reader's state.
 
     Attributes:
         turn: counts its requests.
@@ -80,7 +80,7 @@ class Cursor(msgspec.Struct, array_like=True):
     topic_id: Id
     records_max: Annotated[int, Meta(ge=1, le=RECORDS_MAX)]
     is_long: bool
-    places: dict[_Partition, PositionFields] = {}
+    positions: dict[_Partition, PositionFields] = {}
     member: Member | None = None
     turn: _Count = 0
     is_warned: bool = False
