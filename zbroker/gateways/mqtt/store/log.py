@@ -70,7 +70,7 @@ class Log:
         return [self._new_partition(topic, number) for number in range(len(topic.partitions))]
 
     def _new_partition(self, topic: Topic, number: int) -> Partition:
-        writer = Writer(self.requests, NamedPartition(topic.name, topic.topic_id, number), self.claim, 0)
+        writer = Writer(self.requests, NamedPartition.of(topic, number), self.claim, 0)
         follower = Follower(self.requests, writer, self.claim.producer_id, self._order)
         writer.on_committed = partial(self._on_committed, follower)
         writer.on_refused = partial(self._on_refused, follower, topic.name)

@@ -19,7 +19,7 @@ from zbroker.gateways.mqtt.store.order import Run, Track
 from zbroker.gateways.mqtt.store.pauses import Pauses
 from zbroker.gateways.mqtt.store.requests import Requests
 from zbroker.gateways.mqtt.tasks import Resignation
-from zbroker.protocol.batch import HEADER_SIZE, Headers, encode_batch
+from zbroker.protocol.batch import HEADER_SIZE, Headers, encode_batch, read_header
 from zbroker.protocol.markers import encode_fence
 from zbroker.protocol.messages import ProduceReply
 
@@ -118,7 +118,7 @@ class Writer:
 
     async def fence(self) -> None:
         """Writes a batch without a record. No batch of a predecessor, or of an earlier sequence, can follow it."""
-        reply = await self._send(encode_fence(), 1)
+        reply = await self._send(encode_fence())
         if reply.duplicate:  # if an old disk image has brought a generation back, more of its batches may follow
             self.end = await self.find_end()
 
@@ -178,7 +178,7 @@ class Writer:
         )  # fmt: skip
         self.sending = writes
         try:
-            reply = await self._send(batch, len(writes))
+            reply = await self._send(batch)
         except (InvalidRecord, MessageTooLarge) as error:
             if error.outcome_unknown:  # or a late attempt might pass for the next batch, which has its sequence
                 await self.fence()
@@ -201,7 +201,7 @@ class Writer:
             self.on_refused(writes[index], reason)
         return [write for index, write in enumerate(writes) if index not in refused]
 
-    async def _send(self, batch: bytearray, count: int) -> ProduceReply:
+    async def _send(self, batch: bytearray) -> ProduceReply:
         self._sent_at = self._host.clock()
         try:
             # A leader forgets a quiet producer, and must then take any sequence.
@@ -212,5 +212,5 @@ class Writer:
             self._sent_at = inf
         if reply.base_offset < self.end:
             raise Resignation(f"{self.partition.name} has gone back, as after a start from an old disk image")
-        self.end = reply.base_offset + count
+        self.end = reply.base_offset + read_header(batch).span
         return reply
