@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from itertools import chain
-from typing import TYPE_CHECKING, BinaryIO, Protocol
+from typing import TYPE_CHECKING, BinaryIO
 
 from zbroker.base.system.terminal import wait_for_input
 from zbroker.cli.loading.standard_input import InputStopped, is_file
@@ -24,6 +24,7 @@ from zbroker.protocol.messages import TopicSchema
 
 if TYPE_CHECKING:
     from zbroker.cli.loading.file_once import OnceSender
+    from zbroker.cli.loading.record_sender import RecordSender
 
 READ_SIZE = 1 << 18
 PIPE_CHECKED = 4 << 20
@@ -35,37 +36,9 @@ Advance = Callable[[int, int], None]
 """Shows progress: so many more bytes, and so many more records."""
 
 
-class Sender(Protocol):
-    """What `load` needs of the command's `RecordSender`."""
-
-    limit: int
-    skips: bool
-
-    def send_many(
-        self,
-        numbers: Sequence[int],
-        values: Sequence[bytes],
-        keys: Sequence[bytes | None] | None,
-        times: Sequence[int] | None,
-    ) -> None:
-        """Sends rows."""
-
-    def send(self, number: int, record: InputRecord) -> None:
-        """Sends a row that may have headers."""
-
-    def reject(self, number: int, problem: str) -> None:
-        """Skips a row, or ends the command."""
-
-    def note(self, sentence: str) -> None:
-        """Reports something about the input, once."""
-
-    def count_done(self) -> None:
-        """Ends the command if a row was not delivered."""
-
-
 def load(
     source: BinaryIO,
-    sender: Sender,
+    sender: RecordSender,
     options: ReadOptions,
     advance: Advance,
     checked: Callable[[int], None],
@@ -130,7 +103,7 @@ def load(
         sender.note("the input has no rows")
 
 
-def check_with_times(one_pass: Callable[[], None], times: TimeReader, sender: Sender) -> None:
+def check_with_times(one_pass: Callable[[], None], times: TimeReader, sender: RecordSender) -> None:
     """Checks an input, and checks it again if later rows have decided how earlier dates are read."""
     times.restart(postpones=True)
     one_pass()
@@ -140,14 +113,14 @@ def check_with_times(one_pass: Callable[[], None], times: TimeReader, sender: Se
         times.restart()
 
 
-def refuse_problems(problems: dict[int, str], sender: Sender, loaded_lines: int) -> None:
+def refuse_problems(problems: dict[int, str], sender: RecordSender, loaded_lines: int) -> None:
     """Raises `BadInput` for the first bad row that is neither loaded nor to be skipped."""
     new = [(line, problem) for line, problem in problems.items() if line > loaded_lines]
     if new and not sender.skips:
         raise BadInput(*min(new))
 
 
-def _check(reader: CsvReader | JsonLinesReader, texts: Iterable[str], sender: Sender, loaded_lines: int) -> None:
+def _check(reader: CsvReader | JsonLinesReader, texts: Iterable[str], sender: RecordSender, loaded_lines: int) -> None:
     """Reads the whole input. Raises at a bad row that is neither loaded nor to be skipped."""
     for problems in reader.check(texts):
         refuse_problems(problems, sender, loaded_lines)
@@ -155,7 +128,7 @@ def _check(reader: CsvReader | JsonLinesReader, texts: Iterable[str], sender: Se
         reader.refuse_misfits(loaded_lines)
 
 
-def send_rows(rows: Rows, sender: Sender, schema: TopicSchema | None) -> None:
+def send_rows(rows: Rows, sender: RecordSender, schema: TopicSchema | None) -> None:
     """Sends the good rows and rejects the bad ones, in the order of their lines."""
     for part in chain.from_iterable(_encoded(run, schema) for run in rows.split()):
         if rows.headers:

@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from zbroker.cli.formatting import format_count
-from zbroker.cli.loading.file_loading import Sender, check_with_times, refuse_problems, send_rows
-from zbroker.cli.loading.record_sender import RecordFailed
+from zbroker.cli.loading.file_loading import check_with_times, refuse_problems, send_rows
+from zbroker.cli.loading.record_sender import RecordFailed, RecordSender
 from zbroker.cli.terminal import ShowProgress
 from zbroker.formats.parquet_file import BadParquet, FolderFields, ParquetFile
 from zbroker.formats.parquet_input import ParquetReader
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 def load_parquet(
-    path: Path, sender: Sender, options: ReadOptions, show: ShowProgress, once: OnceSender | None = None
+    path: Path, sender: RecordSender, options: ReadOptions, show: ShowProgress, once: OnceSender | None = None
 ) -> None:
     """Sends all rows of a file, or of the files in a folder.
 
@@ -45,7 +45,7 @@ class _Load(ExitStack):
     def __init__(
         self,
         files: dict[Path, FolderFields | None],
-        sender: Sender,
+        sender: RecordSender,
         options: ReadOptions,
         show: ShowProgress,
         once: OnceSender | None,
