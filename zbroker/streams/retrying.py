@@ -197,6 +197,7 @@ async def _count_copies(ends: Mapping[RemotePartition, int]) -> Counter[InputPla
 
 async def _failed_records(part: RemotePartition, end: int) -> AsyncIterator[tuple[int, FailedRecord]]:
     """Yields the records that apps have set aside in a partition, with their offsets."""
+    # Not `RemotePartition.read`, whose function cannot wait, as the caller does for the tasks.
     first = (await part.offsets()).log_start_offset
     while first < end:
         reply, batches = await part.fetch(first, wait_ms=CATCH_UP_WAIT_MS)

@@ -1,7 +1,8 @@
 """A table's writes, as operations of an idempotent producer that has one record under way. Pure.
 
 A write that gets no answer is repeated unchanged, and the leader knows a duplicate. After a write that was given up,
-the next has a new producer epoch: it cannot pass for that one's duplicate, nor be overtaken by it.
+the next has a new producer epoch: it cannot pass for that one's duplicate, nor be overtaken by it. Each write
+has its own `PartitionWriter`, because the topic may have been created again since the last one.
 """
 
 from __future__ import annotations

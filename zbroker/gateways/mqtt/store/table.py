@@ -1,4 +1,7 @@
-"""A standby's copy of the table `_mqtt`, and the claim with which a server becomes the table's only writer."""
+"""A standby's copy of the table `_mqtt`, and the claim with which a server becomes the table's only writer.
+
+It uses no `TableReader`, which stops at damaged records. A server has to start without them.
+"""
 
 from __future__ import annotations
 
