@@ -30,6 +30,7 @@ from zbroker.operations.notify.reports import by_urgency, report
 from zbroker.operations.notify.silence import SilenceDetector
 from zbroker.operations.notify.tracker import ProblemTracker
 from zbroker.operations.notify.witnesses import KNOWN_TO_ALL, KNOWN_TO_SUBJECT, Witnesses
+from zbroker.protocol.erasures import make_erasure
 
 AFTER_S = 120
 PROBE_S = 5
@@ -843,6 +844,35 @@ def test_a_record_that_comes_during_the_delivery_of_an_equal_record_still_waits(
     digest.add([Record("alarms", 0, 1, 0, b"oven", b"hot", ())])
     digest.on_delivered(lines)
     assert (digest.settled, len(digest)) == (1, 1)
+
+
+DOOR = ["door: open", "door: shut", "door: shut", "door: open (2 times)"]
+
+
+@pytest.mark.parametrize(
+    ("topic", "selection", "lines"),
+    [
+        ("alarms", {"keys": [b"door"]}, ["oven: hot (50 times)"]),
+        ("alarms", {"keys": [b"oven"]}, DOOR),
+        ("alarms", {"since": 54}, ["oven: hot (50 times)", "door: open", "door: shut", "door: open", "door: shut"]),
+        ("alarms", {"until": 45, "since": 0}, ["oven: hot (5 times)", *DOOR]),
+        (
+            "alarms",
+            {"since": 1},
+            ["oven: hot (30 times)"],
+        ),  # the one that is left is among the 30 that are only counted
+        ("alarms", {"since": 0}, []),
+        ("other", {"since": 0}, ["oven: hot (50 times)", *DOOR]),
+    ],
+)
+def test_erased_records_leave_their_lines(topic, selection, lines):
+    pairs = [(b"oven", b"hot")] * 50 + [(b"door", value) for value in (b"open", b"shut", b"open", b"shut", b"open")]
+    digest = RecordDigest()
+    digest.add(Record("alarms", 0, at, at, key, value, ()) for at, (key, value) in enumerate(pairs))
+    digest.erase(topic, [make_erasure("e", [(len(pairs), 0)], **selection)])
+    assert [line.text.removeprefix("alarms ") for line in digest.next_lines()] == lines
+    digest.on_delivered(digest.next_lines())
+    assert (digest.settled, len(digest)) == (len(pairs), 0)
 
 
 @pytest.mark.parametrize(

@@ -448,6 +448,23 @@ def test_only_erasing_a_whole_key_ends_its_silence_and_not_as_resolved(settings,
     assert "jones" not in webhook.messages[told].body
 
 
+def test_an_erased_record_that_a_failed_delivery_has_held_back_is_not_sent(node, admin, send, stack, start):
+    webhook = stack.enter_context(Webhook())
+    webhook.status = 503
+    admin.create_topics(["alarms", "doors"])
+    admin.reset_group("people", "latest", topics=["alarms", "doors"])
+    send("alarms", b"smith", b"has fallen")
+    send("doors", b"smith", b"open")
+    copy = start(node.servers, webhook.url, "--topic", "alarms", "--topic", "doors", "--group", "people")
+    copy.wait_until_said("has not taken a message")
+    admin.erase_records("alarms", keys=["smith"])
+    send("alarms", b"jones", b"has fallen")
+    copy.wait_until_said("has not taken a message", copy.said.count("has not taken a message") + 1)
+    webhook.status = 200
+    wait_until_told(webhook, "alarms jones", "doors smith")
+    assert "alarms smith" not in bodies(webhook)
+
+
 def test_an_erasure_retires_a_key_that_is_known_only_from_the_saved_list(key, node, admin, stack, start):
     webhook = stack.enter_context(Webhook())
     admin.create_topic("meters")

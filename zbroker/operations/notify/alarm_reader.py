@@ -17,6 +17,7 @@ from zbroker.operations.notify.messages import as_readable
 from zbroker.operations.notify.pacing import STAND_ASIDE_S
 from zbroker.operations.notify.readers import RETRY_S, TopicReader
 from zbroker.operations.notify.sender import Sender
+from zbroker.protocol.erasures import erasures_after, last_erasure_id
 from zbroker.protocol.unreadable import describe_unreadable, find_gap, is_void
 
 
@@ -36,6 +37,8 @@ class AlarmReader(TopicReader):
         self._checkpoint: tuple[int, dict[TopicPartition, int]] | None = None
         """The positions to commit once so many records are delivered."""
         self._committed: dict[TopicPartition, int] = {}
+        self._erasure_ids: dict[str, str] = {}
+        """By topic id, the last erasure that the senders need not hear of any more."""
 
     def _read(self) -> None:
         stopping = self._context.stopping
@@ -89,12 +92,22 @@ class AlarmReader(TopicReader):
                     self._continue_at_log_start(consumer, error)
                 else:
                     self._add([as_readable(record, schema_of(record.topic)) for record in records])
+                self._follow_erasures(consumer)
                 self._commit_delivered(consumer)
 
     def _add(self, records: Sequence[Record]) -> None:
         for sender in self._senders:
             sender.add_records(records)
         self._count += len(records)
+
+    def _follow_erasures(self, consumer: Consumer) -> None:
+        """Passes new erasures on. Those from before a topic's first poll have been applied by its leaders."""
+        for topic in list(consumer._handler.metadata.topics.values()):
+            last = last_erasure_id(topic.erasures)
+            known = self._erasure_ids.get(topic.topic_id, last)
+            self._erasure_ids[topic.topic_id] = last
+            for sender in self._senders if known != last else ():
+                sender.erase_records(topic.name, erasures_after(topic.erasures, known) or topic.erasures)
 
     def _on_assigned(self, consumer: Consumer, group: str, partitions: Iterable[TopicPartition]) -> None:
         for (topic, partition), text in self._groups.starts.seek(consumer, group, partitions).items():

@@ -7,9 +7,11 @@ from __future__ import annotations
 
 import zlib
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from datetime import datetime
+from functools import cache, partial
 from itertools import islice
+from operator import attrgetter
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from msgspec.structs import replace
@@ -19,7 +21,8 @@ from zbroker.errors import ZBrokerError
 from zbroker.formats.values import readable
 from zbroker.operations.notify.alarm_sentences import Cleared, Raised, describe_alarm, local_time, parse_alarm
 from zbroker.operations.notify.pacing import BURST
-from zbroker.protocol.messages import TopicSchema
+from zbroker.protocol.erasures import rules_for
+from zbroker.protocol.messages import Erasure, TopicSchema
 
 if TYPE_CHECKING:
     from zbroker.client.records import Record
@@ -31,6 +34,8 @@ RECORDS_KEPT = 10_000
 VALUE_BYTES_MAX = 500
 KEY_BYTES_MAX = 100
 PROBLEM_KEY_BYTES_MAX = 64
+KEPT_KEY_BYTES_MAX = 1024
+"""The longest key that is kept whole while its record waits, so that an erasure can select it."""
 LATE_S = 300
 """The age from which a record is listed with its time, so that it is not taken for a new alarm."""
 TIMES_MAX = 20
@@ -84,6 +89,16 @@ def as_readable(record: Record, schema: TopicSchema | None) -> Record:
         return replace(record, value=f"(not decoded: {error}) ".encode() + record.value)
 
 
+class Origin(NamedTuple):
+    """What an erasure selects a record by. `number` is how many records the digest had got before it."""
+
+    number: int
+    partition: int
+    offset: int
+    timestamp: int
+    key: bytes | None
+
+
 class Line(NamedTuple):
     """Equal records.
 
@@ -93,7 +108,8 @@ class Line(NamedTuple):
         first: how many records the digest had got before the first of these records.
         last: the same for the last of these records.
         offset: the offset of the first record, in `partition`.
-        timestamps: the timestamps of the last records, up to `TIMES_MAX`.
+        recent: the last records, up to `TIMES_MAX`.
+        extremes: of the records before these, the two with the lowest and the highest timestamp, which stand for all.
         first_back: how many records from the end the first record is, as of `next_lines`.
         is_return: whether the key has returned to this value after another value.
         alarm: the value, if it is a record of `Stream.alarm`.
@@ -106,7 +122,8 @@ class Line(NamedTuple):
     offset: int
     first: int
     last: int
-    timestamps: tuple[int, ...]
+    recent: tuple[Origin, ...]
+    extremes: tuple[Origin, ...] = ()
     times: int = 1
     first_back: int = 0
     is_return: bool = False
@@ -120,6 +137,29 @@ class Line(NamedTuple):
             return f"{self.topic}: {self.times:,} more, too many to list. See: {command}"
         repeats = f" ({self.times:,} times)" if self.times > 1 else ""
         return f"{self.source}: {self.value}{repeats}"
+
+    @property
+    def timestamps(self) -> list[int]:
+        """The timestamps of the last records."""
+        return [origin.timestamp for origin in self.recent]
+
+    def repeated(self, origin: Origin) -> Line:
+        """Returns the line with one more record."""
+        recent, extremes = (*self.recent, origin), self.extremes
+        if len(recent) > TIMES_MAX:
+            older = sorted((*extremes, recent[0]), key=attrgetter("timestamp"))
+            recent, extremes = recent[1:], (older[0], older[-1])
+        return self._replace(last=origin.number, recent=recent, extremes=extremes, times=self.times + 1)
+
+    def without(self, is_erased: Callable[[Origin], bool]) -> Line | None:
+        """Returns the line without some records, or None if no record is left."""
+        recent = tuple(origin for origin in self.recent if not is_erased(origin))
+        older = 0 if all(map(is_erased, self.extremes)) else self.times - len(self.recent)
+        extremes = self.extremes if older else ()
+        if not (recent or older):
+            return None
+        last = max(origin.number for origin in recent + extremes)
+        return self._replace(last=last, recent=recent, extremes=extremes, times=older + len(recent))
 
 
 class RecordDigest:
@@ -160,9 +200,11 @@ class RecordDigest:
             lines = self._lines.setdefault(source, {})
             is_return = (value, False) in lines and next(reversed(lines)) != (value, False)
             slot = (value, is_return)
+            # Records that are only counted have many keys, so no key may stand for them all.
+            key = record.key if value is not None and len(record.key or b"") <= KEPT_KEY_BYTES_MAX else None
+            origin = Origin(self.added, record.partition, record.offset, record.timestamp, key)
             if line := lines.pop(slot, None):
-                timestamps = (*line.timestamps, record.timestamp)[-TIMES_MAX:]
-                lines[slot] = line._replace(last=self.added, timestamps=timestamps, times=line.times + 1)
+                lines[slot] = line.repeated(origin)
             else:
                 lines[slot] = Line(
                     record.topic,
@@ -172,12 +214,27 @@ class RecordDigest:
                     record.offset,
                     self.added,
                     self.added,
-                    (record.timestamp,),
+                    (origin,),
                     is_return=is_return,
                     alarm=None if value is None else _alarm_in(record),
                 )
                 self._kept += 1
             self.added += 1
+
+    def erase(self, topic: str, erasures: Sequence[Erasure]) -> None:
+        """Removes a topic's erased records. Never call it between `next_lines` and `on_delivered`."""
+        rules_of = cache(partial(rules_for, erasures))
+
+        def is_erased(one: Origin) -> bool:
+            return any(rule.erases(one.offset, -1, one.timestamp, one.key) for rule in rules_of(one.partition))
+
+        for source, lines in list(self._lines.items()):
+            found = [line.without(is_erased) if line.topic == topic else line for line in lines.values()]
+            left = sorted(filter(None, found), key=attrgetter("last"))
+            self._kept -= len(lines) - len(left)
+            self._lines[source] = {(line.value, line.is_return): line for line in left}
+            if not left:
+                del self._lines[source]
 
     def _place_of(self, record: Record) -> tuple[str, str | None]:
         source = record.topic
@@ -211,7 +268,7 @@ class RecordDigest:
             line = lines[slot]
             if line.times > sent.times:
                 left = line.times - sent.times
-                lines[slot] = line._replace(first=sent.last + 1, times=left, timestamps=line.timestamps[-left:])
+                lines[slot] = line._replace(first=sent.last + 1, times=left, recent=line.recent[-left:])
             else:
                 del lines[slot]
                 self._kept -= 1

@@ -23,12 +23,13 @@ from zbroker.operations.notify.reports import by_urgency, report
 from zbroker.operations.notify.shared_ledger import SharedLedger, ledger_topic
 from zbroker.operations.notify.splitting import Item, NotDelivered, Splitter
 from zbroker.operations.notify.tracker import ProblemTracker
+from zbroker.protocol.messages import Erasure
 
 SYNC_EVERY_PROBES = 4
 
 
 class Sender:
-    """Sends problems and records to one URL. Other threads call `observe` and `add_records`.
+    """Sends problems and records to one URL. Other threads call `observe`, `add_records` and `erase_records`.
 
     Attributes:
         has_worked: whether the last attempt has delivered a message.
@@ -47,6 +48,8 @@ class Sender:
         self._tracker = ProblemTracker(settings.after_s, watches, settings.remind_s)
         self._has_observed = False
         self._digest = RecordDigest()
+        self._erasures: list[tuple[str, Sequence[Erasure]]] = []
+        """Each with its topic. They wait for the next step, since a delivery may be under way."""
         self._problem_pacer = Pacer(settings.gather_s, settings.after_s)
         self._record_pacer = Pacer(TICK_S, settings.after_s)
         self._splitter = Splitter(destination)
@@ -99,6 +102,11 @@ class Sender:
         with self._mutex:
             self._digest.add(records)
 
+    def erase_records(self, topic: str, erasures: Sequence[Erasure]) -> None:
+        """Has the erased records of a topic dropped before the next message."""
+        with self._mutex:
+            self._erasures.append((topic, erasures))
+
     def run(self) -> None:
         """Sends until the command stops."""
         try:
@@ -110,6 +118,8 @@ class Sender:
     def step(self) -> None:
         """Sends what is due."""
         with self._mutex:
+            while self._erasures:
+                self._digest.erase(*self._erasures.pop())
             may_borrow = self._digest.has_quiet_source
         if self._record_pacer.is_due(monotonic(), has_news=bool(self._digest), may_borrow=may_borrow):
             self._send_records()
