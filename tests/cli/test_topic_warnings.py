@@ -3,6 +3,7 @@
 import pytest
 from operations.console.stored_views import store_view
 from operations.console.test_flow import VIEW_NOTE, AppFacts, Facts, PipelineFacts, group, queue, topics, writer
+from support.bare_worker import BareWorker, send
 from support.command_line import CommandLine
 from support.patience import PATIENCE
 
@@ -118,6 +119,20 @@ def test_alter_says_what_a_shorter_retention_deletes_and_asks_no_script(node):
     )
     assert "warning" not in alter("table", "retention_size=1MiB")[-1]
     assert "of table are deleted for good" in alter("table", "cleanup=delete")[-1]
+
+
+@pytest.mark.parametrize(("hold", "finishes", "count"), [("yes", False, 0), ("yes", True, 1), ("no", True, 4)])
+def test_alter_does_not_count_the_jobs_that_a_queue_holds(node, hold, finishes, count):
+    name = f"tasks-{count}"
+    node.admin.create_topic(name)
+    node.admin.declare_queue(name, name, hold_retention=hold, lease="1h")
+    send(node.servers, name, b"done", b"dead", b"leased", b"waiting")
+    with BareWorker(node.servers, name) as worker:
+        if finishes:
+            done, dead, _ = worker.take(3)
+            worker.settle(ack=[done], reject=[dead], error="why")
+        said = zbroker(f"topic alter {name} --set retention=1s --servers", node.servers)
+    assert f"deletes about {count} of the 4 records" in said if count else "deletes" not in said
 
 
 def test_alter_asks_on_a_terminal_only_if_records_would_go(node, monkeypatch):

@@ -159,15 +159,32 @@ def _deleted_by_age(client: BatchClient, topic: TopicDescription, age_ms: int) -
     if any(part.high_watermark is None for part in topic.partitions):
         yield f"the records of {topic.name} that are older than {age} are deleted for good"
         return
-    old = total = 0
+    expired: dict[int, range] = {}
+    ago_s = age_ms / 1000 - SOON_S
     for part in topic.partitions:
-        start = part.start_offset or 0
-        if kept := (part.high_watermark or 0) - start:
-            total += kept
-            ago_s = age_ms / 1000 - SOON_S
-            old += max(0, client.past_end(topic.name, part.partition, ago_s).offset - start) if ago_s > 0 else kept
-    if old:
-        yield f"retention={age} deletes about {old:,} of the {format_count(total, 'record')} of {topic.name} for good"
+        start, end = part.start_offset or 0, part.high_watermark or 0
+        if start < end and ago_s > 0:
+            end = client.past_end(topic.name, part.partition, ago_s).offset
+        if start < end:
+            expired[part.partition] = range(start, end)
+    if expired and (old := _count_unheld(client, topic, expired)):
+        total = format_count(count_records(topic) or 0, "record")
+        yield f"retention={age} deletes about {old:,} of the {total} of {topic.name} for good"
+
+
+def _count_unheld(client: BatchClient, topic: TopicDescription, expired: dict[int, range]) -> int:
+    """Returns how many of some offsets, by partition, are no unfinished or dead jobs that a queue holds."""
+    jobs: set[tuple[int, int]] = set()
+    for queue in client.declared_queues():
+        if topic.name in queue.topics and queue.settings.get("hold_retention") != "no":
+            found = client.queue_cursors(queue.name).cursors
+            cursors = {one.partition: one.offset for one in found if one.topic_id == topic.id}
+            expired = {
+                number: range(old.start, min(old.stop, cursors.get(number, 0))) for number, old in expired.items()
+            }
+            for page in client.unfinished_jobs(queue.name):
+                jobs.update((job.partition, job.offset) for job in page if job.topic == topic.name)
+    return sum(map(len, expired.values())) - sum(offset in expired.get(number, ()) for number, offset in jobs)
 
 
 def _deleted_by_size(topic: TopicDescription, limit: int) -> Iterator[str]:
