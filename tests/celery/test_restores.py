@@ -96,6 +96,29 @@ def test_a_topic_with_a_task_and_a_topic_that_is_not_celerys_are_in_the_way(tmp_
         assert {topic.name: topic.id for topic in admin.topics()} == before
 
 
+@pytest.mark.parametrize(
+    ("own", "queue", "control"),
+    [("shop-events", "shop.orders", None), ("shop-events", "shop.orders", {}), ("shop-control", "shop.mail", None)],
+)
+def test_a_name_and_settings_alone_do_not_make_a_topic_celerys(tmp_path, own, queue, control):
+    with running_node(tmp_path / "node") as node, Producer(node.servers) as producer:
+        admin = node.admin
+        admin.create_topic(own, **SETTINGS)
+        if control is not None:
+            admin.create_topic("shop-control", **control)
+        admin.create_topic("shop.orders")
+        admin.declare_queue(queue, "shop.orders")
+        producer.send(own, b"saved").result()
+        backup(node.servers, tmp_path / "saved", timeout=PATIENCE)
+        admin.delete_topic(own)
+        admin.create_topic(own, **SETTINGS)
+        with pytest.raises(TopicExists):
+            restore(node.servers, tmp_path / "saved", [own], timeout=PATIENCE)
+        admin.delete_topic(own)
+        restore(node.servers, tmp_path / "saved", [own], timeout=PATIENCE)
+        assert (admin.offsets(own, "earliest"), admin.offsets(own)) == ({0: 0}, {0: 1})
+
+
 def before_first_call(monkeypatch, name, step):
     method = getattr(BatchClient, name)
 

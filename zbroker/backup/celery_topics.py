@@ -11,26 +11,29 @@ from zbroker.client.admin.batch_client import BatchClient
 from zbroker.errors import TopicExists, ZBrokerError
 from zbroker.protocol import messages
 from zbroker.protocol.features import REPLACE_LEVEL
-from zbroker.shared.celery_layout import CONTROL, SETTINGS, SHARED_KINDS, possible_namespaces, shared_topic, task_topics
+from zbroker.shared.celery_layout import CONTROL, SETTINGS, SHARED_KINDS, namespace_of_queue, shared_topic, task_topics
 
 
 class CeleryTopics:
-    """The topics of the namespaces that have a saved queue, and a shared topic with the settings of the transport."""
+    """The topics of the saved queues' namespaces.
+
+    A queue has the namespace that the nodes give it, provided that the topic for commands has the transport's settings.
+    """
 
     def __init__(self, manifest: Manifest, present: Iterable[messages.Topic] = ()) -> None:
         topics: list[SavedTopic | messages.Topic] = [*manifest.topics, *present]
+        names = {topic.name for topic in topics}
         marked = {topic.name for topic in topics if _is_like_shared(topic.settings)}
         self._saved_ids = {topic.topic_id for topic in manifest.topics}
         self._controls: set[str] = set()
         self._shared: set[str] = set()
         self._for_tasks: set[str] = set()
         for queue in manifest.queues:
-            for namespace in possible_namespaces(queue.name):
-                shared = {shared_topic(namespace, kind) for kind in SHARED_KINDS}
-                if shared & marked:
-                    self._controls.add(shared_topic(namespace, CONTROL))
-                    self._shared |= shared
-                    self._for_tasks.update(task_topics(queue.name))
+            namespace = namespace_of_queue(queue.name, names)
+            if namespace is not None and (control := shared_topic(namespace, CONTROL)) in marked:
+                self._controls.add(control)
+                self._shared.update(shared_topic(namespace, kind) for kind in SHARED_KINDS)
+                self._for_tasks.update(task_topics(queue.name))
 
     def drop_commands(self, chosen: Iterable[SavedTopic]) -> None:
         """Leaves out the saved commands and broadcast tasks. A running worker would take them for new ones."""
