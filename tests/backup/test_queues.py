@@ -385,6 +385,25 @@ def test_copies_come_back_without_their_records(old, new, saved, monkeypatch):
     assert (new.drain(), new.redrive("q"), new.drain(), new.describe_queue("q").lost) == ([b"leased"], 3, large, 0)
 
 
+def test_pruning_removes_a_finished_job_from_the_file_of_a_waiting_one(old, new, saved):
+    old.create_topic("t")
+    old.declare_queue("q", "t")
+    send(old.servers, "t", b"finished")
+    old.drain()
+    send(old.servers, "t", b"waiting")
+    backup(old.servers, saved)
+    old.delete_records("t", 0, 1)
+    for _ in range(2):
+        report = backup(old.servers, saved, prune=True)
+        (file,) = saved.rglob("*.log")
+        assert (report.problems, report.records, b"finished" in file.read_bytes()) == ([], 1, False)
+        assert b"waiting" in file.read_bytes()
+    send(old.servers, "t", b"new")
+    backup(old.servers, saved)
+    restore(new.servers, saved)
+    assert (new.drain(), new.describe_queue("q").lost) == ([b"waiting", b"new"], 0)
+
+
 def test_a_job_that_is_copied_during_the_backup_is_saved(old, new, saved, monkeypatch):
     set_aside(old, b"listed")
     send(old.servers, "t", b"finished", b"waiting")

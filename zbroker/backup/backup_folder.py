@@ -30,6 +30,7 @@ from zbroker.base.system.flush import flush, flush_folder
 from zbroker.base.system.locks import lock_file
 from zbroker.errors import BackupError, CorruptBatch, ZBrokerError
 from zbroker.protocol.batch import MAX_INT64, iter_batches, read_header
+from zbroker.protocol.markers import is_blank
 from zbroker.protocol.packs import without_packs
 
 FILE_SIZE = 128 << 20
@@ -42,6 +43,7 @@ NAME_CHARACTERS = 120
 """Of a topic's name in that of its folder. File systems take 255 bytes, and encrypted ones 143."""
 PRIVATE_FOLDER, PRIVATE_FILE = 0o700, 0o600
 
+_TRIM_PIECE = 4 << 20
 _NO_FLUSH = frozenset((errno.EINVAL, errno.ENOTSUP, errno.EBADF, errno.EACCES))
 """Errors of network shares and of Windows, which cannot flush a folder."""
 _NO_LOCKS = frozenset((errno.ENOLCK, errno.ENOTSUP, errno.ENOSYS, errno.EINVAL))
@@ -244,7 +246,7 @@ class BackupFolder:
                 or self._is_damaged(self.path / partition.folder / last.name, last)
             ):
                 base = first.base_offset
-                last = SavedFile(f"{base:0{BASE_DIGITS}d}.log", 0, 0, base)
+                last = SavedFile(_file_name(base), 0, 0, base)
                 partition.files.append(last)
             self.extend(partition, last, batches)
             last.saved_by_packs += saved_by_packs
@@ -256,6 +258,26 @@ class BackupFolder:
         with self._writing():
             self._file(self.path / partition.folder / file.name, file.size).write(batches)
             file.size += len(batches)
+
+    def trim(self, partition: SavedPartition) -> None:
+        """Replaces a partition's first file with one that lacks the batches and packs before `start_offset`.
+
+        Raises:
+            BackupError: the file cannot be read, or the disk is full. The partition is then unchanged.
+        """
+        old = partition.files[0]
+        new: SavedFile | None = None
+        for piece, _ in self.read(partition, old, _TRIM_PIECE):
+            for at, header in iter_batches(piece):
+                if header.next_offset <= partition.start_offset:
+                    continue
+                if header.base_offset == old.base_offset:
+                    return
+                new = new or SavedFile(_file_name(header.base_offset), 0, 0, old.end_offset)
+                self.extend(partition, new, piece[at : at + header.size])
+                new.records += 0 if is_blank(header) else header.span
+                new.saved_by_packs += header.plain_size - header.size
+        partition.files[:1] = [new] if new else []
 
     def take_over(self, old: SavedPartition, file: SavedFile, new: SavedPartition) -> None:
         """Puts a file into another copy's folder too, as it is. A missing file stays missing."""
@@ -402,6 +424,10 @@ class BackupFolder:
             yield from _read_pieces(path, file, size)
         except OSError as error:
             raise BackupError(f"{path} cannot be read: {error.strerror or error}") from None
+
+
+def _file_name(base_offset: int) -> str:
+    return f"{base_offset:0{BASE_DIGITS}d}.log"
 
 
 def _open_private(path: Path, mode: str) -> BinaryIO:

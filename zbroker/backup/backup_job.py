@@ -206,6 +206,8 @@ class BackupJob:
         if not report.problems:
             manifest.finished = now_ms()
         self._save(prune=prune)
+        if prune:
+            self._trim_files()
         report.problems += erase_in_files(folder, manifest)
         self._count_totals()
         report.damaged = folder.find_missing(manifest)
@@ -499,6 +501,17 @@ class BackupJob:
         for queue in manifest.queues:
             queue.topics = [one for one in queue.topics if one.topic_id in known]
         manifest.queues = [queue for queue in manifest.queues if queue.topics or not queue.deleted]
+
+    def _trim_files(self) -> None:
+        """Removes the pruned records that share a file with later ones. A small topic has one file for years."""
+        for topic in self._manifest.topics:
+            for copy in () if app_of(topic.name) else topic.partitions:
+                if copy.files and copy.files[0].base_offset < copy.start_offset:
+                    try:
+                        self._folder.trim(copy)
+                    except BackupError as error:
+                        self.report.problems.append(f"deleted records of {topic.name} stay in the backup: {error}")
+                    self._save(prune=False)  # at once, so that the run needs room for only one file
 
     def _count_totals(self) -> None:
         report = self.report
