@@ -9,6 +9,8 @@ from support.command_line import CommandLine
 from support.patience import PATIENCE
 
 from zbroker import Consumer
+from zbroker.cli import new_cluster
+from zbroker.errors import UnknownTopic
 from zbroker.shared.security.keys import cluster_key
 from zbroker.shared.topics import RESTORE_FIRST
 from zbroker.testing.nodes import ClusterProcesses, running_node, wait_for
@@ -163,5 +165,10 @@ def test_only_a_new_cluster_is_told_that_a_restore_comes_first(new, monkeypatch)
     assert zbroker(describe, status=1).endswith(f". {RESTORE_FIRST}\n")
     Path("views.yaml").write_text("views: {total: {sql: select count(*) from readings}}")
     assert RESTORE_FIRST in zbroker("view run --config views.yaml --until-end --servers", new.servers, status=1)
+    explain, error = new_cluster.explainer(new.servers, None), UnknownTopic("run `zbroker topic create readings`")
+    monkeypatch.setattr(new_cluster, "monotonic", lambda: 0)
+    assert RESTORE_FIRST in explain(error)
     new.admin.create_topic("orders")
     assert "restore" not in zbroker(describe, status=1)
+    monkeypatch.setattr(new_cluster, "monotonic", lambda: new_cluster.LOOK_EVERY_S)
+    assert "restore" not in explain(error)

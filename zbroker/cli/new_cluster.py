@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections.abc import Callable, Iterator
+from time import monotonic
 from typing import TYPE_CHECKING
 
 import click
@@ -16,6 +17,7 @@ if TYPE_CHECKING:
     from zbroker.shared.security.keys import KeyOption
 
 LOOK_TIMEOUT_S = 2.0
+LOOK_EVERY_S = 5.0
 _CREATING_COMMANDS = ("`zbroker topic create", "`zbroker mqtt init")
 
 
@@ -38,11 +40,12 @@ def with_restore_first(advice: str, servers: str | None, key: KeyOption = None) 
 def explainer(servers: str | None, key: KeyOption) -> Callable[[Exception], str]:
     """Returns `error_sentence` with the remark, for a command that logs its errors and keeps trying."""
     # Such a command explains the same error again and again, which must not cost a connection each time.
-    with_remark = functools.lru_cache(lambda sentence: with_restore_first(sentence, servers, key))
+    # But a restore may happen meanwhile.
+    with_remark = functools.lru_cache(lambda sentence, _period: with_restore_first(sentence, servers, key))
 
     def explain(error: Exception) -> str:
         sentence = error_sentence(error)
-        return with_remark(sentence) if _advises_creating(sentence) else sentence
+        return with_remark(sentence, monotonic() // LOOK_EVERY_S) if _advises_creating(sentence) else sentence
 
     return explain
 
