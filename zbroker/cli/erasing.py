@@ -20,7 +20,7 @@ from zbroker.client.admin.operations import Operation, Result
 from zbroker.client.admin.selected_records import Ends, Selection, Tally, list_ends, offsets_below, scan, tally
 from zbroker.client.periods import ALWAYS
 from zbroker.errors import ZBrokerError
-from zbroker.operations.consequences.jobs import Place, lost_jobs, select_jobs
+from zbroker.operations.consequences.jobs import lost_jobs, select_jobs
 from zbroker.protocol import messages
 from zbroker.protocol.batch import PayloadRecord
 from zbroker.protocol.erasures import Rule
@@ -106,7 +106,7 @@ async def _count(topic: messages.Topic, selection: Selection) -> tuple[Tally, li
 async def _count_jobs(topic: messages.Topic, ends: Ends, selection: Selection, found: Tally) -> list[str]:
     """Returns sentences on the jobs that queues lose. Adds the records that only the queues still have to `found`."""
     queues = []
-    copies: dict[Place, messages.JobRecord] = {}
+    copies: dict[tuple[int, int], messages.JobRecord] = {}
     for queue in await queue_operations.declared():
         try:
             if topic.name in queue.topics:

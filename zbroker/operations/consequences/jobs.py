@@ -13,20 +13,17 @@ from zbroker.client.admin.selected_records import Ends, Selection, selected_offs
 from zbroker.client.records import QueueDescription
 from zbroker.protocol import messages
 
-Place = tuple[int, int]
-"""A partition and an offset."""
-
 
 class SelectedJobs(NamedTuple):
     """The unfinished jobs of one queue that an erasure discards.
 
     Attributes:
         queue: as if it had only these jobs.
-        copies: the queue's copies of those records that the topic has deleted.
+        copies: the queue's copies of those records that the topic has deleted, by partition and offset.
     """
 
     queue: QueueDescription
-    copies: dict[Place, messages.JobRecord]
+    copies: dict[tuple[int, int], messages.JobRecord]
 
 
 def lost_jobs(queues: Sequence[QueueDescription], name: str) -> Iterator[str]:
