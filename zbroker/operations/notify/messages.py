@@ -268,7 +268,10 @@ class RecordDigest:
             line = lines[slot]
             if line.times > sent.times:
                 left = line.times - sent.times
-                lines[slot] = line._replace(first=sent.last + 1, times=left, recent=line.recent[-left:])
+                extremes = line.extremes if left > len(line.recent) else ()
+                lines[slot] = line._replace(
+                    first=sent.last + 1, times=left, recent=line.recent[-left:], extremes=extremes
+                )
             else:
                 del lines[slot]
                 self._kept -= 1
