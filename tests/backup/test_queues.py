@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import errno
 import json
+import os
 import zlib
 
 import pytest
@@ -12,7 +14,7 @@ from support.bare_worker import BareWorker, send
 from support.patience import PATIENCE
 
 from zbroker import Admin
-from zbroker.backup import backup, manifest, restore
+from zbroker.backup import backup, backup_folder, manifest, restore
 from zbroker.backup.backup_job import BackupJob
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.errors import Forbidden, InvalidSetting, NotCoordinator, UnsupportedVersion
@@ -402,6 +404,31 @@ def test_pruning_removes_a_finished_job_from_the_file_of_a_waiting_one(old, new,
     backup(old.servers, saved)
     restore(new.servers, saved)
     assert (new.drain(), new.describe_queue("q").lost) == ([b"waiting", b"new"], 0)
+
+
+def test_pruning_without_room_for_a_file_leaves_a_whole_backup_and_no_rest(old, new, saved, monkeypatch):
+    def flush(file):
+        if os.fstat(file).st_size == kept_size:
+            raise OSError(errno.ENOSPC, "No space left on device")
+
+    old.create_topic("t")
+    send(old.servers, "t", b"deleted")
+    backup(old.servers, saved)
+    (file,) = saved.rglob("*.log")
+    deleted_size = file.stat().st_size
+    send(old.servers, "t", b"kept")
+    backup(old.servers, saved)
+    kept_size = file.stat().st_size - deleted_size
+    old.delete_records("t", 0, 1)
+    before = sorted(saved.rglob("*"))
+    with monkeypatch.context() as patched:
+        patched.setattr(backup_folder, "flush", flush)
+        (problem,) = backup(old.servers, saved, prune=True).problems
+    assert "deleted records of t stay" in problem
+    assert sorted(saved.rglob("*")) == before
+    assert restore(new.servers, saved, dry_run=True).damaged == []
+    assert backup(old.servers, saved, prune=True).bytes == kept_size
+    assert restore(new.servers, saved).records == 1
 
 
 def test_a_job_that_is_copied_during_the_backup_is_saved(old, new, saved, monkeypatch):

@@ -259,25 +259,40 @@ class BackupFolder:
             self._file(self.path / partition.folder / file.name, file.size).write(batches)
             file.size += len(batches)
 
-    def trim(self, partition: SavedPartition) -> None:
+    def trim(self, partition: SavedPartition) -> int:
         """Replaces a partition's first file with one that lacks the batches and packs before `start_offset`.
 
+        Returns:
+            The bytes that the old file frees once the manifest is saved; 0 if it stays.
+
         Raises:
-            BackupError: the file cannot be read, or the disk is full. The partition is then unchanged.
+            BackupError: the file cannot be read, or the disk is full. Nothing has changed then, and writing may go on.
         """
         old = partition.files[0]
-        new: SavedFile | None = None
-        for piece, _ in self.read(partition, old, _TRIM_PIECE):
-            for at, header in iter_batches(piece):
-                if header.next_offset <= partition.start_offset:
-                    continue
-                if header.base_offset == old.base_offset:
-                    return
-                new = new or SavedFile(_file_name(header.base_offset), 0, 0, old.end_offset)
-                self.extend(partition, new, piece[at : at + header.size])
-                new.records += 0 if is_blank(header) else header.span
-                new.saved_by_packs += header.plain_size - header.size
-        partition.files[:1] = [new] if new else []
+        new = SavedFile("", 0, 0, old.end_offset)
+        temporary = self.path / manifests.UNFINISHED  # after a crash, `save` frees its room before it needs any
+        try:
+            with _open_private(temporary, "wb") as file:
+                for piece, _ in self.read(partition, old, _TRIM_PIECE):
+                    for at, header in iter_batches(piece):
+                        if header.next_offset > partition.start_offset:
+                            new.name = new.name or _file_name(header.base_offset)
+                            if new.name == old.name:
+                                return 0
+                            new.size += file.write(piece[at : at + header.size])
+                            new.records += 0 if is_blank(header) else header.span
+                            new.saved_by_packs += header.plain_size - header.size
+                file.flush()
+                flush(file.fileno())
+            if new.size:
+                os.replace(temporary, self.path / partition.folder / new.name)
+                self._new_folders.add(self.path / partition.folder)
+        except OSError as error:
+            raise BackupError(f"{self.path} could not be written ({error.strerror or error})") from error
+        finally:
+            _remove_files([temporary])
+        partition.files[:1] = [new] if new.size else []
+        return old.size
 
     def take_over(self, old: SavedPartition, file: SavedFile, new: SavedPartition) -> None:
         """Puts a file into another copy's folder too, as it is. A missing file stays missing."""

@@ -56,6 +56,8 @@ CUTS_MAX = 8
 """Attempts to take a cut and to copy up to it."""
 CUT_BACKOFF_S = 0.1
 """Seconds by which the wait between two attempts grows. Commits go on meanwhile."""
+TRIMMED_MAX = 8 << 20
+"""Bytes of replaced files after which the manifest is saved. That frees their room, but is slow with many topics."""
 
 Groups = dict[str, list[SavedOffset]]
 
@@ -206,9 +208,9 @@ class BackupJob:
         if not report.problems:
             manifest.finished = now_ms()
         self._save(prune=prune)
+        report.problems += erase_in_files(folder, manifest)
         if prune:
             self._trim_files()
-        report.problems += erase_in_files(folder, manifest)
         self._count_totals()
         report.damaged = folder.find_missing(manifest)
         return report
@@ -504,14 +506,19 @@ class BackupJob:
 
     def _trim_files(self) -> None:
         """Removes the pruned records that share a file with later ones. A small topic has one file for years."""
+        unsaved = 0
         for topic in self._manifest.topics:
             for copy in () if app_of(topic.name) else topic.partitions:
                 if copy.files and copy.files[0].base_offset < copy.start_offset:
                     try:
-                        self._folder.trim(copy)
+                        unsaved += self._folder.trim(copy)
                     except BackupError as error:
                         self.report.problems.append(f"deleted records of {topic.name} stay in the backup: {error}")
-                    self._save(prune=False)  # at once, so that the run needs room for only one file
+                if unsaved >= TRIMMED_MAX:
+                    self._save(prune=False)
+                    unsaved = 0
+        if unsaved:
+            self._save(prune=False)
 
     def _count_totals(self) -> None:
         report = self.report
