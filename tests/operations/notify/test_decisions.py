@@ -14,6 +14,7 @@ from zbroker.core.metadata.health.node_checks import FailingPart, NodeFacts
 from zbroker.core.metadata.health.queue_report import QueueReport
 from zbroker.errors import ClientClosed, RequestTimedOut
 from zbroker.operations.notify import messages, silence, tracker
+from zbroker.operations.notify.alarm_reader import _notice
 from zbroker.operations.notify.context import NotifySettings
 from zbroker.operations.notify.messages import RecordDigest, list_records
 from zbroker.operations.notify.pacing import BURST, RETRY_MAX_S, Pacer
@@ -27,6 +28,7 @@ from zbroker.operations.notify.problems import (
 )
 from zbroker.operations.notify.readers import SilenceReader
 from zbroker.operations.notify.reports import by_urgency, report
+from zbroker.operations.notify.sender import Sender
 from zbroker.operations.notify.silence import SilenceDetector
 from zbroker.operations.notify.tracker import ProblemTracker
 from zbroker.operations.notify.witnesses import KNOWN_TO_ALL, KNOWN_TO_SUBJECT, Witnesses
@@ -869,10 +871,27 @@ def test_erased_records_leave_their_lines(topic, selection, lines):
     pairs = [(b"oven", b"hot")] * 50 + [(b"door", value) for value in (b"open", b"shut", b"open", b"shut", b"open")]
     digest = RecordDigest()
     digest.add(Record("alarms", 0, at, at, key, value, ()) for at, (key, value) in enumerate(pairs))
-    digest.erase(topic, [make_erasure("e", [(len(pairs), 0)], **selection)])
+    digest.erase(topic, make_erasure("e", [(len(pairs), 0)], **selection))
     assert [line.text.removeprefix("alarms ") for line in digest.next_lines()] == lines
     digest.on_delivered(digest.next_lines())
     assert (digest.settled, len(digest)) == (len(pairs), 0)
+
+
+def test_an_erasure_leaves_the_notice_of_lost_records():
+    digest = RecordDigest()
+    digest.add([_notice("alarms", 0, 0, "offsets 0 to 4 were deleted")])
+    digest.erase("alarms", make_erasure("e", [(9, 0)], since=0))
+    assert [line.text for line in digest.next_lines()] == ["alarms: offsets 0 to 4 were deleted"]
+
+
+def test_two_erasures_leave_the_records_between_their_periods():
+    sender = Sender(Mock(settings=NotifySettings("", 1, 1, {}, (), None, None)), Mock(), ())
+    sender.add_records([Record("alarms", 0, at, at, b"oven", b"hot", ()) for at in range(50)])
+    periods = [{"since": 0, "until": 5}, {"since": 6}]
+    sender.erase_records("alarms", [make_erasure("e", [(50, 0)], **period) for period in periods])
+    sender._record_pacer = Mock(**{"is_due.return_value": False})
+    sender.step()
+    assert len(sender._digest) == 1
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,7 @@ from zbroker.client.records import Record, TopicPartition
 from zbroker.errors import Diverged, Forbidden, InvalidRequest, MemberFenced, NotOwned, OffsetOutOfRange, ZBrokerError
 from zbroker.operations.notify.alarm_groups import AlarmGroups
 from zbroker.operations.notify.context import TICK_S, Context
-from zbroker.operations.notify.messages import as_readable
+from zbroker.operations.notify.messages import Notice, as_readable
 from zbroker.operations.notify.pacing import STAND_ASIDE_S
 from zbroker.operations.notify.readers import RETRY_S, TopicReader
 from zbroker.operations.notify.sender import Sender
@@ -178,4 +178,4 @@ class AlarmReader(TopicReader):
 
 def _notice(topic: str, partition: int, offset: int, text: str) -> Record:
     """Returns a text as a record, so that later offsets are committed only once the text is delivered."""
-    return Record(topic, partition, offset, int(time.time() * 1000), None, text.encode(), ())
+    return Notice(topic, partition, offset, int(time.time() * 1000), None, text.encode(), ())

@@ -12,20 +12,19 @@ from datetime import datetime
 from functools import cache, partial
 from itertools import islice
 from operator import attrgetter
-from typing import TYPE_CHECKING, Literal, NamedTuple
+from typing import Literal, NamedTuple
 
 from msgspec.structs import replace
 
 from zbroker.base.text import command_line, escape_text, format_count
+from zbroker.client.records import Record
 from zbroker.errors import ZBrokerError
 from zbroker.formats.values import readable
 from zbroker.operations.notify.alarm_sentences import Cleared, Raised, describe_alarm, local_time, parse_alarm
 from zbroker.operations.notify.pacing import BURST
-from zbroker.protocol.erasures import rules_for
+from zbroker.protocol.batch import MAX_INT64
+from zbroker.protocol.erasures import Rule
 from zbroker.protocol.messages import Erasure, TopicSchema
-
-if TYPE_CHECKING:
-    from zbroker.client.records import Record
 
 ITEMS_MAX = 100
 """Problems or different records in one message."""
@@ -87,6 +86,10 @@ def as_readable(record: Record, schema: TopicSchema | None) -> Record:
         return replace(record, value=readable(record.value, schema))
     except ZBrokerError as error:  # the alarm must go out all the same
         return replace(record, value=f"(not decoded: {error}) ".encode() + record.value)
+
+
+class Notice(Record, frozen=True):
+    """A text about a topic that is sent like one of its records, but that no erasure reaches."""
 
 
 class Origin(NamedTuple):
@@ -202,7 +205,8 @@ class RecordDigest:
             slot = (value, is_return)
             # Records that are only counted have many keys, so no key may stand for them all.
             key = record.key if value is not None and len(record.key or b"") <= KEPT_KEY_BYTES_MAX else None
-            origin = Origin(self.added, record.partition, record.offset, record.timestamp, key)
+            offset = MAX_INT64 if isinstance(record, Notice) else record.offset
+            origin = Origin(self.added, record.partition, offset, record.timestamp, key)
             if line := lines.pop(slot, None):
                 lines[slot] = line.repeated(origin)
             else:
@@ -221,12 +225,12 @@ class RecordDigest:
                 self._kept += 1
             self.added += 1
 
-    def erase(self, topic: str, erasures: Sequence[Erasure]) -> None:
+    def erase(self, topic: str, erasure: Erasure) -> None:
         """Removes a topic's erased records. Never call it between `next_lines` and `on_delivered`."""
-        rules_of = cache(partial(rules_for, erasures))
+        rule_of = cache(partial(Rule, erasure))
 
         def is_erased(one: Origin) -> bool:
-            return any(rule.erases(one.offset, -1, one.timestamp, one.key) for rule in rules_of(one.partition))
+            return rule_of(one.partition).erases(one.offset, -1, one.timestamp, one.key)
 
         for source, lines in list(self._lines.items()):
             found = [line.without(is_erased) if line.topic == topic else line for line in lines.values()]

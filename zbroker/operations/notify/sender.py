@@ -48,7 +48,7 @@ class Sender:
         self._tracker = ProblemTracker(settings.after_s, watches, settings.remind_s)
         self._has_observed = False
         self._digest = RecordDigest()
-        self._erasures: list[tuple[str, Sequence[Erasure]]] = []
+        self._erasures: list[tuple[str, Erasure]] = []
         """Each with its topic. They wait for the next step, since a delivery may be under way."""
         self._problem_pacer = Pacer(settings.gather_s, settings.after_s)
         self._record_pacer = Pacer(TICK_S, settings.after_s)
@@ -105,7 +105,7 @@ class Sender:
     def erase_records(self, topic: str, erasures: Sequence[Erasure]) -> None:
         """Has the erased records of a topic dropped before the next message."""
         with self._mutex:
-            self._erasures.append((topic, erasures))
+            self._erasures += [(topic, erasure) for erasure in erasures]
 
     def run(self) -> None:
         """Sends until the command stops."""
