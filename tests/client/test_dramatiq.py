@@ -361,3 +361,12 @@ def test_join_does_not_take_an_incomplete_count_for_an_empty_queue(broker, monke
     monkeypatch.setattr(Admin, "describe_queue", lambda *args: msgspec.structs.replace(real(*args), incomplete=True))
     with pytest.raises(dramatiq.QueueJoinTimeout):
         broker.join("default", timeout=0)
+
+
+@pytest.mark.parametrize("has_queue", [False, True])
+def test_a_sender_declares_the_queue_of_a_topic_whose_creator_has_died(broker, admin, name, has_queue):
+    admin.create_topic(name)
+    if has_queue:  # as with a further priority of Celery
+        admin.declare_queue(name)
+    broker.enqueue(dramatiq.Message("default", "press", (), {}, {}))
+    assert admin.describe_queue(name).topics == (name,)

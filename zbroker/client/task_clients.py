@@ -25,6 +25,7 @@ from zbroker.errors import (
     UnknownTopic,
     ZBrokerError,
 )
+from zbroker.protocol import messages
 from zbroker.shared.security.keys import KeyOption
 
 TASK_RETENTION = "7d"
@@ -65,19 +66,29 @@ def make_queue(
     settings: Mapping[str, Any],
     defaults: Mapping[str, Any] | None = None,
 ) -> None:
-    """Makes topics and queue unless the topics are there, so that a sender then needs only the right to write.
+    """Makes topics and queue unless they are there. Once the topics are, a sender needs only the right to write.
 
     `defaults` are further settings for a queue that does not exist yet.
     """
-    try:
+    with contextlib.suppress(UnknownTopic):
         for topic in topics:
             check_topic(admin, topic)
-    except UnknownTopic:
-        with advising_to_prepare(name, topics, {**(defaults or {}), **settings}):
-            admin.create_topics(topics, exist_ok=True, retention=TASK_RETENTION)
-            if defaults and _lacks_queue(admin, name):
-                settings = {**defaults, **settings}
-            admin.declare_queue(name, *topics, **settings)
+        if not _is_half_made(admin, name, topics):
+            return
+    with advising_to_prepare(name, topics, {**(defaults or {}), **settings}):
+        admin.create_topics(topics, exist_ok=True, retention=TASK_RETENTION)
+        if defaults and _lacks_queue(admin, name):
+            settings = {**defaults, **settings}
+        admin.declare_queue(name, *topics, **settings)
+
+
+def _is_half_made(admin: Admin, name: str, topics: Sequence[str]) -> bool:
+    """Returns whether a queue is known to lack one of its topics, whose retention would then delete waiting tasks."""
+    request = messages.Metadata(topics=[], include_queues=True)
+    reply = run_operation(admin, partial(operations.ask, request, messages.MetadataReply))
+    held = {topic for queue in reply.queues if queue.name == name for topic in queue.topics}
+    # Another user may only lack the right to see the queue, and the nodes would report its attempt to declare it.
+    return (reply.is_admin or not reply.user) and not held.issuperset(topics)
 
 
 def check_topic(admin: Admin, topic: str) -> None:
