@@ -92,20 +92,20 @@ def group_description(
     committed = {TopicPartition(one.topic, one.partition): one for one in reply.offsets}
     added = _added_partitions(reply.offsets, partitions.keys())
     offsets = []
-    for place in sorted({*owners, *committed, *added}):
-        one = committed.get(place)
+    for tp in sorted({*owners, *committed, *added}):
+        one = committed.get(tp)
         offset = None if one is None or one.offset < 0 else one.offset
-        part = partitions.get(place)
+        part = partitions.get(tp)
         start, high_watermark = (None, None) if part is None else (part.start_offset, part.high_watermark)
         lag = None
         deleted = 0
-        if high_watermark is not None and (offset is not None or place in added):
-            lag, deleted = lag_and_deleted(place.topic, offset or 0, start or 0, high_watermark)
+        if high_watermark is not None and (offset is not None or tp in added):
+            lag, deleted = lag_and_deleted(tp.topic, offset or 0, start or 0, high_watermark)
         if part is not None and part.is_emptied:
             deleted = 0
         offsets.append(
             GroupOffset(
-                *place, offset, high_watermark, lag, member=owners.get(place),
+                *tp, offset, high_watermark, lag, member=owners.get(tp),
                 time=None if one is None or one.commit_time < 0 else one.commit_time,
                 note="" if one is None or parse_mark(one.metadata) else one.metadata,
                 held_back_at=None if part is None else part.held_back_at, deleted=deleted,
@@ -138,7 +138,7 @@ async def delete_offsets(name: str, topics: TopicsOrPartitions) -> list[OffsetCh
     gone = {tp: (-1, -1) for tp in committed if tp in wanted or tp.topic in wanted}
     if gone:
         await _commit(name, gone)
-    return [OffsetChange(*place, committed[place], None) for place in sorted(gone)]
+    return [OffsetChange(*tp, committed[tp], None) for tp in sorted(gone)]
 
 
 async def delete_group(name: str) -> None:
@@ -243,29 +243,29 @@ async def _target_offsets(
 ) -> dict[TopicPartition, tuple[int, int]]:
     """Each partition's new offset, with the leader epoch of the record before it (-1: not known)."""
     if isinstance(to, Mapping):
-        by_place = {TopicPartition(*place): offset for place, offset in to.items()}
-        partitions = {place: topic_id for place, topic_id in partitions.items() if place in by_place}
+        by_partition = {TopicPartition(*tp): offset for tp, offset in to.items()}
+        partitions = {tp: topic_id for tp, topic_id in partitions.items() if tp in by_partition}
     if isinstance(to, tuple) and to[0] == "shift":
-        partitions = {place: topic_id for place, topic_id in partitions.items() if place in committed}
+        partitions = {tp: topic_id for tp, topic_id in partitions.items() if tp in committed}
         if not partitions:
             raise InvalidRequest("the group has committed nothing there that could be shifted")
     at = cast("OffsetSpec", to) if to == "earliest" or _is_time(to) else "latest"
     outcomes = await list_offsets((NamedPartition(tp.topic, one, tp.partition) for tp, one in partitions.items()), at)
     found: dict[TopicPartition, tuple[int, int]] = {}
-    for place, outcome in outcomes.items():
+    for tp, outcome in outcomes.items():
         reply = expect_reply(outcome, messages.ListOffsetsReply)
         if isinstance(to, int):
             offset, epoch = to, -1
         elif isinstance(to, Mapping):
-            offset, epoch = by_place[place], -1
+            offset, epoch = by_partition[tp], -1
         elif isinstance(to, tuple) and to[0] == "shift":
-            offset, epoch = committed[place] + to[1], -1
+            offset, epoch = committed[tp] + to[1], -1
         elif isinstance(to, tuple) and to[0] == "last":
             offset, epoch = reply.offset - to[1], -1
         else:
             offset, epoch = reply.offset, reply.last_fetched_epoch
         within = min(max(offset, reply.log_start_offset), reply.high_watermark)
-        found[place] = (within, epoch if within == offset else -1)
+        found[tp] = (within, epoch if within == offset else -1)
     return found
 
 

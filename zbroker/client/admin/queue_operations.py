@@ -112,15 +112,15 @@ def _copy_of(job: messages.JobListing) -> Record | None:
     return Record(job.topic, job.partition, job.offset, copy.timestamp, copy.key, copy.value, copy.headers)
 
 
-async def alter_jobs(name: str, action: Literal["redrive", "discard"], places: Iterable[Any] | None) -> int:
+async def alter_jobs(name: str, action: Literal["redrive", "discard"], chosen: Iterable[Any] | None) -> int:
     """See `Admin.redrive` and `Admin.discard`.
 
     `None` selects all dead jobs. An empty list selects none, but still raises `UnknownQueue` if the queue is missing.
     """
     count = 0
     parts: list[list[messages.JobId] | None] = [None]
-    if places is not None:
-        jobs = [_job_id(place) for place in places]
+    if chosen is not None:
+        jobs = [_job_id(job) for job in chosen]
         await _check_partitions(jobs)
         parts = [*split_list(jobs)] or [[]]
     for part in parts:
@@ -175,12 +175,12 @@ async def _check_partitions(jobs: list[messages.JobId]) -> None:
             raise UnknownPartition(f"topic {topic.name!r} has partitions 0 to {count - 1}, not {highest[topic.name]}")
 
 
-def _job_id(place: Any) -> messages.JobId:
+def _job_id(job: Any) -> messages.JobId:
     try:
-        topic, partition, offset = place
+        topic, partition, offset = job
         return msgspec.convert({"topic": topic, "partition": partition, "offset": offset}, messages.JobId)
     except (TypeError, ValueError, msgspec.ValidationError):
-        raise InvalidRequest(f"jobs are a list of (topic, partition, offset), and one is {place!r}") from None
+        raise InvalidRequest(f"jobs are a list of (topic, partition, offset), and one is {job!r}") from None
 
 
 async def delete_queue(name: str) -> None:

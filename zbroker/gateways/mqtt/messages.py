@@ -119,14 +119,14 @@ def value_of(packet: Publish) -> bytes | None:
     return None if packet.retain and not packet.payload else packet.payload
 
 
-def message_of(place: str, record: Record, topic: str, is_own: bool) -> Message:
+def message_of(partition: str, record: Record, topic: str, is_own: bool) -> Message:
     """Returns a record's message.
 
     Args:
         topic: the topic to which its key routes.
         is_own: whether an MQTT server has written the record's batch.
     """
-    message = Message((place, record.offset), record.timestamp, record.key, record.value or b"", record.headers)
+    message = Message((partition, record.offset), record.timestamp, record.key, record.value or b"", record.headers)
     if record.headers:
         read_headers(message, is_own)
         # A producer id can be forged. The writers of a route must not reach other routes by that.

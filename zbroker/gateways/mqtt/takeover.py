@@ -94,7 +94,7 @@ class TakeOver:
     async def _topics(self) -> list[Topic]:
         """Returns the routed topics, those that may still have waiting messages, and those with refused messages."""
         routed = routed_topics(self._settings.routes)
-        saved = {_topic_in(place) for place in self._saved.positions}
+        saved = {_topic_in(partition) for partition in self._saved.positions}
         refused = {refused_topic(name) for name in (*routed, *saved) if name == original_topic(name)}
         others = {name for name in (saved | refused).difference(routed) if len(name) <= NAME_MAX}
         found = (await describe(self._requests, others)).topics
@@ -122,28 +122,28 @@ class TakeOver:
         self._valid_below[name] = valid_below
         follower.begin_at(position)
 
-    async def _resume(self, place: NamedPartition, end: int) -> tuple[Position, int]:
+    async def _resume(self, partition: NamedPartition, end: int) -> tuple[Position, int]:
         """Returns where to read on in a partition, and up to where the snapshot's offsets mean the same records."""
-        position = Position(*self._saved.positions.get(place.name, (0,)))
-        saved_id = self._saved.topic_ids.get(place.topic, place.topic_id)
-        self.must_save |= saved_id != place.topic_id
-        shared_end = Lineage(self._topics_by_name[place.topic], place.partition).shared_ends.get(saved_id)
+        position = Position(*self._saved.positions.get(partition.name, (0,)))
+        saved_id = self._saved.topic_ids.get(partition.topic, partition.topic_id)
+        self.must_save |= saved_id != partition.topic_id
+        shared_end = Lineage(self._topics_by_name[partition.topic], partition.partition).shared_ends.get(saved_id)
         offset: int | None
         if shared_end is None:
             offset = 0
             cause = "belongs to a topic that was deleted and created again"
-            if self._topics_by_name[place.topic].restored_from:
+            if self._topics_by_name[partition.topic].restored_from:
                 cause = "was restored from a backup of an earlier topic"
         elif position.offset > shared_end:
             offset = shared_end
             cause = f"was restored without its last records before offset {position.offset}"
         else:
-            if (offset := await find_divergence(self._requests, place, position, end)) is None:
+            if (offset := await find_divergence(self._requests, partition, position, end)) is None:
                 return position, min(end, shared_end)
             cause = f"has lost records before offset {position.offset}, as after a start from an old disk image"
         self._has_diverged = True
-        sentence = f"{place.name} {cause}; the MQTT server reads on at offset {offset}"
-        self._requests.events.log("mqtt_gap", place.name, sentence)
+        sentence = f"{partition.name} {cause}; the MQTT server reads on at offset {offset}"
+        self._requests.events.log("mqtt_gap", partition.name, sentence)
         return Position(offset), offset
 
     def _set_routing(self, log: Log) -> None:
@@ -171,10 +171,10 @@ class TakeOver:
         writer, follower = partition
         end = self._ends[writer.partition.name]
 
-        def on_records(place: str, records: list[Record], is_own: bool) -> int:
-            count = parts.delivering.on_records(place, records, is_own)
+        def on_records(partition: str, records: list[Record], is_own: bool) -> int:
+            count = parts.delivering.on_records(partition, records, is_own)
             if is_own and restoring.wants_receipts:
-                restoring.note_receipts(place, records[:count])
+                restoring.note_receipts(partition, records[:count])
             return count
 
         follower.on_records = on_records
@@ -191,5 +191,5 @@ class TakeOver:
             offset = max(offset, chunk.reply.next_offset)
 
 
-def _topic_in(place: str) -> str:
-    return place.rpartition("/")[0]
+def _topic_in(partition: str) -> str:
+    return partition.rpartition("/")[0]

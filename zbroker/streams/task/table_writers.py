@@ -70,9 +70,9 @@ async def _wait_for_task(log: RemotePartition, ends: Ends) -> None:
     def has_read(progress: Progress) -> bool:
         reached: Ends = {}
         for position in progress.positions.values():  # a stage may read a topic twice
-            place = position.topic_id, position.partition
-            reached[place] = min(position.offset, reached.get(place, position.offset))
-        return all(reached.get(place, 0) >= end for place, end in ends.items())
+            partition = position.topic_id, position.partition
+            reached[partition] = min(position.offset, reached.get(partition, position.offset))
+        return all(reached.get(partition, 0) >= end for partition, end in ends.items())
 
     if queued := _queued(await _commit_where(log, has_read)):
         await _commit_where(log, lambda progress: not queued & _queued(progress))

@@ -147,7 +147,9 @@ class TaskManager:
         while True:
             await self._scheduler.sleep(1.0)
             schedulers = (self._scheduler, *(task.scheduler for task in self.tasks.values()))
-            problems = {place: problem for scheduler in schedulers for place, problem in scheduler.problems.items()}
+            problems = {
+                partition: problem for scheduler in schedulers for partition, problem in scheduler.problems.items()
+            }
             if problems and outage.note(self._host.clock()):
                 others = f"{len(problems)} partitions, such as " if len(problems) > 1 else ""
                 self._host.warn(f"waiting for {others}{problems[max(problems)]}")

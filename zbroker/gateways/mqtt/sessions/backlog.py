@@ -58,10 +58,10 @@ class Backlog:
 
     def add(self, ref: Ref, limit: int) -> bool:
         """Adds the next message of a partition. Returns whether it is listed."""
-        place, offset = ref
-        if place not in self.behind and len(self.refs) - len(self.overflow) >= limit:
-            self.behind[place] = offset
-        if place in self.behind:
+        partition, offset = ref
+        if partition not in self.behind and len(self.refs) - len(self.overflow) >= limit:
+            self.behind[partition] = offset
+        if partition in self.behind:
             return False
         self.refs.append(ref)
         return True

@@ -49,9 +49,9 @@ class Delivering:
 
     # New messages ---
 
-    def on_records(self, place: str, records: list[Record], is_own: bool) -> int:
+    def on_records(self, partition: str, records: list[Record], is_own: bool) -> int:
         """Applies committed records of one batch, as far as they fit into this turn. Returns how many."""
-        topic_of = self._routing.at(place, records[0].offset)
+        topic_of = self._routing.at(partition, records[0].offset)
         targets_of = self._tree.targets
         deliveries_max = self._limits.turn_deliveries
         for index, record in enumerate(records):
@@ -68,9 +68,9 @@ class Delivering:
             self._deliveries += len(targets)
             if len(targets) == 1 and topic == record.topic and not record.headers:
                 (session,) = targets
-                if self._sending.send_simple(session, targets[session], place, record):
+                if self._sending.send_simple(session, targets[session], partition, record):
                     continue
-            message = message_of(place, record, topic, is_own)
+            message = message_of(partition, record, topic, is_own)
             if topic != record.topic and not message.is_stray:  # whoever writes one topic must not reach all devices
                 if topic != DEFAULT_TOPIC and not is_own and targets:
                     self._on_misrouted(record, topic)
@@ -124,13 +124,13 @@ class Delivering:
             sending.send(session, message, form)
 
     def _queue(self, session: Session, message: Message, subscription: Subscription) -> None:
-        place, offset = message.ref
-        if session.known_below is not None and offset < session.known_below.get(place, 0):
+        partition, offset = message.ref
+        if session.known_below is not None and offset < session.known_below.get(partition, 0):
             return
         backlog = session.backlog
         is_online = session.is_online
         has_qos = message.qos and subscription.options & QOS_BITS
-        if place in backlog.behind or not (has_qos or is_online):
+        if partition in backlog.behind or not (has_qos or is_online):
             return
         if has_qos or not _overflows(session):
             is_listed = backlog.add(message.ref, self._limits.backlog)
@@ -212,8 +212,8 @@ class Delivering:
         subscription = self._tree.match(session, message) if self._is_allowed(session, message) else None
         if subscription is None or self._has_expired(message):
             return
-        place, offset = message.ref
-        if not delivery_of(message, subscription).qos and offset < session.live_from.get(place, 0):
+        partition, offset = message.ref
+        if not delivery_of(message, subscription).qos and offset < session.live_from.get(partition, 0):
             return  # it may have been sent on an earlier connection
         share = session if isinstance(session, Share) else None
         if share is None:
@@ -254,8 +254,8 @@ class Delivering:
 
 def _comes_as_new(session: Session, turn: RetainedTurn, message: Message, qos: int) -> bool:
     """Returns whether a retained message is newer than its subscription, and so waits in the backlog anyway."""
-    place, offset = message.ref
-    return offset >= turn.ends.get(place, inf) and (qos > 0 or offset >= session.live_from.get(place, 0))
+    partition, offset = message.ref
+    return offset >= turn.ends.get(partition, inf) and (qos > 0 or offset >= session.live_from.get(partition, 0))
 
 
 def _is_echo(session: Session, message: Message) -> bool:

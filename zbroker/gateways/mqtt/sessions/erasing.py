@@ -45,8 +45,8 @@ class Erasing:
 
     async def on_loaded(self) -> None:
         """Applies the erasures that the snapshot lacks. Call it before any record is read."""
-        places = {message.origin[0] for message in self._parts.retained.messages.values()}
-        names = {place.rpartition("/")[0] for place in (*places, *self._parts.log.partitions) if place}
+        partitions = {message.origin[0] for message in self._parts.retained.messages.values()}
+        names = {partition.rpartition("/")[0] for partition in (*partitions, *self._parts.log.partitions) if partition}
         self._directory.other_names = names
         if names.difference(self._directory.erasures):
             await self._directory.until_refreshed()
@@ -99,16 +99,16 @@ class Erasing:
         parts = self._parts
 
         @cache
-        def rules_at(place: str) -> tuple[Rule, ...]:
-            topic, _, number = place.rpartition("/")
+        def rules_at(partition: str) -> tuple[Rule, ...]:
+            topic, _, number = partition.rpartition("/")
             return rules_for(map(_with_first_ends, erasures.get(topic, ())), int(number))
 
         def is_erased(message: Message) -> bool:
-            place, offset = message.origin
-            if not place:  # an earlier version has saved it
+            partition, offset = message.origin
+            if not partition:  # an earlier version has saved it
                 topic = parts.log.routing.topic_of[message.topic]
-                place = f"{refused_topic(topic) if message.is_stray else topic}/0"
-            return any(rule.erases(offset, -1, message.timestamp, message.topic) for rule in rules_at(place))
+                partition = f"{refused_topic(topic) if message.is_stray else topic}/0"
+            return any(rule.erases(offset, -1, message.timestamp, message.topic) for rule in rules_at(partition))
 
         for message in list(filter(is_erased, parts.retained.messages.values())):
             parts.retained.discard(message.topic)

@@ -67,13 +67,13 @@ class Restoring:
         """Whether any session could have stored a message with QoS 2."""
         return bool(self._by_token)
 
-    def note_receipts(self, place: str, records: list[Record]) -> None:
+    def note_receipts(self, partition: str, records: list[Record]) -> None:
         """Takes records of former servers, and notes the packet ids that their sessions were not saved with."""
         for record in records:
             headers = dict(record.headers)
             session, written = self._by_token.get(headers.get(CLIENT), (None, None))
             packet_id = number_in(headers.get(PACKET), PACKET_ID_MAX)
-            if session is not None and written is not None and packet_id and record.offset >= written.get(place, 0):
+            if session is not None and written is not None and packet_id and record.offset >= written.get(partition, 0):
                 session.received[packet_id] = None
                 self._parts.changes.save_soon(session)
 
@@ -82,9 +82,9 @@ class Restoring:
         oldest = self._parts.log.applied()
         for session in self._parts.changes.saved.values():
             in_flight = (delivery.ref for delivery in session.in_flight.values())
-            for place, offset in (*session.backlog.refs, *session.backlog.behind.items(), *in_flight):
-                if place:
-                    oldest[place] = min(oldest[place], offset)
+            for partition, offset in (*session.backlog.refs, *session.backlog.behind.items(), *in_flight):
+                if partition:
+                    oldest[partition] = min(oldest[partition], offset)
         return oldest
 
     def finish(self, time: float) -> None:
@@ -155,7 +155,7 @@ class Restoring:
             parts.changes.save_soon(session)
 
     def _load_backlog(self, session: Session, saved: SavedSession) -> None:
-        refs = [(place, offset) for place, offsets in saved.backlog for offset in offsets]
+        refs = [(partition, offset) for partition, offsets in saved.backlog for offset in offsets]
         session.backlog.refs.extend(ref for ref in refs if self._exists(session, ref))
         session.backlog.behind = self._clipped(saved.behind)
         session.known_below = self._clipped(saved.positions)
@@ -173,16 +173,20 @@ class Restoring:
             session.in_flight[saved.packet_id] = RELEASED
 
     def _exists(self, session: Session, ref: Ref) -> bool:
-        place, offset = ref
-        if offset < self._ends.get(place, 0):
+        partition, offset = ref
+        if offset < self._ends.get(partition, 0):
             return True
-        sentence = f"{session} has lost waiting messages: {place} no longer has their records"
+        sentence = f"{session} has lost waiting messages: {partition} no longer has their records"
         self._parts.events.on_dropped("deleted", session.key, sentence)
         self._parts.changes.save_soon(session)
         return False
 
     def _clipped(self, offsets: Offsets) -> Offsets:
-        return {place: min(offset, self._ends[place]) for place, offset in offsets.items() if place in self._ends}
+        return {
+            partition: min(offset, self._ends[partition])
+            for partition, offset in offsets.items()
+            if partition in self._ends
+        }
 
     def _is_lost(self, saved: SavedMessage) -> bool:
         """Returns whether a retained message's offset may now be that of a later record."""

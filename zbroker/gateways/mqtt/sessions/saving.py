@@ -54,10 +54,10 @@ def positions_of(parts: Parts) -> Positions:
 
 
 def _saved_message(message: Message, holder: Holder | None = None) -> SavedMessage:
-    place, offset = message.origin
+    partition, offset = message.origin
     return SavedMessage(
         format=FORMAT, timestamp=message.timestamp, payload=message.payload, headers=message.headers,
-        is_stray=message.is_stray, holder=holder, place=place, offset=offset,
+        is_stray=message.is_stray, holder=holder, place=partition, offset=offset,
     )  # fmt: skip
 
 
@@ -80,7 +80,7 @@ def _saved_session(parts: Parts, session: Session) -> SavedSession:
     saved.last_packet_id = session.last_packet_id
     lent = session.lent if isinstance(session, Share) else ()
     refs = [*lent, *(ref for ref in session.backlog.refs if ref != RETAINED_TURN)]
-    saved.backlog = [(place, [offset for _, offset in run]) for place, run in groupby(refs, itemgetter(0))]
+    saved.backlog = [(partition, [offset for _, offset in run]) for partition, run in groupby(refs, itemgetter(0))]
     saved.behind = session.backlog.behind
     saved.positions = parts.log.applied()
     return saved
@@ -101,7 +101,9 @@ def _saved_subscription(
     turn = session.retained_turns.get(topic_filter)
     starts = subscription.starts
     if starts is not None:  # a start matters only where an older message waits
-        starts = {place: starts[place] for place, offset in oldest.items() if offset < starts.get(place, 0)} or None
+        starts = {
+            partition: starts[partition] for partition, offset in oldest.items() if offset < starts.get(partition, 0)
+        } or None
     identifier = subscription.identifiers[0] if subscription.identifiers else 0
     return SavedSubscription(topic_filter, subscription.options, identifier, starts, turn.after if turn else None)
 

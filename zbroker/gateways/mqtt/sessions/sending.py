@@ -82,7 +82,7 @@ class Sending:
             link.send(packet)
         return True
 
-    def send_simple(self, session: Session, subscription: Subscription, place: str, record: Record) -> bool:
+    def send_simple(self, session: Session, subscription: Subscription, partition: str, record: Record) -> bool:
         """Sends a record without headers to a client that has room. Returns False if the general path has to decide."""
         link = session.link
         if (
@@ -95,7 +95,7 @@ class Sending:
         if len(head) + 2 + len(tail) > link.packet_max:
             return False
         packet_id = session.new_packet_id()
-        session.in_flight[packet_id] = Delivery((place, record.offset), 1)
+        session.in_flight[packet_id] = Delivery((partition, record.offset), 1)
         if session.expiry:
             self._changes.saver.changed[session.key] = None
         self._events.delivered += 1

@@ -40,8 +40,8 @@ class Subscription(msgspec.Struct, gc=False):
 
     def takes(self, message: Message, token: bytes) -> bool:
         """Returns whether it is for a message whose MQTT topic matches. `token` is that of its session."""
-        place, offset = message.ref
-        if self.starts is not None and offset < self.starts.get(place, 0):
+        partition, offset = message.ref
+        if self.starts is not None and offset < self.starts.get(partition, 0):
             return False
         return not (self.options & NO_LOCAL and message.sender == token)
 

@@ -27,10 +27,10 @@ class Routing:
         """The eras, the oldest first."""
         return tuple(era for era, _ in self._eras)
 
-    def at(self, place: str, offset: int) -> TopicOf:
+    def at(self, partition: str, offset: int) -> TopicOf:
         """Returns the routes that held when a record was written."""
         for era, topic_of in self._eras:
-            if offset < era.ends.get(place, 0):
+            if offset < era.ends.get(partition, 0):
                 return topic_of
         return self.topic_of
 
@@ -39,7 +39,7 @@ class Routing:
         self._eras = [
             (era, topic_of)
             for era, topic_of in self._eras
-            if any(offset < era.ends.get(place, 0) for place, offset in oldest.items())
+            if any(offset < era.ends.get(partition, 0) for partition, offset in oldest.items())
         ]
 
 
