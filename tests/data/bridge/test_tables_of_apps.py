@@ -31,7 +31,8 @@ def test_readers_show_the_rows_of_a_random_program(seed, servers, admin, name, r
         expected = [(row.partition, row.offset, row.key) for row in test.rows("out")]
     admin.create_topic(name, 2, **table_topics(program.app.pipelines())["out"])
     ids = rng.choice(["", ", zbroker_row text"])
-    query(sqlite_url, f"create table t (_partition integer, _offset integer, _key text{ids})")
+    # A table that its user has created has no `_misfits`, so the field of numbers and texts needs a text column.
+    query(sqlite_url, f"create table t (_partition integer, _offset integer, _key text, untidy_high text{ids})")
     cut = rng.randint(0, len(written))
     for part in (written[:cut], written[cut:]):
         with zbroker.Producer(servers) as producer:
