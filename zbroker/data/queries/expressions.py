@@ -15,6 +15,7 @@ from zbroker.data.queries.statement import Node, nodes_in, syntax_tree
 
 CLOCK_NAMES = frozenset(("current_date", "current_timestamp", "localtimestamp"))
 """DuckDB parses these names as columns, and reads the clock if there is no such column."""
+RANDOM_FUNCTIONS = frozenset(("random", "uuid", "uuidv4", "uuidv7", "gen_random_uuid"))
 
 _CLOCK_FUNCTIONS = CLOCK_NAMES | {"now", "today", "ago", "get_current_timestamp", "current_localtimestamp"}
 _CLOCK_CALLS = sorted({*_CLOCK_FUNCTIONS, "age", "current_localtime", "get_current_time", "transaction_timestamp"})

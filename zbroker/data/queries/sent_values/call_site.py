@@ -6,16 +6,16 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import Protocol
 
-from zbroker.data.queries.expressions import arguments_of, function_of
+from zbroker.data.queries.expressions import RANDOM_FUNCTIONS, arguments_of, function_of
 from zbroker.data.queries.idioms import functions
 from zbroker.data.queries.sent_values import calls, casts, inside
 from zbroker.data.queries.sent_values.aggregates import AGGREGATES, JOINS_TEXTS, LISTS, canonical
 from zbroker.data.queries.sent_values.call import Call
 from zbroker.data.queries.sent_values.parts import SENT
 from zbroker.data.queries.sent_values.scopes import Rewriting, Scope, Unsupported
-from zbroker.data.queries.sent_values.syntax import column, counted_star, known, operand, own_nodes, shape_of
+from zbroker.data.queries.sent_values.syntax import column, counted_star, known, operand, own_nodes, replaced, shape_of
 from zbroker.data.queries.sent_values.values import UNKNOWN_TYPE, NeedsCast, Value
-from zbroker.data.queries.statement import Node
+from zbroker.data.queries.statement import Node, nodes_in
 
 _REPEATED_MAX = 3000
 """Longer SQL of an operand is spelt only once, or nested calls would grow exponentially."""
@@ -40,6 +40,12 @@ class Place(Protocol):
 def is_aggregate(node: Node) -> bool:
     """Returns whether a node calls an aggregate, and not as a window function."""
     return node.get("class") == "FUNCTION" and function_of(node) in AGGREGATES
+
+
+def is_random(node: Node) -> bool:
+    """Returns whether an expression may have another value where it is written again. Equal aggregates do not."""
+    outside = replaced(node, lambda one: operand(0) if is_aggregate(one) else None)
+    return not RANDOM_FUNCTIONS.isdisjoint(map(function_of, nodes_in(outside)))
 
 
 class CallSite:

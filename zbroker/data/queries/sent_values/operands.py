@@ -9,7 +9,7 @@ from dataclasses import replace
 from zbroker.data.queries.expressions import function_of
 from zbroker.data.queries.idioms import forms, functions, refusals
 from zbroker.data.queries.sent_values import casts, comparisons, inside, parts
-from zbroker.data.queries.sent_values.call_site import CallSite
+from zbroker.data.queries.sent_values.call_site import CallSite, is_random
 from zbroker.data.queries.sent_values.parts import Kind
 from zbroker.data.queries.sent_values.scopes import Rewriting, Scope, Unsupported
 from zbroker.data.queries.sent_values.syntax import known, operand, shape_of
@@ -118,7 +118,13 @@ class Operands:
         is_gone = scope.groups is not None and grouped is None and len(names) == 1
         if first in scope.aliases and (not columns or is_gone):
             others = {name: item for name, item in scope.aliases.items() if name != first}
-            return Operands(self._rewriting, replace(scope, aliases=others)).value(scope.aliases[first]), names[1:]
+            value = Operands(self._rewriting, replace(scope, aliases=others)).value(scope.aliases[first])
+            is_key = scope.groups is not None and value in scope.groups.by_sql.values()
+            if is_random(scope.aliases[first]) and not is_key:  # as in DuckDB, since it would be drawn again
+                self._rewriting.unknown_names.append(
+                    f'Binder Error: Alias "{names[0]}" has a random value; compute it in a subquery to use it again'
+                )
+            return value, names[1:]
         if len(columns) > 1:
             self._rewriting.unknown_names.append(
                 f'Binder Error: Ambiguous reference to column name "{columns[0].name}"'

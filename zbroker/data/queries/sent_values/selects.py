@@ -8,14 +8,14 @@ from dataclasses import replace
 from zbroker.data.queries.idioms.forms import translated_item
 from zbroker.data.queries.idioms.short_names import short_name
 from zbroker.data.queries.sent_values import parts
-from zbroker.data.queries.sent_values.call_site import is_aggregate
+from zbroker.data.queries.sent_values.call_site import is_aggregate, is_random
 from zbroker.data.queries.sent_values.from_clauses import FromClause, of_query
 from zbroker.data.queries.sent_values.operands import Operands
 from zbroker.data.queries.sent_values.parts import when
 from zbroker.data.queries.sent_values.scopes import Column, Groups, Query, Rewriting, Scope
 from zbroker.data.queries.sent_values.stars import Stars
 from zbroker.data.queries.sent_values.syntax import known, own_nodes, position, shape_of
-from zbroker.data.queries.sent_values.values import Value, of_parts
+from zbroker.data.queries.sent_values.values import UNKNOWN_TYPE, Value, of_parts
 from zbroker.data.queries.statement import Node, identifier
 
 
@@ -184,9 +184,13 @@ class Select:
         operands = Operands(self._rewriting, self._scope)
 
         def value_of(key: Node) -> tuple[Value, Node | None]:
-            if key["class"] == "COLLATE" and (number := self._item_number(key["child"])) is not None:
-                key = key | {"child": known(values[number])}
-            number = self._item_number(key)
+            is_collated = key["class"] == "COLLATE"
+            number = self._item_number(key["child"] if is_collated else key)
+            if number is not None and is_random(self._items[number]):  # any key but the position would draw again
+                place = position(number + 1)
+                return Value("", UNKNOWN_TYPE), key | {"child": place} if is_collated else place
+            if number is not None and is_collated:
+                return operands.value(key | {"child": known(values[number])}), None
             return (operands.value(key), None) if number is None else (values[number], position(number + 1))
 
         if modifier["type"] == "DISTINCT_MODIFIER":
