@@ -28,9 +28,11 @@ NO_WHOLE = "null::hugeint"
 
 _WHOLE_DOUBLE_MAX = "1e19"
 _FINITE_DIGITS_MAX = 308
-_UNITS_MAX = 1e13
-"""Up to so many units of a decimal's last place, a double is off by less than a hundredth of one."""
+_DOUBLE_ERROR = 1e-15
+"""A double times a power of ten differs from its digits times that power by less than this share."""
 _NAME = re.compile(r"\w+")
+_OF_COLUMNS = re.compile(r"(?:zb__\d+_\w++|::double|[\d .()+*/-]){1,60}")
+"""Short arithmetic of columns, which is faster repeated than bound by `let`. A subquery's token ends with its `_`."""
 _VARIABLE = re.compile(r"zb__v(\d+)")
 
 
@@ -118,21 +120,24 @@ def spelling(double: str) -> str:
 def decimal_of(double: str, target: str, word: str) -> str:
     """Returns a double's cast to a DECIMAL, by its digits. DuckDB's own makes 1.00 of 1.005, and invents last digits.
 
-    Spelling a double is slow, so it is done only near a tie, and where the decimal is finer than the double.
+    All branches give the same result, and the cheapest comes first. Spelling is slow, and is left for a double of many
+    digits that lies near a tie, or is coarser than the decimal.
     """
     width, _, places = target.removeprefix("DECIMAL(").removesuffix(")").partition(",")
 
     def cast(n: str) -> str:
-        units, digits = f"abs({n} * 1e{places})", f"{n}::varchar"
+        units, digits = f"{n} * 1e{places}", f"{n}::varchar"
         if width == places:  # DuckDB wants room for the 5 of "5e-05" before the point
             digits = f"{word}({digits} as decimal(38, {places}))" if width != "38" else n
-        is_clear = f"{units} < {_UNITS_MAX:g} and abs({units} - trunc({units}) - 0.5) > 0.01"
+        is_clear = f"abs({units} - round({units})) + abs({n}) * {10 ** int(places) * _DOUBLE_ERROR:g} < 0.5"
+        is_short = f"abs({n}) < 1e9 and round({n} * 1e6) / 1e6 = {n}"  # no other 15 digits give this double
         return (
-            f"case when {is_clear} then {word}({n} as {target}) when {_is_whole(n)} then "
-            f"{word}({n}::hugeint as {target}) else {word}({digits} as {target}) end"
+            f"case when {is_clear} then {word}({n} as {target}) "
+            f"when {is_short} then {word}({n}::decimal(18, 6) as {target}) "
+            f"when {_is_whole(n)} then {word}({n}::hugeint as {target}) else {word}({digits} as {target}) end"
         )
 
-    return let(double, cast)
+    return cast(f"({double})") if _OF_COLUMNS.fullmatch(double) else let(double, cast)
 
 
 def _is_whole(n: str) -> str:
