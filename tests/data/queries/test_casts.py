@@ -107,3 +107,18 @@ def test_an_overflow_names_nothing_of_the_rewritten_query(topics):
     with pytest.raises(duckdb.ConversionException) as raised:
         topics(t=[{"v": 250.5}])("select (v * 2)::decimal(4, 2) from t")
     assert message_of(raised.value).endswith("501.000000 to DECIMAL(4,2)")
+
+
+@pytest.mark.parametrize("strays", [[], ["n/a"]], ids=str)
+def test_a_huge_factor_of_a_decimal_gives_its_product_or_an_error(strays, topics):
+    ask = topics(t=[{"v": one} for one in [0.5, 1e25, 3.4e38, *strays]])
+    sql = "select v * 1.5::decimal(4, 2), decimal '0.5' * v from t where v < 1e30 order by _offset"
+    assert ask(sql) == [(0.75, 0.25), (Decimal("1.5e25"), Decimal("5e24"))]
+    with pytest.raises(duckdb.ConversionException, match=r"3\.4e\+38.* to DECIMAL"):
+        ask("select v * 1.5::decimal(4, 2) from t")
+    assert ask("select count(try(v * 1.5::decimal(4, 2))) from t") == [(2,)]
+
+
+def test_a_tie_that_rounds_beyond_the_decimal_does_not_fit(topics):
+    ask = topics(t=[{"v": one} for one in (9.995, -9.995, 9.985)])
+    assert ask("select try_cast(v as decimal(3, 2)) from t order by _offset") == [(None,), (None,), (Decimal("9.99"),)]

@@ -92,12 +92,13 @@ def _decimal_product(factor: Value, decimal: Value) -> Value | None:
 
 
 def _as_decimal(factor: Value) -> str:
-    target = f"DECIMAL(28,{FACTOR_PLACES})"
+    """Returns a field's number as a decimal. A number that is too large fails, as in the user's own cast."""
+    target = f"DECIMAL(38,{FACTOR_PLACES})"
     number = factor.number().sql
     if factor.is_native_number:
-        return parts.decimal_of(number, target, "try_cast")
-    short = let(number, lambda n: when(f"abs({n}) < {EXACT_IN_FLOAT}", parts.decimal_of(n, target, "try_cast")))
-    return f"coalesce({short}, try_cast({factor.parts.whole} as {target}))"
+        return parts.decimal_of(number, target, "cast")
+    short = let(factor.parts.n, lambda n: when(f"abs({n}) < {EXACT_IN_FLOAT}", parts.decimal_of(n, target, "cast")))
+    return f"coalesce({short}, coalesce(({factor.parts.whole})::varchar, {number}::varchar)::{target})"
 
 
 def _is_unsigned(value: Value) -> bool:
