@@ -3,12 +3,15 @@
 import json
 import os
 import time
+from datetime import date
 
 import pytest
 
 import zbroker
 from zbroker import Producer
+from zbroker.formats.row_versions import KEYS, REPLACES_HEADER, ROW_HEADER, TABLE_HEADER
 from zbroker.formats.times import now_ms
+from zbroker.formats.view_types import TYPES_HEADER
 from zbroker.gateways.sql.database.catalog import THOROUGH_S
 from zbroker.gateways.sql.database.topic_columns import STRETCH_BYTES, STRETCHES
 
@@ -109,3 +112,15 @@ def test_zbrokers_own_topics_are_not_listed_and_answer_by_name(db, admin, produc
 def test_a_natural_join_compares_only_the_listed_columns(db, producer, topic):
     producer.send(topic, '{"v": 1}', key="k").result()
     assert db.execute(f'select v from "{topic}" a natural join "{topic}" b').fetchall() == [(1,)]
+
+
+def test_a_views_own_time_is_its_first_time(db, admin, producer, topic):
+    name = f"{topic}-view"
+    admin.create_topic(name, cleanup="compact")
+    types = '{"up":"INTERVAL","Day":"DATE","seen":"TIMESTAMP"}'
+    row = {"up": "01:00:00", "Day": "2026-03-01", "seen": "2026-03-01 12:00:00"}
+    headers = {ROW_HEADER: "a", REPLACES_HEADER: "", TABLE_HEADER: KEYS, TYPES_HEADER: types}
+    producer.send(name, json.dumps(row), key="a", headers=headers).result()
+    columns = ["_key", "Day", "_timestamp", "_partition", "_offset", "up", "seen"]
+    assert given(db, f'select * from "{name}"') == listed(db, name) == columns
+    assert db.execute(f'select #2 from "{name}"').fetchall() == [(date(2026, 3, 1),)]

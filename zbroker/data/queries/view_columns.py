@@ -6,12 +6,12 @@ nothing: the field then gets a type that holds all values, or stays as it was se
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 import duckdb
 
 from zbroker.client.records import Record
-from zbroker.data.archive.columns import Column
+from zbroker.data.archive.columns import Column, Layout
 from zbroker.data.queries.statement import identifier, literal
 from zbroker.data.queries.topic_table import TopicTable
 from zbroker.formats.row_versions import TABLE_HEADER
@@ -61,6 +61,13 @@ def with_types(rows: str, table: TopicTable) -> str:
         if column.field in table.sql_types
     ]
     return f"select * replace ({', '.join(casts)}) from ({rows})" if casts else rows
+
+
+def own_time(layout: Layout, sql_types: Mapping[str, str]) -> str | None:
+    """Returns the name of a view's first date or timestamp column; None without any."""
+    names = {column.field: column.name for column in layout.columns}
+    times = (field for field, sql_type in sql_types.items() if sql_type.startswith(("DATE", "TIMESTAMP")))
+    return names.get(next(times, ""))
 
 
 def newest_types(records: Sequence[Record]) -> dict[str, str]:

@@ -33,6 +33,7 @@ from zbroker.data.queries.statement import (
     Node,
     TablePath,
     has_name,
+    identifier,
     may_use,
     syntax_nodes,
     takes_all_columns,
@@ -40,6 +41,7 @@ from zbroker.data.queries.statement import (
     without_columns_of,
 )
 from zbroker.data.queries.stored_fields import names_in
+from zbroker.data.queries.view_columns import own_time
 from zbroker.errors import InvalidRequest
 from zbroker.shared.schemas.fields import schema_fields
 
@@ -54,7 +56,8 @@ class Binder:
         catalog: gets the topics' views.
         paths: the topic for each name of a table.
         allows_unknown_members: whether a member that no record has is null, instead of an error.
-        has_short_star: whether `*` has only `RECORD_COLUMNS` and the fields. A query can still name the others.
+        has_short_star: whether `*` has only `RECORD_COLUMNS` and the fields, with a view's own time before
+            `_timestamp`. A query can still name the other columns.
 
     Attributes:
         sql: what DuckDB runs over the views.
@@ -262,7 +265,10 @@ class Binder:
         is_ordered = takes_row_order(sql, nodes)
         for path, topic in self._paths.items():
             view = self.views[topic]
-            self._catalog.add(path, view._replace(rows=in_order(view.rows)) if is_ordered else view)
+            rows = in_order(view.rows) if is_ordered else view.rows
+            if self._has_short_star and (time := own_time(view.layout, self._inputs[topic].table.sql_types)):
+                rows = f"select _key, {identifier(time)}, * exclude (_key, {identifier(time)}) from ({rows})"
+            self._catalog.add(path, view._replace(rows=rows))
 
     def _add_null_columns(self, nodes: Sequence[Node]) -> bool:
         """Adds the named columns that have no value yet, and returns whether there are any."""

@@ -25,7 +25,7 @@ from zbroker.data.archive.log_reader import LogReader
 from zbroker.data.queries.column_types.topic_fields import shown_name
 from zbroker.data.queries.session import open_archive
 from zbroker.data.queries.topic_table import LIVE_ARRIVAL, SAMPLE_RECORDS, TopicTable, learn_newest_fields
-from zbroker.data.queries.view_columns import newest_types
+from zbroker.data.queries.view_columns import newest_types, own_time
 from zbroker.data.queries.views import SQL_TYPES
 from zbroker.errors import Diverged, OffsetOutOfRange
 from zbroker.gateways.sql import pg_types
@@ -76,10 +76,13 @@ class TopicColumns:
         fields = self._look(topic, known, job, is_thorough=is_thorough)
         types = declared_types(topic.schema)
         columns = {name: _type_named(SQL_TYPES[kind]) for name, kind in FIRST_COLUMNS.items()}
-        for one in Layout(topic.name).including(fields).columns:
+        layout = Layout(topic.name).including(fields)
+        for one in layout.columns:
             sql_type = known.sql_types.get(one.field)
             kind = pg_types.type_of(sql_type) if sql_type else _type_of(types.get(one.field, one.type))
             columns[shown_name(one)] = kind
+        if (time := own_time(layout, known.sql_types)) in columns:  # Superset and Grafana draw along the first time
+            return {name: columns[name] for name in ("_key", time, *columns)}
         return columns
 
     def prepare(self, topic: Topic, job: Job) -> None:
