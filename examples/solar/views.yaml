@@ -10,7 +10,7 @@ views:
         select _key, _timestamp, if(kwh < lag(kwh) over w / 2, kwh, kwh - lag(kwh) over w) as step,
           epoch(_timestamp - lag(_timestamp) over w) / 3600 as hours
         from counters window w as (partition by _key order by _timestamp, _offset))
-      select _key as inverter, _timestamp::date as day,
+      select _key as inverter, _timestamp::date::timestamp as day,
         round(sum(if(step between 0 and 30 * (hours + 1), step, 0)), 3) as kwh
       from steps group by all
     every: 1m

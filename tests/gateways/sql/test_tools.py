@@ -109,12 +109,15 @@ def test_pgcli(url, tmp_path):
 
 @pytest.fixture
 def energy(servers, admin):
-    """A view with a row for each month of 2025 and 2026. Its kWh spell the month, as in 202601."""
-    sql = """select day::date as day, year(day) * 100 + month(day) as kwh
-        from range(date '2025-01-01', date '2027-01-01', interval 1 month) days(day) where exists (from ovens)"""
-    output_of(sys.executable, "-m", "zbroker", "view", "run", "energy", sql, "--until-end", "--servers", servers)
+    """Two views with a row for each month of 2025 and 2026. Their kWh spell the month, as in 202601."""
+    views = {"energy": "timestamp", "dates": "date"}
+    for name, sql_type in views.items():
+        sql = f"""select day::{sql_type} as day, year(day) * 100 + month(day) as kwh
+            from range(date '2025-01-01', date '2027-01-01', interval 1 month) days(day) where exists (from ovens)"""
+        output_of(sys.executable, "-m", "zbroker", "view", "run", name, sql, "--until-end", "--servers", servers)
     yield
-    admin.delete_topic("energy")
+    for name in views:
+        admin.delete_topic(name)
 
 
 @pytest.mark.usefixtures("url", "energy")
@@ -126,11 +129,11 @@ def test_superset(servers, tmp_path):
     [parameters] = [block.text for block in page if "connect_args" in block.text]
     with running_port(tmp_path, servers, "--time-zone", "Europe/Berlin") as port:
         found = json.loads(output_of(python, program, url_of(port), parameters, env=env, cwd=tmp_path).splitlines()[-1])
-    assert (found["schemas"], found["tables"]) == (["public"], ["energy", *TABLES])
+    assert (found["schemas"], found["tables"]) == (["public"], ["dates", "energy", *TABLES])
     assert found["columns"] == list(found["preview"][0]) == list(found["samples"][0]) == list(COLUMNS)
     assert [row["celsius"] for row in found["preview"]] == [180.5, 90.25, 182.5]
     minute = round(NOON.timestamp() * 1000) + 60_000
     assert found["chart"] == [{"_timestamp": minute, "mean": 90.25}, {"_timestamp": minute + 60_000, "mean": 182.5}]
-    assert found["default_time"] == "_timestamp"  # which is why the guide says to change it
     starts = {month: datetime(2026, month, 1, tzinfo=UTC).timestamp() * 1000 for month in range(1, 13)}
     assert found["months"] == [[start, 202600 + month, 202500 + month] for month, start in starts.items()]
+    assert found["months_of_dates"] == found["months"]

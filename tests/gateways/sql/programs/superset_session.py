@@ -56,17 +56,25 @@ query = {
     "row_limit": 1000,
 }
 chart = ask("/api/v1/chart/data", datasource={"id": dataset, "type": "table"}, queries=[query])
-energy = ask("/api/v1/dataset/", database=database, schema="public", table_name="energy")
-year = "2026-01-01 : 2027-01-01"
-query = {
-    "columns": [time | {"sqlExpression": "day", "label": "day", "timeGrain": "P1M"}],
-    "metrics": [{"expressionType": "SIMPLE", "aggregate": "SUM", "column": {"column_name": "kwh"}, "label": "kwh"}],
-    "filters": [{"col": "day", "op": "TEMPORAL_RANGE", "val": year}],
-    "time_range": year,
-    "time_offsets": ["1 year ago"],
-    "extras": {"time_grain_sqla": "P1M"},
-}
-months = ask("/api/v1/chart/data", datasource={"id": energy["id"], "type": "table"}, queries=[query])
+factory = ask("/api/v1/database/", **source | {"database_name": "factory settings", "extra": "{}"})["id"]
+
+
+def months_of(view, database):
+    """Returns the months of 2026 beside those of 2025, along the dataset's default time."""
+    dataset = ask("/api/v1/dataset/", database=database, schema="public", table_name=view)
+    column, year = dataset["data"]["main_dttm_col"], "2026-01-01 : 2027-01-01"
+    query = {
+        "columns": [time | {"sqlExpression": column, "label": column, "timeGrain": "P1M"}],
+        "metrics": [{"expressionType": "SIMPLE", "aggregate": "SUM", "column": {"column_name": "kwh"}, "label": "kwh"}],
+        "filters": [{"col": column, "op": "TEMPORAL_RANGE", "val": year}],
+        "time_range": year,
+        "time_offsets": ["1 year ago"],
+        "extras": {"time_grain_sqla": "P1M"},
+    }
+    months = ask("/api/v1/chart/data", datasource={"id": dataset["id"], "type": "table"}, queries=[query])
+    return sorted([row[column], row["kwh"], row["kwh__1 year ago"]] for row in months["result"][0]["data"])
+
+
 found = {
     "schemas": schemas,
     "tables": [one["value"] for one in tables],
@@ -74,7 +82,7 @@ found = {
     "preview": preview["data"],
     "samples": samples["result"]["data"],
     "chart": sorted(chart["result"][0]["data"], key=lambda row: row["_timestamp"]),
-    "default_time": energy["data"]["main_dttm_col"],
-    "months": sorted([row["day"], row["kwh"], row["kwh__1 year ago"]] for row in months["result"][0]["data"]),
+    "months": months_of("energy", factory),
+    "months_of_dates": months_of("dates", database),
 }
 print(json.dumps(found))
