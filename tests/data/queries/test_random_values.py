@@ -45,3 +45,9 @@ def test_a_subquery_an_aggregate_and_a_key_keep_their_value(ask, sql):
 def test_rows_are_sorted_by_the_values_that_they_show(ask, rest):
     rows = ask(f"select {rest}")
     assert rows == sorted(rows)
+
+
+def test_a_random_item_of_a_mixed_field_is_sorted_by_the_rule():
+    with duckdb.connect() as connection:
+        ask = Topics(connection, t=[{"v": one} for one in (10, "n/a", "007", 9)])
+        assert ask("select if(random() < 2, v, null) r from t order by r desc limit 3") == [(10,), (9,), ("007",)]

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 import duckdb
 
-from zbroker.data.queries.expressions import arguments_of, function_of, may_read_clock
+from zbroker.data.queries.expressions import RANDOM_FUNCTIONS, arguments_of, function_of, may_read_clock
 from zbroker.data.queries.sent_values.call_site import is_aggregate
 from zbroker.data.queries.sent_values.syntax import Syntax
 from zbroker.data.queries.statement import Node, identifier, literal, nodes_in, syntax_tree
@@ -32,19 +32,7 @@ MERGEABLE = frozenset(
     """.split()  # noqa: SIM905
 )
 """The aggregates whose states have a fixed size, and give the same result however the records are split."""
-VOLATILE = frozenset(
-    (
-        "random",
-        "uuid",
-        "uuidv4",
-        "uuidv7",
-        "gen_random_uuid",
-        "current_query",
-        "current_query_id",
-        "current_connection_id",
-        "current_transaction_id",
-    )
-)
+VOLATILE = RANDOM_FUNCTIONS | {"current_query", "current_query_id", "current_connection_id", "current_transaction_id"}
 UNNESTING = frozenset(("unnest", "unlist", "generate_subscripts", "regexp_split_to_table"))
 _BY_ORDER = {"first": "arg_min_null", "last": "arg_max_null"}
 _AFTER_GROUPING: Node = {"modifiers": [], "having": None, "qualify": None}

@@ -63,17 +63,21 @@ class Select:
         named = zip(values, self._names, strict=True)
         node["select_list"] = [self._syntax.node(f"{value.sql} as {identifier(name)}") for value, name in named]
         is_distinct = any(_is_distinct(one) for one in node["modifiers"]) and any(one.is_sent for one in values)
-        modifiers = [self._by_positions(one) for one in node["modifiers"] if is_distinct and not _is_distinct(one)]
+        # The keys that rank a random item would draw it again, so a query around this one sorts it.
+        is_drawn = any(value.needs_rank and is_random(item) for value, item in zip(values, self._items, strict=True))
+        is_wrapped = is_distinct or (is_drawn and all(one["type"] != "DISTINCT_MODIFIER" for one in node["modifiers"]))
+        modifiers = [self._by_positions(one) for one in node["modifiers"] if is_wrapped and not _is_distinct(one)]
         if not all(map(self._needs_only_items, own_nodes([one.get("orders") for one in modifiers]))):
             keys = {"distinct_on_targets": [position(number + 1) for number in range(len(values))]}
             node["modifiers"] = [one | keys if _is_distinct(one) else one for one in node["modifiers"]]
-            is_distinct = False
-        node["modifiers"] = [] if is_distinct else [self._modifier(one, values) for one in node["modifiers"]]
+            is_wrapped = False
+        node["modifiers"] = [] if is_wrapped else [self._modifier(one, values) for one in node["modifiers"]]
         node["from_table"] = self._pending()
         query = Query(self._syntax.query_text(node), list(map(Column, self._names, values)))
-        if not is_distinct:
+        if not is_wrapped:
             return query
-        return self._rewriting.query(select_all(self._rewriting, query, modifiers, is_distinct=True), self._scope)
+        outer = select_all(self._rewriting, query, modifiers, is_distinct=is_distinct)
+        return self._rewriting.query(outer, self._scope)
 
     def _needs_only_items(self, node: Node) -> bool:
         """Returns whether a node of `order by` means the same in a query around this one."""
