@@ -124,3 +124,15 @@ def test_a_views_own_time_is_its_first_time(db, admin, producer, topic):
     columns = ["_key", "Day", "_timestamp", "_partition", "_offset", "up", "seen"]
     assert given(db, f'select * from "{name}"') == listed(db, name) == columns
     assert db.execute(f'select #2 from "{name}"').fetchall() == [(date(2026, 3, 1),)]
+    producer.send(name, None, key="a", headers=headers).result()
+    assert db.execute(f'select * from "{name}"').fetchall() == []
+    assert given(db, f'select * from "{name}"') == listed(db, name) == columns
+
+
+def test_a_views_own_time_is_listed_first_beside_another_spelling(db, admin, producer, topic):
+    name = f"{topic}-view"
+    admin.create_topic(name, cleanup="compact")
+    headers = {ROW_HEADER: "a", REPLACES_HEADER: "", TABLE_HEADER: KEYS, TYPES_HEADER: '{"Day":"DATE"}'}
+    producer.send(name, '{"day": 5, "Day": "2026-03-01"}', key="a", headers=headers).result()
+    assert listed(db, name)[:3] == ["_key", "Day", "_timestamp"]
+    assert db.execute(f'select * from "{name}"').fetchone()[1] == date(2026, 3, 1)

@@ -63,11 +63,11 @@ def with_types(rows: str, table: TopicTable) -> str:
     return f"select * replace ({', '.join(casts)}) from ({rows})" if casts else rows
 
 
-def own_time(layout: Layout, sql_types: Mapping[str, str]) -> str | None:
-    """Returns the name of a view's first date or timestamp column; None without any."""
-    names = {column.field: column.name for column in layout.columns}
+def own_time(layout: Layout, sql_types: Mapping[str, str]) -> Column | None:
+    """Returns a view's first date or timestamp column; None without any."""
+    columns = {column.field: column for column in layout.columns}
     times = (field for field, sql_type in sql_types.items() if sql_type.startswith(("DATE", "TIMESTAMP")))
-    return names.get(next(times, ""))
+    return columns.get(next(times, ""))
 
 
 def newest_types(records: Sequence[Record]) -> dict[str, str]:

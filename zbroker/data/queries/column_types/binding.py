@@ -267,7 +267,7 @@ class Binder:
             view = self.views[topic]
             rows = in_order(view.rows) if is_ordered else view.rows
             if self._has_short_star and (time := own_time(view.layout, self._inputs[topic].table.sql_types)):
-                rows = f"select _key, {identifier(time)}, * exclude (_key, {identifier(time)}) from ({rows})"
+                rows = f"select _key, {identifier(time.name)}, * exclude (_key, {identifier(time.name)}) from ({rows})"
             self._catalog.add(path, view._replace(rows=rows))
 
     def _add_null_columns(self, nodes: Sequence[Node]) -> bool:

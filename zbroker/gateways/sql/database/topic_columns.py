@@ -81,8 +81,8 @@ class TopicColumns:
             sql_type = known.sql_types.get(one.field)
             kind = pg_types.type_of(sql_type) if sql_type else _type_of(types.get(one.field, one.type))
             columns[shown_name(one)] = kind
-        if (time := own_time(layout, known.sql_types)) in columns:  # Superset and Grafana draw along the first time
-            return {name: columns[name] for name in ("_key", time, *columns)}
+        if time := own_time(layout, known.sql_types):  # Superset and Grafana draw along the first time
+            return {name: columns[name] for name in ("_key", shown_name(time), *columns)}
         return columns
 
     def prepare(self, topic: Topic, job: Job) -> None:
