@@ -110,13 +110,23 @@ def test_an_overflow_names_nothing_of_the_rewritten_query(topics):
 
 
 @pytest.mark.parametrize("strays", [[], ["n/a"]], ids=str)
-def test_a_huge_factor_of_a_decimal_gives_its_product_or_an_error(strays, topics):
-    ask = topics(t=[{"v": one} for one in [0.5, 1e25, 3.4e38, *strays]])
-    sql = "select v * 1.5::decimal(4, 2), decimal '0.5' * v from t where v < 1e30 order by _offset"
-    assert ask(sql) == [(0.75, 0.25), (Decimal("1.5e25"), Decimal("5e24"))]
-    with pytest.raises(duckdb.ConversionException, match=r"3\.4e\+38.* to DECIMAL"):
-        ask("select v * 1.5::decimal(4, 2) from t")
-    assert ask("select count(try(v * 1.5::decimal(4, 2))) from t") == [(2,)]
+def test_a_huge_factor_of_a_decimal_is_left_out_with_a_note(strays, topics):
+    ask = topics(t=[{"v": one} for one in [0.5, 1e18, 2.0**64, *[1e26] * 20, -3.4e38, *strays]])
+    found = ask("select v * 1.5::decimal(4, 2), decimal '0.5' * v from t where v < 1e30 order by _offset")
+    assert found == [(0.75, 0.25), (Decimal("1.5e18"), Decimal("5e17")), *[(None, None)] * 22]
+    assert "22 values of the field 'v' of t: a decimal is multiplied only by" in ask.notes
+    assert ask.notes.count("leaves out") == 1 + len(strays)
+    sql = "select sum(p), max(p * 1.19), max(p::decimal(20, 1)) from (select v * 1.5::decimal(4, 2) p from t)"
+    assert ask(sql) == [(Decimal("1500000000000000000.75"), Decimal("1.785e18"), Decimal("1.5e18"))]
+
+
+@pytest.mark.parametrize(
+    "price", ["1e10::decimal(18, 2)", "(select 1e10::decimal(18, 2))", "max(1e10::decimal(18, 2))"]
+)
+def test_a_product_of_too_many_digits_is_null(price, topics):
+    ask = topics(t=[{"v": 0.5}, {"v": 1e18}])
+    assert ask(f"select v * {price} from t group by v order by v") == [(5 * 10**9,), (None,)]
+    assert not ask.notes
 
 
 def test_a_tie_that_rounds_beyond_the_decimal_does_not_fit(topics):

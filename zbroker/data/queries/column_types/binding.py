@@ -193,7 +193,7 @@ class Binder:
     def count_left_out(self, topic: str, scope: Scope) -> Counter[str]:
         """Returns by field how many values in a scope the query leaves out."""
         found = (one for one in self.other_values if one.topic == topic)
-        return +Counter({one.label: one.count(self._connection, scope) for one in found})
+        return sum((Counter({one.label: one.count(self._connection, scope)}) for one in found), Counter[str]())
 
     def notes_on_other_values(self, scopes: Mapping[str, Scope]) -> Iterator[str]:
         """Yields a note that counts the values for each field of which the query leaves some out."""

@@ -12,10 +12,12 @@ from zbroker.base.text import format_count
 from zbroker.data.queries.column_types.corrections import misfit_of
 from zbroker.data.queries.column_types.topic_fields import RECORD_COLUMNS, TopicFields
 from zbroker.data.queries.scope import Scope
+from zbroker.data.queries.sent_values.arithmetic import as_factor
 from zbroker.data.queries.sent_values.casts import number_cast
 from zbroker.data.queries.sent_values.parts import Kind, when
 from zbroker.data.queries.sent_values.values import Takes, Value, time_in
 from zbroker.data.queries.statement import literal
+from zbroker.formats.record_table import EXACT_IN_FLOAT
 
 _CAUSES = {
     Takes.NUMBERS: "a calculation takes only numbers",
@@ -25,6 +27,7 @@ _CAUSES = {
     Takes.CAST_NUMBERS: "a cast to a number takes only numbers",
     Takes.TIMES: "a time is compared only with times in ISO 8601",
     Takes.LISTS: "only lists have items, and NAME.* gives an object's members",
+    Takes.FACTORS: "a decimal is multiplied only by numbers of up to 19 whole digits",
 }
 
 
@@ -60,15 +63,12 @@ def find(fields: TopicFields) -> Iterator[OtherValues]:
         cause = f"the schema gives it the type {fields.declared[column.field]}, and _misfits has the others"
         yield OtherValues(fields.topic, column.name, rows, cause)
     for origin in (one for field in fields.origins.values() for one in field.family() if one.takes):
-        uses = sorted(origin.takes, key=lambda takes: takes.value)
-        # As a filter, the condition would parse the JSON again for each use of the value.
-        marked = fields.select(origin, partial(_marks, uses, sorted(origin.compared)))
-        yield OtherValues(
-            fields.topic,
-            origin.label,
-            f"select {record} from ({marked})",
-            _CAUSES[uses[0]].replace("NAME", origin.label),
-        )
+        for group in filter(None, (origin.takes - {Takes.FACTORS}, origin.takes & {Takes.FACTORS})):
+            uses = sorted(group, key=lambda takes: takes.value)
+            # As a filter, the condition would parse the JSON again for each use of the value.
+            marked = fields.select(origin, partial(_marks, uses, sorted(origin.compared)))
+            cause = _CAUSES[uses[0]].replace("NAME", origin.label)
+            yield OtherValues(fields.topic, origin.label, f"select {record} from ({marked})", cause)
 
 
 def _marks(uses: list[Takes], compared: list[str], value: Value) -> str:
@@ -93,3 +93,5 @@ def _taken(takes: Takes, value: Value) -> str:
             return f"coalesce(({time_in(value.parts.text)})::varchar, try_cast({value.parts.text} as time)::varchar)"
         case Takes.LISTS:
             return f"nullif(ascii({value.parts.inside}) = 91, false)"
+        case Takes.FACTORS:  # what is no number has its own note
+            return f"if(abs({value.parts.n}) >= {EXACT_IN_FLOAT}, {as_factor(value.sent)}, 0)"

@@ -10,7 +10,7 @@ import re
 
 from zbroker.data.queries.sent_values import parts
 from zbroker.data.queries.sent_values.parts import NUMBER_TEXT, WHOLE_MAX, let, when
-from zbroker.data.queries.sent_values.values import INTEGERS, NUMBERS, TEXTS, Value, of_parts
+from zbroker.data.queries.sent_values.values import INTEGERS, NUMBERS, TEXTS, Takes, Value, of_parts
 from zbroker.formats.record_table import EXACT_IN_FLOAT
 
 OPERATORS = frozenset(("+", "-", "*", "/", "//", "%"))
@@ -86,19 +86,25 @@ def _decimal_product(factor: Value, decimal: Value) -> Value | None:
     is_field = factor.is_sent or (factor.origin is not None and factor.type not in INTEGERS and not factor.is_decimal)
     if not (is_field and decimal.is_decimal and decimal.is_exact):
         return None
+    factor.note(Takes.FACTORS)
     places = int(decimal.type.removesuffix(")").partition(",")[2]) + FACTOR_PLACES
-    sql = f"({_as_decimal(factor)} * {decimal.sql})::decimal(38, {places})"
+    # Outside of `try`, the user's own cast can still fail, and an operand may be an aggregate or a subquery.
+    pair = f"struct_pack(f := {as_factor(factor)}, d := {decimal.sql})"
+    sql = let(pair, lambda both: f"try(({both}['f'] * {both}['d'])::decimal(38, {places}))")
     return Value(sql, f"DECIMAL(38,{places})", is_from_field=True, is_exact=True, is_padded=True)
 
 
-def _as_decimal(factor: Value) -> str:
-    """Returns a field's number as a decimal. A number that is too large fails, as in the user's own cast."""
-    target = f"DECIMAL(38,{FACTOR_PLACES})"
-    number = factor.number().sql
-    if factor.is_native_number:
-        return parts.decimal_of(number, target, "cast")
-    short = let(factor.parts.n, lambda n: when(f"abs({n}) < {EXACT_IN_FLOAT}", parts.decimal_of(n, target, "cast")))
-    return f"coalesce({short}, coalesce(({factor.parts.whole})::varchar, {number}::varchar)::{target})"
+def as_factor(field: Value) -> str:
+    """Returns a field's number as a decimal; null from 1e19 on.
+
+    With more digits, one device's error value would overflow the sum or the cast of the products.
+    """
+    target = f"DECIMAL(28,{FACTOR_PLACES})"
+    number = field.number().sql
+    if field.is_native_number:
+        return parts.decimal_of(number, target, "try_cast")
+    short = let(number, lambda n: when(f"abs({n}) < {EXACT_IN_FLOAT}", parts.decimal_of(n, target, "try_cast")))
+    return f"coalesce({short}, try_cast({field.parts.whole} as {target}))"
 
 
 def _is_unsigned(value: Value) -> bool:

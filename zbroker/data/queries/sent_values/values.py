@@ -48,6 +48,7 @@ class Takes(enum.Enum):
     TEXTS = enum.auto()
     TIMES = enum.auto()
     LISTS = enum.auto()
+    FACTORS = enum.auto()
 
 
 @dataclass(eq=False)
