@@ -158,3 +158,22 @@ def test_a_repeated_restore_replaces_the_topics_that_a_killed_one_has_closed(new
         client.close_topic(next(topic for topic in client.metadata().topics if topic.name == "shop.celery"))
     restore(node.servers, saved, timeout=PATIENCE)
     assert [topic.restoring for topic in admin.topics()] == [False, False]
+
+
+def test_a_backup_reports_expired_tasks_but_not_expired_events(tmp_path):
+    with running_node(tmp_path / "node") as node, Admin(node.servers, PATIENCE) as admin:
+        topics = ["shop-control", "shop-events", "shop.celery", "other-events"]
+        admin.create_topics(topics, partitions=1, **SETTINGS)
+        admin.declare_queue("shop.celery", "shop.celery")
+        with Producer(node.servers) as producer:
+            for topic in topics:
+                producer.send(topic, b"saved").result(PATIENCE)
+            backup(node.servers, tmp_path / "saved", timeout=PATIENCE)
+            for topic in topics:
+                for _ in range(2):
+                    producer.send(topic, b"expired").result(PATIENCE)
+                admin.delete_records(topic, 0, 3)
+        notes = backup(node.servers, tmp_path / "saved", timeout=PATIENCE).notes
+    assert sorted(note for note in notes if "before they were saved" in note) == [
+        f"offsets 1 to 2 of {topic}/0 were deleted before they were saved" for topic in ("other-events", "shop.celery")
+    ]

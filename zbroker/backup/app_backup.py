@@ -47,7 +47,7 @@ ROUNDS_MAX = 10
 
 
 class _Copier(PartitionCopier):
-    def _on_removed(self, _name: str, copy: SavedPartition, gap: LogGap) -> None:
+    def _on_removed(self, _topic: messages.Topic, copy: SavedPartition, gap: LogGap) -> None:
         copy.start_offset = copy.log_start = gap.offsets.stop  # the app has processed these
 
 

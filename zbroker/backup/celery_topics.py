@@ -1,4 +1,4 @@
-"""Celery's topics in a restore. A worker that starts on a new cluster creates them, and must not block the restore."""
+"""Celery's topics in a backup. A worker that starts on a new cluster creates them, and must not block a restore."""
 
 from __future__ import annotations
 
@@ -54,9 +54,9 @@ class CeleryTopics:
         ]
         if not new or client.feature_level() < REPLACE_LEVEL:
             return []
-        unwritten = find_unwritten(client, servers, [topic for topic in new if not self._is_shared(topic)])
+        unwritten = find_unwritten(client, servers, [topic for topic in new if not self.is_shared(topic)])
         # A restore that was killed may have left a topic closed.
-        return [topic for topic in new if self._is_shared(topic) or topic.restoring or topic.name in unwritten]
+        return [topic for topic in new if self.is_shared(topic) or topic.restoring or topic.name in unwritten]
 
     @contextlib.contextmanager
     def closing(self, client: BatchClient, topics: list[messages.Topic]) -> Iterator[dict[str, str]]:
@@ -71,7 +71,7 @@ class CeleryTopics:
             for topic in topics:
                 client.close_topic(topic)
             for topic in topics:
-                numbers = () if self._is_shared(topic) else range(len(topic.partitions))
+                numbers = () if self.is_shared(topic) else range(len(topic.partitions))
                 if any(client.restore(topic, number, b"", 0) for number in numbers):
                     raise TopicExists(
                         f"topic {topic.name} has got a task meanwhile, and is not replaced; stop the programs that "
@@ -84,7 +84,8 @@ class CeleryTopics:
                     client.end_restore(topic, {})
             raise
 
-    def _is_shared(self, topic: messages.Topic) -> bool:
+    def is_shared(self, topic: messages.Topic) -> bool:
+        """Returns whether a topic has a namespace's commands, replies or events, which matter only for a moment."""
         return topic.name in self._shared and _is_like_shared(topic.settings)
 
 

@@ -30,6 +30,7 @@ import msgspec
 from msgspec.structs import replace
 
 from zbroker.backup.backup_folder import BackupFolder
+from zbroker.backup.celery_topics import CeleryTopics
 from zbroker.backup.holes import Hole, compacts, holes_of, uncovered
 from zbroker.backup.manifest import Manifest, SavedPartition, SavedTopic
 from zbroker.base.units import parse_duration
@@ -289,14 +290,14 @@ class PartitionCopier:
 
     def _read(self, topic: messages.Topic, copy: SavedPartition) -> tuple[FetchReply, list[Batch]] | None:
         """The next chunk. None if the copy has to go on at another offset, which is set."""
-        name, offset = f"{topic.name}/{copy.partition}", copy.end_offset
+        offset = copy.end_offset
         try:
             return self._client.read(topic, copy.partition, offset, copy.epoch, size=CHUNK, packs=True)
         except OffsetOutOfRange as error:
             if (gap := find_gap(error, offset)) is None:
                 raise _HistoryReplaced(f"its log ends before offset {offset}") from None
             following = gap.offsets.stop
-            self._on_removed(name, copy, gap)
+            self._on_removed(topic, copy, gap)
         except Diverged:
             raise _HistoryReplaced(f"those before offset {offset} are of another history") from None
         except (DataDamaged, LimitReached) as error:
@@ -403,11 +404,12 @@ class PartitionCopier:
             self._report.new_records += records
             self.advance(len(chunk))
 
-    def _on_removed(self, name: str, copy: SavedPartition, gap: LogGap, /) -> None:
+    def _on_removed(self, topic: messages.Topic, copy: SavedPartition, gap: LogGap, /) -> None:
         """Notes that the cluster has removed the records that follow the copy's end."""
         if not copy.files:
             copy.start_offset = copy.log_start = gap.offsets.stop
-        elif gap.is_loss:
+        elif gap.is_loss and not CeleryTopics(self._manifest).is_shared(topic):
+            name = f"{topic.name}/{copy.partition}"
             self._report.notes.append(f"{gap.describe(name)} before they were saved")
 
     def _append(self, copy: SavedPartition, reply: FetchReply, batches: list[Batch]) -> None:
