@@ -114,7 +114,7 @@ def test_an_erased_period_has_no_earlier_period_computed_again(site, monkeypatch
     erase(site, since=FIRST + 4 * DAY, until=FIRST + 4 * DAY + 1)
     erase(site, since=FIRST + 5 * DAY + 1, until=FIRST + 6 * DAY)
     follow(site, running if is_running else site.start(sql, each="day"), sql)
-    assert {(call.args[2].since - FIRST) // DAY for call in computed.call_args_list} == {4, 5, 7, 8, 9}
+    assert {(one.since - FIRST) // DAY for call in computed.call_args_list for one in call.args[2]} == {4, 5, 7, 8, 9}
 
 
 def test_a_copy_of_a_view_lets_go_of_an_erased_key_with_its_tombstone(site, days, monkeypatch):

@@ -40,7 +40,13 @@ def computed(monkeypatch):
     """The periods that views have run their SQL for."""
     found = []
     compute = runs.Runs.compute
-    monkeypatch.setattr(runs.Runs, "compute", lambda self, rows, one: (found.append(one), compute(self, rows, one)))
+
+    def noting(self, rows, periods, deadline):
+        done = compute(self, rows, periods, deadline)
+        found.extend(done)
+        return done
+
+    monkeypatch.setattr(runs.Runs, "compute", noting)
     return found
 
 

@@ -24,9 +24,10 @@ def computed(monkeypatch):
     days = set()
     compute = runs.Runs.compute
 
-    def noting(self, rows, period):
-        days.add((period.since - TODAY) // DAY)
-        compute(self, rows, period)
+    def noting(self, rows, periods, deadline):
+        done = compute(self, rows, periods, deadline)
+        days.update((period.since - TODAY) // DAY for period in done)
+        return done
 
     monkeypatch.setattr(runs.Runs, "compute", noting)
     return days

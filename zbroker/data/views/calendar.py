@@ -11,6 +11,9 @@ from zbroker.shared.topics import HOUR
 
 STEP_MS = HOUR // 4
 """Each zone's periods begin at a multiple of this."""
+AROUND_MS = 100 * HOUR
+"""The periods around a timestamp are looked up with it, since a query costs more than a hundred periods do."""
+STEPS_MAX = 10_000
 
 
 class Calendar:
@@ -19,7 +22,7 @@ class Calendar:
     def __init__(self, connection: duckdb.DuckDBPyConnection, each: Each) -> None:
         self._connection = connection
         self._each = each
-        self._recent: list[Period] = []
+        self._by_step: dict[int, Period] = {}
 
     def period_at(self, timestamp: int) -> Period:
         """Returns the period with a timestamp.
@@ -27,17 +30,23 @@ class Calendar:
         A period is all the time that `date_trunc` gives one value. So the hour that is repeated in autumn forms one
         period with its first occurrence.
         """
-        for period in self._recent:
-            if timestamp in period:
-                return period
         step = timestamp - timestamp % STEP_MS
-        reach = LONGEST_MS[self._each] + 2 * HOUR
-        cut = f"date_trunc('{self._each}', make_timestamptz({{}}::bigint * 1000))"
-        steps = f"range({step - reach}, {step + reach}, {STEP_MS}) steps(step)"
-        sql = f"select min(step), max(step) from {steps} where {cut.format('step')} = {cut.format(f'({step})')}"
-        [(first, last)] = self._connection.execute(sql).fetchall()
-        self._recent = [Period(first, last + STEP_MS), *self._recent[:7]]
-        return self._recent[0]
+        if step not in self._by_step:
+            if len(self._by_step) > STEPS_MAX:
+                self._by_step.clear()
+            reach = AROUND_MS + LONGEST_MS[self._each] + 2 * HOUR
+            sql = f"""
+                select min(step), max(step), list(step) filter (abs(step - ({step})) <= {AROUND_MS}) as near
+                from range({step - reach}, {step + reach}, {STEP_MS}) steps(step)
+                group by {self.start_of("make_timestamptz(step * 1000)")} having near is not null
+            """
+            for first, last, near in self._connection.execute(sql).fetchall():
+                self._by_step |= dict.fromkeys(near, Period(first, last + STEP_MS))
+        return self._by_step[step]
+
+    def start_of(self, time: str) -> str:
+        """Returns an expression that is equal for all times of a period."""
+        return f"date_trunc('{self._each}', {time})"
 
     def describe(self, timestamp: int) -> str:
         """Returns a time as the SQL shows it."""

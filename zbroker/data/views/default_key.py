@@ -80,15 +80,16 @@ def _selects(group: Node, item: Node, position: int) -> bool:
     is_alias = group.get("column_names") and [name.casefold() for name in group["column_names"]] == [
         item["alias"].casefold()
     ]
-    return bool(is_alias) or _is_same(group, item)
+    return bool(is_alias) or is_same(group, item)
 
 
-def _is_same(one: object, other: object) -> bool:
+def is_same(one: object, other: object) -> bool:
+    """Returns whether two expressions are equal, apart from their aliases and places."""
     if isinstance(one, dict) and isinstance(other, dict):
         if column_of(one) and column_of(other):  # either may have the name of its table
             pairs = zip(reversed(one["column_names"]), reversed(other["column_names"]), strict=False)
             return all(left.casefold() == right.casefold() for left, right in pairs)
-        return all(_is_same(one.get(name), other.get(name)) for name in one if name not in _NO_MEANING)
+        return all(is_same(one.get(name), other.get(name)) for name in one if name not in _NO_MEANING)
     if isinstance(one, list) and isinstance(other, list):
-        return len(one) == len(other) and all(map(_is_same, one, other))
+        return len(one) == len(other) and all(map(is_same, one, other))
     return one == other

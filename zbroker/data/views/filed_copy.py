@@ -24,6 +24,7 @@ from zbroker.data.queries.topic_table import SAMPLE_RECORDS, TopicTable
 from zbroker.data.queries.view_columns import find_types
 from zbroker.data.views.hidden_rows import HiddenRows
 from zbroker.data.views.listing import Listing
+from zbroker.data.views.readers import join_periods, join_ranges
 from zbroker.data.views.topic_copy import ARCHIVED_OFFSET, Choice, CopyIsWrong, Origin, TopicCopy, in_period
 from zbroker.protocol import messages
 
@@ -227,7 +228,7 @@ class FiledCopy(TopicCopy):
         told = self._told.get(number, [])
         if new := uncovered(offsets, told):
             self._news.added.extend((number, one, times) for one in new)
-            self._told[number] = _joined([*told, *new])
+            self._told[number] = join_ranges([*told, *new])
             self._unmarked.append(times)
         return bool(new)
 
@@ -270,7 +271,7 @@ class FiledCopy(TopicCopy):
             self._hidden = HiddenRows(self._origin.cache, lambda period: (self._records(period), self.table.layout))
             self._unmarked.append(ALWAYS)
         if not self.table.has_removable_rows:
-            for period in _joined_periods(self._unmarked):
+            for period in join_periods(self._unmarked):
                 self._news.changed.extend(self._hidden.update(period))
         elif self._unmarked and is_whole():
             self._news.changed.extend(self._hidden.update_all())
@@ -326,18 +327,3 @@ def _period_of(part: Part) -> Period:
 
 def _common(one: range, other: range) -> range:
     return range(max(one.start, other.start), min(one.stop, other.stop))
-
-
-def _joined(ranges: list[range]) -> list[range]:
-    """Returns the same numbers in the fewest ranges."""
-    joined: list[range] = []
-    for one in sorted(filter(None, ranges), key=lambda one: one.start):
-        if joined and one.start <= joined[-1].stop:
-            joined[-1] = range(joined[-1].start, max(joined[-1].stop, one.stop))
-        else:
-            joined.append(one)
-    return joined
-
-
-def _joined_periods(periods: list[Period]) -> list[Period]:
-    return [Period(one.start, one.stop) for one in _joined([range(one.since, one.until) for one in periods])]

@@ -22,6 +22,7 @@ from zbroker.data.queries.left_out import AHEAD_MAX_MS, describe_far_ahead
 from zbroker.data.queries.names import UnknownField, check_syntax, explaining_columns, topics_by_path, unknown_topic
 from zbroker.data.queries.record_notes import about_unreadable
 from zbroker.data.queries.scope import Rows, Scope
+from zbroker.data.queries.sent_values.syntax import Syntax
 from zbroker.data.queries.session import explaining_errors
 from zbroker.data.queries.sql_errors import may_lack_column
 from zbroker.data.queries.statement import (
@@ -38,6 +39,7 @@ from zbroker.data.views import topic_copy
 from zbroker.data.views.definition import Definition
 from zbroker.data.views.feed import Feed
 from zbroker.data.views.feeds import Feeds
+from zbroker.data.views.lineage import Origin, find_origin, path_of
 from zbroker.data.views.readers import NEVER, Need, Reader
 from zbroker.data.views.topic_copy import QueryRows, TopicCopy
 from zbroker.errors import InvalidRequest
@@ -115,6 +117,24 @@ class LiveQuery:
     def outermost_node(self) -> Node | None:
         """Returns the root of the query's syntax tree; None if DuckDB shows no tree."""
         return syntax_tree(self.connection, self._sql)["statements"][0]["node"] if self.nodes else None
+
+    def origin_of(self, column: str, split: Collection[str]) -> Origin | None:
+        """Returns `find_origin` for a column of the result, if the SQL reads none of some topics anywhere else."""
+        origin = find_origin(select, column) if (select := self.outermost_node()) else None
+        tables = [node for node in self.nodes if node.get("type") == "BASE_TABLE"]
+        is_only = origin and [table for table in tables if self._paths.get(path_of(table)) in split] == [origin.table]
+        return origin if is_only else None
+
+    def bind_times(self, origin: Origin) -> str:
+        """Returns the query for each `_timestamp`, and as `time` for the value that an origin gives it.
+
+        It sees the same records as the bound result.
+        """
+        view = _view_name(list(self._rows).index(self._paths[path_of(origin.table)]))
+        sql = f"select _timestamp, {Syntax(self.connection).text(origin.expression)} as time from {view}"
+        binder = Binder(self._catalog, Expressions(self.connection), {}, {})
+        binder.prepare(sql, syntax_nodes(self.connection, sql), None)
+        return binder.sql
 
     def topics_among(self, names: list[str]) -> dict[TablePath, str | None]:
         """Returns the topic for each table that the SQL reads, as far as it has one of these names."""

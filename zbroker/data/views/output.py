@@ -147,29 +147,32 @@ class Output:
         with contextlib.suppress(duckdb.Error):
             self._connection.execute(f"drop table {self._shown}; drop table {self._loaded}")
 
-    def write(self, rows: Rows, period: Period, open_from: int, kept_below: int) -> None:
-        """Makes a period's rows equal those in `FRESH` in one transaction, and drops that table.
+    def write(
+        self, rows: Rows, periods: Sequence[Period], open_from: int, kept: Sequence[Period], kept_below: int
+    ) -> None:
+        """Makes some periods' rows equal those in `FRESH` in one transaction, and drops that table.
 
         Args:
-            kept_below: no row is deleted that an earlier turn wrote below this offset.
+            kept: in these periods, no row is deleted that an earlier turn wrote below the offset `kept_below`.
         """
-        if period.since < self._known_from:
-            self.read_back_to(min(open_from, period.since), open_from)
+        if (since := min(period.since for period in periods)) < self._known_from:
+            self.read_back_to(min(open_from, since), open_from)
         connection = self._connection
-        shown = f"from {self._shown} where {within(period)}"
-        fresh = with_hashes(connection, rows, period, shown)
+        shown = f"from {self._shown} where {within(*periods)}"
+        fresh = with_hashes(connection, rows, periods, shown)
+        is_kept = f"new.hash is null and old.place < {kept_below} and {within(*kept, time='old.time')}"
         connection.execute(f"""
             create or replace temp table {_CHANGES} as
             select key, coalesce(new.time, old.time) as time, new.value, new.hash
             from ({fresh}) new full join ({shown}) old using (key)
-            where new.hash is distinct from old.hash and (new.hash is null and old.place < {kept_below}) is not true
+            where new.hash is distinct from old.hash and ({is_kept}) is not true
         """)
         self._tell_types(rows.types, fresh)
         connection.execute(f"drop table {FRESH}; drop table if exists {NUMBERED}")
         changes = f"select key, time, value, {literal(self.layout)} from {_CHANGES} order by time, key"
         if self._send(changes, headers_for_fields(rows.decimals)):
             connection.execute(f"""
-                delete from {self._shown} where {within(period)} and key in (select key from {_CHANGES});
+                delete from {self._shown} where {within(*periods)} and key in (select key from {_CHANGES});
                 insert into {self._shown}
                 select key, time, hash, null, from_hex('{rows.types.hex()}') from {_CHANGES} where value is not null
             """)

@@ -113,3 +113,19 @@ def hulls(stretches: Iterable[Stretch]) -> list[Stretch]:
 
 def _bounded(periods: list[Period]) -> list[Period]:
     return [joined] if len(periods) > CHANGES_MAX and (joined := spanning(periods)) else periods
+
+
+def join_ranges(ranges: list[range]) -> list[range]:
+    """Returns the same numbers in the fewest ranges."""
+    joined: list[range] = []
+    for one in sorted(filter(None, ranges), key=lambda one: one.start):
+        if joined and one.start <= joined[-1].stop:
+            joined[-1] = range(joined[-1].start, max(joined[-1].stop, one.stop))
+        else:
+            joined.append(one)
+    return joined
+
+
+def join_periods(periods: Iterable[Period]) -> list[Period]:
+    """Returns the same timestamps in the fewest periods."""
+    return [Period(one.start, one.stop) for one in join_ranges([range(one.since, one.until) for one in periods])]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import NamedTuple
 
 import duckdb
@@ -10,6 +11,7 @@ from zbroker.client.periods import Period
 from zbroker.data.queries.json_rows import distinct_names, json_cells, json_row
 from zbroker.data.queries.statement import identifier, literal
 from zbroker.data.views.definition import Definition, digest_of
+from zbroker.data.views.readers import join_periods
 from zbroker.errors import InvalidRequest
 from zbroker.formats.row_versions import NO_PERIODS, NULL_KEY
 from zbroker.formats.view_types import EXACT_DIGITS, encode_types, scale_of
@@ -114,30 +116,31 @@ def store(connection: duckdb.DuckDBPyConnection, rows: Rows, table: str, periods
         )
 
 
-def within(period: Period) -> str:
-    """Returns the condition that a row's time is in a period."""
-    return f"time >= ({period.since}) and time < ({period.until})"
+def within(*periods: Period, time: str = "time") -> str:
+    """Returns the condition that a row's time is in one of some periods."""
+    joined = join_periods(periods)
+    return f"({' or '.join(f'{time} >= ({one.since}) and {time} < ({one.until})' for one in joined) or 'false'})"
 
 
-def check_keys(connection: duckdb.DuckDBPyConnection, rows: Rows, table: str, period: Period) -> None:
-    """Raises `InvalidRequest` if two of a period's rows have the same values in their key columns."""
+def check_keys(connection: duckdb.DuckDBPyConnection, rows: Rows, periods: Sequence[Period]) -> None:
+    """Raises `InvalidRequest` if two of some periods' rows in `FRESH` have the same values in their key columns."""
     if rows.is_numbered:
         return
-    sql = f"select min(value), max(value) from {table} where {within(period)} group by key having count(*) > 1 limit 1"
-    if found := connection.execute(sql).fetchall():
+    sql = f"select min(value), max(value) from {FRESH} where {within(*periods)} group by key having count(*) > 1"
+    if found := connection.execute(f"{sql} limit 1").fetchall():
         what = f"two rows have the same {' and '.join(rows.key_fields)}"
         one, other = map(shortened, found[0])
         raise InvalidRequest(f"{what}; name all columns that identify a row with --key-field: {one} and {other}")
 
 
-def with_hashes(connection: duckdb.DuckDBPyConnection, rows: Rows, period: Period, shown: str) -> str:
-    """Returns the query for a period's rows in `FRESH`, each with a key of its own and with its value's hash.
+def with_hashes(connection: duckdb.DuckDBPyConnection, rows: Rows, periods: Sequence[Period], shown: str) -> str:
+    """Returns the query for some periods' rows in `FRESH`, each with a key of its own and with its value's hash.
 
     Args:
-        shown: the query for the keys and hashes that the view's topic has for the period.
+        shown: the query for the keys and hashes that the view's topic has for the periods.
     """
-    fresh = f"select rowid as id, *, md5_number(value) as hash from {FRESH} where {within(period)}"
-    shared = f"select 1 from {FRESH} where {within(period)} group by key having count(*) > 1 limit 1"
+    fresh = f"select rowid as id, *, md5_number(value) as hash from {FRESH} where {within(*periods)}"
+    shared = f"select 1 from {FRESH} where {within(*periods)} group by key having count(*) > 1 limit 1"
     if not rows.is_numbered or not connection.execute(shared).fetchall():
         return fresh
     connection.execute(f"create or replace temp table {NUMBERED} as {_numbered_keys(fresh, shown)}")

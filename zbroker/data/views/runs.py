@@ -1,23 +1,30 @@
-"""Runs a view's SQL for one period at a time."""
+"""Runs a view's SQL for each period, or once for several periods where that gives the same rows."""
 
 from __future__ import annotations
 
+import time
+from collections.abc import Sequence
 from functools import partial
 
 import duckdb
 
 from zbroker.client.periods import Period
 from zbroker.data.queries.json_rows import distinct_names
+from zbroker.data.queries.statement import identifier
 from zbroker.data.views import result
 from zbroker.data.views.cache import limiting_time
+from zbroker.data.views.calendar import STEP_MS
 from zbroker.data.views.default_key import grouped_columns, places_in_keys
 from zbroker.data.views.definition import Definition
 from zbroker.data.views.live_query import LiveQuery
 from zbroker.data.views.periods import Periods
+from zbroker.data.views.readers import spanning
 from zbroker.data.views.result import FRESH, Rows
 from zbroker.data.views.schedule import widened
 from zbroker.data.views.summed_runs import SummedRuns
 from zbroker.formats.times import now_ms
+
+_PART = identifier("zbroker rows of one run")
 
 
 class Runs:
@@ -51,21 +58,26 @@ class Runs:
                 self._bound = (bound, rows_of(bound))
         return self._bound[1]
 
-    def compute(self, rows: Rows, period: Period) -> None:
-        """Fills the table `FRESH` with a period's rows."""
+    def compute(self, rows: Rows, periods: Sequence[Period], deadline: float) -> Sequence[Period]:
+        """Fills the table `FRESH` with the rows of the first of some periods, and returns those periods.
+
+        Args:
+            deadline: no further run begins after this monotonic time.
+        """
         connection = self._query.connection
-        periods = self._periods
-        seen = widened(period, self._definition.margin)
-        with limiting_time(connection):
-            if now_ms() in period:  # other periods seldom get a record
-                self._summed.store(rows, seen & periods.visible)
-            else:
-                self._query.limit(seen & periods.visible)
-                result.store(connection, rows, FRESH)
-            result.check_keys(connection, rows, FRESH, period)
-            self.strays.pop(period, None)
-            if periods.schedule.has_records(period) and period.since < periods.visible.until:
-                self._find_stray(rows, period, seen)
+        if len(periods) == 1:
+            self._run(rows, periods[0], FRESH)
+        elif not self._run_at_once(rows, periods):
+            connection.execute(f"create or replace temp table {FRESH} (key varchar, time bigint, value varchar)")
+            for count, period in enumerate(periods, 1):
+                self._run(rows, period, _PART)
+                connection.execute(f"insert into {FRESH} from {_PART} where {result.within(period)}")
+                if time.monotonic() > deadline:
+                    periods = periods[:count]
+                    break
+            connection.execute(f"drop table {_PART}")
+        result.check_keys(connection, rows, periods)
+        return periods
 
     def describe_redefined_key(self, rows: Rows) -> str:
         """Returns a sentence about an idiom in a key to which DuckDB gives another meaning; empty if there is none."""
@@ -80,17 +92,53 @@ class Runs:
         is_final = self._periods.schedule.is_final
         self.strays = {period: text for period, text in self.strays.items() if not is_final(period)}
 
+    def _run(self, rows: Rows, period: Period, table: str) -> None:
+        connection = self._query.connection
+        periods = self._periods
+        seen = widened(period, self._definition.margin)
+        with limiting_time(connection):
+            if table == FRESH and now_ms() in period:  # other periods seldom get a record
+                self._summed.store(rows, seen & periods.visible)
+            else:
+                self._query.limit(seen & periods.visible)
+                result.store(connection, rows, table)
+            self.strays.pop(period, None)
+            if periods.schedule.has_records(period) and period.since < periods.visible.until:
+                self._find_stray(rows, period, seen, table)
+
+    def _run_at_once(self, rows: Rows, periods: Sequence[Period]) -> bool:
+        """Fills `FRESH` by one run, and returns True, if each row rests only on records of its own period."""
+        query, calendar, span = self._query, self._periods.calendar, spanning(periods)
+        assert calendar is not None
+        assert span is not None
+        origin = query.origin_of(rows.times[0], self._periods.limited)
+        if origin is None or origin.column != "_timestamp":
+            return False
+        step = f"floor(epoch_ms(_timestamp) / {STEP_MS})::bigint as step"
+        of_row = calendar.start_of("try_cast(time as timestamptz)")
+        of_record = calendar.start_of(f"make_timestamptz(step * {STEP_MS * 1000})")
+        with limiting_time(query.connection):
+            query.limit(widened(span, self._definition.margin) & self._periods.visible)
+            times = f"select distinct time, {step} from ({query.bind_times(origin)})"
+            strays = f"from ({times}) where {of_row} is distinct from {of_record} limit 1"
+            if query.connection.execute(strays).fetchall():
+                return False
+            result.store(query.connection, rows, FRESH)
+        for period in periods:
+            self.strays.pop(period, None)
+        return True
+
     def _grouped_columns(self, bound: duckdb.DuckDBPyRelation) -> list[str]:
         if self._definition.key_fields or (select := self._query.outermost_node()) is None:
             return []
         return grouped_columns(select, distinct_names(bound.columns))
 
-    def _find_stray(self, rows: Rows, period: Period, seen: Period) -> None:
+    def _find_stray(self, rows: Rows, period: Period, seen: Period, table: str) -> None:
         if (calendar := self._periods.calendar) is None:
             return
         # The margins give rows of the neighbouring periods, which those periods' own runs write.
         allowed = Period(calendar.period_at(seen.since).since, seen.until)
-        if stray := result.find_stray(self._query.connection, FRESH, allowed):
+        if stray := result.find_stray(self._query.connection, table, allowed):
             self.strays[period] = (
                 f"a row is left out, because its {rows.times[0]} is not in the {self._definition.each} of its "
                 f"records; let the result's first date or time follow _timestamp: {stray}"

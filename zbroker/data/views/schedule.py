@@ -23,6 +23,10 @@ RETRY_FACTOR = 10
 """A failed run is repeated no sooner than after so many times its duration."""
 HEAD_START_S = 5.0
 """For so long, a view of the recent records catches up before the other views do."""
+TOGETHER_MAX = 256
+"""So many periods are computed and written at a time."""
+GAP_MAX = 24
+"""In periods. A run over several periods also reads the records between them."""
 
 
 def rank(busy_s: float, since: int | None) -> tuple[bool, float]:
@@ -41,6 +45,15 @@ def rank(busy_s: float, since: int | None) -> tuple[bool, float]:
 def rest_after(cpu_seconds: float) -> float:
     """Returns the pause after some work that keeps a view within its share of a core."""
     return cpu_seconds * (1 / CPU_SHARE - 1)
+
+
+def next_count(count: int, seconds: float, wanted_s: float) -> int:
+    """Returns how many periods to take together, after some periods have taken some time.
+
+    >>> next_count(1, 0.01, 0.5), next_count(100, 1, 0.5), next_count(100, 0.01, 0.5), next_count(1, 9, 0.5)
+    (4, 50, 256, 1)
+    """
+    return max(1, min(int(count * wanted_s / max(seconds, 1e-6)), 4 * count, TOGETHER_MAX))
 
 
 def retry_pause(last_pause: float, duration: float) -> float:
@@ -192,6 +205,16 @@ class Schedule:
             and (period not in self._failures or self._failures[period].retry_at <= now)
         ]
         return sorted(ready, key=lambda period: present not in period)
+
+    def together(self, ready: Sequence[Period], present: int) -> Sequence[Period]:
+        """Returns the first of some periods that lie close together. A present or a failed period stays alone."""
+        since, until = ready[0].since, ready[0].until
+        gap = GAP_MAX * (until - since)
+        for count, period in enumerate(ready):
+            if present in period or period in self._failures or not period.overlaps(since - gap, until + gap):
+                return ready[: max(1, count)]
+            since, until = min(since, period.since), max(until, period.until)
+        return ready
 
     def finish(self, period: Period) -> None:
         """Notes that a period needs no run any more."""

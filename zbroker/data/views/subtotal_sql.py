@@ -116,13 +116,14 @@ def _source(select: Node) -> Node:
     return table["subquery"]["node"] if table["type"] == "SUBQUERY" else table
 
 
-def _name_of(table: Node) -> str:
+def name_of(table: Node) -> str:
+    """Returns the name that qualifies the columns of a table or a subquery."""
     return str(table["alias"] or table.get("table_name") or "unnamed_subquery")
 
 
 def _name_given(select: Node, column: str) -> str:
     """Returns the name under which a SELECT gives one of its table's columns unchanged; empty if it may not."""
-    table = _name_of(select["from_table"]).casefold()
+    table = name_of(select["from_table"]).casefold()
     for item in select["select_list"]:
         if [name.casefold() for name in item.get("column_names", ())] in ([column], [table, column]):
             return str(item["alias"]).casefold() or column
@@ -139,7 +140,7 @@ class _Rewriter:
         self._connection = connection
         self._syntax = Syntax(connection)
         self._select = select
-        self.table = identifier(_name_of(select["from_table"]))
+        self.table = identifier(name_of(select["from_table"]))
 
     def text(self, select: Node) -> str:
         """Returns a query as SQL."""

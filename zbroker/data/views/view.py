@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import math
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
 import duckdb
@@ -21,9 +21,11 @@ from zbroker.data.views.output import NewProducer
 from zbroker.data.views.periods import Periods
 from zbroker.data.views.result import Rows
 from zbroker.data.views.runs import Runs
+from zbroker.data.views.schedule import next_count
 from zbroker.data.views.split_check import SplitCheck
 from zbroker.data.views.writer import Replaced, Writer
 from zbroker.errors import InvalidRequest, MessageTooLarge
+from zbroker.formats.times import now_ms
 
 __all__ = ["Messages", "Replaced", "View"]
 
@@ -64,6 +66,8 @@ class View:
         self._messages = messages
         self._on_progress = on_progress
         self._was_stored = False
+        self._count = 1
+        """How many periods are computed and written together."""
         self._periods = periods = Periods(query, definition)
         self._runs = Runs(query, definition, periods)
         self._check = SplitCheck(query, definition, periods)
@@ -289,36 +293,46 @@ class View:
 
     def _run_periods(self, rows: Rows, complete: Period) -> None:
         deadline = time.monotonic() + SLICE_S
-        for runs, period in enumerate(self._periods.ready(complete)):
-            # The present period comes first and may be due in every turn, so it must not use up the turn.
-            if runs >= 2 and time.monotonic() > deadline:
-                return
-            self._run_period(rows, period)
+        ready = self._periods.ready(complete)
+        runs = 0
+        # The present period comes first and may be due in every turn, so it must not use up the turn.
+        while ready and (runs < 2 or time.monotonic() <= deadline):
+            ready = ready[self._run_together(rows, self._periods.schedule.together(ready[: self._count], now_ms())) :]
+            runs += 1
 
-    def _run_period(self, rows: Rows, period: Period) -> None:
+    def _run_together(self, rows: Rows, periods: Sequence[Period]) -> int:
+        """Computes and writes the first of some periods, and returns how many are done or have failed."""
         began = time.monotonic()
         self._on_progress()
         try:
-            self._runs.compute(rows, period)
+            done = self._runs.compute(rows, periods, began + SLICE_S)
         except InvalidRequest as error:
-            if not self.is_proven:
+            if not self.is_proven and len(periods) == 1:
                 raise
-            self._fail(period, error, began)
-            return
+            return self._fail(periods, error, began)
         self._on_progress()
         try:
-            self._writer.write(rows, period)
+            self._writer.write(rows, done)
         except MessageTooLarge as error:
-            self._fail(period, error, began)
-            return
-        self._periods.schedule.finish(period)
+            return self._fail(done, error, began)
+        for period in done:
+            self._periods.schedule.finish(period)
         self._check.has_news = True
+        if len(done) == self._count or time.monotonic() > began + 2 * SLICE_S:
+            self._count = next_count(len(done), time.monotonic() - began, 2 * SLICE_S)
+        return len(done)
 
-    def _fail(self, period: Period, error: Exception, began: float) -> None:
+    def _fail(self, periods: Sequence[Period], error: Exception, began: float) -> int:
+        """Returns how many periods have failed. Of several periods, it is not known yet which one is to blame."""
+        self._count = 1
+        if len(periods) > 1:
+            return 0
+        [period] = periods
         if (calendar := self._periods.calendar) is not None:
             error = InvalidRequest(f"in the {self._definition.each} from {calendar.describe(period.since)}: {error}")
         now = time.monotonic()
         self._periods.schedule.fail(period, error, now - began, now)
+        return 1
 
 
 @contextlib.contextmanager

@@ -221,20 +221,21 @@ class Writer:
         if self._awaited is None:
             self._awaited = (offsets_of(self._query.feeds), set(self._periods.schedule.due))
 
-    def write(self, rows: Rows, period: Period) -> None:
-        """Makes a period's rows equal those of its last run."""
+    def write(self, rows: Rows, periods: Sequence[Period]) -> None:
+        """Makes some periods' rows equal those of their last run."""
+        schedule = self._periods.schedule
+        since = min(period.since for period in periods)
         with explaining_errors():
-            output = self.take_over(rows.layout, period.since)
+            output = self.take_over(rows.layout, since)
         # Without records of its own, a period's old rows may be all that is left of a deleted topic.
         # A row that the present records give is written all the same, or those records would silently not count.
-        kept_below = 0 if self._periods.schedule.has_records(period) else self.progress.final_rows.first_offset
+        kept = [period for period in periods if not schedule.has_records(period)]
         with self._writing():
-            if self._periods.schedule.is_partial:  # the output would otherwise read all of its rows
-                oldest = min(one.since for one in (period, *self._periods.schedule.due))
-                output.read_back_to(oldest, self._periods.final_before())
-            output.write(rows, period, self._periods.final_before(), kept_below)
+            if schedule.is_partial:  # the output would otherwise read all of its rows
+                output.read_back_to(min([since, *(one.since for one in schedule.due)]), self._periods.final_before())
+            output.write(rows, periods, self._periods.final_before(), kept, self.progress.final_rows.first_offset)
         if self._awaited is not None:
-            self._awaited[1].discard(period)
+            self._awaited[1].difference_update(periods)
 
     def delete_lost_periods(self) -> None:
         """Deletes the rows of the periods that a restore or an erasure has emptied. The copies must be complete."""

@@ -1,0 +1,135 @@
+"""Finds the columns of a result whose values each stand for separate records of one table. Pure.
+
+With `_key as oven`, a row may rest only on the records of its own oven, or may compare it with all ovens. The syntax
+decides, and any doubt counts as the latter.
+"""
+
+from __future__ import annotations
+
+import copy
+import json
+from collections import Counter
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from zbroker.data.queries.expressions import column_of, function_of
+from zbroker.data.queries.sent_values.call_site import is_aggregate
+from zbroker.data.queries.sent_values.syntax import column
+from zbroker.data.queries.statement import Node, TablePath, nodes_in
+from zbroker.data.views.default_key import is_same
+from zbroker.data.views.subtotal_sql import UNNESTING, name_of
+
+
+class Origin(NamedTuple):
+    """An expression over one column of a table. A row rests only on the records for which it gives the row's value."""
+
+    table: Node
+    column: str
+    expression: Node
+
+
+def path_of(table: Node) -> TablePath:
+    """Returns the name by which a query reads a table."""
+    return tuple(table["qualified_name"]["path"])
+
+
+def find_origin(query: Node, name: str) -> Origin | None:
+    """Returns where a result's column comes from; None if a row may rest on records with other values.
+
+    The query reads that table only once, unless it also has another name for it. It may read other tables in any way.
+    """
+    nodes = list(nodes_in(query))
+    if any(function_of(node) in ("query", "query_table") for node in nodes):
+        return None
+    reads = Counter(_folded(node) for node in nodes if node.get("type") == "BASE_TABLE")
+    found = Origin({}, name.casefold(), column(name))
+    defined: dict[str, Node] = {}
+    while (step := _step_down(query, found)) is not None:
+        found, table = step, step.table
+        defined |= {entry["key"].casefold(): entry["value"] for entry in query["cte_map"]["map"]}
+        if table["type"] == "SUBQUERY":
+            query = table["subquery"]["node"]
+        elif reads[_folded(table)] > 1:
+            break
+        elif (inner := defined.get(_folded(table))) is None:
+            return found
+        elif inner["aliases"]:
+            break
+        else:
+            query = inner["query_node"]
+    return None
+
+
+def _folded(table: Node) -> str:
+    return ".".join(path_of(table)).casefold()
+
+
+def _step_down(select: Node, outer: Origin) -> Origin | None:
+    """Returns an expression over a SELECT's result as one over its first table."""
+    if select["type"] != "SELECT_NODE" or select["sample"] or len(select["group_sets"]) > 1:
+        return None
+    if any(one["type"] != "ORDER_MODIFIER" and one.get("distinct_on_targets") != [] for one in select["modifiers"]):
+        return None
+    table = _first_table(select["from_table"])
+    if table is None or (item := _item_named(select, outer.column, name_of(table).casefold())) is None:
+        return None
+    # An item without aggregates has one value for all records of a group, or else DuckDB would refuse the query.
+    if any(is_aggregate(node) or node.get("class") in ("WINDOW", "SUBQUERY", "STAR") for node in nodes_in(item)):
+        return None
+    columns = {_column_in(node, table) for node in nodes_in(item) if column_of(node)}
+    if len(columns) != 1 or not (read := columns.pop()):
+        return None
+    expression = copy.deepcopy(outer.expression)
+    for node in list(filter(column_of, nodes_in(expression))):
+        node.clear()
+        node.update(copy.deepcopy(item))
+    own = nodes_in(select | {"from_table": None, "cte_map": None})
+    for window in (node for node in own if node.get("class") == "WINDOW"):
+        parts = [item if _is_alias(part, item, select) else part for part in window["partitions"]]
+        parts = [part for part in parts if all(_column_in(one, table) for one in nodes_in(part) if column_of(one))]
+        if not any(is_same(part, one) for part in parts for one in (item, expression)):
+            return None
+    for node in filter(column_of, nodes_in(expression)):
+        node["column_names"] = [read]
+    return Origin(table, read, expression)
+
+
+def _first_table(table: Node) -> Node | None:
+    """Returns the table in FROM of which each joined row has exactly one record, whatever the other records are."""
+    while table["type"] == "JOIN" and not (table["sample"] or table["alias"]):
+        if table["join_type"] not in ("INNER", "LEFT", "SEMI", "ANTI") or table["ref_type"] == "POSITIONAL":
+            return None
+        table = table["left"]
+    is_plain = table["type"] in ("BASE_TABLE", "SUBQUERY") and not (table["sample"] or table["column_name_alias"])
+    return table if is_plain else None
+
+
+def _item_named(select: Node, name: str, table: str) -> Node | None:
+    """Returns the expression of the first column with a name. A `*` may have any name."""
+    for item in select["select_list"]:
+        if (item["alias"].casefold() or column_of(item)) == name:
+            named: Node = item
+            return named
+        if any(node.get("class") == "STAR" or function_of(node) in UNNESTING for node in nodes_in(item)):
+            is_all = item["class"] == "STAR" and not item["columns"] and item["relation_name"].casefold() in ("", table)
+            is_changed = item["alias"] or name in json.dumps(item, ensure_ascii=False).casefold()
+            return column(name) if is_all and not is_changed else None
+    return None
+
+
+def _column_in(node: Node, table: Node) -> str:
+    """Returns the name of a column; empty if it names another table, or is a member of an object."""
+    qualifiers = [name.casefold() for name in node["column_names"][:-1]]
+    return column_of(node) if qualifiers in ([], [name_of(table).casefold()]) else ""
+
+
+def _is_alias(node: Node, item: Mapping[str, str], select: Node) -> bool:
+    """Returns whether a node means an item by its alias. Only GROUP BY can prove that no field has that name."""
+    groups = select["group_expressions"]
+    if [name.casefold() for name in node.get("column_names", ())] != [item["alias"].casefold()]:
+        return False
+    read = {column_of(one) for one in nodes_in(item)} - {""}
+    is_grouped_otherwise = any(
+        group["class"] == "CONSTANT" or read & set(map(column_of, nodes_in(group))) for group in groups
+    )
+    return any(is_same(group, node) for group in groups) and not is_grouped_otherwise
