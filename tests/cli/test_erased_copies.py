@@ -3,8 +3,6 @@
 import contextlib
 import re
 import shlex
-import subprocess
-import sys
 
 import pytest
 from click.testing import CliRunner
@@ -127,30 +125,32 @@ def test_a_running_view_is_named_only_if_it_fails(admin):
     assert "live keeps its old rows until it works again" in said
 
 
-def test_it_names_a_view_with_final_rows_and_its_advice_removes_them(admin, tmp_path):
+def test_it_names_only_the_views_that_keep_final_rows(admin):
     topic = Topic(admin, partitions=1)
     with Producer(admin.address, serializer="json") as producer:
         for day, key in (1, "gone"), (1, "oven 'b'"), (2, "oven 'b'"), (2, "a"), (5, "oven 'b'"), (6, "a"), (7, "a"):
             producer.send(topic.name, {"n": 1}, key, timestamp=1_700_000_000_000 + day * 86_400_000).result(PATIENCE)
     sql = f"""select _key as k, date_trunc('hour', _timestamp) as hour, sum(n) from "{topic.name}" group by all"""
-    options = [sql, "--each", "hour", "--time-zone", "UTC", "--until-end"]
-    run(admin, "view", "run", "hourly", *options)
+    options = ["--each", "hour", "--time-zone", "UTC", "--until-end"]
+    views = {"hourly": sql, "totals": sql.replace("_key as k, ", "")}
+    for name, text in views.items():
+        run(admin, "view", "run", name, text, *options)
     admin.delete_records(topic.name, 0, 4)
-    for name in "hourly", "younger":
-        run(admin, "view", "run", name, *options)
+    for name, text in (views | {"younger": views["totals"]}).items():
+        run(admin, "view", "run", name, text, *options)
 
     def advice(*selection, status=0):
-        return re.findall(r"the view (\S+) keeps its final rows.*run `(.*)`", topic.erase(*selection, status=status))
+        return re.findall(r"the view (\S+) keeps the final.*`zbroker (.*)`", topic.erase(*selection, status=status))
 
     assert not advice("--from", "2023-11-21T00:00:00Z")
     assert advice("--record-key", "gone", status=1)
     [(name, command)] = advice("--record-key", "oven 'b'")
-    assert name == "hourly"
-    lines = run(admin, "table", "list", name).splitlines(keepends=True)
-    (tmp_path / "rows.txt").write_text("".join(line for line in lines if "oven" in line))
-    command = command.replace("-0 zbroker", f"-0 {shlex.quote(sys.executable)} -m zbroker")
-    subprocess.run(["sh", "-c", command], cwd=tmp_path, check=True)
-    assert run(admin, "query", "select distinct k from hourly order by k", "--csv").split() == ["k", "a", "gone"]
+    assert name == "totals"
+    run(admin, "view", "run", "hourly", sql, *options)
+    assert run(admin, "query", "select distinct k from hourly", "--csv").split() == ["k", "a"]
+    key = run(admin, "table", "list", name).partition("=")[0]
+    run(admin, *(key if word == "KEY" else word for word in shlex.split(command)))
+    assert key not in run(admin, "table", "list", name)
 
 
 def stored(name, *inputs, definition=None, is_cut=False):

@@ -63,7 +63,7 @@ async def find_copies(before: messages.Topic, period: Period, connection: Mappin
     for view in views:
         if (times := erased_views.final_times(view, topic, period, now_ms())) and await _may_have_rows(view, times):
             warnings.append(
-                f"the view {view.topic.name} keeps its final rows, which may count erased records; "
+                f"the view {view.topic.name} keeps the final rows that may count both erased and other records; "
                 f"{advise_on_final_rows(view.topic.name, **connection)}"
             )
     if silent:

@@ -193,23 +193,68 @@ def test_a_view_has_no_rows_once_all_records_are_erased(site, days, sql, options
     assert compactions(site) == 1
 
 
-def test_final_rows_stay_and_are_reported_if_the_erasure_overlaps_them(site, days):
-    site.send({"n": 10}, at=FIRST + 3 * DAY + 1)
-    running = site.start(DAILY, each="day")
+def expire(site, running=None):
+    """Deletes the first four days, and returns the rows."""
+    site.admin.delete_records(site.t, 0, 5)
+    if running:
+        running.until(lambda: running.worker._jobs[site.v].view.progress.final_rows.floors)
+    return site.rows()
+
+
+def test_final_rows_with_other_keys_stay_and_are_reported_if_the_erasure_overlaps_them(site, days):
+    running = site.start("select _timestamp::date as day, sum(n)::int as n from T group by all", each="day")
     running.settle()
-    before = site.rows()
-    site.admin.delete_records(site.t, 0, 4)
+    before = expire(site, running)
     erase(site, since=FIRST + 5 * DAY)
     running.until(lambda: compactions(site) == 1)
-    assert (len(site.rows()), running.worker.troubles) == (len(before) - 1, {})
+    assert (site.rows(), running.worker.troubles) == (before[:5], {})
     erase(site, keys=[NAME])
     assert "are final and may still count them" in str(running.trouble(site.v))
-    last_final = str(site.query(f"select epoch_ms({FIRST + 3 * DAY})::date as day")[0]["day"])
-    assert site.rows() == [row for row in before if row["k"] == "a" or row["day"] <= last_final]
-    assert "--record-key=" in running.worker.troubles[site.v].cause
-    erase(site, "V", keys={record.key for record in site.records() if NAME.encode() in record.key})
-    running.until(lambda: not running.worker.troubles)
-    assert NAME not in str(site.rows())
+    assert site.rows()[:4] == before[:4]
+    erase(site, "V", keys=[before[0]["day"]])
+    site.send({"n": 1}, at=FIRST + 6 * DAY)
+    running.until(lambda: site.rows()[-1]["n"] == 1)
+    assert "are final" in running.worker.troubles[site.v].cause
+
+
+@pytest.mark.parametrize("state", ["running", "stopped", "all expired"])
+def test_the_final_rows_of_an_erased_key_are_deleted(site, days, state):
+    running = site.start(DAILY, each="day")
+    running.settle()
+    before = expire(site, running)
+    if state != "running":
+        running.worker._jobs[site.v].view.finish()
+        running.worker.close()
+    erase(site, keys=["a"])
+    if state == "all expired":
+        site.send({"n": 1}, key="never counted", at=FIRST)
+        site.admin.delete_records(site.t, 0, 9)
+    running = running if state == "running" else site.start(DAILY, each="day")
+    running.until(lambda: compactions(site))
+    assert site.rows() == [row for row in before if row["k"] == NAME]
+    assert "erased" not in str(running.worker.troubles)
+
+
+@pytest.mark.parametrize(("cut", "margin", "left"), [(0, 0, [1, 4, 5]), (1, 0, [1, 3, 4, 5]), (0, 1, [1, 2, 3, 4, 5])])
+def test_a_final_row_is_deleted_only_if_the_erased_period_has_all_its_records(site, days, cut, margin, left):
+    site.refresh(DAILY, each="day", margin=margin)
+    expire(site)
+    erase(site, keys=["a"], since=FIRST + DAY, until=FIRST + 3 * DAY - cut)
+    assert ("are final" in site.refresh(DAILY, each="day", margin=margin)) == bool(cut or margin)
+    assert [row["n"] for row in site.rows() if row["k"] == "a"] == left
+
+
+@pytest.mark.parametrize("deleted_below", [5, 9])
+def test_a_final_row_with_a_record_from_after_the_erasure_stays(site, days, deleted_below):
+    site.refresh(DAILY, each="day")
+    erase(site, keys=["a"])
+    site.send({"n": 77}, at=FIRST)
+    with mock.patch.object(output.Output, "compact", side_effect=InvalidRequest("no room")):
+        site.refresh(DAILY, each="day")
+    site.admin.delete_records(site.t, 0, deleted_below)
+    site.refresh(DAILY, each="day")
+    assert compactions(site) == 1
+    assert [row["n"] for row in site.rows() if row["k"] == "a"] == [77]
 
 
 def test_a_worker_that_dies_before_the_compaction_leaves_it_to_the_next(site, days):

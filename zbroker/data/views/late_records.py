@@ -57,17 +57,13 @@ class Losses:
         self._may_have_late_records = True
 
     def note_final_rows(self, view: str, source: str, open_from: int) -> None:
-        """Notes that final rows overlap an erasure."""
+        """Notes that final rows may count erased records."""
         assert self._periods.calendar is not None
         self._note(
             "erased",
-            f"records of {source} were erased, but the rows before {self._periods.calendar.describe(open_from)} are "
+            f"records of {source} were erased, but rows before {self._periods.calendar.describe(open_from)} are "
             f"final and may still count them; {advise_on_final_rows(view)}",
         )
-
-    def forget_final_rows(self) -> None:
-        """Ends the report of `note_final_rows`, once somebody has followed its advice."""
-        self._found.pop("erased", None)
 
     def note_done(self, inputs: Iterable[Feed]) -> None:
         """Notes the records that are in the rows, so that they are not late when their period becomes final."""

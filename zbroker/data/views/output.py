@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 import re
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 import duckdb
 import pyarrow as pa
@@ -190,7 +190,7 @@ class Output:
             """,
             [[period.since for period in periods], [period.until for period in periods]],
         )
-        self._send(f"select key, time, null, {literal(self.layout)} from {_CHANGES} order by time, key")
+        self._send_deletions()
         self._connection.execute(f"delete from {self._shown} where key in (select key from {_CHANGES})")
         self._connection.execute(f"drop table {_CHANGES}")
 
@@ -201,13 +201,22 @@ class Output:
             self._adopt(open_from)
             self._known_from = since
 
-    def row_times(self, period: Period) -> Iterator[int]:
-        """Yields the time of each record of a period's rows."""
+    def delete_final(self, times: Mapping[bytes, int]) -> None:
+        """Deletes final rows in one transaction, given their keys and times."""
+        self._connection.execute(
+            f"create or replace temp table {_CHANGES} as select unnest(?::text[]) as key, unnest(?::int8[]) as time",
+            [[key.decode() for key in times], list(times.values())],
+        )
+        self._send_deletions()
+        self._connection.execute(f"drop table {_CHANGES}")
+
+    def records_in(self, period: Period) -> Iterator[tuple[int, Record]]:
+        """Yields each record of a period's rows, with the row's time."""
         stamps = _stamps_of(period)
         for number, end in enumerate(self._ends()):
             reader = LogReader(self._client, self.topic, number, end.log_start_offset, lambda _: None, period=stamps)
             for records in reader.pieces(end.high_watermark):
-                yield from (row_time for _, row_time in map(_layout_and_time, records) if row_time in period)
+                yield from ((at, record) for record in records if (at := _layout_and_time(record)[1]) in period)
                 self._on_progress()
 
     def compact(self, erasure_id: str) -> None:
@@ -377,6 +386,9 @@ class Output:
                 self._on_progress()
         self.written += count
         return count
+
+    def _send_deletions(self) -> None:
+        self._send(f"select key, time, null, {literal(self.layout)} from {_CHANGES} order by time, key")
 
     def _all_of(self, changes: Iterable[_Change]) -> Iterator[_Change]:
         while changes:

@@ -61,6 +61,7 @@ class Progress:
         refreshed_at: see `Note`.
         worker: see `Note`.
         is_numbered: see `Note`.
+        is_by_key: see `Note`.
         has_basis: whether the next note will have a basis.
     """
 
@@ -72,7 +73,7 @@ class Progress:
         self.turn: int | None = None
         self.refreshed_at = 0
         self.worker: WorkerState = ""
-        self.is_numbered = False
+        self.is_numbered = self.is_by_key = False
         self.has_basis = False
         self._client = client
         self._name = name
@@ -176,7 +177,14 @@ class Progress:
         basis = topics.fetch_basis(places)
         worker = self._noted_worker()
         note = encode_note(
-            self._definition, self.turn, self.refreshed_at, restores, worker, basis, is_numbered=self.is_numbered
+            self._definition,
+            self.turn,
+            self.refreshed_at,
+            restores,
+            worker,
+            basis,
+            is_numbered=self.is_numbered,
+            is_by_key=self.is_by_key,
         )
         metadata |= {feed.topic.name: note for feed in topics.inputs}
         offsets = [

@@ -14,6 +14,7 @@ from zbroker.data.queries.session import explaining_errors
 from zbroker.data.views import rules
 from zbroker.data.views.basis import Basis, Fingerprints, find_basis, find_later_rows
 from zbroker.data.views.definition import Definition
+from zbroker.data.views.erased_finals import Counted, find_key_column, find_unmixed_until, sort_final_rows
 from zbroker.data.views.erasures import compaction_id, last_followed, period_of, unfollowed
 from zbroker.data.views.feed import Feed
 from zbroker.data.views.feeds import Feeds
@@ -22,6 +23,7 @@ from zbroker.data.views.live_query import LiveQuery
 from zbroker.data.views.output import NewProducer, Output, create_topic, find_layout
 from zbroker.data.views.periods import Periods
 from zbroker.data.views.progress import Offsets, Progress, Topics, offsets_of
+from zbroker.data.views.readers import join_periods
 from zbroker.data.views.result import Rows
 from zbroker.errors import InvalidRequest, MessageTooLarge, TopicChanged, UnknownTopic
 from zbroker.formats.times import now_ms
@@ -74,6 +76,10 @@ class Writer:
         """Each input's last erasure, as of the last refresh."""
         self._followed: set[str] = set()
         """The ids of the compactions that this worker has asked for."""
+        self._key_column = ""
+        """See `find_key_column`; as of the last turn."""
+        self._counted = Counted({}, 0)
+        """What the last worker has committed."""
         self._awaited: tuple[Offsets, set[Period]] | None = None
         """Offsets that are done once some periods are."""
         self._unread_while_replaced: Offsets = {}
@@ -89,6 +95,8 @@ class Writer:
         self.progress.look()
         if not self.has_taken_over:
             self._prepare_resume()
+            if (note := self.progress.note) is not None:
+                self._counted = Counted(self.progress.committed, note.refreshed_at)
 
     def _prepare_resume(self) -> None:
         progress = self.progress
@@ -121,7 +129,7 @@ class Writer:
                 return
         times = find_later_rows(self._feeds.client, topic, range(first, ends.offset), rows.layout)
         if times is not None:
-            periods.resume(offsets, times.union(*map(output.row_times, erased)), erased)
+            periods.resume(offsets, times.union(at for period in erased for at, _ in output.records_in(period)), erased)
 
     def look(self) -> None:
         """Notices a newer worker, and a topic that was deleted or restored."""
@@ -143,9 +151,6 @@ class Writer:
                 if topic.topic_id != self.output.topic.topic_id:
                     raise TopicChanged(self._name)
                 rules.check_output(topic, self._definition)
-                # An input's erasure begins a new turn, so these erasures of rows are later.
-                if not all(one.is_compaction for one in topic.erasures[len(self.output.topic.erasures) :]):
-                    self.losses.forget_final_rows()
             except (UnknownTopic, TopicChanged):
                 self.close()
         self.looked_at = time.monotonic()
@@ -172,6 +177,8 @@ class Writer:
         rules.check_output(topic, self._definition)
         client.check_write_right(self._name)
         output = Output(self._feeds.cache, self._query.connection, client, topic, layout, self._on_progress)
+        self._key_column = find_key_column(self._query, self._periods.limited) if self._definition.each else ""
+        self.progress.is_by_key = bool(self._key_column)
         read_from = since if self.progress.is_stored else EARLIEST
         try:
             output.take_over(self._new_producer, read_from, self._periods.final_before())
@@ -214,6 +221,7 @@ class Writer:
             output.delete_outside([], self.progress.final_rows.first_offset if split else 0, open_from)
             self.progress.commit(self._topics(output))  # its offset in the topic would keep the tombstones
             self._follow_erasures(output)
+            self.progress.commit(self._topics(output))  # and so for those of final rows
         self.close()
 
     def await_due_periods(self) -> None:
@@ -317,17 +325,33 @@ class Writer:
             if not (erasures := self._unfollowed(feed, output.topic)):
                 continue
             open_from = periods.schedule.open_from()
-            if periods.calendar is not None and open_from > EARLIEST:
-                erased = map(period_of, erasures) if feed in periods.split_feeds else [ALWAYS]
-                final = [periods.rows_seeing(period) & Period(until=open_from) for period in erased]
-                if any(True for period in final if period.since < period.until for _ in output.row_times(period)):
-                    self.losses.note_final_rows(self._name, feed.topic.name, open_from)
+            if periods.calendar and open_from > EARLIEST and self._erase_final_rows(output, feed, erasures, open_from):
+                self.losses.note_final_rows(self._name, feed.topic.name, open_from)
             try:
                 output.compact(compaction_id(erasures[-1]))
             except InvalidRequest as error:  # the rows are right, so the view goes on
                 self._warn(f"earlier versions of the rows stay until the next compaction, since {error}")
             self._followed.add(compaction_id(erasures[-1]))
             self._feeds.cache.needs_new_file = True
+
+    def _erase_final_rows(
+        self, output: Output, feed: Feed, erasures: Sequence[messages.Erasure], open_from: int
+    ) -> bool:
+        """Deletes the final rows whose records are all erased, and returns whether others may count erased records."""
+        periods = self._periods
+        is_split = feed in periods.split_feeds
+        erased = map(period_of, erasures) if is_split else [ALWAYS]
+        final = join_periods(periods.rows_seeing(period) & Period(until=open_from) for period in erased)
+        output.wait_for_readers()
+        rows = (row for period in final for row in output.records_in(period))
+        if not (final and is_split and self._key_column) or len(output.topic.partitions) > 1:
+            return any(rows)
+        limits = [(one, find_unmixed_until(self._feeds.client, feed.topic, one, self._counted)) for one in erasures]
+        first_offset = self.progress.final_rows.first_offset
+        times, has_others = sort_final_rows(rows, self._key_column, limits, periods, first_offset)
+        with self._writing():
+            output.delete_final(times)
+        return has_others
 
     def _resume_counting(self, output: Output) -> None:
         """Goes on from the last worker's offsets, and logs the restores that it has not seen."""

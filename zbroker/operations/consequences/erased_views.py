@@ -76,7 +76,7 @@ def awaited_inputs(view: StoredView, behind: Iterable[StoredView]) -> list[str]:
 
 
 def final_times(view: StoredView, erased: messages.Topic, period: Period, now: int) -> Period | None:
-    """Returns the times of a view's final rows that may count erased records of a period; None if there are none.
+    """Returns the times of a view's final rows that may keep erased records of a period; None if there are none.
 
     Only a worker has the view's calendar, so this takes each period to be as long as the longest.
     """
@@ -88,6 +88,8 @@ def final_times(view: StoredView, erased: messages.Topic, period: Period, now: i
         return None
     if erased.topic_id not in view.inputs or erased.name in definition.whole:
         period = ALWAYS
+    elif view.note.is_by_key and period == ALWAYS and erased.settings["cleanup"] == "delete":
+        return None  # the worker deletes them
     length = rules.LONGEST_MS[definition.each]
     since = period.since - definition.margin - length + 1
     until = min(min(period.until + length, floor) + definition.margin, now)
