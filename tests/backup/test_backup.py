@@ -389,7 +389,7 @@ def test_a_topic_that_was_deleted_comes_back_beside_the_others(source: NodeProce
     mistyped = run(source, *command[1:-1], "salse")
     assert mistyped.stderr == (
         "zbroker: error: no topic in the backup matches 'salse' (did you mean 'sales'?); "
-        "name one that it has: prices, sales\n"
+        "name one that it has: prices and sales\n"
     )
     assert run(source, *command[1:]).returncode == 0
     assert records(source.servers, "sales") == before

@@ -13,8 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from zbroker.backup.app_logs import app_of
-from zbroker.backup.topic_choice import join_names
-from zbroker.base.text import command_line
+from zbroker.base.text import command_line, join_names
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.table.table import KeyValueTable
 from zbroker.errors import OffsetOutOfRange, ZBrokerError

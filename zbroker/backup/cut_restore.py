@@ -9,8 +9,7 @@ from operator import itemgetter
 
 from zbroker.backup.app_logs import app_of
 from zbroker.backup.manifest import OUTSIDE_CUT, SavedPartition, SavedTopic
-from zbroker.backup.topic_choice import join_names
-from zbroker.base.text import format_count
+from zbroker.base.text import format_count, join_names
 from zbroker.protocol.batch import iter_batches
 from zbroker.protocol.markers import blank
 from zbroker.shared.mqtt.routes import STATE_TOPIC

@@ -39,8 +39,9 @@ from zbroker.backup.manifest import Manifest, SavedFile, SavedOffset, SavedParti
 from zbroker.backup.parallel import run_parallel
 from zbroker.backup.queues import QueueRestore, removed_below
 from zbroker.backup.service_stops import restore_stops
-from zbroker.backup.topic_choice import NAMED_MAX, choose_topics, join_names, note_earlier_topics
+from zbroker.backup.topic_choice import NAMED_MAX, choose_topics, note_earlier_topics
 from zbroker.backup.users import users_to_restore
+from zbroker.base.text import join_names
 from zbroker.base.units import parse_size
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.errors import (

@@ -7,11 +7,11 @@ A backup has several topics of one name if the topic was deleted and created aga
 from __future__ import annotations
 
 import difflib
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 from zbroker.backup.manifest import Manifest, SavedTopic
-from zbroker.base.text import command_line, format_count
+from zbroker.base.text import command_line, format_count, join_names
 from zbroker.client.topic_patterns import matches
 from zbroker.errors import InvalidRequest, UnknownTopic
 
@@ -45,7 +45,7 @@ def choose_topics(manifest: Manifest, patterns: list[str], *, removed: bool) -> 
             near = difflib.get_close_matches(pattern, names, n=1)
             meant = f" (did you mean {near[0]!r}?)" if near else ""
             raise UnknownTopic(
-                f"no topic in the backup matches {pattern!r}{meant}; name one that it has: {join_names(names)}"
+                f"no topic in the backup matches {pattern!r}{meant}; name one that it has: {join_names(sorted(names))}"
             )
     return [found[name] for name in sorted(found)]
 
@@ -64,13 +64,6 @@ def note_earlier_topics(manifest: Manifest, patterns: list[str], folder: Path) -
                     f"{format_count(count, 'record')}; to restore that topic instead, run `{command}` while the "
                     f"cluster has no topic {name}"
                 )
-
-
-def join_names(names: Iterable[str]) -> str:
-    """Returns the first few names, and the number of the others."""
-    unique = sorted(set(names))
-    more = f" and {len(unique) - NAMED_MAX} more" if len(unique) > NAMED_MAX else ""
-    return (", ".join(unique[:NAMED_MAX]) or "none") + more
 
 
 def _exact_name(topic: SavedTopic) -> str:

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import re
 import shlex
+from collections.abc import Iterable
 
 from zbroker.base.system import WINDOWS
 
 NULL_DEVICE = "NUL" if WINDOWS else "/dev/null"
 END_OF_INPUT = "Ctrl-Z and Enter" if WINDOWS else "Ctrl-D"
+NAMED_MAX = 10
 CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069\ufeff\ud800-\udfff]")
 """Control characters (C0 and C1), line separators, and characters that change the direction of the text after them."""
 _PLAIN_ON_WINDOWS = re.compile(r"[\w.:/\\+-][\w.:/\\+~-]*")
@@ -115,6 +117,18 @@ def format_count(number: int, noun: str) -> str:
     """
     plural = "es" if noun.endswith("ch") else "s"
     return f"{number:,} {noun}{'' if number == 1 else plural}"
+
+
+def join_names(names: Iterable[str]) -> str:
+    """Returns the first names as a list in a sentence, and counts the others.
+
+    >>> join_names("abca"), join_names("abcdefghijkl"), join_names([])
+    ('a, b and c', 'a, b, c, d, e, f, g, h, i, j and 2 more', 'none')
+    """
+    words = list(dict.fromkeys(names))
+    if len(words) > NAMED_MAX:
+        words[NAMED_MAX:] = [f"{len(words) - NAMED_MAX:,} more"]
+    return " and ".join(filter(None, (", ".join(words[:-1]), *words[-1:]))) or "none"
 
 
 def format_size(size: float) -> str:

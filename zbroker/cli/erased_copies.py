@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
+from zbroker.base.text import join_names
 from zbroker.client.admin import group_operations
 from zbroker.client.admin.operations import ask, send_all
 from zbroker.client.admin.requests import AdminRequest, GroupCoordinator
 from zbroker.client.admin.selected_records import list_ends, offsets_below, scan
 from zbroker.client.periods import Period
 from zbroker.data.views.erasures import advise_on_final_rows
+from zbroker.data.views.rules import source_of
 from zbroker.errors import Forbidden, ZBrokerError
 from zbroker.formats.times import now_ms
 from zbroker.operations.consequences import erased_views
@@ -24,7 +26,6 @@ from zbroker.shared.celery_layout import SHARED_KINDS, possible_namespaces, shar
 from zbroker.shared.lag import LOAD_PREFIX
 from zbroker.shared.topics import APP_TOPIC_PREFIX
 
-NAMED_MAX = 10
 GROUPS_TOGETHER = 200
 
 Groups = Mapping[str, Sequence[messages.GroupOffset]]
@@ -139,7 +140,7 @@ async def _may_have_rows(view: StoredView, times: Period) -> bool:
 async def _may_have_archive(view: StoredView, topics: Sequence[messages.Topic]) -> bool:
     """Returns whether a view may need an archive, which the cluster does not store, for records that the log lacks."""
     inputs = [topic for topic in topics if topic.topic_id in view.inputs]
-    if erased_views.has_expiring_input(view, inputs):
+    if any(source_of(topic, is_archived=False).expires for topic in inputs):
         return True
     try:
         return any([end.log_start_offset for topic in inputs for end in await list_ends(topic)])  # noqa: C419
@@ -198,11 +199,3 @@ def describe_replicas(topic: messages.Topic, nodes: Sequence[messages.Node]) -> 
     if topic.erasing:
         parts.append("`zbroker cluster status` shows erasure_pending if that stalls")
     return "; ".join(parts)
-
-
-def join_names(names: Iterable[str]) -> str:
-    """Returns the first names as a list in a sentence, and counts the others."""
-    words = list(names)
-    if len(words) > NAMED_MAX:
-        words[NAMED_MAX:] = [f"{len(words) - NAMED_MAX:,} more"]
-    return " and ".join(filter(None, (", ".join(words[:-1]), *words[-1:])))

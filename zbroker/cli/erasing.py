@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 
 import click
 
-from zbroker.base.text import format_count
-from zbroker.cli.erased_copies import Copies, describe_unreached, find_copies, join_names
+from zbroker.base.text import format_count, join_names
+from zbroker.cli.erased_copies import Copies, describe_unreached, find_copies
 from zbroker.cli.errors import error_sentence
 from zbroker.cli.formatting import format_timestamp
 from zbroker.cli.parsing import connection_options

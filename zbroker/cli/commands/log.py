@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from functools import partial
 from itertools import combinations
 from pathlib import Path
@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
-from zbroker.base.text import escape_text
+from zbroker.base.text import escape_text, join_names
 from zbroker.cli.errors import CommandGroup
 from zbroker.cli.formatting import format_count, format_seconds, format_size, format_timestamp
 from zbroker.cli.help import epilog
@@ -32,8 +32,6 @@ if TYPE_CHECKING:
 METADATA_FILES = frozenset({"vote-state", "cluster-id", "disk-tokens", "snapshot", "incoming-snapshot"})
 """Files beside the metadata log's own."""
 
-NAMED_MAX = 5
-"""Logs that an error names. The others are only counted."""
 
 _warn = partial(print_error, kind="warning")
 
@@ -307,21 +305,15 @@ def _raise_problems(found: list[VerifiedLog], pairs: list[ReplicaPair]) -> None:
     damaged = [one.folder.title for one in found if one.report.problems]
     if damaged:
         raise DataDamaged(
-            f"found problems in {len(damaged)} of {format_count(len(found), 'log')}: {_join_names(damaged)}; "
+            f"found problems in {len(damaged)} of {format_count(len(found), 'log')}: {join_names(damaged)}; "
             "start the node, which cuts off torn writes and logs what is lost, and see docs/guides/damaged-records.md"
         )
     different = [pair.title for pair in pairs if pair.result.difference is not None]
     if different:
         raise DataDamaged(
-            f"replicas differ: {_join_names(different)}; start the nodes together, so that they agree on what is "
+            f"replicas differ: {join_names(different)}; start the nodes together, so that they agree on what is "
             "committed, stop them gracefully, and verify again"
         )
-
-
-def _join_names(names: Sequence[str]) -> str:
-    names = list(dict.fromkeys(names))
-    more = f" and {len(names) - NAMED_MAX} more" if len(names) > NAMED_MAX else ""
-    return f"{', '.join(names[:NAMED_MAX])}{more}"
 
 
 # Replicas -----------------------------------------------------------------------------------------

@@ -96,11 +96,6 @@ def final_times(view: StoredView, erased: messages.Topic, period: Period, now: i
     return Period(since if since > 0 else EARLIEST, until) if since < until else None
 
 
-def has_expiring_input(view: StoredView, topics: Iterable[messages.Topic]) -> bool:
-    """Returns whether retention deletes records of a view's inputs."""
-    return any(rules.source_of(one, is_archived=False).expires for one in topics if one.topic_id in view.inputs)
-
-
 def refresh_command(view: StoredView, connection: Mapping[str, str]) -> str:
     """Returns the command that brings a view up to date, without `--archive`; empty if the definition is not known.
 
