@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import itertools
+import time
+from types import SimpleNamespace
 from unittest import mock
 
 import duckdb
@@ -45,6 +48,15 @@ def test_many_hours_take_a_few_runs(site, monkeypatch, value):
     site.refresh(sql, each="hour")
     assert site.rows() == site.query(sql)
     assert runs.call_count < 20
+
+
+def test_slow_writes_do_not_leave_single_periods(site, monkeypatch):
+    load(site, 21)
+    clock = SimpleNamespace(monotonic=itertools.count(0, 10_000).__next__, thread_time=time.thread_time)
+    monkeypatch.setattr(view, "time", clock)
+    writes = counted(monkeypatch, output.Output, "write")
+    site.refresh(HOURLY.format("avg(n)"), each="hour")
+    assert (len(site.rows()), writes.call_count) == (21, 3)
 
 
 def test_periods_that_could_affect_each_other_run_alone_and_are_written_together(site, monkeypatch):

@@ -62,7 +62,7 @@ class Runs:
         """Fills the table `FRESH` with the rows of the first of some periods, and returns those periods.
 
         Args:
-            deadline: no further run begins after this monotonic time.
+            deadline: no further run begins once the thread has used this much CPU time.
         """
         connection = self._query.connection
         if len(periods) == 1:
@@ -72,7 +72,7 @@ class Runs:
             for count, period in enumerate(periods, 1):
                 self._run(rows, period, _PART)
                 connection.execute(f"insert into {FRESH} from {_PART} where {result.within(period)}")
-                if time.monotonic() > deadline:
+                if time.thread_time() > deadline:
                     periods = periods[:count]
                     break
             connection.execute(f"drop table {_PART}")

@@ -48,7 +48,7 @@ def rest_after(cpu_seconds: float) -> float:
 
 
 def next_count(count: int, seconds: float, wanted_s: float) -> int:
-    """Returns how many periods to take together, after some periods have taken some time.
+    """Returns how many periods to take together, after some periods have taken some CPU time.
 
     >>> next_count(1, 0.01, 0.5), next_count(100, 1, 0.5), next_count(100, 0.01, 0.5), next_count(1, 9, 0.5)
     (4, 50, 256, 1)

@@ -302,10 +302,10 @@ class View:
 
     def _run_together(self, rows: Rows, periods: Sequence[Period]) -> int:
         """Computes and writes the first of some periods, and returns how many are done or have failed."""
-        began = time.monotonic()
+        began, cpu_before = time.monotonic(), time.thread_time()
         self._on_progress()
         try:
-            done = self._runs.compute(rows, periods, began + SLICE_S)
+            done = self._runs.compute(rows, periods, cpu_before + SLICE_S)
         except InvalidRequest as error:
             if not self.is_proven and len(periods) == 1:
                 raise
@@ -318,8 +318,9 @@ class View:
         for period in done:
             self._periods.schedule.finish(period)
         self._check.has_news = True
-        if len(done) == self._count or time.monotonic() > began + 2 * SLICE_S:
-            self._count = next_count(len(done), time.monotonic() - began, 2 * SLICE_S)
+        # By the clock, a busy machine or a slow flush would leave single periods, which cost the most.
+        if len(periods) > 1 or self._count == 1:
+            self._count = next_count(len(done), time.thread_time() - cpu_before, 2 * SLICE_S)
         return len(done)
 
     def _fail(self, periods: Sequence[Period], error: Exception, began: float) -> int:
