@@ -50,7 +50,7 @@ def find_unmixed_until(client: BatchClient, topic: Topic, erasure: Erasure, coun
         # A transaction's markers have offsets too.
         later = (history.record_at(offset) for offset in range(end, history.end))
         first = next((one for one in later if isinstance(one, Record) or one in ("deleted", "unreadable")), None)
-        arrival = LATEST if first is None else first.arrival if isinstance(first, Record) else EARLIEST
+        arrival = LATEST if first is None else (isinstance(first, Record) and first.arrival) or EARLIEST
         is_unread = counted.offsets.get((topic.name, topic.topic_id, number), LATEST) <= end
         times.append(max(arrival, counted.at + 1 if is_unread else EARLIEST))
     return min(times)
@@ -82,7 +82,7 @@ def sort_final_rows(
         is_known, key = _key_in(record.value, column)
         for rule, period, seeing, until in rules:
             if row_time in seeing and (rule.has_key(key) or not is_known):
-                is_older = is_known and record.offset >= first_offset and record.arrival < until
+                is_older = is_known and record.offset >= first_offset and (record.arrival or LATEST) < until
                 if is_older and covers(period, periods.records_seen_by(row_time)):
                     erased[name] = row_time
                 else:
