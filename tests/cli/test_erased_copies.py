@@ -140,9 +140,12 @@ def test_it_names_only_the_views_that_keep_final_rows(admin):
         run(admin, "view", "run", name, text, *options)
 
     def advice(*selection, status=0):
-        return re.findall(r"the view (\S+) keeps the final.*`zbroker (.*)`", topic.erase(*selection, status=status))
+        said = topic.erase(*selection, status=status)
+        assert ("cannot be computed again, in hourly\n" in said) == ("--from" not in selection)
+        return re.findall(r"the view (\S+) keeps final.*`zbroker (.*)`", said)
 
     assert not advice("--from", "2023-11-21T00:00:00Z")
+    assert [name for name, _ in advice("--from", "2023-11-01T00:00:00Z", "--record-key", "gone", status=1)] == [*views]
     assert advice("--record-key", "gone", status=1)
     [(name, command)] = advice("--record-key", "oven 'b'")
     assert name == "totals"

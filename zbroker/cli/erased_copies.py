@@ -11,8 +11,9 @@ from zbroker.client.admin import group_operations
 from zbroker.client.admin.operations import ask, send_all
 from zbroker.client.admin.requests import AdminRequest, GroupCoordinator
 from zbroker.client.admin.selected_records import list_ends, offsets_below, scan
-from zbroker.client.periods import Period
-from zbroker.data.views.erasures import advise_on_final_rows
+from zbroker.client.lineage import NO_END
+from zbroker.client.periods import ALWAYS, Period
+from zbroker.data.views.erasures import advise_on_final_rows, period_of, takes_final_rows
 from zbroker.data.views.rules import source_of
 from zbroker.errors import Forbidden, ZBrokerError
 from zbroker.formats.times import now_ms
@@ -44,12 +45,27 @@ class Copies(NamedTuple):
     view_ids: list[str]
 
 
-async def find_copies(before: messages.Topic, period: Period, connection: Mapping[str, str], *, is_new: bool) -> Copies:
+async def find_losing_views(topic: messages.Topic, erasure: messages.Erasure) -> list[str]:
+    """Returns the views that may delete final rows for an erasure."""
+    if not takes_final_rows(erasure):
+        return []
+    groups, _ = await _fetch_groups()
+    cluster = await ask(messages.Metadata(), messages.MetadataReply)
+    return [
+        view.topic.name
+        for view in erased_views.stored_views(groups, cluster.topics)
+        if erased_views.deleted_from(view, topic, erasure) < NO_END
+        and erased_views.final_times(view, topic, ALWAYS, now_ms())
+    ]
+
+
+async def find_copies(
+    before: messages.Topic, erasure: messages.Erasure, connection: Mapping[str, str], *, is_new: bool
+) -> Copies:
     """Returns a line about the replicas, and one about each kind of copy that the cluster has.
 
     Args:
         before: the topic as it was before the erasure.
-        period: the timestamps that the erasure selects.
         connection: the options that suggested commands need to reach this cluster.
         is_new: whether any record was erased. If not, views have only the earlier erasures to follow.
     """
@@ -62,9 +78,10 @@ async def find_copies(before: messages.Topic, period: Period, connection: Mappin
     behind = views if is_unknown else erased_views.views_behind(topic if is_new else before, views)
     warnings = [line for view in behind if (line := await _describe_view(view, behind, cluster, connection))]
     for view in views:
-        if (times := erased_views.final_times(view, topic, period, now_ms())) and await _may_have_rows(view, times):
+        times = erased_views.final_times(view, topic, period_of(erasure), now_ms())
+        if times and await _may_have_rows(view, times, erased_views.deleted_from(view, topic, erasure)):
             warnings.append(
-                f"the view {view.topic.name} keeps the final rows that may count both erased and other records; "
+                f"the view {view.topic.name} keeps final rows, which may count erased records; "
                 f"{advise_on_final_rows(view.topic.name, **connection)}"
             )
     if silent:
@@ -122,8 +139,8 @@ async def _describe_view(
     return f"the view {name} is not running, and keeps its old rows; {advice}"
 
 
-async def _may_have_rows(view: StoredView, times: Period) -> bool:
-    """Returns whether a view's topic has a row with one of these times, or cannot be read."""
+async def _may_have_rows(view: StoredView, times: Period, below: int) -> bool:
+    """Returns whether a view's topic has a row with one of these times below an offset, or cannot be read."""
     has_row = False
 
     def take(_partition: int, timestamps: list[int], rows: list[PayloadRecord]) -> None:
@@ -131,7 +148,8 @@ async def _may_have_rows(view: StoredView, times: Period) -> bool:
         has_row |= any(time in times and row.value is not None for time, row in zip(timestamps, rows, strict=True))
 
     try:
-        await scan(view.topic, offsets_below(await list_ends(view.topic)), times, take, is_done=lambda: has_row)
+        offsets = [range(one.start, min(one.stop, below)) for one in offsets_below(await list_ends(view.topic))]
+        await scan(view.topic, offsets, times, take, is_done=lambda: has_row)
     except ZBrokerError:
         return True
     return has_row

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import click
 
 from zbroker.base.text import format_count, join_names
-from zbroker.cli.erased_copies import Copies, describe_unreached, find_copies
+from zbroker.cli.erased_copies import Copies, describe_unreached, find_copies, find_losing_views
 from zbroker.cli.errors import error_sentence
 from zbroker.cli.formatting import format_timestamp
 from zbroker.cli.parsing import connection_options
@@ -23,7 +23,7 @@ from zbroker.errors import ZBrokerError
 from zbroker.operations.consequences.jobs import Place, lost_jobs, select_jobs
 from zbroker.protocol import messages
 from zbroker.protocol.batch import PayloadRecord
-from zbroker.protocol.erasures import Rule
+from zbroker.protocol.erasures import Rule, make_erasure
 from zbroker.shared.column_files import own_topic_folders
 
 if TYPE_CHECKING:
@@ -61,6 +61,7 @@ def erase(admin: Admin, name: str, selection: Selection, *, yes: bool) -> None:
         )
     for sentence in jobs:
         print_error(sentence, kind="warning")
+    _warn_of_final_rows(run, topic, selection)
     confirm(lambda: f"erase {records} of topic {name} {_describe(selection)} for good?", yes=yes)
     set_aside = run(erase_operations.erase(topic, selection))
     is_empty = found.is_complete and not count
@@ -76,6 +77,21 @@ def erase(admin: Admin, name: str, selection: Selection, *, yes: bool) -> None:
 
 
 # Before the question ---
+
+
+def _warn_of_final_rows(
+    run: Callable[[Operation[list[str]]], list[str]], topic: messages.Topic, selection: Selection
+) -> None:
+    loss = "these keys' final rows, which cannot be computed again"
+    try:
+        if views := run(find_losing_views(topic, _as_erasure(selection))):
+            print_error(f"this also deletes {loss}, in {join_names(views)}", kind="warning")
+    except ZBrokerError as error:
+        print_error(f"cannot tell which views lose {loss}: {error_sentence(error)}", kind="warning")
+
+
+def _as_erasure(selection: Selection) -> messages.Erasure:
+    return make_erasure("", (), selection.keys, selection.since, selection.until, selection.once)
 
 
 async def _count(topic: messages.Topic, selection: Selection) -> tuple[Tally, list[str], str]:
@@ -187,7 +203,7 @@ def _report_copies(
 ) -> None:
     """Says where erased records remain. If no further record was erased, it names only views that keep rows."""
     try:
-        copies = run(find_copies(topic, selection.period, connection_options(), is_new=is_new))
+        copies = run(find_copies(topic, _as_erasure(selection), connection_options(), is_new=is_new))
     except ZBrokerError as error:  # the erasure stands, and a script goes on to its load
         problem = f"cannot tell which nodes, groups, views and queues still have copies: {error_sentence(error)}"
         copies = Copies([describe_unreached()], [problem], [])

@@ -235,12 +235,30 @@ def test_the_final_rows_of_an_erased_key_are_deleted(site, days, state):
     assert "erased" not in str(running.worker.troubles)
 
 
-@pytest.mark.parametrize(("cut", "margin", "left"), [(0, 0, [1, 4, 5]), (1, 0, [1, 3, 4, 5]), (0, 1, [1, 2, 3, 4, 5])])
-def test_a_final_row_is_deleted_only_if_the_erased_period_has_all_its_records(site, days, cut, margin, left):
-    site.refresh(DAILY, each="day", margin=margin)
+@pytest.mark.parametrize(
+    "selection",
+    [
+        {"keys": ["a"], "since": FIRST, "until": FIRST + 3 * DAY},
+        {"until": FIRST + 3 * DAY},
+        {"keys": ["a"], "once": "fix"},
+    ],
+    ids=["a key's period", "old records", "once"],
+)
+def test_a_correction_deletes_no_final_row(site, days, selection):
+    site.refresh(DAILY, each="day")
     expire(site)
-    erase(site, keys=["a"], since=FIRST + DAY, until=FIRST + 3 * DAY - cut)
-    assert ("are final" in site.refresh(DAILY, each="day", margin=margin)) == bool(cut or margin)
+    erase(site, **selection)
+    assert "are final" in site.refresh(DAILY, each="day")
+    assert [row["n"] for row in site.rows() if row["k"] == "a"][:4] == [1, 2, 3, 4]
+
+
+@pytest.mark.parametrize(("before", "left"), [("max(_key)", [1, 2, 3, 8]), ("_key /* edited */", [])])
+def test_a_final_row_is_judged_by_the_sql_that_wrote_it(site, days, before, left):
+    site.refresh(DAILY.replace("_key", before), each="day", key_fields=("k",))
+    expire(site)
+    site.refresh(DAILY, each="day")
+    erase(site, keys=["a"])
+    assert ("are final" in site.refresh(DAILY, each="day")) == bool(left)
     assert [row["n"] for row in site.rows() if row["k"] == "a"] == left
 
 

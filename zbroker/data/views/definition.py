@@ -72,7 +72,6 @@ class Note(msgspec.Struct, frozen=True, omit_defaults=True, tag_field="kind", ta
         worker: whether the nodes should expect reports. A newer version may have further states.
         basis: with `--each`, the digest of what all rows rest on at these offsets. Empty while any period is due.
         is_numbered: whether no column identifies a row.
-        is_by_key: whether each row has the `_key` of all its records, so that final rows follow an erasure.
         has_idioms: whether the keys come from PostgreSQL's meaning of the SQL's idioms. Before 0.27, it was DuckDB's.
     """
 
@@ -86,7 +85,6 @@ class Note(msgspec.Struct, frozen=True, omit_defaults=True, tag_field="kind", ta
     basis: str = ""
     is_numbered: bool = False
     has_idioms: bool = False
-    is_by_key: bool = False
 
 
 def digest_of(value: object) -> str:
@@ -103,12 +101,10 @@ def encode_note(
     basis: str = "",
     *,
     is_numbered: bool = False,
-    is_by_key: bool = False,
 ) -> str:
     """Returns a note as an offset's metadata."""
     shown = replace(definition, archive="")
     note = Note(shown, definition.digest, turn, refreshed_at, False, restores, worker, basis, is_numbered, True)
-    note = replace(note, is_by_key=is_by_key)
     text = msgspec.json.encode(note).decode()
     while len(text) > NOTE_MAX:
         sql = note.definition.sql

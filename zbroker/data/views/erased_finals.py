@@ -1,4 +1,4 @@
-"""Decides which final rows an erasure takes with it: those of which it has erased every record.
+"""Decides which final rows an erasure takes with it: those that rest only on the records of an erased key.
 
 A final row cannot be computed again, and may be the only copy of its data. So in any doubt it stays.
 """
@@ -14,11 +14,10 @@ from zbroker.client.admin.partition_history import PartitionHistory
 from zbroker.client.periods import EARLIEST, LATEST
 from zbroker.client.records import Record
 from zbroker.data.queries.expressions import column_of
-from zbroker.data.views.erasures import period_of
+from zbroker.data.views.erasures import period_of, takes_final_rows
 from zbroker.data.views.live_query import LiveQuery
 from zbroker.data.views.periods import Periods
 from zbroker.data.views.progress import Offsets
-from zbroker.data.views.schedule import covers
 from zbroker.protocol.erasures import Rule
 from zbroker.protocol.messages import Erasure, Topic
 
@@ -39,8 +38,8 @@ def find_key_column(query: LiveQuery, split: Sequence[str]) -> str:
 
 
 def find_unmixed_until(client: BatchClient, topic: Topic, erasure: Erasure, counted: Counted) -> int:
-    """Returns a time before which no row was written with a record that has come after an erasure."""
-    if not erasure.ends:  # it was made before a restore
+    """Returns a time before which no row was written with a record of an erased key that the erasure leaves."""
+    if not (erasure.ends and takes_final_rows(erasure)):  # a restore drops the ends
         return EARLIEST
     times = []
     for partition in topic.partitions:
@@ -61,16 +60,16 @@ def sort_final_rows(
     column: str,
     erasures: Sequence[tuple[Erasure, int]],
     periods: Periods,
-    first_offset: int,
+    keyed_from: int,
 ) -> tuple[dict[bytes, int], bool]:
     """Returns the keys and times of the rows that have to go, and whether other rows may count erased records.
 
     Args:
         rows: the records of the final rows in the order of their offsets, each with the row's time.
         erasures: each with its `find_unmixed_until`.
-        first_offset: see `FinalRows`.
+        keyed_from: see `FinalRows`.
     """
-    rules = [(Rule(one, 0), period_of(one), periods.rows_seeing(period_of(one)), until) for one, until in erasures]
+    rules = [(Rule(one, 0), periods.rows_seeing(period_of(one)), until) for one, until in erasures]
     erased: dict[bytes, int] = {}
     mixed: set[bytes] = set()
     for row_time, record in rows:
@@ -79,11 +78,10 @@ def sort_final_rows(
         mixed.discard(name)
         if record.value is None:
             continue
-        is_known, key = _key_in(record.value, column)
-        for rule, period, seeing, until in rules:
+        is_known, key = _key_in(record.value, column) if record.offset >= keyed_from else (False, None)
+        for rule, seeing, until in rules:
             if row_time in seeing and (rule.has_key(key) or not is_known):
-                is_older = is_known and record.offset >= first_offset and (record.arrival or LATEST) < until
-                if is_older and covers(period, periods.records_seen_by(row_time)):
+                if is_known and (record.arrival or LATEST) < until:
                     erased[name] = row_time
                 else:
                     mixed.add(name)
@@ -91,7 +89,7 @@ def sort_final_rows(
 
 
 def _key_in(row: bytes, column: str) -> tuple[bool, bytes | None]:
-    r"""Returns whether a row tells its records' key, and that key. Earlier SQL may lack it, and `\x` is ambiguous."""
+    r"""Returns whether a row tells its records' key, and that key. `\x` may stand for a byte that is no text."""
     try:
         key = next(cell for name, cell in json.loads(row).items() if name.casefold() == column)
     except (ValueError, RecursionError, AttributeError, StopIteration):

@@ -9,7 +9,6 @@ from __future__ import annotations
 import copy
 import json
 from collections import Counter
-from collections.abc import Mapping
 from typing import NamedTuple
 
 from zbroker.data.queries.expressions import column_of, function_of
@@ -18,6 +17,12 @@ from zbroker.data.queries.sent_values.syntax import column
 from zbroker.data.queries.statement import Node, TablePath, nodes_in
 from zbroker.data.views.default_key import is_same
 from zbroker.data.views.subtotal_sql import UNNESTING, name_of
+
+_TABLES = ("SELECT_NODE", "BASE_TABLE", "SUBQUERY", "JOIN", "EMPTY", "EXPRESSION_LIST")
+_TABLE_FUNCTIONS = ("unnest", "range", "generate_series", "json_each")
+"""Others, such as `query_table` and `histogram`, may read a table that the syntax does not show."""
+_JOINS = ("REGULAR", "NATURAL", "CROSS", "ASOF")
+_SCALARS = ("COLUMN_REF", "CONSTANT", "TYPE", "CAST", "FUNCTION", "OPERATOR", "CASE", "COMPARISON", "CONJUNCTION")
 
 
 class Origin(NamedTuple):
@@ -39,7 +44,8 @@ def find_origin(query: Node, name: str) -> Origin | None:
     The query reads that table only once, unless it also has another name for it. It may read other tables in any way.
     """
     nodes = list(nodes_in(query))
-    if any(function_of(node) in ("query", "query_table") for node in nodes):
+    others = [node for node in nodes if "sample" in node and node["type"] not in _TABLES]
+    if any(function_of(node.get("function", {})) not in _TABLE_FUNCTIONS for node in others):
         return None
     reads = Counter(_folded(node) for node in nodes if node.get("type") == "BASE_TABLE")
     found = Origin({}, name.casefold(), column(name))
@@ -74,9 +80,10 @@ def _step_down(select: Node, outer: Origin) -> Origin | None:
     if table is None or (item := _item_named(select, outer.column, name_of(table).casefold())) is None:
         return None
     # An item without aggregates has one value for all records of a group, or else DuckDB would refuse the query.
-    if any(is_aggregate(node) or node.get("class") in ("WINDOW", "SUBQUERY", "STAR") for node in nodes_in(item)):
+    steps = [node for node in nodes_in(item) if "class" in node]
+    if any(node["class"] not in _SCALARS or is_aggregate(node) or function_of(node) in UNNESTING for node in steps):
         return None
-    columns = {_column_in(node, table) for node in nodes_in(item) if column_of(node)}
+    columns = {_column_in(node, table) for node in steps if column_of(node)}
     if len(columns) != 1 or not (read := columns.pop()):
         return None
     expression = copy.deepcopy(outer.expression)
@@ -85,7 +92,7 @@ def _step_down(select: Node, outer: Origin) -> Origin | None:
         node.update(copy.deepcopy(item))
     own = nodes_in(select | {"from_table": None, "cte_map": None})
     for window in (node for node in own if node.get("class") == "WINDOW"):
-        parts = [item if _is_alias(part, item, select) else part for part in window["partitions"]]
+        parts = window["partitions"]  # an alias does not count, since a field with its name would go first
         parts = [part for part in parts if all(_column_in(one, table) for one in nodes_in(part) if column_of(one))]
         if not any(is_same(part, one) for part in parts for one in (item, expression)):
             return None
@@ -97,7 +104,7 @@ def _step_down(select: Node, outer: Origin) -> Origin | None:
 def _first_table(table: Node) -> Node | None:
     """Returns the table in FROM of which each joined row has exactly one record, whatever the other records are."""
     while table["type"] == "JOIN" and not (table["sample"] or table["alias"]):
-        if table["join_type"] not in ("INNER", "LEFT", "SEMI", "ANTI") or table["ref_type"] == "POSITIONAL":
+        if table["join_type"] not in ("INNER", "LEFT", "SEMI", "ANTI") or table["ref_type"] not in _JOINS:
             return None
         table = table["left"]
     is_plain = table["type"] in ("BASE_TABLE", "SUBQUERY") and not (table["sample"] or table["column_name_alias"])
@@ -121,15 +128,3 @@ def _column_in(node: Node, table: Node) -> str:
     """Returns the name of a column; empty if it names another table, or is a member of an object."""
     qualifiers = [name.casefold() for name in node["column_names"][:-1]]
     return column_of(node) if qualifiers in ([], [name_of(table).casefold()]) else ""
-
-
-def _is_alias(node: Node, item: Mapping[str, str], select: Node) -> bool:
-    """Returns whether a node means an item by its alias. Only GROUP BY can prove that no field has that name."""
-    groups = select["group_expressions"]
-    if [name.casefold() for name in node.get("column_names", ())] != [item["alias"].casefold()]:
-        return False
-    read = {column_of(one) for one in nodes_in(item)} - {""}
-    is_grouped_otherwise = any(
-        group["class"] == "CONSTANT" or read & set(map(column_of, nodes_in(group))) for group in groups
-    )
-    return any(is_same(group, node) for group in groups) and not is_grouped_otherwise

@@ -99,11 +99,6 @@ class Periods:
         since = self.calendar.period_at(min(oldest, now_ms())).since if oldest > 0 else EARLIEST
         return Period(since, self.calendar.period_at(max(newest, 0)).until if newest < now_ms() else LATEST)
 
-    def records_seen_by(self, row_time: int) -> Period:
-        """Returns the timestamps of the records that a row may count. There must be a calendar."""
-        assert self.calendar is not None
-        return widened(self.calendar.period_at(row_time), self._definition.margin)
-
     def latest(self) -> list[Period]:
         """Returns `Schedule.latest` for the present time."""
         return self.schedule.latest(CHECKED_PERIODS, now_ms())

@@ -39,11 +39,13 @@ class Topics(NamedTuple):
 
     Attributes:
         split: the inputs that `--each` splits into periods.
+        key_column: see `FinalRows.keyed_by`.
         fetch_basis: returns `Note.basis` for the offsets of a commit.
     """
 
     inputs: Sequence[Feed]
     split: Sequence[Feed]
+    key_column: str
     output_id: str
     fetch_output_ends: Callable[[], list[int]]
     fetch_basis: Callable[[Offsets], str]
@@ -61,7 +63,6 @@ class Progress:
         refreshed_at: see `Note`.
         worker: see `Note`.
         is_numbered: see `Note`.
-        is_by_key: see `Note`.
         has_basis: whether the next note will have a basis.
     """
 
@@ -73,7 +74,7 @@ class Progress:
         self.turn: int | None = None
         self.refreshed_at = 0
         self.worker: WorkerState = ""
-        self.is_numbered = self.is_by_key = False
+        self.is_numbered = False
         self.has_basis = False
         self._client = client
         self._name = name
@@ -172,19 +173,13 @@ class Progress:
         if topics.split:
             ends = topics.fetch_output_ends()
             places[self._name, topics.output_id, 0] = ends[0]
-            metadata[self._name] = msgspec.json.encode(self.final_rows.updated(topics.split, max(ends))).decode()
+            final_rows = self.final_rows.updated(topics.split, max(ends), topics.key_column if len(ends) == 1 else "")
+            metadata[self._name] = msgspec.json.encode(final_rows).decode()
         restores = tuple(_restored(topics.inputs))
         basis = topics.fetch_basis(places)
         worker = self._noted_worker()
         note = encode_note(
-            self._definition,
-            self.turn,
-            self.refreshed_at,
-            restores,
-            worker,
-            basis,
-            is_numbered=self.is_numbered,
-            is_by_key=self.is_by_key,
+            self._definition, self.turn, self.refreshed_at, restores, worker, basis, is_numbered=self.is_numbered
         )
         metadata |= {feed.topic.name: note for feed in topics.inputs}
         offsets = [

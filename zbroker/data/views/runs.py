@@ -10,6 +10,7 @@ import duckdb
 
 from zbroker.client.periods import Period
 from zbroker.data.queries.json_rows import distinct_names
+from zbroker.data.queries.session import explaining_errors
 from zbroker.data.queries.statement import identifier
 from zbroker.data.views import result
 from zbroker.data.views.cache import limiting_time
@@ -65,18 +66,19 @@ class Runs:
             deadline: no further run begins once the thread has used this much CPU time.
         """
         connection = self._query.connection
-        if len(periods) == 1:
-            self._run(rows, periods[0], FRESH)
-        elif not self._run_at_once(rows, periods):
-            connection.execute(f"create or replace temp table {FRESH} (key varchar, time bigint, value varchar)")
-            for count, period in enumerate(periods, 1):
-                self._run(rows, period, _PART)
-                connection.execute(f"insert into {FRESH} from {_PART} where {result.within(period)}")
-                if time.thread_time() > deadline:
-                    periods = periods[:count]
-                    break
-            connection.execute(f"drop table {_PART}")
-        result.check_keys(connection, rows, periods)
+        with explaining_errors():
+            if len(periods) == 1:
+                self._run(rows, periods[0], FRESH)
+            elif not self._run_at_once(rows, periods):
+                connection.execute(f"create or replace temp table {FRESH} (key varchar, time bigint, value varchar)")
+                for count, period in enumerate(periods, 1):
+                    self._run(rows, period, _PART)
+                    connection.execute(f"insert into {FRESH} from {_PART} where {result.within(period)}")
+                    if time.thread_time() > deadline:
+                        periods = periods[:count]
+                        break
+                connection.execute(f"drop table {_PART}")
+            result.check_keys(connection, rows, periods)
         return periods
 
     def describe_redefined_key(self, rows: Rows) -> str:

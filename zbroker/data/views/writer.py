@@ -178,7 +178,6 @@ class Writer:
         client.check_write_right(self._name)
         output = Output(self._feeds.cache, self._query.connection, client, topic, layout, self._on_progress)
         self._key_column = find_key_column(self._query, self._periods.limited) if self._definition.each else ""
-        self.progress.is_by_key = bool(self._key_column)
         read_from = since if self.progress.is_stored else EARLIEST
         try:
             output.take_over(self._new_producer, read_from, self._periods.final_before())
@@ -337,18 +336,17 @@ class Writer:
     def _erase_final_rows(
         self, output: Output, feed: Feed, erasures: Sequence[messages.Erasure], open_from: int
     ) -> bool:
-        """Deletes the final rows whose records are all erased, and returns whether others may count erased records."""
+        """Deletes the final rows of erased keys, and returns whether others may count erased records."""
         periods = self._periods
         is_split = feed in periods.split_feeds
         erased = map(period_of, erasures) if is_split else [ALWAYS]
         final = join_periods(periods.rows_seeing(period) & Period(until=open_from) for period in erased)
         output.wait_for_readers()
         rows = (row for period in final for row in output.records_in(period))
-        if not (final and is_split and self._key_column) or len(output.topic.partitions) > 1:
+        if not (final and is_split and (column := find_key_column(self._query, periods.limited))):
             return any(rows)
         limits = [(one, find_unmixed_until(self._feeds.client, feed.topic, one, self._counted)) for one in erasures]
-        first_offset = self.progress.final_rows.first_offset
-        times, has_others = sort_final_rows(rows, self._key_column, limits, periods, first_offset)
+        times, has_others = sort_final_rows(rows, column, limits, periods, self.progress.final_rows.keyed_from)
         with self._writing():
             output.delete_final(times)
         return has_others
@@ -382,7 +380,8 @@ class Writer:
 
     def _topics(self, output: Output) -> Topics:
         feeds, split = self._query.feeds, self._periods.split_feeds
-        return Topics(feeds, split, output.topic.topic_id, output.end_offsets, partial(self._fetch_basis, output))
+        fetch_basis = partial(self._fetch_basis, output)
+        return Topics(feeds, split, self._key_column, output.topic.topic_id, output.end_offsets, fetch_basis)
 
     def _find_basis(self) -> Basis | None:
         if self._periods.follows_clock:

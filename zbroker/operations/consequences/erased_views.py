@@ -8,10 +8,11 @@ from typing import NamedTuple
 
 from zbroker.base.text import command_line
 from zbroker.base.units import INT64_MAX, format_duration
+from zbroker.client.lineage import NO_END
 from zbroker.client.periods import ALWAYS, EARLIEST, Period
 from zbroker.data.views import rules
 from zbroker.data.views.definition import Note, find_note
-from zbroker.data.views.erasures import unfollowed
+from zbroker.data.views.erasures import takes_final_rows, unfollowed
 from zbroker.data.views.final_rows import find_final_rows
 from zbroker.protocol import messages
 from zbroker.protocol.view_notes import is_view_note
@@ -23,12 +24,14 @@ class StoredView(NamedTuple):
     Attributes:
         inputs: the ids of the topics that it reads.
         floor: with `--each`, its inputs have lost records before this time.
+        keyed_from: see `FinalRows`.
     """
 
     topic: messages.Topic
     note: Note
     inputs: frozenset[str]
     floor: int = EARLIEST
+    keyed_from: int = NO_END
 
 
 def stored_views(
@@ -39,8 +42,9 @@ def stored_views(
     for topic in topics:
         offsets = [one for one in groups.get(topic.name, ()) if one.offset >= 0 and is_view_note(one.metadata)]
         if (note := find_note(offsets)) is not None:
-            floor = max(find_final_rows(groups[topic.name]).floors.values(), default=EARLIEST)
-            views.append(StoredView(topic, note, frozenset(one.topic_id for one in offsets), floor))
+            final = find_final_rows(groups[topic.name])
+            floor = max(final.floors.values(), default=EARLIEST)
+            views.append(StoredView(topic, note, frozenset(one.topic_id for one in offsets), floor, final.keyed_from))
     return views
 
 
@@ -76,7 +80,7 @@ def awaited_inputs(view: StoredView, behind: Iterable[StoredView]) -> list[str]:
 
 
 def final_times(view: StoredView, erased: messages.Topic, period: Period, now: int) -> Period | None:
-    """Returns the times of a view's final rows that may keep erased records of a period; None if there are none.
+    """Returns the times of a view's final rows that may count erased records of a period; None if there are none.
 
     Only a worker has the view's calendar, so this takes each period to be as long as the longest.
     """
@@ -88,12 +92,17 @@ def final_times(view: StoredView, erased: messages.Topic, period: Period, now: i
         return None
     if erased.topic_id not in view.inputs or erased.name in definition.whole:
         period = ALWAYS
-    elif view.note.is_by_key and period == ALWAYS and erased.settings["cleanup"] == "delete":
-        return None  # the worker deletes them
     length = rules.LONGEST_MS[definition.each]
     since = period.since - definition.margin - length + 1
     until = min(min(period.until + length, floor) + definition.margin, now)
     return Period(since if since > 0 else EARLIEST, until) if since < until else None
+
+
+def deleted_from(view: StoredView, erased: messages.Topic, erasure: messages.Erasure) -> int:
+    """Returns the offset in a view's topic from which on its worker deletes the final rows of an erasure's keys."""
+    is_input = erased.topic_id in view.inputs
+    is_split = is_input and not rules.is_whole(view.note.definition, rules.source_of(erased, is_archived=False))
+    return view.keyed_from if is_split and takes_final_rows(erasure) else NO_END
 
 
 def refresh_command(view: StoredView, connection: Mapping[str, str]) -> str:
