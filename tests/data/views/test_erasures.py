@@ -114,7 +114,7 @@ def test_an_erased_period_has_no_earlier_period_computed_again(site, monkeypatch
     erase(site, since=FIRST + 4 * DAY, until=FIRST + 4 * DAY + 1)
     erase(site, since=FIRST + 5 * DAY + 1, until=FIRST + 6 * DAY)
     follow(site, running if is_running else site.start(sql, each="day"), sql)
-    assert {(call.args[2].since - FIRST) // DAY for call in computed.call_args_list} == {4, 5, 7, 8, 9}
+    assert {(one.since - FIRST) // DAY for call in computed.call_args_list for one in call.args[2]} == {4, 5, 7, 8, 9}
 
 
 def test_a_copy_of_a_view_lets_go_of_an_erased_key_with_its_tombstone(site, days, monkeypatch):
@@ -199,23 +199,86 @@ def test_a_view_has_no_rows_once_all_records_are_erased(site, days, sql, options
     assert compactions(site) == 1
 
 
-def test_final_rows_stay_and_are_reported_if_the_erasure_overlaps_them(site, days):
-    site.send({"n": 10}, at=FIRST + 3 * DAY + 1)
-    running = site.start(DAILY, each="day")
+def expire(site, running=None):
+    """Deletes the first four days, and returns the rows."""
+    site.admin.delete_records(site.t, 0, 5)
+    if running:
+        running.until(lambda: running.worker._jobs[site.v].view.progress.final_rows.floors)
+    return site.rows()
+
+
+def test_final_rows_with_other_keys_stay_and_are_reported_if_the_erasure_overlaps_them(site, days):
+    running = site.start("select _timestamp::date as day, sum(n)::int as n from T group by all", each="day")
     running.settle()
-    before = site.rows()
-    site.admin.delete_records(site.t, 0, 4)
+    before = expire(site, running)
     erase(site, since=FIRST + 5 * DAY)
     running.until(lambda: compactions(site) == 1)
-    assert (len(site.rows()), running.worker.troubles) == (len(before) - 1, {})
+    assert (site.rows(), running.worker.troubles) == (before[:5], {})
     erase(site, keys=[NAME])
     assert "are final and may still count them" in str(running.trouble(site.v))
-    last_final = str(site.query(f"select epoch_ms({FIRST + 3 * DAY})::date as day")[0]["day"])
-    assert site.rows() == [row for row in before if row["k"] == "a" or row["day"] <= last_final]
-    assert "--record-key=" in running.worker.troubles[site.v].cause
-    erase(site, "V", keys={record.key for record in site.records() if NAME.encode() in record.key})
-    running.until(lambda: not running.worker.troubles)
-    assert NAME not in str(site.rows())
+    assert site.rows()[:4] == before[:4]
+    erase(site, "V", keys=[before[0]["day"]])
+    site.send({"n": 1}, at=FIRST + 6 * DAY)
+    running.until(lambda: site.rows()[-1]["n"] == 1)
+    assert "are final" in running.worker.troubles[site.v].cause
+
+
+@pytest.mark.parametrize("state", ["running", "stopped", "all expired"])
+def test_the_final_rows_of_an_erased_key_are_deleted(site, days, state):
+    running = site.start(DAILY, each="day")
+    running.settle()
+    before = expire(site, running)
+    if state != "running":
+        running.worker._jobs[site.v].view.finish()
+        running.worker.close()
+    erase(site, keys=["a"])
+    if state == "all expired":
+        site.send({"n": 1}, key="never counted", at=FIRST)
+        site.admin.delete_records(site.t, 0, 9)
+    running = running if state == "running" else site.start(DAILY, each="day")
+    running.until(lambda: compactions(site))
+    assert site.rows() == [row for row in before if row["k"] == NAME]
+    assert "erased" not in str(running.worker.troubles)
+
+
+@pytest.mark.parametrize(
+    "selection",
+    [
+        {"keys": ["a"], "since": FIRST, "until": FIRST + 3 * DAY},
+        {"until": FIRST + 3 * DAY},
+        {"keys": ["a"], "once": "fix"},
+    ],
+    ids=["a key's period", "old records", "once"],
+)
+def test_a_correction_deletes_no_final_row(site, days, selection):
+    site.refresh(DAILY, each="day")
+    expire(site)
+    erase(site, **selection)
+    assert "are final" in site.refresh(DAILY, each="day")
+    assert [row["n"] for row in site.rows() if row["k"] == "a"][:4] == [1, 2, 3, 4]
+
+
+@pytest.mark.parametrize(("before", "left"), [("max(_key)", [1, 2, 3, 8]), ("_key /* edited */", [])])
+def test_a_final_row_is_judged_by_the_sql_that_wrote_it(site, days, before, left):
+    site.refresh(DAILY.replace("_key", before), each="day", key_fields=("k",))
+    expire(site)
+    site.refresh(DAILY, each="day")
+    erase(site, keys=["a"])
+    assert ("are final" in site.refresh(DAILY, each="day")) == bool(left)
+    assert [row["n"] for row in site.rows() if row["k"] == "a"] == left
+
+
+@pytest.mark.parametrize("deleted_below", [5, 9])
+def test_a_final_row_with_a_record_from_after_the_erasure_stays(site, days, deleted_below):
+    site.refresh(DAILY, each="day")
+    erase(site, keys=["a"])
+    site.send({"n": 77}, at=FIRST)
+    with mock.patch.object(output.Output, "compact", side_effect=InvalidRequest("no room")):
+        site.refresh(DAILY, each="day")
+    site.admin.delete_records(site.t, 0, deleted_below)
+    site.refresh(DAILY, each="day")
+    assert compactions(site) == 1
+    assert [row["n"] for row in site.rows() if row["k"] == "a"] == [77]
 
 
 def test_a_worker_that_dies_before_the_compaction_leaves_it_to_the_next(site, days):

@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 import re
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 import duckdb
 import pyarrow as pa
@@ -147,29 +147,32 @@ class Output:
         with contextlib.suppress(duckdb.Error):
             self._connection.execute(f"drop table {self._shown}; drop table {self._loaded}")
 
-    def write(self, rows: Rows, period: Period, open_from: int, kept_below: int) -> None:
-        """Makes a period's rows equal those in `FRESH` in one transaction, and drops that table.
+    def write(
+        self, rows: Rows, periods: Sequence[Period], open_from: int, kept: Sequence[Period], kept_below: int
+    ) -> None:
+        """Makes some periods' rows equal those in `FRESH` in one transaction, and drops that table.
 
         Args:
-            kept_below: no row is deleted that an earlier turn wrote below this offset.
+            kept: in these periods, no row is deleted that an earlier turn wrote below the offset `kept_below`.
         """
-        if period.since < self._known_from:
-            self.read_back_to(min(open_from, period.since), open_from)
+        if (since := min(period.since for period in periods)) < self._known_from:
+            self.read_back_to(min(open_from, since), open_from)
         connection = self._connection
-        shown = f"from {self._shown} where {within(period)}"
-        fresh = with_hashes(connection, rows, period, shown)
+        shown = f"from {self._shown} where {within(*periods)}"
+        fresh = with_hashes(connection, rows, periods, shown)
+        is_kept = f"new.hash is null and old.place < {kept_below} and {within(*kept, time='old.time')}"
         connection.execute(f"""
             create or replace temp table {_CHANGES} as
             select key, coalesce(new.time, old.time) as time, new.value, new.hash
             from ({fresh}) new full join ({shown}) old using (key)
-            where new.hash is distinct from old.hash and (new.hash is null and old.place < {kept_below}) is not true
+            where new.hash is distinct from old.hash and ({is_kept}) is not true
         """)
         self._tell_types(rows.types, fresh)
         connection.execute(f"drop table {FRESH}; drop table if exists {NUMBERED}")
         changes = f"select key, time, value, {literal(self.layout)} from {_CHANGES} order by time, key"
         if self._send(changes, headers_for_fields(rows.decimals)):
             connection.execute(f"""
-                delete from {self._shown} where {within(period)} and key in (select key from {_CHANGES});
+                delete from {self._shown} where {within(*periods)} and key in (select key from {_CHANGES});
                 insert into {self._shown}
                 select key, time, hash, null, from_hex('{rows.types.hex()}') from {_CHANGES} where value is not null
             """)
@@ -187,7 +190,7 @@ class Output:
             """,
             [[period.since for period in periods], [period.until for period in periods]],
         )
-        self._send(f"select key, time, null, {literal(self.layout)} from {_CHANGES} order by time, key")
+        self._send_deletions()
         self._connection.execute(f"delete from {self._shown} where key in (select key from {_CHANGES})")
         self._connection.execute(f"drop table {_CHANGES}")
 
@@ -198,13 +201,22 @@ class Output:
             self._adopt(open_from)
             self._known_from = since
 
-    def row_times(self, period: Period) -> Iterator[int]:
-        """Yields the time of each record of a period's rows."""
+    def delete_final(self, times: Mapping[bytes, int]) -> None:
+        """Deletes final rows in one transaction, given their keys and times."""
+        self._connection.execute(
+            f"create or replace temp table {_CHANGES} as select unnest(?::text[]) as key, unnest(?::int8[]) as time",
+            [[key.decode() for key in times], list(times.values())],
+        )
+        self._send_deletions()
+        self._connection.execute(f"drop table {_CHANGES}")
+
+    def records_in(self, period: Period) -> Iterator[tuple[int, Record]]:
+        """Yields each record of a period's rows, with the row's time."""
         stamps = _stamps_of(period)
         for number, end in enumerate(self._ends()):
             reader = LogReader(self._client, self.topic, number, end.log_start_offset, lambda _: None, period=stamps)
             for records in reader.pieces(end.high_watermark):
-                yield from (row_time for _, row_time in map(_layout_and_time, records) if row_time in period)
+                yield from ((at, record) for record in records if (at := _layout_and_time(record)[1]) in period)
                 self._on_progress()
 
     def compact(self, erasure_id: str) -> None:
@@ -374,6 +386,9 @@ class Output:
                 self._on_progress()
         self.written += count
         return count
+
+    def _send_deletions(self) -> None:
+        self._send(f"select key, time, null, {literal(self.layout)} from {_CHANGES} order by time, key")
 
     def _all_of(self, changes: Iterable[_Change]) -> Iterator[_Change]:
         while changes:

@@ -39,11 +39,13 @@ class Topics(NamedTuple):
 
     Attributes:
         split: the inputs that `--each` splits into periods.
+        key_column: see `FinalRows.keyed_by`.
         fetch_basis: returns `Note.basis` for the offsets of a commit.
     """
 
     inputs: Sequence[Feed]
     split: Sequence[Feed]
+    key_column: str
     output_id: str
     fetch_output_ends: Callable[[], list[int]]
     fetch_basis: Callable[[Offsets], str]
@@ -171,7 +173,8 @@ class Progress:
         if topics.split:
             ends = topics.fetch_output_ends()
             places[self._name, topics.output_id, 0] = ends[0]
-            metadata[self._name] = msgspec.json.encode(self.final_rows.updated(topics.split, max(ends))).decode()
+            final_rows = self.final_rows.updated(topics.split, max(ends), topics.key_column if len(ends) == 1 else "")
+            metadata[self._name] = msgspec.json.encode(final_rows).decode()
         restores = tuple(_restored(topics.inputs))
         basis = topics.fetch_basis(places)
         worker = self._noted_worker()
