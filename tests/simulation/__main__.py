@@ -7,7 +7,6 @@ Owns the progress, the report and the replay; `run` owns the run.
 
 from __future__ import annotations
 
-import logging
 import sys
 import time
 from collections import Counter
@@ -17,8 +16,7 @@ from typing import TypedDict
 
 import click
 from simulation.faults import PROFILES
-from simulation.run import Result, Simulation, simulate
-from support.transitions import check_transitions
+from simulation.run import Result, Simulation, prepare_process, simulate
 
 PROGRESS_SECONDS = 10.0
 
@@ -65,7 +63,7 @@ def main(
     replay: int | None,
 ) -> None:
     """Runs simulated clusters in which everything goes wrong, and says what was wrong with the brokers."""
-    _prepare_process()
+    prepare_process()
     if streams and transactions:
         raise click.UsageError("a stream app runs in place of all other clients: use --streams or --transactions")
     flags = Flags(
@@ -78,11 +76,6 @@ def main(
     count = seeds if minutes is None else sys.maxsize
     work = ((seed, names[seed % len(names)]) for seed in range(start, start + count))
     sys.exit(_run(work, until, jobs, flags))
-
-
-def _prepare_process() -> None:
-    logging.disable()  # what clients warn of is the point of all this
-    check_transitions()
 
 
 def _replay(seed: int, profile: str, flags: Flags) -> int:
@@ -129,7 +122,7 @@ def _results(work: Iterator[tuple[int, str]], until: float | None, jobs: int, fl
             if not more():
                 return
         return
-    with ProcessPoolExecutor(jobs, initializer=_prepare_process) as pool:
+    with ProcessPoolExecutor(jobs, initializer=prepare_process) as pool:
         waiting: set[Future[Result]] = set()
         for seed, profile in work:
             waiting.add(pool.submit(simulate, seed, profile, **flags))
