@@ -19,4 +19,5 @@ views:
       select _key as inverter,
         arg_max_null(celsius::double, (_timestamp, _offset)) as degrees,
         arg_max_null(kwh::double, (_timestamp, _offset)) as counter
-      from readings group by all having degrees > 80 or degrees is null or counter is null
+      from readings group by all
+      having (degrees > 80 or degrees is null or counter is null) and not arg_max(_tombstone, (_timestamp, _offset))

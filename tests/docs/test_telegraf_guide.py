@@ -27,14 +27,14 @@ from support.inboxes import Webhook
 from support.patience import PATIENCE
 from support.tools import need
 
-from zbroker import Admin
+from zbroker import Admin, Producer, query
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.node import config
 from zbroker.operations.deploy.folder import Folder
 from zbroker.operations.deploy.model import Contents
 from zbroker.operations.deploy.outline import read_outline
 from zbroker.operations.deploy.provision import Provision
-from zbroker.testing.nodes import wait_for
+from zbroker.testing.nodes import running_node, wait_for
 
 PAGE = (DOCS / "guides/telegraf-influxdb.md").read_text(encoding="utf-8")
 BLOCKS = [example.text for example in examples(PAGE) if example.option("run by")]
@@ -357,6 +357,38 @@ def test_the_example_runs_as_its_first_lines_say(owner):
     answer = f"{query} --csv 2> /dev/null || true"
     # Each month is rounded, and the first reading of each roof has no step.
     wait_for(lambda: total() == pytest.approx(made, abs=40), PATIENCE, "the months")
+
+
+def rows_of(folder, sql, *readings):
+    """Returns a query's rows over readings, each a key, a time in Berlin and a value."""
+    with running_node(folder) as node, Admin(node.servers, PATIENCE) as admin:
+        admin.create_topic("readings")
+        with Producer(node.servers, serializer="json") as producer:
+            for key, time, value in readings:
+                at = datetime.fromisoformat(time).replace(tzinfo=BERLIN)
+                producer.send("readings", value, key, timestamp=int(at.timestamp() * 1000))
+        return sorted(query(sql, servers=node.servers, time_zone="Europe/Berlin").fetchall())
+
+
+@pytest.mark.processes
+def test_a_retired_inverter_is_no_fault(tmp_path):
+    hot = {"kwh": 5, "celsius": 90}
+    readings = [(ROOF01, "2026-06-01 12:00", hot), (ROOF02, "2026-06-01 12:00", hot), (ROOF02, "2026-06-02", None)]
+    assert rows_of(tmp_path, yaml.safe_load(VIEWS)["views"]["faults"]["sql"], *readings) == [(ROOF01, 90, 5)]
+
+
+@pytest.mark.processes
+def test_a_counter_that_begins_again_each_day_loses_nothing_in_a_silence(tmp_path):
+    [(old, new)] = re.findall(r"replace the condition `(.*?)` with `(.*?)`", PAGE)
+    sql = yaml.safe_load(VIEWS)["views"]["energy"]["sql"].replace(old, new)
+    counters = {
+        "01 06:00": 0.1, "01 19:00": 52, "01 20:00": 53,
+        "02 15:00": 39, "02 20:00": 45,  # lower, but not by half
+        "03 17:00": 50, "03 20:00": 52,  # higher
+        "04 00:05": 52, "04 06:00": 0.5, "04 20:00": 30,  # it begins again only at dawn
+    }  # fmt: skip
+    rows = rows_of(tmp_path, sql, *((ROOF01, f"2026-06-{time}", {"kwh": kwh}) for time, kwh in counters.items()))
+    assert [(day.day, kwh) for _, day, kwh in rows] == [(1, 52.9), (2, 45), (3, 52), (4, 30)]
 
 
 def test_the_example_has_the_pages_files():
