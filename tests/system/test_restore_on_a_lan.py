@@ -16,7 +16,7 @@ import pytest
 from support.patience import PATIENCE
 from support.tools import missing
 
-from zbroker import Admin, Consumer, MemberFenced, Producer
+from zbroker import Admin, Consumer, MemberFenced, Producer, ZBrokerError
 from zbroker.testing.lan import Lan, why_not
 from zbroker.testing.nodes import wait_for
 
@@ -33,6 +33,12 @@ readings = app.stream("readings", time="at").key("sensor")
 readings.window(tumbling("1s", grace=0)).aggregate(n=count(), sum=total("number")).to("seconds")
 app.run()
 """
+
+
+def abandon(producer):
+    """Closes a producer whose nodes are gone. Its last records fail."""
+    with contextlib.suppress(ZBrokerError):
+        producer.close(0)
 
 
 class Plant(contextlib.ExitStack):
@@ -81,7 +87,7 @@ class Plant(contextlib.ExitStack):
 
     def device(self, index):
         with Producer(key=self.folder / f"oven{index}.key", serializer="json", linger_ms=0) as producer:
-            self.callback(producer.close, 0)  # or a test that fails waits for its records
+            self.callback(abandon, producer)  # or a test that fails waits for its records
             for first in itertools.count(0, 5):
                 if self.stopping.wait(0.02):
                     return

@@ -61,6 +61,8 @@ VIEWS = {
     "places": {"sql": "select _key as device, columns('^(hall|new)') from halls", "key_field": "device"},
     "kept": {"sql": "select _key as device, count(*) as n, sum(x) as x from journal group by all"},
 }
+BY_DEVICE = ["hourly", "steps", "spikes"]
+"""Each of their rows rests on one device's records, so even a final row goes with its device. `best` compares them."""
 NOON_ZONE = f"Etc/GMT{datetime.now(UTC).hour - 12:+d}"
 """Its day lasts for the whole test."""
 BY_DAY = "select _timestamp::date as day, count(*) as n from live group by all"
@@ -209,6 +211,8 @@ class History:
         for topic in ("readings", "journal"):
             self.sent.erase(topic, **selection)
         self.sent.erase("halls", device)
+        for view in BY_DEVICE if selection == {"key": device} else ():
+            self.shown[view] = [row for row in self.shown[view] if row["device"] != device]
 
     def expire(self):
         """Deletes each partition's records up to the end of one of the last turns."""
