@@ -3,6 +3,8 @@
 import contextlib
 import re
 import shlex
+import subprocess
+import sys
 
 import pytest
 from click.testing import CliRunner
@@ -125,7 +127,7 @@ def test_a_running_view_is_named_only_if_it_fails(admin):
     assert "live keeps its old rows until it works again" in said
 
 
-def test_it_names_only_the_views_that_keep_final_rows(admin):
+def test_it_names_only_the_views_that_keep_final_rows(admin, tmp_path):
     topic = Topic(admin, partitions=1)
     with Producer(admin.address, serializer="json") as producer:
         for day, key in (1, "gone"), (1, "oven 'b'"), (2, "oven 'b'"), (2, "a"), (5, "oven 'b'"), (6, "a"), (7, "a"):
@@ -142,7 +144,7 @@ def test_it_names_only_the_views_that_keep_final_rows(admin):
     def advice(*selection, status=0):
         said = topic.erase(*selection, status=status)
         assert ("cannot be computed again, in hourly\n" in said) == ("--from" not in selection)
-        return re.findall(r"the view (\S+) keeps final.*`zbroker (.*)`", said)
+        return re.findall(r"the view (\S+) keeps final.*run `(.*)`", said)
 
     assert not advice("--from", "2023-11-21T00:00:00Z")
     assert [name for name, _ in advice("--from", "2023-11-01T00:00:00Z", "--record-key", "gone", status=1)] == [*views]
@@ -151,9 +153,11 @@ def test_it_names_only_the_views_that_keep_final_rows(admin):
     assert name == "totals"
     run(admin, "view", "run", "hourly", sql, *options)
     assert run(admin, "query", "select distinct k from hourly", "--csv").split() == ["k", "a"]
-    key = run(admin, "table", "list", name).partition("=")[0]
-    run(admin, *(key if word == "KEY" else word for word in shlex.split(command)))
-    assert key not in run(admin, "table", "list", name)
+    first, *others = run(admin, "table", "list", name).splitlines(keepends=True)
+    (tmp_path / "rows.txt").write_text(first)
+    command = command.replace("-0 zbroker", f"-0 {shlex.quote(sys.executable)} -m zbroker")
+    subprocess.run(["sh", "-c", command], cwd=tmp_path, check=True)
+    assert run(admin, "table", "list", name) == "".join(others)
 
 
 def stored(name, *inputs, definition=None, is_cut=False):

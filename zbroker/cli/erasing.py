@@ -85,7 +85,7 @@ def _warn_of_final_rows(
     loss = "these keys' final rows, which cannot be computed again"
     try:
         if views := run(find_losing_views(topic, _as_erasure(selection))):
-            print_error(f"this also deletes {loss}, in {join_names(views)}", kind="warning")
+            print_error(f"this may also delete {loss}, in {join_names(views)}", kind="warning")
     except ZBrokerError as error:
         print_error(f"cannot tell which views lose {loss}: {error_sentence(error)}", kind="warning")
 

@@ -45,5 +45,9 @@ def takes_final_rows(erasure: Erasure) -> bool:
 
 
 def advise_on_final_rows(view: str, **connection: str) -> str:
-    """Returns how to erase the rows that a view cannot delete by itself."""
-    return f"to remove a row, run `{command_line('topic erase', view, record_key='KEY', **connection)}`"
+    """Returns how to erase rows of a view. A device has a key in each period, so nobody can type them."""
+    options = r"sed 's/={.*//; s/^/--record-key=/' rows.txt | tr '\n' '\0'"
+    return (
+        f"to remove rows, put only their lines from `{command_line('table list', view, **connection)}` in rows.txt, "
+        f"and run `{options} | xargs -0 {command_line('topic erase', view, **connection)}`"
+    )
