@@ -61,8 +61,9 @@ class ZBrokerMqtt(Servers):
         return [pid for number, node in enumerate(self._nodes) for pid in (node.pid, self.mqtt_pid(number))]
 
     def mqtt_pid(self, node: int) -> int:
-        """Returns the node's only child."""
-        (child,) = psutil.Process(self._nodes[node].pid).children()
+        """Returns the pid of a node's MQTT server. Its other child packs segments."""
+        children = psutil.Process(self._nodes[node].pid).children()
+        (child,) = (child for child in children if "zbroker.node.disk.pack_process" not in child.cmdline())
         return int(child.pid)
 
     def kill_active(self) -> None:
