@@ -38,7 +38,8 @@ from zbroker.testing.nodes import running_node, wait_for
 
 PAGE = (DOCS / "guides/telegraf-influxdb.md").read_text(encoding="utf-8")
 BLOCKS = [example.text for example in examples(PAGE) if example.option("run by")]
-INIT, CLUSTER, RESOURCES, VIEWS, DEPLOY, LOAD, DAYS, MONTHS, FILLED, ALARMS, SET_POINT, FIX, ERASE, REBOOT = BLOCKS
+INIT, CLUSTER, RESOURCES, VIEWS, DEPLOY, LOAD, IS_RESET, DAYS, MONTHS, FILLED = BLOCKS[:10]
+ALARMS, SET_POINT, FIX, ERASE, REBOOT = BLOCKS[10:]
 EXAMPLE = ROOT / "examples/solar"
 URL, NAS = "ntfys://ntfy.example.org/solar", "/mnt/nas/solar"
 
@@ -378,17 +379,21 @@ def test_a_retired_inverter_is_no_fault(tmp_path):
 
 
 @pytest.mark.processes
-def test_a_counter_that_begins_again_each_day_loses_nothing_in_a_silence(tmp_path):
-    [(old, new)] = re.findall(r"replace the condition `(.*?)` with `(.*?)`", PAGE)
-    sql = yaml.safe_load(VIEWS)["views"]["energy"]["sql"].replace(old, new)
+def test_a_counter_that_begins_again_each_day_counts_once_across_a_silence(tmp_path):
+    [old] = re.findall(r"replace the condition `(.*?)`", PAGE)
+    sql = yaml.safe_load(VIEWS)["views"]["energy"]["sql"].replace(old, IS_RESET)
     counters = {
         "01 06:00": 0.1, "01 19:00": 52, "01 20:00": 53,
         "02 15:00": 39, "02 20:00": 45,  # lower, but not by half
         "03 17:00": 50, "03 20:00": 52,  # higher
         "04 00:05": 52, "04 06:00": 0.5, "04 20:00": 30,  # it begins again only at dawn
+        "05 02:00": 32, "05 06:00": 0.5, "05 20:00": 30,  # the night still shows the rest of the day before
+        "06 03:00": 30, "06 15:00": 28, "06 20:00": 31,  # silent only after midnight
+        "07 00:00": 0, "07 08:55": 9, "07 09:00": 9.5, "07 09:05": 9.5,
+        "07 09:10": 9.4, "07 09:15": 9.4,  # a slight fall is no reset
     }  # fmt: skip
     rows = rows_of(tmp_path, sql, *((ROOF01, f"2026-06-{time}", {"kwh": kwh}) for time, kwh in counters.items()))
-    assert [(day.day, kwh) for _, day, kwh in rows] == [(1, 52.9), (2, 45), (3, 52), (4, 30)]
+    assert {day.day: kwh for _, day, kwh in rows} == {1: 52.9, 2: 45, 3: 52, 4: 30, 5: 32, 6: 31, 7: 9.5}
 
 
 def test_the_example_has_the_pages_files():
