@@ -11,6 +11,7 @@ from operations.console.visitors import Visitor
 from support.patience import PATIENCE
 
 from zbroker import Producer
+from zbroker.client.periods import ALWAYS
 from zbroker.client.records import TopicPartition
 from zbroker.gateways.http import connection
 from zbroker.gateways.reading import client
@@ -47,7 +48,7 @@ def chunks_of(rows):
     stamp(data, base_offset=0, append_time=0, run_time=0, leader_epoch=0)
     reply, offset = messages.FetchReply(next_offset=len(rows), high_watermark=len(rows)), 0
     while offset < len(rows):
-        chunk = client._decode(TopicPartition("t", 0), [Batch(data, 0, read_header(data))], offset, reply)
+        chunk = client._decode(TopicPartition("t", 0), [Batch(data, 0, read_header(data))], offset, reply, ALWAYS)
         assert chunk.next_offset > offset
         offset = chunk.next_offset
         yield chunk

@@ -16,6 +16,12 @@ from zbroker.testing.nodes import wait_for
 
 pytestmark = [pytest.mark.long, pytest.mark.keyless("`cluster init` makes the key"), pytest.mark.timeout(3600)]
 
+UPDATE_UNIT = r"""
+sudo sed -i '/^\[Service\]/a Type=notify' /etc/systemd/system/zbroker-{0}.service
+sudo systemctl daemon-reload && sudo systemctl restart zbroker-{0}
+"""
+"""The upgrade step for a unit from before 0.7, without which a node cannot confirm a reload."""
+
 
 def install_by_hand(plant, checkout):
     install, init, status, topics, users, files, services, copy, _ = plant.blocks(checkout / "docs/plant.md")
@@ -28,6 +34,7 @@ def install_by_hand(plant, checkout):
     plant.run(here)
     for name, script in zip(MACHINES, on_machines, strict=True):
         plant.run_on(name, script)
+        plant.run_on(name, UPDATE_UNIT.format(name))
     for script in (status, topics, users, files):
         plant.run(script)
     plant.append("cluster.yaml", services)
