@@ -238,4 +238,4 @@ def test_a_will_is_sent_as_a_notification_and_is_no_silent_device(reader, tmp_pa
         assert not is_told("LWT has not written")
 
         reader.run(block('"value": null').replace("LWT", "SENSOR"))
-        wait_for(lambda: is_told("Resolved: tele/plug1/SENSOR"), PATIENCE, "the end of the silence")
+        wait_for(lambda: is_told("No longer watched: tele/plug1/SENSOR"), PATIENCE, "the end of the silence")

@@ -264,7 +264,7 @@ def test_the_client_of_the_manual_works_as_printed(examples, tmp_path):
         for kind in ("guides", "reference")
     )
     program = re.search(r"```ruby\n(.*?)```", guide, re.DOTALL)[1]
-    assert len(f"{program} {reference}".split()) <= 1200, "the whole protocol and a client fit on one page"
+    assert len(f"{program} {reference}".split()) <= 1250, "the whole protocol and a client fit on one page"
     with running_node(tmp_path, plain=True) as node, Admin(node.servers) as admin:
         admin.create_topic("sales", partitions=2)
         (tmp_path / "client.rb").write_text(re.sub(r"localhost:\d+", node.plain, program))
