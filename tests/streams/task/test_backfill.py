@@ -267,7 +267,7 @@ def results_of(monkeypatch, owner, name):
     return results
 
 
-@pytest.mark.parametrize(("memory", "most"), [("1MiB", 512), ("2MiB", 1024)])
+@pytest.mark.parametrize(("memory", "most"), [("1MiB", 256), ("4MiB", 1024)])
 def test_memory_limits_the_records_and_the_windows_of_one_transaction(memory, most, monkeypatch):
     taken = results_of(monkeypatch, Processor, "_read")
     closed = results_of(monkeypatch, OperatorTree, "advance")
