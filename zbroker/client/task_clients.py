@@ -124,11 +124,8 @@ def advising_to_prepare(name: str, topics: Sequence[str], settings: Mapping[str,
 
 
 def _lacks_queue(admin: Admin, name: str) -> bool:
-    try:
-        admin.describe_queue(name)
-    except UnknownQueue:
-        return True
-    return False
+    # Not `describe_queue`, for which a node waits a second in case it has yet to hear of the queue.
+    return all(queue.name != name for queue in run_operation(admin, queue_operations.declared))
 
 
 def may_pass(error: ZBrokerError) -> bool:
