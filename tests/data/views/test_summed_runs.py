@@ -93,6 +93,18 @@ def test_a_view_equals_the_query(site, clock, state_folder, monkeypatch, number,
                 file.unlink()
 
 
+def test_a_deleted_record_of_a_clock_that_was_ahead_leaves_the_subtotals(site, clock):
+    clock[0] += 3 * DAY  # the records arrived before the view's period
+    site.create(retention="forever")
+    site.send({"x": 1}, {"x": 2}, at=clock[0])
+    running = site.start("select sum(x) as x from T", start="-6h")
+    running.settle()
+    assert has_subtotals(running, site.v)
+    site.admin.delete_records(site.t, 0, 1)
+    catch_up(site, running)
+    assert site.rows() == [{"x": 2}]
+
+
 def test_idioms_have_subtotals_and_leave_out_a_nan(site):
     sql = """select to_char(_timestamp, 'YYYY') as year, width_bucket(x, 0, 8, 2) as bucket, count(*) as n,
         first(x, _offset) as first, last(x, _offset) as last, round(avg(x)::numeric, 2) || ' W' as mean,

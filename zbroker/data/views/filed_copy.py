@@ -149,8 +149,7 @@ class FiledCopy(TopicCopy):
             rows = f"from ({select_cuts(staying, self.table.layout)}) where not ({in_period(kept)})"
             [(last,)] = self._connection.execute(f"select max(_offset) {rows}").fetchall()
             removed_end = max(removed_end, 0 if last is None else last + 1)
-        if cuts:
-            self._on_removed([_period_of(cut.part) & Period(until=deleted_until) for cut in cuts])
+        self._on_removed([_period_of(cut.part) for cut in cuts])  # `deleted_until` ignores clocks that are ahead
         self._deleted[number] = staying
         self._kept[number] = kept
         return removed_end

@@ -157,7 +157,7 @@ class TopicCopy(abc.ABC):
         """Removes the records below a partition's start, apart from those of a period.
 
         Args:
-            deleted_until: these records are older than this.
+            deleted_until: these records are older than this, unless their timestamps are later than their arrival.
 
         Returns:
             The offset behind the last removed record, or 0.
