@@ -105,6 +105,17 @@ def test_a_deleted_record_of_a_clock_that_was_ahead_leaves_the_subtotals(site, c
     assert site.rows() == [{"x": 2}]
 
 
+def test_a_period_that_is_over_keeps_a_deleted_record_of_a_clock_that_was_ahead(site, clock):
+    clock[0] += 3 * DAY
+    site.create(retention="forever")
+    site.send({"x": 1}, {"x": 2}, at=clock[0] - DAY)
+    running = site.start("select _timestamp::date as day, sum(x) as x from T group by all", each="day")
+    running.settle()
+    site.admin.delete_records(site.t, 0, 1)
+    catch_up(site, running)
+    assert [row["x"] for row in site.rows()] == [3]
+
+
 def test_idioms_have_subtotals_and_leave_out_a_nan(site):
     sql = """select to_char(_timestamp, 'YYYY') as year, width_bucket(x, 0, 8, 2) as bucket, count(*) as n,
         first(x, _offset) as first, last(x, _offset) as last, round(avg(x)::numeric, 2) || ' W' as mean,

@@ -274,7 +274,7 @@ class Feed:
         for reader in self._readers:
             for added in news.added:
                 reader.on_added(*added)
-            reader.on_changed(news.changed)
+            reader.on_changed(news.changed, news.rewritten)
 
     def _discard(self) -> None:
         copy = self.copy

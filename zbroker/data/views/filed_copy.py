@@ -105,6 +105,7 @@ class FiledCopy(TopicCopy):
                 raise CopyIsWrong
             if self._listing is None and (deleted := [cut for cut in deleted if cut.offsets]):
                 self._deleted.setdefault(number, []).extend(deleted)
+                self._news.rewritten.extend(_period_of(cut.part) for cut in deleted)
                 self._kept.pop(number, None)
         self.ends[number] = end
 
@@ -149,7 +150,8 @@ class FiledCopy(TopicCopy):
             rows = f"from ({select_cuts(staying, self.table.layout)}) where not ({in_period(kept)})"
             [(last,)] = self._connection.execute(f"select max(_offset) {rows}").fetchall()
             removed_end = max(removed_end, 0 if last is None else last + 1)
-        self._on_removed([_period_of(cut.part) for cut in cuts])  # `deleted_until` ignores clocks that are ahead
+        if cuts:
+            self._on_removed([_period_of(cut.part) & Period(until=deleted_until) for cut in cuts])
         self._deleted[number] = staying
         self._kept[number] = kept
         return removed_end

@@ -80,10 +80,10 @@ class Reader:
         if offsets.start < self.reached.get(partition, 0):
             self.rewritten = _bounded([*self.rewritten, times])
 
-    def on_changed(self, periods: Sequence[Period]) -> None:
-        """Notes the timestamps of rows that were deleted or replaced."""
+    def on_changed(self, periods: Sequence[Period], rewritten: Sequence[Period]) -> None:
+        """Notes the timestamps of rows that were deleted or replaced, and further ones for the subtotals alone."""
         self.changed = _bounded([*self.changed, *periods])
-        self.rewritten = _bounded([*self.rewritten, *periods])
+        self.rewritten = _bounded([*self.rewritten, *periods, *rewritten])
 
     def on_reset(self) -> None:
         """Notes that the copy is begun again."""

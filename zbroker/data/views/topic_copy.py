@@ -81,10 +81,13 @@ class News(NamedTuple):
     Attributes:
         added: partitions and offsets, each with a period that has their timestamps.
         changed: the timestamps of the rows that were deleted or replaced.
+        rewritten: further timestamps that deleted records may have had, if a clock was ahead. Subtotals must drop such
+            records, but the rows of periods that are over keep them, as they keep all expired records.
     """
 
     added: list[tuple[int, range, Period]]
     changed: list[Period]
+    rewritten: list[Period]
 
 
 class TopicCopy(abc.ABC):
@@ -105,7 +108,7 @@ class TopicCopy(abc.ABC):
         self._origin = origin
         self._connection = origin.cache.connection
         self._number = next(_NUMBERS)
-        self._news = News([], [])
+        self._news = News([], [], [])
         self.table = self._new_table(archived)
 
     @property
@@ -182,7 +185,7 @@ class TopicCopy(abc.ABC):
             is_whole: returns whether the copy has the records of all times.
         """
         self._settle(is_whole)
-        news, self._news = self._news, News([], [])
+        news, self._news = self._news, News([], [], [])
         return news
 
     def rows(self, period: Period = ALWAYS, offsets: Offsets | None = None, *, with_deleted: bool = False) -> str:
