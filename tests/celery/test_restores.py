@@ -1,4 +1,4 @@
-"""A worker that starts on a new cluster, before the backup is restored."""
+"""A worker that meets a new cluster, before the backup is restored."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from zbroker import Admin, Producer, TopicExists, ZBrokerError
 from zbroker.backup import backup, manifest, restore
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.shared.celery_layout import SETTINGS
-from zbroker.testing.nodes import running_node
+from zbroker.testing.nodes import running_node, wait_for
 
 OPTIONS = ("--pool=solo", "--without-mingle", "-E")
 
@@ -56,6 +56,28 @@ def test_a_running_worker_gets_only_the_unfinished_tasks_of_the_backup(tmp_path)
             shop.wait_until_done(admin)
         assert sorted(name for name, _ in shop.diary()) == ["broadcast", "finished", "urgent", "waiting"]
         assert second.poll() is None, shop.said("second")
+
+
+def test_a_worker_outlives_its_cluster_but_not_the_deletion_of_its_restored_queue(tmp_path):
+    with running_node(tmp_path / "node") as node, Shop(node.servers, tmp_path, task_queue_max_priority=1) as shop:
+        worker = shop.worker("first", *OPTIONS)
+        shop.press.delay("finished")
+        shop.wait_for_runs("finished")
+        with Admin(node.servers, PATIENCE) as admin:
+            shop.wait_until_done(admin)
+        backup(node.servers, tmp_path / "saved", timeout=PATIENCE)
+        replace_disk(node)
+        with Admin(node.servers, PATIENCE) as admin:
+            shared = {f"{shop.namespace}-control", f"{shop.namespace}-events"}
+            wait_for(lambda: worker.poll() is not None or shared <= {one.name for one in admin.topics()}, PATIENCE)
+            assert worker.poll() is None, shop.said("first")
+            restore(node.servers, tmp_path / "saved", timeout=PATIENCE)
+            shop.press.apply_async(("after",), priority=1)
+            wait_for(lambda: worker.poll() is not None or shop.runs("after"), PATIENCE)
+            assert [name for name, _ in shop.diary()] == ["finished", "after"], shop.said("first")
+            admin.delete_queue(shop.queue)
+        assert worker.wait(PATIENCE) != 0
+        assert "delete the topics first" in shop.said("first")
 
 
 @contextlib.contextmanager

@@ -14,6 +14,7 @@ nobody wants jobs any more, and one waits      ends that request
 jobs are in hand, after a third of `lease`     renews their leases
 the worker closes                              leaves, which fails the jobs in hand
 a request was not answered                     is made anew with a higher number, for the coordinator of that moment
+the queue or a topic was unknown               follows only in a new cluster, once that has the queue with a topic
 ============================================== =======================================================================
 
 The client's thread makes all calls but those under "Any thread".
@@ -41,11 +42,12 @@ from zbroker.client.network.loop_handler import LoopHandler
 from zbroker.client.network.metadata import MetadataCache
 from zbroker.client.network.network_client import NetworkClient, ReplyOrError
 from zbroker.client.network.routed_request import RoutedRequest
+from zbroker.client.network.routes import AnyNode
 from zbroker.client.worker.declaration import Declaration, WorkerSettings
 from zbroker.client.worker.job import Job, Outcome
 from zbroker.client.worker.prefetch import Prefetch
 from zbroker.client.worker.suspects import Suspects
-from zbroker.errors import ClientClosed, LeaseLost, ZBrokerError
+from zbroker.errors import ClientClosed, LeaseLost, NotReady, UnknownQueue, UnknownTopic, ZBrokerError
 from zbroker.protocol import messages
 from zbroker.protocol.frames import HEAD_MAX
 
@@ -148,6 +150,8 @@ class WorkerLoop(LoopHandler):
         self._retries = RetryBackoff(random)
         self._declaration: Declaration | None = None
         self._is_declared = False
+        self._cluster_id = ""
+        """The cluster in which the worker has last found its queue."""
         self._cluster_wait = ClusterWait(f"the worker of queue {settings.queue!r}")
         self._demands: list[Demand] = []
         self._held: dict[Job, float] = {}
@@ -389,6 +393,7 @@ class WorkerLoop(LoopHandler):
                 self._attempts = int(self._declaration.queue.settings.get("attempts", ATTEMPTS_ASSUMED))
             self._declaration, self._is_declared = None, error is None
             if error is None:
+                self._cluster_id = self.metadata.cluster_id
                 self._cluster_wait.end()
             elif self.settings.wait_for_cluster and is_cluster_away(error):
                 self._cluster_wait.note(error, self._clock())
@@ -519,11 +524,16 @@ class WorkerLoop(LoopHandler):
 
     def _on_reply(self, reply: ReplyOrError, now: float) -> None:
         self._request = None
+        if isinstance(reply, UnknownQueue | UnknownTopic) and self._cluster_id and not self._is_leaving:
+            self._fail_unless_new_cluster(reply, now)
+            return
         if isinstance(reply, ZBrokerError):
             self.on_failure(reply)
             return
         assert isinstance(reply, messages.WorkReply)
         self._retries.reset()
+        if (address := self._locator.address) and (hello := self.network.connected.get(address)):
+            self._cluster_id = hello.cluster_id or self._cluster_id  # it may have missed a whole restore
         self._lease, self._renewed_at = reply.lease / 1000 or self._lease, self._sent_at
         self._grace = max(ANSWER_GRACE, GRACE_ANSWERS * (now - self._waits_until))
         if reply.lost:
@@ -542,6 +552,36 @@ class WorkerLoop(LoopHandler):
         for demand in self._sent_for:
             if (reply.empty and demand.until_empty) or now >= (demand.deadline or now):
                 self.end(demand)
+
+    def _fail_unless_new_cluster(self, error: ZBrokerError, now: float) -> None:
+        """Ends the worker if its queue or topic was deleted. In a cluster with another id, waits for the queue.
+
+        The worker declares nothing there: it could get in a restore's way, or have finished jobs run again. It asks for
+        the id, since the cache may still have that of the lost cluster.
+        """
+        name = self.settings.queue
+
+        def check(reply: messages.Reply) -> ZBrokerError | None:
+            assert isinstance(reply, messages.MetadataReply)
+            # A restore declares a queue first, and gives it its topics later.
+            if reply.cluster_id == self._cluster_id or any(one.name == name and one.topics for one in reply.queues):
+                return None
+            return NotReady("the cluster is a new one, in which the queue is not restored or declared yet")
+
+        def on_metadata(reply: ReplyOrError, now: float) -> None:
+            self._request = None
+            if isinstance(reply, messages.MetadataReply) and reply.cluster_id != self._cluster_id:
+                self.metadata.update(reply, now)
+                self._cluster_id, self._locator.fatal_error = reply.cluster_id, None
+            else:
+                self.on_failure(reply if isinstance(reply, ZBrokerError) else error)
+
+        self.metadata.refresh_urgently(now)  # or warnings would still say that no server answers
+        self._waits_until = -inf
+        self._request = RoutedRequest(
+            messages.Metadata(topics=[], include_queues=True), AnyNode(self.metadata, controller_first=True),
+            self.network, self._retries, on_metadata, now=now, check=check,
+        )  # fmt: skip
 
     def _on_lost(self, receipts: set[bytes]) -> None:
         for job in self._held:
