@@ -267,7 +267,7 @@ def sees_filled_gaps(owner, readings):
         last = by_slot.get(slot, last)
         filled.append((start + slot * quarter, last))
         zeros.append((start + slot * quarter, by_slot.get(slot, 0)))
-    with_zeros = re.sub(r"last_value.*slot\) as kw", "coalesce(kw, 0)", FILLED)
+    with_zeros = re.sub(r"arg_max.*slot\) as kw", "coalesce(kw, 0)", FILLED)
     owner.wait_for_panel(FILLED, lambda rows: rows == filled, start, start + 40 * quarter)
     owner.wait_for_panel(with_zeros, lambda rows: rows == zeros, start, start + 40 * quarter)
 

@@ -32,7 +32,7 @@ _MISSING = {
     "regexp_substr": "substring(x from pattern)",
     "to_number": "x::double",
     "time_bucket_gapfill": f"time_bucket, and {_FILL}",
-    "locf": "last_value(x ignore nulls) over (order by time)",
+    "locf": "arg_max(x, time) over (order by time)",
     "interpolate": "fill(x) over (order by time)",
 }
 _NO_SYNTAX = {
