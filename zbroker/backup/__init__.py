@@ -3,6 +3,7 @@
 `backup_job`       `backup`: which topics and offsets to save
 `partition_copier` saves one partition, or adds what is new
 `holes`            the offsets that a copy lacks, because the cluster could not read them
+`compacted_copies` prunes what compaction has removed
 `erased_files`     removes erased records from the saved files; `old_versions` finds those of a view
 `cut`              reads offsets and ends while commits are paused; `cut_restore` aborts what was open then
 `transaction_watch` tells whether a cut is needed and allowed

@@ -224,6 +224,26 @@ class BackupFolder:
                     _flush_folder(above)
             self._manifest_known = data
 
+    @contextlib.contextmanager
+    def tentative(self, manifest: Manifest, name: str) -> Iterator[None]:
+        """Lets the caller write only to a partition's folder that the manifest does not name, and flushes that.
+
+        An error removes the folder. Writing may then go on even after a full disk, since all else was flushed before.
+        """
+        self.save(manifest)
+        self.remove(name)
+        try:
+            yield
+            self.save(manifest)
+        except BaseException:
+            while self._open:
+                with contextlib.suppress(OSError):
+                    self._open.popitem()[1].close()
+            self._new_folders.clear()
+            self.remove(name)
+            self._failed = False
+            raise
+
     def append(
         self, partition: SavedPartition, batches: memoryview, records: int, end_offset: int, saved_by_packs: int = 0
     ) -> None:

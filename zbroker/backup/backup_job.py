@@ -18,9 +18,11 @@ from pathlib import Path
 from zbroker.backup.app_backup import AppBackup
 from zbroker.backup.app_logs import app_of
 from zbroker.backup.backup_folder import BackupFolder, partition_folder
+from zbroker.backup.compacted_copies import CompactedCopies
 from zbroker.backup.cut import Cut, CutSpoiled, copy_to, take_cut
 from zbroker.backup.cut_restore import takes_part_in_cuts
 from zbroker.backup.erased_files import erase_in_files
+from zbroker.backup.holes import compacts
 from zbroker.backup.job_records import erase_in_jobs
 from zbroker.backup.manifest import OUTSIDE_CUT, Manifest, SavedOffset, SavedPartition, SavedTopic
 from zbroker.backup.parallel import run_parallel
@@ -78,7 +80,7 @@ def backup(
 
     Args:
         topics: names, or patterns such as `sensors.*`. Defaults to all topics.
-        prune: delete expired records and deleted topics from the backup too.
+        prune: delete expired records, records that compaction has removed, and deleted topics from the backup too.
         timeout: seconds to wait for each answer of a node, and for an open transaction.
 
     Returns:
@@ -184,6 +186,7 @@ class BackupJob:
             self._apps.add(topic for topic in chosen if app_of(topic.name))
             self._add_topics(topic for topic in chosen if not app_of(topic.name))
             self._catch_up()
+            unpruned = self._prune_compacted() if prune else []
             lacks_results = self._copier.has_given_up  # they may lie behind the open transaction
             cut = self._reach_cut(watch, patterns, groups)
             self._finish_apps(chosen, found, patterns)
@@ -208,7 +211,7 @@ class BackupJob:
         if not report.problems:
             manifest.finished = now_ms()
         self._save(prune=prune)
-        report.problems += erase_in_files(folder, manifest)
+        report.problems += unpruned + erase_in_files(folder, manifest)
         if prune:
             self._trim_files()
         self._count_totals()
@@ -503,6 +506,18 @@ class BackupJob:
         for queue in manifest.queues:
             queue.topics = [one for one in queue.topics if one.topic_id in known]
         manifest.queues = [queue for queue in manifest.queues if queue.topics or not queue.deleted]
+
+    def _prune_compacted(self) -> list[str]:
+        """Removes what compaction has removed, and returns a sentence for each copy that has to stay."""
+        if self._failed:
+            return []  # this run reaches no cut, and a new copy might leave the earlier one
+        copies = CompactedCopies(self._client, self._folder, self._manifest, self._copier)
+        for topic, saved in self._topics.values():
+            for part in topic.partitions if compacts(topic.settings) and not saved.deleted else ():
+                copies.prune(topic, saved, part.partition)
+        if copies.has_copied:
+            self._catch_up()  # a new copy may have positions or results that are ahead of the other topics
+        return copies.problems
 
     def _trim_files(self) -> None:
         """Removes the pruned records that share a file with later ones. A small topic has one file for years."""

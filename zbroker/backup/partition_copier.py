@@ -13,6 +13,7 @@ has removed records that were not saved yet      has a gap, which the report nam
 cannot read some records                         has a hole, which each run reports and asks for again
 has other records, or ends before the copy does  is set aside until it is pruned, and another copy replaces it
 may have removed tombstones that the copy lacks  is replaced by another copy, since it may have deleted keys
+has compacted records that the copy has          keeps them until they are pruned; see `compacted_copies`
 has compacted a topic after an erasure           is replaced by another copy, and again once the tombstones are gone
 ================================================ =====================================================================
 """
@@ -211,6 +212,17 @@ class PartitionCopier:
                     f"{topic.name}/{number} was saved again, and the old copy stays in {present.folder}, since it may "
                     "have records that the cluster cannot read"
                 )
+
+    def copy_afresh(self, topic: messages.Topic, old: SavedPartition, new: SavedPartition) -> None:
+        """Fills a new copy, and counts only the records behind the old copy as new. Raises as `update` does."""
+        counted = self._report.new_records
+        try:
+            self._copy(topic, new)
+            counted += max(0, new.end_offset - old.end_offset)
+        except (_LacksTombstones, _HasErasedKeys, _HistoryReplaced):
+            raise NotReady("the partition changed while it was read; run the backup again") from None
+        finally:
+            self._report.new_records = counted
 
     def extend(self, topic: messages.Topic, copy: SavedPartition, end: PartitionEnd) -> list[tuple[int, int]] | None:
         """Extends a copy that `update` has just saved, up to a cut.

@@ -37,7 +37,7 @@ _topic_option = click.option(
 )
 @_folder_argument
 @_topic_option
-@click.option("--prune", is_flag=True, help="Delete from DIR what the cluster has deleted: expired records and topics.")
+@click.option("--prune", is_flag=True, help="Delete from DIR what the cluster has deleted, expired or compacted away.")
 @yes_option
 @json_option
 @client_options
