@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 import errno
+import itertools
+import os
+import shutil
 
 import pytest
 from backup.test_changed_cluster import Cluster, fetched, files, manifest, run
+from msgspec.structs import replace
 
 from zbroker.backup import compacted_copies
 from zbroker.backup.app_logs import saved_records
 from zbroker.backup.backup_folder import BackupFolder
 from zbroker.backup.backup_job import BackupJob
-from zbroker.errors import DataDamaged, Diverged, ServersUnreachable
+from zbroker.errors import DataDamaged, Diverged, ServersUnreachable, UnknownTopic
 from zbroker.protocol.batch import COMPACTED, encode_batch, stamp
+from zbroker.protocol.erasures import make_erasure
 
 ROWS = [(b"a", b"1"), (b"b", b"1"), (b"c", b"1"), (b"a", b"2"), (b"b", None), (b"d", b"1")]
 ALL = list(range(len(ROWS)))
@@ -24,8 +29,12 @@ class Table(Cluster):
     def __init__(self, partitions=1):
         super().__init__(partitions, cleanup="compact", tombstone_grace="1d")
         self.end, self.compacted_below, self.removed = len(ROWS), 0, set()
+        self.change = -1, None
+        """After how many reads a function changes the table."""
 
     def read(self, topic, partition, offset, epoch=-1, *, size, packs=False):
+        if len(self.reads) == self.change[0]:
+            self.change[1](self)
         super().read(topic, partition, offset, epoch, size=size)
         while offset in self.removed:
             offset += 1
@@ -139,7 +148,50 @@ def test_records_that_saved_jobs_need_stay(tmp_path, monkeypatch):
     table = compacted(tmp_path)
     table.start = 1
     monkeypatch.setattr(compacted_copies, "removed_below", lambda *_: {0: 0})
-    assert "saved jobs" in run(table, tmp_path, prune=True).problems[0]
+    report = run(table, tmp_path, prune=True)
+    assert (report.problems, "saved jobs" in report.notes[0], offsets(tmp_path)) == ([], True, ALL[1:])
+
+
+def erase_c(table):
+    table.topics = [replace(table.topics[0], erasures=[make_erasure("e", [(6, 1)], [b"c"])])]
+    table.removed.add(2)
+
+
+def delete_c(table):
+    """Its tombstone at offset 6 has come and gone."""
+    table.end = table.compacted_below = table.tombstones = 7
+    table.removed |= {2, 4, 6}
+
+
+def expire_some(table):
+    table.start = 4
+
+
+def expire_all(table):
+    table.start = table.end = 7
+
+
+def delete_topic(table):
+    table.topics, table.errors = [], {(0, offset): [UnknownTopic("t")] * 9 for offset in range(7)}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("change", "left"),
+    [(erase_c, [3, 4, 5]), (delete_c, [3, 5]), (expire_some, [4, 5]), (expire_all, []), (delete_topic, None)],
+)
+def test_what_a_healthy_cluster_does_before_any_read_is_no_problem(tmp_path, change, left):
+    for moment in itertools.count(1):
+        saved = tmp_path / str(moment)
+        table = compacted(saved)
+        table.topics[0].settings["tombstone_grace"] = "0s"
+        table.reads, table.change = [], (moment, change)
+        report = run(table, saved, prune=True)
+        if len(table.reads) <= moment:
+            break
+        assert (report.problems, report.warnings, run(table, saved, prune=True).problems) == ([], [], []), moment
+        assert (offsets(saved) if manifest(saved).topics else None) == left, moment
+    assert moment > 5
 
 
 def test_an_interrupted_run_keeps_the_cut_if_the_new_copy_ends_there(tmp_path, monkeypatch):
@@ -156,3 +208,24 @@ def test_an_interrupted_run_keeps_the_cut_if_the_new_copy_ends_there(tmp_path, m
     with pytest.raises(KeyboardInterrupt):
         run(table, tmp_path, prune=True)
     assert (manifest(tmp_path).topics[0].partitions[0].cut, offsets(tmp_path)) == (7, [2, 3, 4, 5])
+
+
+@pytest.mark.slow
+def test_a_kill_at_any_step_leaves_a_whole_copy_and_the_next_run_goes_on(tmp_path, monkeypatch):
+    saved, killed = tmp_path / "saved", []
+    table = compacted(saved)
+
+    def kill_before(step):
+        def wrapper(*arguments):
+            killed.append(shutil.copytree(saved, tmp_path / str(len(killed))))
+            return step(*arguments)
+
+        return wrapper
+
+    with monkeypatch.context() as patch:
+        for owner, name in (os, "replace"), (BackupFolder, "remove"), (BackupFolder, "append"):
+            patch.setattr(owner, name, kill_before(getattr(owner, name)))
+        run(table, saved, prune=True)
+    assert {tuple(offsets(left)) for left in killed} == {tuple(ALL), (2, 3, 4, 5)}
+    for left in killed:
+        assert (run(table, left, prune=True).problems, offsets(left), len(list(files(left)))) == ([], [2, 3, 4, 5], 1)

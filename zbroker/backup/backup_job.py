@@ -515,7 +515,8 @@ class BackupJob:
         for topic, saved in self._topics.values():
             for part in topic.partitions if compacts(topic.settings) and not saved.deleted else ():
                 copies.prune(topic, saved, part.partition)
-        if copies.has_copied:
+        self.report.notes += copies.notes
+        if copies.must_catch_up:
             self._catch_up()  # a new copy may have positions or results that are ahead of the other topics
         return copies.problems
 

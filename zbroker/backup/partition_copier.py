@@ -213,16 +213,21 @@ class PartitionCopier:
                     "have records that the cluster cannot read"
                 )
 
-    def copy_afresh(self, topic: messages.Topic, old: SavedPartition, new: SavedPartition) -> None:
-        """Fills a new copy, and counts only the records behind the old copy as new. Raises as `update` does."""
-        counted = self._report.new_records
+    def copy_afresh(self, topic: messages.Topic, old: SavedPartition, new: SavedPartition) -> bool:
+        """Fills a new copy, and returns False if the partition has changed too much meanwhile. Raises as `update` does.
+
+        The report gets neither the records that the old copy has, nor the gaps that retention leaves among them.
+        """
+        counted, notes = self._report.new_records, len(self._report.notes)
         try:
             self._copy(topic, new)
             counted += max(0, new.end_offset - old.end_offset)
         except (_LacksTombstones, _HasErasedKeys, _HistoryReplaced):
-            raise NotReady("the partition changed while it was read; run the backup again") from None
+            return False
         finally:
             self._report.new_records = counted
+            del self._report.notes[notes:]
+        return True
 
     def extend(self, topic: messages.Topic, copy: SavedPartition, end: PartitionEnd) -> list[tuple[int, int]] | None:
         """Extends a copy that `update` has just saved, up to a cut.
