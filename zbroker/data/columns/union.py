@@ -69,21 +69,27 @@ def select_cuts(cuts: Iterable[Cut], layout: Layout) -> str:
 
     selects = []
     for (generation, moved, offsets), run in itertools.groupby(cuts, treatment):
-        select = _select_run([cut.part.url for cut in run], layout, generation, moved)
+        select = _select_run([cut.part for cut in run], layout, generation, moved)
         if offsets is not None:
             select += f" where _offset >= {offsets.start} and _offset < {offsets.stop}"
         selects.append(select)
     return " union all ".join(selects) or select_nothing(layout.schema(raw=True))
 
 
-def read_files(urls: Iterable[str], types: Mapping[str, pa.DataType]) -> str:
-    """Returns the table function for some columns of files. A column that a file lacks is null."""
+def read_files(urls: Iterable[str], types: Mapping[str, pa.DataType], rows: int = 0) -> str:
+    """Returns the table function for some columns of files. A column that a file lacks is null.
+
+    Args:
+        rows: about how many they have, if that is known. DuckDB's own guess is far too low, so it would build a join's
+            hash table from the files instead of from a small table.
+    """
     # With a schema, DuckDB need not open all files first, as it does for `union_by_name`.
     columns = ", ".join(
         f"{literal(name)}: {{name: {literal(name)}, type: '{SQL_TYPES[one]}', default_value: null}}"
         for name, one in types.items()
     )
-    return f"read_parquet([{', '.join(map(literal, urls))}], schema = map {{{columns}}}, hive_partitioning = false)"
+    options = f"schema = map {{{columns}}}, hive_partitioning = false, explicit_cardinality = {rows}"
+    return f"read_parquet([{', '.join(map(literal, urls))}], {options})"
 
 
 def select_nothing(schema: pa.Schema) -> str:
@@ -92,7 +98,7 @@ def select_nothing(schema: pa.Schema) -> str:
     return f"select {columns} where false"
 
 
-def _select_run(urls: list[str], layout: Layout, generation: int, moved: list[Stored]) -> str:
+def _select_run(parts: list[Part], layout: Layout, generation: int, moved: list[Stored]) -> str:
     stored = {column.name: Stored(column.field, column.type) for column in layout.columns}
     types = OWN_TYPES | {column.name: ARROW_TYPES[column.type] for column in (*stored.values(), *moved)}
     sources = {name: column.name for name, column in stored.items()}
@@ -101,7 +107,8 @@ def _select_run(urls: list[str], layout: Layout, generation: int, moved: list[St
         entries = ", ".join(_entries_of(moved))
         sources["_misfits"] = f"'{{' || nullif(concat_ws(',', _misfits[2:-2], {entries}), '') || '}}'"
     columns = ", ".join(f"{sources.get(name, name)} as {identifier(name)}" for name in layout.schema(raw=True).names)
-    return f"select {columns} from {read_files(urls, types)}"
+    files = read_files((part.url for part in parts), types, sum(len(part.offsets) for part in parts))
+    return f"select {columns} from {files}"
 
 
 def _entries_of(moved: list[Stored]) -> Iterator[str]:
