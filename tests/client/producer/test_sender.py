@@ -7,11 +7,12 @@ import random
 from typing import Any
 
 import pytest
-from client.producer.sender_harness import TOPIC, BrokerPartition, SenderHarness, outcome
+from client.producer.sender_harness import TOPIC, TOPIC_ID, BrokerPartition, SenderHarness, outcome
 from hypothesis import given
 from hypothesis import strategies as st
 
 from zbroker.client.logger import log
+from zbroker.client.network.routed_request import UNKNOWN_GRACE
 from zbroker.client.producer.sender import MAX_IN_FLIGHT, SenderContext
 from zbroker.client.records import RecordMetadata
 from zbroker.core.log.producer_state import ProducerStates
@@ -400,6 +401,33 @@ def test_a_topic_that_was_found_deleted_is_looked_for_again_by_the_next_send() -
     assert world.partitions[0].values == [b"after"]
 
 
+@pytest.mark.parametrize("is_sent", [False, True], ids=["in the buffer", "on its way"])
+@pytest.mark.parametrize("is_created", [False, True], ids=["deleted", "created again"])
+def test_one_answer_that_a_topic_is_gone_fails_no_later_record(is_sent: bool, is_created: bool) -> None:
+    world = SenderHarness()
+    outcome_of(world, b"before")
+    world.exists = False
+    world.now += 1
+    world.metadata.request_refresh(world.now)
+    world.step()
+    world.now += 0.001
+    world._arrivals()
+    assert [kind for _, _, kind, _ in world.in_flight] == ["reply"]
+
+    world.exists, world.topic_id = is_created, "0" * 31 + "2"
+    world.partitions[0] = BrokerPartition()
+    world.fate = lambda request: UnknownTopic("gone") if is_produce(request) and request.topic_id == TOPIC_ID else "ok"
+    delivery, sent_at = world.send(b"after"), world.now
+    if is_sent:
+        world.step()
+    world.now += 0.001
+    world._arrivals()
+    world.run()
+    assert isinstance(outcome(delivery), RecordMetadata if is_created else UnknownTopic)
+    assert world.partitions[0].values == [b"after"] * is_created
+    assert world.now - sent_at < 1.5 * UNKNOWN_GRACE
+
+
 def outcome_of(world: SenderHarness, value: bytes) -> Any:
     delivery = world.send(value)
     world.run()
@@ -542,10 +570,7 @@ def test_a_batch_that_was_sent_before_its_topic_vanished_may_be_in_the_log() -> 
     assert world.partitions[0].values == [b"sent"]
     world.exists = False
     world.metadata.request_refresh(world.now)
-    for _ in range(20):
-        world.step()
-        world.now += 0.01
-        world._arrivals()
+    world.run()
     error = outcome(delivery)
     assert isinstance(error, UnknownTopic)
     assert error.outcome_unknown

@@ -399,12 +399,7 @@ def test_a_topic_that_is_created_anew_takes_whole_transactions(place):
             tx.send(place.name, b"2")
         assert place.read() == {"committed": [b"2"], "aborted": []}[tx.outcome]
         recreate()
-        try:
-            place.write(producer, b"3")
-        except TransactionAborted as error:  # an answer from between the deletion and the creation may come late
-            if "there is no topic" not in str(error):
-                raise
-            place.write(producer, b"3")
+        place.write(producer, b"3")
     assert place.read() == [b"3"]
 
 

@@ -233,6 +233,9 @@ class ProducerLoop(LoopHandler):
                 continue
             view = self.metadata.topics.get(topic)
             if view is None and topic in self.metadata.unknown_topics:
+                if topic_batches.partitions_known:
+                    # The answer may be older than a `send` that follows the topic's new creation, so it is asked again.
+                    self.metadata.track(topic, now)
                 self._accumulator.forget_partitions(topic)
             elif view is None:
                 self.metadata.track(topic, now)
@@ -247,7 +250,8 @@ class ProducerLoop(LoopHandler):
             del self._active[queue]
         for batch in self._accumulator.take_sealed():
             # The application may fill a batch just after the partitions have become known. It must not overtake.
-            if batch.partition >= 0 and batch.topic not in self._awaiting_partitions:
+            is_known = batch.partition >= 0 and batch.topic in self.metadata.topics
+            if is_known and batch.topic not in self._awaiting_partitions:
                 self._enqueue(batch)
             else:
                 self._awaiting_partitions.setdefault(batch.topic, deque()).append(batch)
@@ -310,9 +314,9 @@ class ProducerLoop(LoopHandler):
         return wake_at
 
     def _enqueue(self, batch: ProducerBatch) -> None:
-        view = self.metadata.topics.get(batch.topic)
-        if view is None or batch.partition >= len(view.leaders):
-            self._context.fail(batch, self.metadata.unknown_topics.get(batch.topic) or _no_partition(batch, view))
+        view = self.metadata.topics[batch.topic]
+        if batch.partition >= len(view.leaders):
+            self._context.fail(batch, _no_partition(batch, view))
             return
         tp = TopicPartition(batch.topic, batch.partition)
         queue = self.queues.get(tp)
@@ -342,10 +346,7 @@ class ProducerLoop(LoopHandler):
         for index, place in enumerate(places):
             groups.setdefault(place, []).append(index)
         for child in self._accumulator.divide(batch, groups.items()):
-            if child.partition >= count:
-                self._context.fail(child, _no_partition(child, view))
-            else:
-                self._enqueue(child)
+            self._enqueue(child)
 
 
 def run_callbacks(accumulator: Accumulator, batch: ProducerBatch) -> None:
@@ -369,10 +370,9 @@ def run_callbacks(accumulator: Accumulator, batch: ProducerBatch) -> None:
         log.error("an async on_delivery was not run; pass a plain function, or await the delivery")
 
 
-def _no_partition(batch: ProducerBatch, view: TopicView | None) -> ZBrokerError:
-    count = len(view.leaders) if view is not None else 0
+def _no_partition(batch: ProducerBatch, view: TopicView) -> ZBrokerError:
     return UnknownPartition(
-        f"topic {batch.topic!r} has {count} partitions, and no partition {batch.partition}",
+        f"topic {batch.topic!r} has {len(view.leaders)} partitions, and no partition {batch.partition}",
         topic=batch.topic,
         partition=batch.partition,
     )
