@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 from support import collection_order, forks, marker_index, needs, platforms
+from support.earlier_clients import EarlierClients
 from support.patience import PATIENCE
 from support.seeds import mark_repeated_seeds
 from support.transitions import check_transitions
@@ -22,7 +23,6 @@ from support.watchdog import Watchdog
 
 from zbroker.base.system.signals import HANG_UP
 from zbroker.client import exit_status
-from zbroker.client.logger import log
 from zbroker.testing.nodes import NodeProcess, running_node, set_test_key
 
 # Tests run side by side on small machines: how long one example takes says nothing there.
@@ -70,6 +70,7 @@ def pytest_configure(config: pytest.Config) -> None:
     os.environ["_ZBROKER_PACK_REST_MS"] = "0"
     os.environ["XDG_CACHE_HOME"] = str(Path(folder.name, "cache"))  # the account's state folder stays untouched
     config.pluginmanager.register(Watchdog(grace=PATIENCE))
+    config.pluginmanager.register(EarlierClients())
     if collection_order.is_due(config):
         config.pluginmanager.register(collection_order.Backwards())
     if forks.is_possible() and not (config.getoption("real_starts") or config.getoption("platform")):
@@ -114,7 +115,6 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
         if item.get_closest_marker("keyless"):
             patch.delenv("ZBROKER_TEST_KEY", raising=False)
             patch.delenv("ZBROKER_KEY", raising=False)
-        log.flush(PATIENCE)  # or the lines of an earlier test's clients could count as this test's
         return (yield)
 
 
