@@ -13,7 +13,7 @@ from pathlib import Path
 
 from released.releases import HERE, Release
 
-WRITERS = ("shop", "depot", "bakery", "mill", "garage", "kiln", "dairy", "market", "pharmacy")
+WRITERS = ("shop", "depot", "bakery", "mill", "garage", "kiln", "dairy", "market", "pharmacy", "foundry")
 """The programs that leave files. `fleet`, `cellar`, `orchard`, `laundry` and `write_state` need certain releases."""
 
 

@@ -35,6 +35,8 @@ FOURTEENTH = "20099e7"
 """Version 0.26.0."""
 FIFTEENTH = "47b1c51"
 """Version 0.27.0, shortly before its release, with the same formats."""
+SIXTEENTH = "cb0036a"
+"""Version 0.28.0, shortly before its release, with the same formats. Only what it has added is frozen."""
 HERE = Path(__file__).parent
 
 

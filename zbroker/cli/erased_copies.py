@@ -54,7 +54,7 @@ async def find_losing_views(topic: messages.Topic, erasure: messages.Erasure) ->
     return [
         view.topic.name
         for view in erased_views.stored_views(groups, cluster.topics)
-        if erased_views.deleted_from(view, topic, erasure) < NO_END
+        if erased_views.deleted_from(view, topic, erasure) != NO_END
         and erased_views.final_times(view, topic, ALWAYS, now_ms())
     ]
 
@@ -139,8 +139,9 @@ async def _describe_view(
     return f"the view {name} is not running, and keeps its old rows; {advice}"
 
 
-async def _may_have_rows(view: StoredView, times: Period, below: int) -> bool:
-    """Returns whether a view's topic has a row with one of these times below an offset, or cannot be read."""
+async def _may_have_rows(view: StoredView, times: Period, below: int | None) -> bool:
+    """Returns whether a view's topic has a row with one of these times below an offset, if any, or cannot be read."""
+    below = NO_END if below is None else below
     has_row = False
 
     def take(_partition: int, timestamps: list[int], rows: list[PayloadRecord]) -> None:

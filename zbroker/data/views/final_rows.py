@@ -40,21 +40,27 @@ class FinalRows(msgspec.Struct, frozen=True, tag_field="kind", tag=FINAL_ROWS_TA
         first_offset: the rows from this offset on were computed from these inputs. Earlier rows may be all that is
             left of a deleted topic.
         keyed_by: the digest of `origins` and of the column that has the `_key` of all of a row's records, if any.
+            None if version 0.27 or earlier has stored this.
         keyed_from: the rows from this offset on have that column. Earlier SQL may have put anything there.
     """
 
     floors: dict[str, int] = {}
     origins: str = ""
     first_offset: int = NO_END
-    keyed_by: str = ""
+    keyed_by: str | None = None
     keyed_from: int = NO_END
 
     def restored_floor(self, inputs: Sequence[Input]) -> int:
         """Returns the highest stored floor of the restored inputs. Other inputs show their floors themselves."""
         return max((self._floor_of(one) for one in inputs if one.topic.restored_from), default=EARLIEST)
 
-    def updated(self, inputs: Sequence[Input], end_offset: int, key_column: str = "") -> FinalRows:
-        """Returns what to store for the present inputs. `end_offset` is that of the view's topic."""
+    def updated(self, inputs: Sequence[Input], end_offset: int, key_column: str, *, is_edited: bool) -> FinalRows:
+        """Returns what to store for the present inputs.
+
+        Args:
+            end_offset: that of the view's topic.
+            is_edited: whether the view's definition differs from the stored one.
+        """
         present = {_floor_key(one): max(one.floor, self._floor_of(one)) for one in inputs}
         former = [(key, floor) for key, floor in self.floors.items() if key not in present]
         floors = dict([*former, *present.items()][-FLOORS_MAX:])
@@ -62,6 +68,8 @@ class FinalRows(msgspec.Struct, frozen=True, tag_field="kind", tag=FINAL_ROWS_TA
         first_offset = self.first_offset if origins == self.origins else end_offset
         keyed_by = key_column and digest_of((origins, key_column))
         keyed_from = self.keyed_from if keyed_by == self.keyed_by else end_offset
+        if self.keyed_by is None and not is_edited:  # those versions kept no trace of edits, so their last SQL counts
+            keyed_from = first_offset
         return FinalRows(floors, origins, first_offset, keyed_by, keyed_from if keyed_by else NO_END)
 
     def is_behind(self, inputs: Sequence[Input]) -> bool:

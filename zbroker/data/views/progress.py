@@ -173,7 +173,8 @@ class Progress:
         if topics.split:
             ends = topics.fetch_output_ends()
             places[self._name, topics.output_id, 0] = ends[0]
-            final_rows = self.final_rows.updated(topics.split, max(ends), topics.key_column if len(ends) == 1 else "")
+            key_column = topics.key_column if len(ends) == 1 else ""
+            final_rows = self.final_rows.updated(topics.split, max(ends), key_column, is_edited=not self.is_stored)
             metadata[self._name] = msgspec.json.encode(final_rows).decode()
         restores = tuple(_restored(topics.inputs))
         basis = topics.fetch_basis(places)

@@ -24,14 +24,14 @@ class StoredView(NamedTuple):
     Attributes:
         inputs: the ids of the topics that it reads.
         floor: with `--each`, its inputs have lost records before this time.
-        keyed_from: see `FinalRows`.
+        keyed_from: see `FinalRows`. None if the view's next worker has yet to find that out.
     """
 
     topic: messages.Topic
     note: Note
     inputs: frozenset[str]
     floor: int = EARLIEST
-    keyed_from: int = NO_END
+    keyed_from: int | None = NO_END
 
 
 def stored_views(
@@ -44,7 +44,8 @@ def stored_views(
         if (note := find_note(offsets)) is not None:
             final = find_final_rows(groups[topic.name])
             floor = max(final.floors.values(), default=EARLIEST)
-            views.append(StoredView(topic, note, frozenset(one.topic_id for one in offsets), floor, final.keyed_from))
+            keyed_from = None if final.keyed_by is None and final.origins else final.keyed_from
+            views.append(StoredView(topic, note, frozenset(one.topic_id for one in offsets), floor, keyed_from))
     return views
 
 
@@ -98,8 +99,8 @@ def final_times(view: StoredView, erased: messages.Topic, period: Period, now: i
     return Period(since if since > 0 else EARLIEST, until) if since < until else None
 
 
-def deleted_from(view: StoredView, erased: messages.Topic, erasure: messages.Erasure) -> int:
-    """Returns the offset in a view's topic from which on its worker deletes the final rows of an erasure's keys."""
+def deleted_from(view: StoredView, erased: messages.Topic, erasure: messages.Erasure) -> int | None:
+    """Returns the offset in a view's topic from which on an erasure's keys lose their final rows; None if not known."""
     is_input = erased.topic_id in view.inputs
     is_split = is_input and not rules.is_whole(view.note.definition, rules.source_of(erased, is_archived=False))
     return view.keyed_from if is_split and takes_final_rows(erasure) else NO_END
