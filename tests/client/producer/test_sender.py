@@ -428,6 +428,27 @@ def test_one_answer_that_a_topic_is_gone_fails_no_later_record(is_sent: bool, is
     assert world.now - sent_at < 1.5 * UNKNOWN_GRACE
 
 
+@pytest.mark.parametrize("tenths", range(15))
+def test_a_record_waits_for_its_topic_whenever_that_was_deleted(tenths: int) -> None:
+    def idle(seconds: float) -> None:
+        for _ in range(round(seconds * 100)):
+            world.step()
+            world.now += 0.01
+            world._arrivals()
+
+    world = SenderHarness()
+    outcome_of(world, b"before")
+    world.exists = False
+    world.fate = lambda request: UnknownTopic("gone") if is_produce(request) and not world.exists else "ok"
+    world.metadata.request_refresh(world.now)
+    idle(tenths / 10)
+    delivery = world.send(b"after")
+    idle(0.9 * UNKNOWN_GRACE)
+    world.exists, world.topic_id, world.partitions = True, "0" * 31 + "2", [BrokerPartition()]
+    world.run()
+    assert (delivery.exception(0), world.partitions[0].values) == (None, [b"after"])
+
+
 def outcome_of(world: SenderHarness, value: bytes) -> Any:
     delivery = world.send(value)
     world.run()

@@ -17,6 +17,7 @@ from zbroker.client.network.backoff import earliest
 from zbroker.client.network.loop_handler import LoopHandler, SendFrames
 from zbroker.client.network.metadata import MetadataCache, TopicView
 from zbroker.client.network.network_client import NetworkClient
+from zbroker.client.network.routed_request import UNKNOWN_GRACE
 from zbroker.client.producer.accumulator import Accumulator, record_too_large
 from zbroker.client.producer.delivery import ProducerBatch
 from zbroker.client.producer.direct_sender import DirectSender
@@ -28,7 +29,15 @@ from zbroker.client.producer.producer_identity import ProducerIdentity
 from zbroker.client.producer.sender import Sender, SenderContext, SenderSettings
 from zbroker.client.producer.transaction_manager import TransactionManager, TransactionState, abort_reason
 from zbroker.client.records import RecordMetadata, TopicPartition
-from zbroker.errors import ClientClosed, KeyRefused, TransactionAborted, UnknownPartition, ZBrokerError, clone_error
+from zbroker.errors import (
+    ClientClosed,
+    KeyRefused,
+    TransactionAborted,
+    UnknownPartition,
+    UnknownTopic,
+    ZBrokerError,
+    clone_error,
+)
 from zbroker.protocol.messages import ProduceReply
 
 FORGOTTEN_MAX = 1000
@@ -233,9 +242,6 @@ class ProducerLoop(LoopHandler):
                 continue
             view = self.metadata.topics.get(topic)
             if view is None and topic in self.metadata.unknown_topics:
-                if topic_batches.partitions_known:
-                    # The answer may be older than a `send` that follows the topic's new creation, so it is asked again.
-                    self.metadata.track(topic, now)
                 self._accumulator.forget_partitions(topic)
             elif view is None:
                 self.metadata.track(topic, now)
@@ -244,10 +250,6 @@ class ProducerLoop(LoopHandler):
 
     def _take_batches(self, now: float) -> float | None:
         """Gives sealed batches to their partitions. Returns when the first one expires whose topic is not known yet."""
-        unknown = dict(self.metadata.unknown_topics)
-        for queue in [queue for queue in self._active if queue.tp.topic in unknown]:
-            queue.fail_all(unknown[queue.tp.topic])
-            del self._active[queue]
         for batch in self._accumulator.take_sealed():
             # The application may fill a batch just after the partitions have become known. It must not overtake.
             is_known = batch.partition >= 0 and batch.topic in self.metadata.topics
@@ -255,10 +257,28 @@ class ProducerLoop(LoopHandler):
                 self._enqueue(batch)
             else:
                 self._awaiting_partitions.setdefault(batch.topic, deque()).append(batch)
+        unknown = self._missing_topics(now)
+        for queue in [queue for queue in self._active if queue.tp.topic in unknown]:
+            queue.fail_all(unknown[queue.tp.topic])
+            del self._active[queue]
         wake_at = self._assign_partitions(unknown, now)
         if unknown:
             self._forget_topics(unknown)
         return wake_at
+
+    def _missing_topics(self, now: float) -> dict[str, ZBrokerError]:
+        """Returns the topics whose batches have to fail. Asks again for those whose batches are all young.
+
+        An answer may be older than a `send` that follows the topic's creation.
+        """
+        for topic, error in list(self.metadata.unknown_topics.items()):
+            lines = [
+                line for queue in self._active if queue.tp.topic == topic for line in (queue.unacked, queue.unsent)
+            ]
+            opened = [line[0].opened_at for line in (*lines, self._awaiting_partitions.get(topic)) if line]
+            if isinstance(error, UnknownTopic) and opened and now < min(opened) + UNKNOWN_GRACE:
+                self.metadata.track(topic, now)
+        return dict(self.metadata.unknown_topics)
 
     def _forget_topics(self, unknown: Collection[str]) -> None:
         """Forgets topics that do not exist. Their batches have failed, and the next `send` asks for them again."""
