@@ -1,6 +1,6 @@
 """A pytest plugin that keeps the log lines of earlier tests' clients from counting as the present test's.
 
-A client that outlives its test's node warns a minute later that no server answers.
+A Celery app's clients live as long as their process. A minute after their test's node has stopped, they warn of it.
 """
 
 from __future__ import annotations
@@ -32,9 +32,13 @@ class EarlierClients:
     def pytest_runtest_setup(self, item):
         if item.path != self._file:
             self._file = item.path
-            self._silenced = {thread for thread in threading.enumerate() if thread.ident in client_threads}
+            self._silenced = {thread for thread in threading.enumerate() if _is_a_clients(thread)}
         log.flush(PATIENCE)
 
     def _log(self, action):
         if threading.current_thread() not in self._silenced:
             self._call_later(action)
+
+
+def _is_a_clients(thread):
+    return thread.ident in client_threads or thread.name.endswith("-reader")  # see zbroker/celery/shared_topics.py
