@@ -1,14 +1,17 @@
 """An erasure reaches the final rows that a release wrote, as far as their SQL is known."""
 
+import re
 import shutil
 
 import pytest
 from released.clocks import node_at
 from released.programs.cellar import STOPPED_AT
-from released.programs.foundry import run_view
+from released.programs.foundry import run_view, view_command
 from released.programs.market import keyed_rows
-from released.releases import HERE, LAST, SIXTEENTH
+from released.releases import FIFTEENTH, HERE, LAST, SIXTEENTH
 from support.command_line import CommandLine
+
+from zbroker import Admin
 
 pytestmark = [pytest.mark.processes, pytest.mark.keyless(reason="the folder is of a cluster without keys")]
 
@@ -30,10 +33,11 @@ def servers(commit, tmp_path, monkeypatch):
         yield node.servers
 
 
-def erase(servers):
-    """Erases the oven `b`. Returns whether the command says that `daily` loses final rows, and that it keeps some."""
-    said = CommandLine()("topic", "erase", "ovens", "--record-key", "b", "--yes", "--servers", servers)
-    return "cannot be computed again, in daily" in said, "the view daily keeps final rows" in said
+def erase(servers, status=0):
+    """Erases the oven `b`, and returns what the command says about the view `daily`."""
+    said = CommandLine()("topic", "erase", "ovens", "--record-key", "b", "--yes", "--servers", servers, status=status)
+    assert "cannot be computed again, in daily" in said
+    return re.findall(r"the view daily ([^,]+)", said)
 
 
 def follow(servers, view):
@@ -45,14 +49,33 @@ def follow(servers, view):
 def test_an_erasure_after_the_views_have_run(servers):
     for view in ("daily", "mixed"):
         run_view(servers, view)
-    assert erase(servers) == (True, False)
+    assert erase(servers) == ["is not running"]
     assert follow(servers, "daily") == (False, WITHOUT_B)
     assert follow(servers, "mixed") == (True, WITH_MIXED_ROWS)
 
 
 def test_an_erasure_before_the_views_have_run(servers, commit):
-    assert erase(servers) == (True, commit == LAST)
+    assert erase(servers) == ["is not running", *["may keep final rows"] * (commit == LAST)]
     assert follow(servers, "daily") == (False, WITHOUT_B)
     assert follow(servers, "mixed") == (True, WITH_MIXED_ROWS)
     # Before 0.28, an edit left no trace.
     assert follow(servers, "edited") == ((False, [("a", 3)]) if commit == LAST else (True, WITH_MIXED_ROWS))
+
+
+def test_an_erasure_of_a_key_whose_records_have_all_expired(servers):
+    run_view(servers, "daily")
+    with Admin(servers) as admin:
+        admin.delete_records("ovens", 0, 6)
+    assert erase(servers, status=1) == ["is not running"]
+    assert follow(servers, "daily") == (False, WITHOUT_B)
+
+
+@pytest.mark.parametrize("commit", [SIXTEENTH])
+def test_a_rollback_forgets_no_edit(servers, install):
+    for view in ("daily", "edited"):
+        run_view(servers, view)
+        install(FIFTEENTH).python("-m", "zbroker", *view_command(servers, view))
+        run_view(servers, view)
+    erase(servers)
+    assert follow(servers, "daily") == (False, WITHOUT_B)
+    assert follow(servers, "edited") == (True, WITH_MIXED_ROWS)

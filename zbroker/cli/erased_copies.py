@@ -51,12 +51,13 @@ async def find_losing_views(topic: messages.Topic, erasure: messages.Erasure) ->
         return []
     groups, _ = await _fetch_groups()
     cluster = await ask(messages.Metadata(), messages.MetadataReply)
-    return [
-        view.topic.name
-        for view in erased_views.stored_views(groups, cluster.topics)
-        if erased_views.deleted_from(view, topic, erasure) != NO_END
-        and erased_views.final_times(view, topic, ALWAYS, now_ms())
-    ]
+    views = erased_views.stored_views(groups, cluster.topics)
+    return [view.topic.name for view in views if _may_lose_rows(view, topic, erasure)]
+
+
+def _may_lose_rows(view: StoredView, topic: messages.Topic, erasure: messages.Erasure) -> bool:
+    has_final_rows = erased_views.final_times(view, topic, ALWAYS, now_ms()) is not None
+    return has_final_rows and erased_views.deleted_from(view, topic, erasure) != NO_END
 
 
 async def find_copies(
@@ -67,7 +68,7 @@ async def find_copies(
     Args:
         before: the topic as it was before the erasure.
         connection: the options that suggested commands need to reach this cluster.
-        is_new: whether any record was erased. If not, views have only the earlier erasures to follow.
+        is_new: whether any record was erased. If not, only final rows and earlier erasures can be left to follow.
     """
     groups, silent = await _fetch_groups()
     cluster = await ask(messages.Metadata(include_findings=True, include_queues=True), messages.MetadataReply)
@@ -76,12 +77,15 @@ async def find_copies(
     # The answering node may not know the erasure yet, and no view can have followed it then.
     is_unknown = is_new and len(topic.erasures) <= len(before.erasures)
     behind = views if is_unknown else erased_views.views_behind(topic if is_new else before, views)
+    behind = [view for view in views if view in behind or _may_lose_rows(view, topic, erasure)]
     warnings = [line for view in behind if (line := await _describe_view(view, behind, cluster, connection))]
     for view in views:
         times = erased_views.final_times(view, topic, period_of(erasure), now_ms())
-        if times and await _may_have_rows(view, times, erased_views.deleted_from(view, topic, erasure)):
+        deleted_from = erased_views.deleted_from(view, topic, erasure)
+        if times and await _may_have_rows(view, times, NO_END if deleted_from is None else deleted_from):
+            verb = "may keep" if deleted_from is None else "keeps"
             warnings.append(
-                f"the view {view.topic.name} keeps final rows, which may count erased records; "
+                f"the view {view.topic.name} {verb} final rows, which may count erased records; "
                 f"{advise_on_final_rows(view.topic.name, **connection)}"
             )
     if silent:
@@ -139,9 +143,8 @@ async def _describe_view(
     return f"the view {name} is not running, and keeps its old rows; {advice}"
 
 
-async def _may_have_rows(view: StoredView, times: Period, below: int | None) -> bool:
-    """Returns whether a view's topic has a row with one of these times below an offset, if any, or cannot be read."""
-    below = NO_END if below is None else below
+async def _may_have_rows(view: StoredView, times: Period, below: int) -> bool:
+    """Returns whether a view's topic has a row with one of these times below an offset, or cannot be read."""
     has_row = False
 
     def take(_partition: int, timestamps: list[int], rows: list[PayloadRecord]) -> None:

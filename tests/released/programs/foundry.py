@@ -23,10 +23,14 @@ DAILY = "select _key as oven, _timestamp::date as day, sum(n)::int as n from ove
 MIXED = DAILY.replace("_key", "max(_key)")
 
 
+def view_command(servers, name, sql=DAILY):
+    options = "--each", "day", "--key-field", "oven", "--key-field", "day", "--time-zone", "UTC", "--until-end"
+    return "view", "run", name, sql, *options, "--servers", servers
+
+
 def run_view(servers, name, sql=DAILY):
     """Brings a view up to date, and returns what the command says."""
-    options = "--each", "day", "--key-field", "oven", "--key-field", "day", "--time-zone", "UTC", "--until-end"
-    return CommandLine()("view", "run", name, sql, *options, "--servers", servers)
+    return CommandLine()(*view_command(servers, name, sql))
 
 
 def main(target):

@@ -20,6 +20,9 @@ from zbroker.protocol.view_notes import FINAL_ROWS_TAG
 
 FLOORS_MAX = 100
 """So many floors fit into an offset's metadata. Those of the oldest former inputs are forgotten first."""
+_UNKEYED = "unkeyed"
+"""Is among the floors once any row lacks the key column. After a rollback to 0.27, a worker drops `keyed_by`, and
+keeps the floors."""
 
 
 class Input(Protocol):
@@ -68,8 +71,10 @@ class FinalRows(msgspec.Struct, frozen=True, tag_field="kind", tag=FINAL_ROWS_TA
         first_offset = self.first_offset if origins == self.origins else end_offset
         keyed_by = key_column and digest_of((origins, key_column))
         keyed_from = self.keyed_from if keyed_by == self.keyed_by else end_offset
-        if self.keyed_by is None and not is_edited:  # those versions kept no trace of edits, so their last SQL counts
-            keyed_from = first_offset
+        if self.keyed_by is None and not is_edited and _UNKEYED not in floors:
+            keyed_from = first_offset  # those versions kept no trace of edits, so their last SQL counts
+        if not keyed_by or keyed_from > first_offset:
+            floors[_UNKEYED] = EARLIEST
         return FinalRows(floors, origins, first_offset, keyed_by, keyed_from if keyed_by else NO_END)
 
     def is_behind(self, inputs: Sequence[Input]) -> bool:
