@@ -116,6 +116,26 @@ def test_a_period_that_is_over_keeps_a_deleted_record_of_a_clock_that_was_ahead(
     assert [row["x"] for row in site.rows()] == [3]
 
 
+def test_a_deleted_record_of_a_clock_that_was_ahead_leaves_the_subtotals_after_its_file_was_dropped(
+    site, clock, state, monkeypatch
+):
+    clock[0] += 3 * DAY
+    site.create(retention="forever")
+    site.send({"x": 1}, {"x": 2}, {"x": 4}, at=clock[0])
+    running = site.start("select sum(x) as x from T", start="-6h")
+    running.settle()
+    assert has_subtotals(running, site.v)
+    [path] = state.links()
+    path.write_bytes(bytes(path.stat().st_size))
+    feed = running.worker._feeds._feeds[site.t, ""]
+    feed.copy.find_damaged_files()  # as a view that shares the copy would
+    assert feed.copy.is_damaged
+    feed.read()
+    site.admin.delete_records(site.t, 0, 1)
+    catch_up(site, running)
+    assert site.rows() == [{"x": 6}]
+
+
 def test_idioms_have_subtotals_and_leave_out_a_nan(site):
     sql = """select to_char(_timestamp, 'YYYY') as year, width_bucket(x, 0, 8, 2) as bucket, count(*) as n,
         first(x, _offset) as first, last(x, _offset) as last, round(avg(x)::numeric, 2) || ' W' as mean,

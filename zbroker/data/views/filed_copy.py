@@ -101,6 +101,8 @@ class FiledCopy(TopicCopy):
         for files, offsets, _ in self._reads[number]:
             start = max(offsets.start, ends.log_start_offset)
             deleted = [Cut(part, range(part.offsets.start, min(start, part.offsets.stop))) for part in files.parts]
+            # The topic may delete a damaged part's records before they are converted again.
+            self._news.rewritten.extend(_period_of(part) for part in files.parts if part.is_damaged)
             if not files.follow(start, min(offsets.stop, end), ends.leader_epoch):
                 raise CopyIsWrong
             if self._listing is None and (deleted := [cut for cut in deleted if cut.offsets]):

@@ -82,7 +82,7 @@ class News(NamedTuple):
         added: partitions and offsets, each with a period that has their timestamps.
         changed: the timestamps of the rows that were deleted or replaced.
         rewritten: further timestamps that deleted records may have had, if a clock was ahead. Subtotals must drop such
-            records, but the rows of periods that are over keep them, as they keep all expired records.
+            records, but no period is computed again for them, since its rows keep all expired records.
     """
 
     added: list[tuple[int, range, Period]]
