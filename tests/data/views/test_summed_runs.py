@@ -116,6 +116,38 @@ def test_a_period_that_is_over_keeps_a_deleted_record_of_a_clock_that_was_ahead(
     assert [row["x"] for row in site.rows()] == [3]
 
 
+@pytest.mark.parametrize("days_until_deletion", [0, 1], ids=["present", "over"])
+def test_a_late_record_takes_no_deleted_record_of_a_clock_that_was_ahead_from_its_period(
+    site, clock, days_until_deletion
+):
+    stamped = NOON + 3 * DAY
+    clock[0] = stamped + days_until_deletion * DAY
+    site.create(retention="forever")
+    site.send({"x": 1}, {"x": 2}, at=stamped)
+    running = site.start("select _timestamp::date as day, sum(x) as x from T group by all", each="day")
+    running.settle()
+    site.admin.delete_records(site.t, 0, 1)
+    catch_up(site, running)
+    clock[0] += DAY
+    site.send({"x": 4}, at=stamped)
+    catch_up(site, running)
+    assert ([row["x"] for row in site.rows()], running.worker.troubles) == ([7], {})
+
+
+def test_the_copy_frees_a_deleted_record_of_a_clock_that_was_ahead_once_the_floor_passes_it(site, clock):
+    clock[0] += 3 * DAY
+    site.create(retention="forever")
+    site.send({"x": 1}, at=clock[0] - DAY)
+    running = site.start("select _timestamp::date as day, sum(x) as x from T group by all", each="day")
+    running.settle()
+    site.admin.delete_records(site.t, 0, 1)
+    feed = running.worker._feeds._feeds[site.t, ""]
+    for floor, count in ((feed.floor, 1), (clock[0] - DAY + 1, 0)):
+        feed.floor = floor  # the node's clock cannot be moved
+        catch_up(site, running)
+        assert (len(feed.copy._parts()), [row["x"] for row in site.rows()]) == (count, [1])
+
+
 def test_a_deleted_record_of_a_clock_that_was_ahead_leaves_the_subtotals_after_its_file_was_dropped(
     site, clock, state, monkeypatch
 ):

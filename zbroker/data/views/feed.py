@@ -376,7 +376,9 @@ class Feed:
         self._partitions[number] = partition
         if is_new or copy.ends[number] - partition.fresh > FEW_OFFSETS:
             partition.fresh = max(0, copy.ends[number] - SAMPLE_RECORDS)
-        removed_end = copy.remove_deleted(number, start, need.kept or NEVER, self._deleted_until)
+        # Only a clock that was ahead gives deleted records a time from the floor on. Their periods are not final yet.
+        kept = Period(min(need.kept.since, self.floor), need.kept.until) if need.kept else NEVER
+        removed_end = copy.remove_deleted(number, start, kept, self._deleted_until)
         partition.missing_end = max(partition.missing_end, removed_end)
 
     def _find_first(self, partition: _Partition, number: int, since: int) -> int:

@@ -23,7 +23,8 @@ class Need(NamedTuple):
         since, until: its timestamps, without `until`.
         urgent: the timestamps that should not wait for the others.
         raw: whether it may use the records' exact bytes.
-        kept: the timestamps whose records it goes on seeing after the topic has deleted them.
+        kept: the timestamps whose records it goes on seeing after the topic has deleted them. So it does for earlier
+            timestamps from `Feed.floor` on.
         offsets: if it needs only these, one stretch for each partition.
     """
 
