@@ -148,6 +148,20 @@ def test_the_copy_frees_a_deleted_record_of_a_clock_that_was_ahead_once_the_floo
         assert (len(feed.copy._parts()), [row["x"] for row in site.rows()]) == (count, [1])
 
 
+def test_a_record_that_is_years_ahead_keeps_no_deleted_file_in_the_copy(site, clock):
+    site.create(retention="forever")
+    site.send({"x": 1}, at=clock[0] - 5 * DAY)
+    site.send({"x": 2}, at=clock[0] + 3000 * DAY)
+    running = site.start("select _timestamp::date as day, sum(x) as x from T group by all", each="day")
+    running.settle()
+    copy = running.worker._feeds._feeds[site.t, ""].copy
+    assert len(copy._parts()) == 1
+    rows = site.rows()
+    site.admin.delete_records(site.t, 0, 2)
+    catch_up(site, running)
+    assert (copy._parts(), site.rows()) == ([], rows)
+
+
 def test_a_deleted_record_of_a_clock_that_was_ahead_leaves_the_subtotals_after_its_file_was_dropped(
     site, clock, state, monkeypatch
 ):

@@ -146,7 +146,7 @@ class FiledCopy(TopicCopy):
             return 0
         is_lost = [cut for cut in cuts if cut.part.is_damaged and cut.part.may_have(kept)]
         self.has_lost_kept_records |= bool(is_lost)
-        staying = [cut for cut in cuts if cut.part.may_have(kept) and not cut.part.is_damaged]
+        staying = [cut for cut in cuts if not cut.part.is_damaged and self._has_records(cut, kept)]
         removed_end = max((cut.offsets.stop for cut in cuts if cut not in staying), default=0)
         if staying:
             rows = f"from ({select_cuts(staying, self.table.layout)}) where not ({in_period(kept)})"
@@ -191,6 +191,13 @@ class FiledCopy(TopicCopy):
                 )
             reads.append(_Read(files, offsets, generation))
         return reads
+
+    def _has_records(self, cut: Cut, period: Period) -> bool:
+        """Returns whether a cut has a record of a period. One wrong clock makes the times of each part span years."""
+        if not cut.part.may_have(period):
+            return False
+        sql = f"select 1 from ({select_cuts([cut], self.table.layout)}) where {in_period(period)} limit 1"
+        return bool(self._connection.execute(sql).fetchall())
 
     def _on_removed(self, periods: list[Period]) -> None:
         self._news.changed.extend(periods)
