@@ -7,6 +7,8 @@ import pytest
 from core.log.world import SMALL, World
 from msgspec.structs import replace
 
+from zbroker.protocol.batch import TRANSACTIONAL, read_header, stamp
+
 NOW = 1_800_000_000_000
 DAY = 86_400_000
 YEAR = 365 * DAY
@@ -38,6 +40,15 @@ def test_the_removed_time_is_that_of_the_newest_removed_record(seed):
         if rng.random() < 0.5 or world.log.state == "closed":
             world.crash()
         assert world.log.removed_until == max(times[:start])
+
+
+def test_a_deletion_within_a_transactions_batch_knows_its_time(simulated):
+    times = [NOW - 3 * DAY, NOW - 2 * DAY, NOW - DAY]
+    batch, _ = simulated.make(timestamps=times, producer=(7, 0, 0))
+    stamp(batch, base_offset=0, append_time=NOW, run_time=0, leader_epoch=0, stamp_attributes=TRANSACTIONAL)
+    simulated.log.append(batch, read_header(batch))
+    simulated.run()
+    assert delete_before(simulated, 2) == times[1]
 
 
 def test_retention_remembers_the_time_too(world):

@@ -23,6 +23,7 @@ from zbroker.core.log.storage import ReadFailed
 from zbroker.errors import ZBrokerError
 from zbroker.protocol.batch import BatchHeader, payload_intact
 from zbroker.protocol.compacted_batch import iter_records
+from zbroker.protocol.markers import plain_header
 from zbroker.protocol.timestamps import CLOCK_SET_MS
 from zbroker.protocol.unreadable import VOID
 
@@ -80,6 +81,6 @@ class Removal(msgspec.Struct, frozen=True):
         data = files.read(path, position, header.size)
         if not payload_intact(data, 0, header):
             return header.visible_max_timestamp
-        records = chain.from_iterable(iter_records(data, header))
+        records = chain.from_iterable(iter_records(data, plain_header(header)))
         removed = zip(range(header.base_offset, self.start), records, strict=False)
         return max((header.timestamp_of(record.timestamp_delta) for _, record in removed if record), default=-1)
