@@ -148,7 +148,8 @@ def test_it_names_only_the_views_that_keep_final_rows(admin, tmp_path):
 
     assert not advice("--from", "2023-11-21T00:00:00Z")
     assert [name for name, _ in advice("--from", "2023-11-01T00:00:00Z", "--record-key", "gone", status=1)] == [*views]
-    assert advice("--record-key", "gone", status=1)
+    assert advice("--record-key", "gon", status=1)
+    assert advice("--record-key", "gone")
     [(name, command)] = advice("--record-key", "oven 'b'")
     assert name == "totals"
     run(admin, "view", "run", "hourly", sql, *options)

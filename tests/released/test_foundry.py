@@ -33,9 +33,9 @@ def servers(commit, tmp_path, monkeypatch):
         yield node.servers
 
 
-def erase(servers, status=0):
+def erase(servers):
     """Erases the oven `b`, and returns what the command says about the view `daily`."""
-    said = CommandLine()("topic", "erase", "ovens", "--record-key", "b", "--yes", "--servers", servers, status=status)
+    said = CommandLine()("topic", "erase", "ovens", "--record-key", "b", "--yes", "--servers", servers)
     assert "cannot be computed again, in daily" in said
     return re.findall(r"the view daily ([^,]+)", said)
 
@@ -66,7 +66,7 @@ def test_an_erasure_of_a_key_whose_records_have_all_expired(servers):
     run_view(servers, "daily")
     with Admin(servers) as admin:
         admin.delete_records("ovens", 0, 6)
-    assert erase(servers, status=1) == ["is not running"]
+    assert erase(servers) == ["is not running"]
     assert follow(servers, "daily") == (False, WITHOUT_B)
 
 

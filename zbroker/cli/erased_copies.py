@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
+
+import msgspec
 
 from zbroker.base.text import join_names
 from zbroker.client.admin import group_operations
@@ -45,19 +48,38 @@ class Copies(NamedTuple):
     view_ids: list[str]
 
 
-async def find_losing_views(topic: messages.Topic, erasure: messages.Erasure) -> list[str]:
+async def find_losing_views(topic: messages.Topic, erasure: messages.Erasure) -> list[StoredView]:
     """Returns the views that may delete final rows for an erasure."""
     if not takes_final_rows(erasure):
         return []
     groups, _ = await _fetch_groups()
     cluster = await ask(messages.Metadata(), messages.MetadataReply)
-    views = erased_views.stored_views(groups, cluster.topics)
-    return [view.topic.name for view in views if _may_lose_rows(view, topic, erasure)]
+    return await _select_losing(erased_views.stored_views(groups, cluster.topics), topic, erasure)
 
 
-def _may_lose_rows(view: StoredView, topic: messages.Topic, erasure: messages.Erasure) -> bool:
-    has_final_rows = erased_views.final_times(view, topic, ALWAYS, now_ms()) is not None
-    return has_final_rows and erased_views.deleted_from(view, topic, erasure) != NO_END
+async def _select_losing(
+    views: Sequence[StoredView], topic: messages.Topic, erasure: messages.Erasure
+) -> list[StoredView]:
+    keyed = [view for view in views if erased_views.deleted_from(view, topic, erasure) != NO_END]
+    if keyed and any(end.log_start_offset for end in await list_ends(topic)):  # a stopped view does not know it yet
+        return keyed
+    return [view for view in keyed if erased_views.final_times(view, topic, ALWAYS, now_ms())]
+
+
+async def find_keys_in_rows(views: Sequence[StoredView], keys: Collection[bytes]) -> set[bytes]:
+    """Returns those of some keys that are the text of a cell, in the views that can be read."""
+    cells = {key: msgspec.json.encode(key.decode(errors="replace")) for key in keys}
+    found: set[bytes] = set()
+
+    def take(_partition: int, _timestamps: list[int], rows: list[PayloadRecord]) -> None:
+        text = b"".join(row.value or b"" for row in rows)
+        found.update(key for key, cell in cells.items() if cell in text)
+
+    for view in views:
+        with contextlib.suppress(ZBrokerError):
+            offsets = offsets_below(await list_ends(view.topic))
+            await scan(view.topic, offsets, ALWAYS, take, is_done=lambda: len(found) == len(cells))
+    return found
 
 
 async def find_copies(
@@ -77,7 +99,8 @@ async def find_copies(
     # The answering node may not know the erasure yet, and no view can have followed it then.
     is_unknown = is_new and len(topic.erasures) <= len(before.erasures)
     behind = views if is_unknown else erased_views.views_behind(topic if is_new else before, views)
-    behind = [view for view in views if view in behind or _may_lose_rows(view, topic, erasure)]
+    losing = await _select_losing(views, topic, erasure)
+    behind = [view for view in views if view in behind or view in losing]
     warnings = [line for view in behind if (line := await _describe_view(view, behind, cluster, connection))]
     for view in views:
         times = erased_views.final_times(view, topic, period_of(erasure), now_ms())

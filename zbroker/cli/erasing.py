@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import difflib
 from collections.abc import Callable, Collection, Sequence
 from typing import TYPE_CHECKING
@@ -9,7 +10,7 @@ from typing import TYPE_CHECKING
 import click
 
 from zbroker.base.text import format_count, join_names
-from zbroker.cli.erased_copies import Copies, describe_unreached, find_copies, find_losing_views
+from zbroker.cli.erased_copies import Copies, describe_unreached, find_copies, find_keys_in_rows, find_losing_views
 from zbroker.cli.errors import error_sentence
 from zbroker.cli.formatting import format_timestamp
 from zbroker.cli.parsing import connection_options
@@ -85,7 +86,8 @@ def _warn_of_final_rows(
     loss = "these keys' final rows, which cannot be computed again"
     try:
         if views := run(find_losing_views(topic, _as_erasure(selection))):
-            print_error(f"this may also delete {loss}, in {join_names(views)}", kind="warning")
+            names = join_names(view.topic.name for view in views)
+            print_error(f"this may also delete {loss}, in {names}", kind="warning")
     except ZBrokerError as error:
         print_error(f"cannot tell which views lose {loss}: {error_sentence(error)}", kind="warning")
 
@@ -158,10 +160,19 @@ async def _doubt(topic: messages.Topic, ends: Ends, selection: Selection, found:
     unknown.difference_update(*found.keys.values())
     if unknown:  # aborted records count too, since the disks have them
         await scan(topic, offsets_below(ends), ALWAYS, take, "uncommitted", is_done=lambda: not unknown)
+    retired: set[bytes] = set()
+    if unseen := set(selection.keys).difference(*found.keys.values()):  # final rows may be all that is left
+        with contextlib.suppress(ZBrokerError):  # `_warn_of_final_rows` reports it
+            retired = await find_keys_in_rows(await find_losing_views(topic, _as_erasure(selection)), unseen)
     for key in selection.keys:
-        if key in unknown and not (await erase_operations.find_set_aside(topic, Selection((key,)))):
+        if key in unknown - retired and not (await erase_operations.find_set_aside(topic, Selection((key,)))):
             return f"topic {topic.name} has no record with the key {_text(key)!r}{_suggest(key, known)}"
-    if found.count or selection.once is not None or (await erase_operations.find_set_aside(topic, selection)):
+    if (
+        found.count
+        or retired
+        or selection.once is not None
+        or (await erase_operations.find_set_aside(topic, selection))
+    ):
         return ""
     aborted = Tally(selection)
     await scan(topic, offsets_below(ends), aborted.period, aborted.add, "uncommitted")
