@@ -449,6 +449,18 @@ def test_a_record_waits_for_its_topic_whenever_that_was_deleted(tenths: int) -> 
     assert (delivery.exception(0), world.partitions[0].values) == (None, [b"after"])
 
 
+def test_a_record_fails_at_once_if_its_topic_comes_back_without_its_partition() -> None:
+    world = SenderHarness(4)
+    outcome_of(world, b"before")
+    world.exists = False
+    world.fate = lambda request: UnknownTopic("gone") if is_produce(request) else "ok"
+    delivery = world.send(b"after", partition=3)
+    world.run(until=world.now + 0.3)
+    world.exists, world.topic_id, world.partitions = True, "0" * 31 + "2", [BrokerPartition()]
+    world.run(until=world.now + 0.3)
+    assert isinstance(outcome(delivery), UnknownPartition)
+
+
 def outcome_of(world: SenderHarness, value: bytes) -> Any:
     delivery = world.send(value)
     world.run()

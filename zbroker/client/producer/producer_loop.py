@@ -26,14 +26,13 @@ from zbroker.client.producer.failure_reporter import FailureReporter
 from zbroker.client.producer.late_attempts import LateAttempts
 from zbroker.client.producer.partitioner import crc32
 from zbroker.client.producer.producer_identity import ProducerIdentity
-from zbroker.client.producer.sender import Sender, SenderContext, SenderSettings
+from zbroker.client.producer.sender import Sender, SenderContext, SenderSettings, no_partition
 from zbroker.client.producer.transaction_manager import TransactionManager, TransactionState, abort_reason
 from zbroker.client.records import RecordMetadata, TopicPartition
 from zbroker.errors import (
     ClientClosed,
     KeyRefused,
     TransactionAborted,
-    UnknownPartition,
     UnknownTopic,
     ZBrokerError,
     clone_error,
@@ -336,7 +335,7 @@ class ProducerLoop(LoopHandler):
     def _enqueue(self, batch: ProducerBatch) -> None:
         view = self.metadata.topics[batch.topic]
         if batch.partition >= len(view.leaders):
-            self._context.fail(batch, _no_partition(batch, view))
+            self._context.fail(batch, no_partition(view, batch.partition))
             return
         tp = TopicPartition(batch.topic, batch.partition)
         queue = self.queues.get(tp)
@@ -388,11 +387,3 @@ def run_callbacks(accumulator: Accumulator, batch: ProducerBatch) -> None:
     accumulator.running_callback = None
     if not_run:
         log.error("an async on_delivery was not run; pass a plain function, or await the delivery")
-
-
-def _no_partition(batch: ProducerBatch, view: TopicView) -> ZBrokerError:
-    return UnknownPartition(
-        f"topic {batch.topic!r} has {len(view.leaders)} partitions, and no partition {batch.partition}",
-        topic=batch.topic,
-        partition=batch.partition,
-    )

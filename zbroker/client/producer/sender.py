@@ -56,7 +56,7 @@ import msgspec
 
 from zbroker.base.units import Address
 from zbroker.client.network.backoff import RetryBackoff, is_leadership_change
-from zbroker.client.network.metadata import LeaderAndEpoch, MetadataCache
+from zbroker.client.network.metadata import LeaderAndEpoch, MetadataCache, TopicView
 from zbroker.client.network.network_client import Body, InFlightRequest, NetworkClient, ReplyOrError
 from zbroker.client.network.routed_request import with_unknown_outcome
 from zbroker.client.producer.accumulator import Accumulator
@@ -84,6 +84,7 @@ from zbroker.errors import (
     NotLeader,
     OutOfOrderSequence,
     ProducerFenced,
+    UnknownPartition,
     UnknownProducer,
     ZBrokerError,
     is_schema_refusal,
@@ -267,6 +268,8 @@ class Sender:
             self._loss = OutOfOrderSequence(f"topic {self.tp.topic!r} was restored or created again")
         if self._loss is not None:
             self.fail_all(self._loss)
+        if view is not None and view.topic_id != self.topic_id and self.tp.partition >= len(view.leaders):
+            self.fail_all(no_partition(view, self.tp.partition))
         if self.is_empty:
             self._context.stalled.remove(self.tp)
             return None
@@ -296,7 +299,7 @@ class Sender:
         return deadline
 
     def fail_all(self, error: ZBrokerError) -> None:
-        """Fails every batch, because the topic does not exist any more."""
+        """Fails every batch, because the topic or the partition does not exist any more."""
         for batch in self.drop_all():
             self._context.fail(batch, with_unknown_outcome(error) if batch.maybe_appended else error)
 
@@ -729,3 +732,9 @@ class Sender:
         self.epoch += 1
         self._context.late_attempts.note_epoch(self.epoch)
         self._out_of_order_count = 0
+
+
+def no_partition(view: TopicView, partition: int) -> UnknownPartition:
+    """Returns the error for a partition that a topic lacks."""
+    sentence = f"topic {view.name!r} has {len(view.leaders)} partitions, and no partition {partition}"
+    return UnknownPartition(sentence, topic=view.name, partition=partition)
