@@ -31,6 +31,7 @@ from zbroker.errors import Diverged, NotReady, OffsetOutOfRange, TopicChanged, Z
 from zbroker.formats.times import now_ms
 from zbroker.protocol import messages
 from zbroker.protocol.erasures import last_erasure_id
+from zbroker.protocol.unreadable import VOID
 
 SLICE_S = 0.25
 FEW_OFFSETS = 8192
@@ -45,6 +46,7 @@ class _Partition:
         start: no query needs an earlier record, apart from those of `Need.kept`.
         missing_end: the offset behind the last record that the copy has removed or has never had.
         fresh: every query waits for the records from this offset on. They give a period without records its columns.
+        is_emptied: whether `--afresh` has removed the records before the log's start.
         firsts: for some times, the offset before which all records are older.
     """
 
@@ -52,6 +54,7 @@ class _Partition:
     start: int = LATEST
     missing_end: int = 0
     fresh: int = 0
+    is_emptied: bool = False
     firsts: dict[int, int] = field(default_factory=dict)
 
     def first(self, since: int) -> int:
@@ -126,6 +129,11 @@ class Feed:
     def missing_ends(self) -> dict[int, int]:
         """By partition, the offset behind the last record that the copy has removed or has never had."""
         return {number: partition.missing_end for number, partition in self._partitions.items()}
+
+    @property
+    def is_replaced(self) -> bool:
+        """Whether a restore or `--afresh` has replaced the topic's records, so that a period may have lost them all."""
+        return bool(self.topic.restored_from) or any(partition.is_emptied for partition in self._partitions.values())
 
     @property
     def can_resume(self) -> bool:
@@ -358,9 +366,12 @@ class Feed:
         start = ends.log_start_offset
         partition = self._partitions.get(number) or _Partition(0)
         is_new = number not in self._partitions
+        partition.is_emptied = ends.removed_until == VOID
         if self.archive:
             partition.start = 0
         elif start > partition.log_start:
+            if partition.is_emptied and not is_new:  # an app writes these records again, so none has expired
+                raise CopyIsWrong
             deleted = range(partition.first(need.since), start)
             is_copied = not is_new and not copy.missing(number, deleted, need.period)
             self._raise_floor(number, ends, is_copied=is_copied)

@@ -190,7 +190,7 @@ class Writer:
         self.output = output
         self.has_taken_over = True
         self._may_have_lost_periods = any(
-            feed.topic.restored_from or self._unfollowed(feed, topic) for feed in self._periods.split_feeds
+            feed.is_replaced or self._unfollowed(feed, topic) for feed in self._periods.split_feeds
         )
         return output
 
@@ -245,7 +245,10 @@ class Writer:
             self._awaited[1].difference_update(periods)
 
     def delete_lost_periods(self) -> None:
-        """Deletes the rows of the periods that a restore or an erasure has emptied. The copies must be complete."""
+        """Deletes the rows of the periods that a restore, an erasure or `--afresh` has emptied.
+
+        The copies must be complete.
+        """
         if self.output is None or not self._may_have_lost_periods:
             return
         periods = self._periods
