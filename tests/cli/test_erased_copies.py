@@ -127,6 +127,20 @@ def test_a_running_view_is_named_only_if_it_fails(admin):
     assert "live keeps its old rows until it works again" in said
 
 
+def test_it_names_the_stopped_views_behind_the_final_rows_of_a_key_without_records(admin):
+    topic = Topic(admin, partitions=1)
+    with Producer(admin.address, serializer="json") as producer:
+        for day, key in enumerate(["gone", "a"]):
+            producer.send(topic.name, {"n": 1}, key, timestamp=1_700_000_000_000 + day * 86_400_000).result(PATIENCE)
+    sql = f'select _key as k, _timestamp::date as day, sum(n) as n from "{topic.name}" group by all'
+    run(admin, "view", "run", "days", sql, "--each", "day", "--time-zone", "UTC", "--until-end")
+    run(admin, "view", "run", "sums", "select k, sum(n) as n from days group by all", "--until-end")
+    admin.delete_records(topic.name, 0, 1)
+    said = topic.erase("--record-key", "gone")
+    assert re.findall(r"the view (\S+) is not running, and may keep its old rows", said) == ["days", "sums"]
+    assert ("cannot be computed again, in days" in said, "after days" in said) == (True, True)
+
+
 def test_it_names_only_the_views_that_keep_final_rows(admin, tmp_path):
     topic = Topic(admin, partitions=1)
     with Producer(admin.address, serializer="json") as producer:
@@ -149,6 +163,7 @@ def test_it_names_only_the_views_that_keep_final_rows(admin, tmp_path):
     assert not advice("--from", "2023-11-21T00:00:00Z")
     assert [name for name, _ in advice("--from", "2023-11-01T00:00:00Z", "--record-key", "gone", status=1)] == [*views]
     assert advice("--record-key", "gon", status=1)
+    assert advice("--record-key", "hour", status=1)
     assert advice("--record-key", "gone")
     [(name, command)] = advice("--record-key", "oven 'b'")
     assert name == "totals"

@@ -68,7 +68,7 @@ async def _select_losing(
 
 async def find_keys_in_rows(views: Sequence[StoredView], keys: Collection[bytes]) -> set[bytes]:
     """Returns those of some keys that are the text of a cell, in the views that can be read."""
-    cells = {key: msgspec.json.encode(key.decode(errors="replace")) for key in keys}
+    cells = {key: b":" + msgspec.json.encode(key.decode(errors="replace")) for key in keys}
     found: set[bytes] = set()
 
     def take(_partition: int, _timestamps: list[int], rows: list[PayloadRecord]) -> None:
@@ -98,10 +98,15 @@ async def find_copies(
     views = erased_views.dependent_views(topic, erased_views.stored_views(groups, cluster.topics))
     # The answering node may not know the erasure yet, and no view can have followed it then.
     is_unknown = is_new and len(topic.erasures) <= len(before.erasures)
-    behind = views if is_unknown else erased_views.views_behind(topic if is_new else before, views)
+    surely_behind = views if is_unknown else erased_views.views_behind(topic if is_new else before, views)
     losing = await _select_losing(views, topic, erasure)
-    behind = [view for view in views if view in behind or view in losing]
-    warnings = [line for view in behind if (line := await _describe_view(view, behind, cluster, connection))]
+    behind: list[StoredView] = []
+    warnings = []
+    for view in views:
+        if view in surely_behind or view in losing or erased_views.awaited_inputs(view, behind):
+            verb = "keeps" if view in surely_behind else "may keep"
+            warnings += filter(None, [await _describe_view(view, verb, behind, cluster, connection)])
+            behind.append(view)
     for view in views:
         times = erased_views.final_times(view, topic, period_of(erasure), now_ms())
         deleted_from = erased_views.deleted_from(view, topic, erasure)
@@ -148,14 +153,18 @@ def _readers(topic: messages.Topic, groups: Groups) -> Iterator[str]:
 
 
 async def _describe_view(
-    view: StoredView, behind: Sequence[StoredView], cluster: messages.MetadataReply, connection: Mapping[str, str]
+    view: StoredView,
+    verb: str,
+    behind: Sequence[StoredView],
+    cluster: messages.MetadataReply,
+    connection: Mapping[str, str],
 ) -> str:
     """Returns what to do about a view that is behind; empty if it follows by itself."""
     name = view.topic.name
     if view.note.worker == "running":
         # A single run would fence a worker that is only failing, so the finding has the better advice.
         if name in cluster.failing_views:
-            return f"the view {name} keeps its old rows until it works again; see `zbroker cluster status`"
+            return f"the view {name} {verb} its old rows until it works again; see `zbroker cluster status`"
         return ""
     command = erased_views.refresh_command(view, connection)
     advice = f"run `{command}`" if command else "run it as before, with --until-end"
@@ -163,7 +172,7 @@ async def _describe_view(
         advice = f"with its --archive if it has one, {advice}"
     if awaited := erased_views.awaited_inputs(view, behind):
         advice = f"after {join_names(awaited)}, {advice}"
-    return f"the view {name} is not running, and keeps its old rows; {advice}"
+    return f"the view {name} is not running, and {verb} its old rows; {advice}"
 
 
 async def _may_have_rows(view: StoredView, times: Period, below: int) -> bool:

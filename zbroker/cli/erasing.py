@@ -21,6 +21,7 @@ from zbroker.client.admin.operations import Operation, Result
 from zbroker.client.admin.selected_records import Ends, Selection, Tally, list_ends, offsets_below, scan, tally
 from zbroker.client.periods import ALWAYS
 from zbroker.errors import ZBrokerError
+from zbroker.operations.consequences.erased_views import StoredView
 from zbroker.operations.consequences.jobs import lost_jobs, select_jobs
 from zbroker.protocol import messages
 from zbroker.protocol.batch import PayloadRecord
@@ -81,7 +82,7 @@ def erase(admin: Admin, name: str, selection: Selection, *, yes: bool) -> None:
 
 
 def _warn_of_final_rows(
-    run: Callable[[Operation[list[str]]], list[str]], topic: messages.Topic, selection: Selection
+    run: Callable[[Operation[list[StoredView]]], list[StoredView]], topic: messages.Topic, selection: Selection
 ) -> None:
     loss = "these keys' final rows, which cannot be computed again"
     try:
