@@ -56,6 +56,7 @@ def test_a_running_worker_gets_only_the_unfinished_tasks_of_the_backup(tmp_path)
             shop.wait_until_done(admin)
         assert sorted(name for name, _ in shop.diary()) == ["broadcast", "finished", "urgent", "waiting"]
         assert second.poll() is None, shop.said("second")
+        assert "has lost" not in shop.said("second")
 
 
 def test_a_worker_outlives_its_cluster_but_not_the_deletion_of_its_restored_queue(tmp_path):

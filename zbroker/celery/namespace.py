@@ -123,6 +123,12 @@ def _outlasting_outages(step: Callable[_P, None]) -> Callable[_P, None]:
     return repeat
 
 
+class _EventProducer(Producer):
+    """Sends events, which a restore drops on purpose."""
+
+    _warns_of_restores = False
+
+
 class Process:
     """The clients and mailboxes of one process. Thread-safe."""
 
@@ -132,7 +138,7 @@ class Process:
         self._usual_clients = TaskClients(options.servers, options.delivery_timeout, options.key)
         self._task_clients = TaskClients(options.servers, max(options.delivery_timeout, _TASK_TIMEOUT_S), options.key)
         # With a buffer of its own, so that the events of an outage do not take the room of tasks.
-        self._hasty_producer = Producer(
+        self._hasty_producer = _EventProducer(
             options.servers, delivery_timeout=options.delivery_timeout, block_on_full=False, key=options.key
         )
         self._failing: set[str] = set()

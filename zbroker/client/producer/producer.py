@@ -142,6 +142,7 @@ class Producer(BaseClient):
     _is_gapless = False
     _is_loading = False
     _raises_untold = True
+    _warns_of_restores = True
     _late_attempts: LateAttempts | None = None
     _outbox: Outbox | None = None
     _transactions: Transactions | None = None
@@ -223,6 +224,7 @@ class Producer(BaseClient):
             transactional_id or "",
             transaction_timeout,
             self._is_gapless,
+            self._warns_of_restores,
         )
         super().__init__(self._new_core(outbox, outbox_bytes))
         if self._transactions is not None:

@@ -118,6 +118,8 @@ class SenderSettings(msgspec.Struct, frozen=True):
     transactional_id: str = ""
     transaction_timeout: float = 60.0
     gapless: bool = False
+    warns_of_restores: bool = True
+    """Whether to log that a restored topic lacks acknowledged records."""
 
     @property
     def idempotent(self) -> bool:
@@ -277,7 +279,7 @@ class Sender:
         if view is not None and view.topic_id != self.topic_id:
             # The topic was created again. What was sent to the old one is gone, and the new one has no sequences yet.
             self._restart_sequences()
-            if self.last_acknowledged is not None:
+            if self.last_acknowledged is not None and settings.warns_of_restores:
                 offset = self.last_acknowledged.base_offset
                 warn_if_not_restored(metadata.last_reply, self.tp, offset, old_id=self.topic_id, new_id=view.topic_id)
             self.last_acknowledged = None
