@@ -101,7 +101,7 @@ async def find_copies(
     surely_behind = views if is_unknown else erased_views.views_behind(topic if is_new else before, views)
     losing = await _select_losing(views, topic, erasure)
     behind: list[StoredView] = []
-    warnings = []
+    warnings: list[str] = []
     for view in views:
         if view in surely_behind or view in losing or erased_views.awaited_inputs(view, behind):
             verb = "keeps" if view in surely_behind else "may keep"
@@ -123,7 +123,10 @@ async def find_copies(
         notes.append(f"the folder set-aside on {join_names(nodes)} may have copies; see `zbroker cluster status`")
     if readers := dict.fromkeys(named_group(name, groups) for name in _readers(topic, groups)):
         notes.append(f"these groups have read the topic, and may have copies: {join_names(readers)}")
-    notes += [_describe_tombstones(topic, views), _describe_queues(topic, cluster), describe_unreached(cluster)]
+    notes += [_describe_tombstones(topic, views), jobs := _describe_queues(topic, cluster)]
+    if jobs or topic.settings["cleanup"] != "delete":
+        notes.append("a backup keeps expired jobs and other keys' deleted rows until `zbroker backup DIR --prune`")
+    notes.append(describe_unreached(cluster))
     return Copies(list(filter(None, notes)), warnings, [view.topic.topic_id for view in views])
 
 
