@@ -27,14 +27,47 @@ def test_the_former_records_leave_every_row(site, options, state):
     send(site, 1, 6, 5, 0)
     running = site.start(DAILY, **options)
     running.settle()
+    send(site, 1, 4)  # the view does not see it
     if state == "stopped":
         running.worker.close()
-    run_operation(site.admin, partial(delete_records, site.t, 0, 3, VOID))
+    run_operation(site.admin, partial(delete_records, site.t, 0, 4, VOID))
     if state == "watching":
-        running.until(lambda: running.worker._feeds._feeds[site.t, ""].starts == {0: 3})
+        running.until(lambda: running.worker._feeds._feeds[site.t, ""].starts == {0: 4})
         running.settle()
     send(site, 2, 5, 0)
     running = site.start(DAILY, **options) if state == "stopped" else running
     running.until(lambda: [row["x"] for row in site.rows()] == [2, 2])
     running.settle()
     assert (site.rows(), running.worker.troubles) == (site.query(DAILY), {})
+
+
+@pytest.mark.parametrize("is_running", [True, False])
+def test_final_rows_stay(site, is_running):
+    site.create(retention="forever")
+    send(site, 1, 9, 8, 8, 5, 0)
+    running = site.start(DAILY, each="day")
+    running.settle()
+    site.admin.delete_records(site.t, 0, 2)
+    progress = running.worker._jobs[site.v].view.progress
+    running.until(lambda: max(progress.final_rows.floors.values()) > 0)
+    if not is_running:
+        running.worker.close()
+    run_operation(site.admin, partial(delete_records, site.t, 0, 5, VOID))
+    send(site, 7, 8, 0)
+    running = running if is_running else site.start(DAILY, each="day")
+    running.until(lambda: site.rows()[-1]["x"] == 7)
+    running.settle()
+    assert [row["x"] for row in site.rows()] == [1, 2, 7]
+
+
+def test_final_rows_are_computed_again_after_the_group_is_deleted(site):
+    site.create(retention="forever")
+    send(site, 1, 8, 8, 0)
+    site.refresh(DAILY, each="day")
+    site.admin.delete_records(site.t, 0, 1)
+    site.refresh(DAILY, each="day")
+    run_operation(site.admin, partial(delete_records, site.t, 0, 3, VOID))
+    send(site, 7, 8, 0)
+    site.admin.delete_group(site.v)
+    site.refresh(DAILY, each="day")
+    assert [row["x"] for row in site.rows()] == [7, 7]

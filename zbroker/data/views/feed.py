@@ -155,6 +155,11 @@ class Feed:
         """Whether any query lacks records."""
         return any(self.complete_for(reader) != ALWAYS for reader in self._readers)
 
+    def is_emptied_below(self, number: int, offset: int) -> bool:
+        """Returns whether `--afresh` has removed a partition's records before an offset."""
+        partition = self._partitions[number]
+        return partition.is_emptied and offset <= partition.log_start
+
     def covers(self, period: Period, offsets: tuple[Stretch, ...] | None = None) -> bool:
         """Returns whether the copy has every record of a period, among some offsets, as of the last `read`."""
         if not self.is_read:

@@ -32,6 +32,10 @@ class Input(Protocol):
     archive: str
     floor: int
 
+    @property
+    def is_replaced(self) -> bool:
+        """Whether a restore or `--afresh` has replaced its records."""
+
 
 class FinalRows(msgspec.Struct, frozen=True, tag_field="kind", tag=FINAL_ROWS_TAG):
     """What a view stores about its rows.
@@ -54,8 +58,8 @@ class FinalRows(msgspec.Struct, frozen=True, tag_field="kind", tag=FINAL_ROWS_TA
     keyed_from: int = NO_END
 
     def restored_floor(self, inputs: Sequence[Input]) -> int:
-        """Returns the highest stored floor of the restored inputs. Other inputs show their floors themselves."""
-        return max((self._floor_of(one) for one in inputs if one.topic.restored_from), default=EARLIEST)
+        """Returns the highest stored floor of the restored or emptied inputs. Others show their floors themselves."""
+        return max((self._floor_of(one) for one in inputs if one.is_replaced), default=EARLIEST)
 
     def updated(self, inputs: Sequence[Input], end_offset: int, key_column: str, *, is_edited: bool) -> FinalRows:
         """Returns what to store for the present inputs.

@@ -92,8 +92,9 @@ class Losses:
     def _find_expired(self, feed: Feed, calendar: Calendar, open_from: int) -> None:
         progress = self._progress
         ends = {place: feed.missing_ends[place[2]] for place in offsets_of([feed])}
-        if lost := {place: end for place, end in ends.items() if progress.done.get(place, end) < end}:
-            progress.done |= lost
+        lost = {place: end for place, end in ends.items() if progress.done.get(place, end) < end}
+        progress.done |= lost
+        if not all(feed.is_emptied_below(place[2], end) for place, end in lost.items()):
             first = calendar.describe(progress.refreshed_at) if progress.refreshed_at else "its start"
             self._note(
                 "expired",
