@@ -124,7 +124,7 @@ def _outlasting_outages(step: Callable[_P, None]) -> Callable[_P, None]:
 
 
 class _EventProducer(Producer):
-    """Sends events, which a restore drops on purpose."""
+    """Sends events and the answers to commands, whose loss in a restore needs no warning."""
 
     _warns_of_restores = False
 
