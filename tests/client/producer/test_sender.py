@@ -603,7 +603,7 @@ def test_a_batch_that_was_sent_before_its_topic_vanished_may_be_in_the_log() -> 
     assert world.partitions[0].values == [b"sent"]
     world.exists = False
     world.metadata.request_refresh(world.now)
-    world.run()
+    world.run(until=world.now + UNKNOWN_GRACE + 0.2)
     error = outcome(delivery)
     assert isinstance(error, UnknownTopic)
     assert error.outcome_unknown

@@ -162,9 +162,7 @@ def test_a_record_that_is_years_ahead_keeps_no_deleted_file_in_the_copy(site, cl
     assert (copy._parts(), site.rows()) == ([], rows)
 
 
-def test_a_deleted_record_of_a_clock_that_was_ahead_leaves_the_subtotals_after_its_file_was_dropped(
-    site, clock, state, monkeypatch
-):
+def test_a_deleted_record_of_a_clock_that_was_ahead_leaves_the_subtotals_after_its_file_was_dropped(site, clock, state):
     clock[0] += 3 * DAY
     site.create(retention="forever")
     site.send({"x": 1}, {"x": 2}, {"x": 4}, at=clock[0])
