@@ -1,6 +1,6 @@
 """The package's version. It has a module of its own, so that the lowest floors can import it."""
 
-__version__ = "0.28.0"
+__version__ = "0.29.0"
 
 
 def written_by(version: str) -> str:
