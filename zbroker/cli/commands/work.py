@@ -109,8 +109,9 @@ def work(
 ) -> None:
     """Run a command for each job of a queue.
 
-    The queue is declared if it lacks one of the topics or settings. Topics that are listed first have priority. Without
-    topics, the worker takes jobs from all topics of the queue.
+    The queue is declared if it lacks one of the topics or settings. A topic's second queue would run its finished jobs
+    again, so it needs `zbroker queue declare` or --set start=latest. Topics that are listed first have priority.
+    Without topics, the worker takes jobs from all topics of the queue.
 
     The command runs without a shell. Its standard input is the job's value, and its environment has ZBROKER_JOB_TOPIC,
     ZBROKER_JOB_PARTITION, ZBROKER_JOB_OFFSET, ZBROKER_JOB_ATTEMPT and, if the key is text, ZBROKER_JOB_KEY. Exit status

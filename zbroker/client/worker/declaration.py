@@ -5,7 +5,7 @@ So a worker whose queue is as it should be needs no right to change it. Does no 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 import msgspec
 
@@ -17,7 +17,7 @@ from zbroker.client.network.metadata import MetadataCache
 from zbroker.client.network.network_client import NetworkClient, ReplyOrError
 from zbroker.client.network.routed_request import HEDGE_DELAY, RoutedRequest
 from zbroker.client.network.routes import AnyNode
-from zbroker.errors import ZBrokerError
+from zbroker.errors import UnknownQueue, ZBrokerError
 from zbroker.protocol import messages
 
 
@@ -34,6 +34,42 @@ class WorkerSettings(msgspec.Struct, frozen=True):
     wait_for_cluster: bool = False
     needs_schemas: bool = False
     """Whether to keep the metadata of all topics. A queue can get another topic while its workers run."""
+    names_its_topics: bool = False
+    """Whether the topics are named after the queue, as for Celery. A misspelt name then reaches no finished job."""
+
+
+def missing_declaration(wanted: WorkerSettings, queues: Sequence[messages.Queue]) -> messages.DeclareQueue | None:
+    """Returns the request that gives a worker's queue what it lacks, or None if it lacks nothing.
+
+    A bare name declares nothing: with a typing error in it, the worker would wait for ever.
+
+    Args:
+        wanted: the worker's queue, with its topics and settings.
+        queues: the queues that the worker's user can see.
+
+    Raises:
+        UnknownQueue: the queue would be a topic's second one, and would begin with the jobs that the first has
+            finished. That is what a misspelt name does, so a person has to declare such a queue.
+    """
+    found = find_queue(wanted.queue, queues)
+    if set(wanted.topics) <= set(found.topics) and wanted.queue_settings.items() <= found.settings.items():
+        return None
+    taken = [(topic, other.name) for topic in wanted.topics for other in queues if topic in other.topics]
+    if taken and not (found.name or wanted.names_its_topics or wanted.queue_settings.get("start") == "latest"):
+        topic, other = taken[0]
+        settings = [f"{name}={value}" for name, value in wanted.queue_settings.items()]
+        raise UnknownQueue(
+            f"there is no queue {wanted.queue!r}, and topic {topic!r} already has the queue {other!r}. A second queue "
+            "would run all of the topic's jobs again, so check the name. If you want that, run "
+            f"`{command_line('queue declare', wanted.queue, *wanted.topics, set=settings)}`; "
+            "add `--set start=latest` to run only new jobs"
+        )
+    return messages.DeclareQueue(queue=wanted.queue, topics=list(wanted.topics), settings=dict(wanted.queue_settings))
+
+
+def find_queue(name: str, queues: Sequence[messages.Queue]) -> messages.Queue:
+    """Returns the queue of that name, or an empty one."""
+    return next((queue for queue in queues if queue.name == name), messages.Queue())
 
 
 class Declaration:
@@ -83,20 +119,19 @@ class Declaration:
         if self._settings.needs_schemas:
             self._metadata.track_all(now)
         self._metadata.update(reply, now)
-        wanted = self._settings
-        found = next((queue for queue in reply.queues if queue.name == wanted.queue), messages.Queue())
-        self.queue = found
-        if set(wanted.topics) <= set(found.topics) and wanted.queue_settings.items() <= found.settings.items():
-            if found.name and not found.topics:
-                log.warning(
-                    "queue %r has no topics, and so gets no jobs; a deleted topic leaves its queues, even if it is "
-                    "created again; add a topic with `%s TOPIC`",
-                    found.name, command_line("queue declare", found.name),
-                )  # fmt: skip
-            # A bare name declares nothing: with a typing error in it, the worker would wait for ever.
-            self._on_complete(None)
-        else:
-            change = messages.DeclareQueue(
-                queue=wanted.queue, topics=list(wanted.topics), settings=dict(wanted.queue_settings)
-            )
+        found = self.queue = find_queue(self._settings.queue, reply.queues)
+        try:
+            change = missing_declaration(self._settings, reply.queues)
+        except UnknownQueue as error:
+            self._on_complete(error)
+            return
+        if change is not None:
             self.request = self._ask(change, CHANGE_HEDGE_DELAY, now)
+            return
+        if found.name and not found.topics:
+            log.warning(
+                "queue %r has no topics, and so gets no jobs; a deleted topic leaves its queues, even if it is "
+                "created again; add a topic with `%s TOPIC`",
+                found.name, command_line("queue declare", found.name),
+            )  # fmt: skip
+        self._on_complete(None)

@@ -1,4 +1,4 @@
-"""Workers of many queues on one connection, which has one thread and one socket for each node.
+"""The workers of Celery or Dramatiq on one connection, which has one thread and one socket for each node.
 
 A connection of its own takes each worker three threads and a dozen descriptors.
 """
@@ -10,6 +10,8 @@ import threading
 from collections.abc import Callable
 from math import inf
 from typing import Any
+
+import msgspec
 
 from zbroker.base.units import Address
 from zbroker.client.network.connection import Connection
@@ -39,6 +41,7 @@ class SharedConnection:
         self, worker: QueueWorker, options: WorkerSettings, addresses: tuple[Address, ...], key: KeyFile | None
     ) -> _Member:
         """Gives a worker a core on the connection. Opens a new connection if the last one is closed or has failed."""
+        options = msgspec.structs.replace(options, names_its_topics=True)
         with self._lock:
             loops = self._loops
             if loops is None or not loops.members or loops.connection.error is not None:
