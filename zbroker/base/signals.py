@@ -11,15 +11,23 @@ from types import FrameType
 from typing import Any
 
 
+class StandIn:
+    """The base class of a handler that stands in for a signal's default action. Any other handler may replace it."""
+
+
 def not_ignored(numbers: Iterable[int]) -> list[int]:
     """Returns the signals that the process does not ignore. `nohup` makes it ignore SIGHUP."""
     return [number for number in numbers if signal.getsignal(number) is not signal.SIG_IGN]
 
 
 def not_handled(numbers: Iterable[int]) -> list[int]:
-    """Returns the signals that still have the handler that Python starts with."""
+    """Returns the signals that still have the handler that Python starts with, or a `StandIn`."""
     usual: dict[int, object] = {signal.SIGINT: signal.default_int_handler}
-    return [number for number in numbers if signal.getsignal(number) is usual.get(number, signal.SIG_DFL)]
+    return [
+        number
+        for number in numbers
+        if (found := signal.getsignal(number)) is usual.get(number, signal.SIG_DFL) or isinstance(found, StandIn)
+    ]
 
 
 @contextlib.contextmanager

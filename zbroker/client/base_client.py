@@ -7,6 +7,7 @@ how a client ends                           what happens to pending records and 
 =========================================== ==========================================================================
 `close()`, or the end of `with`             finished, as described at the client's `close`
 `with` is left by an exception or Ctrl-C    finished, within `EXIT_TIMEOUT`
+SIGTERM, if the program has no handler      as Ctrl-C, and the process ends within 10 s (`termination`)
 it is garbage collected                     its thread finishes them, and ends; Python warns of the unclosed client if
                                             such warnings are on (`python -X dev`)
 the interpreter exits, or a process that    finished, within `EXIT_TIMEOUT` for all clients together
@@ -44,6 +45,7 @@ from zbroker.client import exit_status
 from zbroker.client.latch import client_threads, on_client_thread
 from zbroker.client.logger import log
 from zbroker.client.network.connection import Connection, orphans
+from zbroker.client.termination import exit_at_sigterm
 from zbroker.errors import ClientClosed, InvalidRequest
 from zbroker.shared.security.keys import KeyFile
 
@@ -90,10 +92,11 @@ class BaseClient:
         self._closed_reason = None
         self._attach(connection)
         _open_clients.add(self)
+        exit_at_sigterm(_end_overdue)  # the first use may be in another thread
 
     def _attach(self, connection: Connection) -> None:
         self._connection = connection
-        connection.on_start = register_exit_hook
+        connection.on_start = _prepare_exit
         self._finalizer = weakref.finalize(self, connection.orphan)
         self._finalizer.atexit = False
 
@@ -186,12 +189,27 @@ def _at_exit(*, flush_logging: bool = False) -> None:
         _end_all(deadline - monotonic())
     except KeyboardInterrupt:  # nobody wants to wait any longer
         _end_all(0.0)
-    exit_status.fail_after_losses()
+    except SystemExit:  # SIGTERM asks for what is under way
+        _end_all(deadline - monotonic())
+    exit_status.set_at_end()
 
 
 def finish_clients() -> None:
     """Has all clients finish, for a process that ends without its exit hooks."""
     _end_all(EXIT_TIMEOUT)
+
+
+def _end_overdue(timeout: float) -> None:
+    """Has all clients finish in a program that has not ended after SIGTERM, and writes what it has printed."""
+    _end_all(timeout)
+    flush_output()
+
+
+def flush_output() -> None:
+    """Flushes the standard streams that are still open."""
+    for stream in (sys.stdout, sys.stderr):
+        with contextlib.suppress(AttributeError, OSError, ValueError):
+            stream.flush()
 
 
 def _flush_log_handlers() -> None:
@@ -222,12 +240,13 @@ def _join_all(threads: Iterable[Connection], seconds: float) -> None:
 
 
 _hooked_pid = 0
-"""The process in which `register_exit_hook` was called last."""
+"""The process in which `_prepare_exit` was called last."""
 
 
-def register_exit_hook() -> None:
-    """Has `_at_exit` called if `multiprocessing` started this process, which then ends without `atexit`."""
+def _prepare_exit() -> None:
+    """Has `_at_exit` called after SIGTERM, and in a process of `multiprocessing`, which ends without `atexit`."""
     global _hooked_pid
+    exit_at_sigterm(_end_overdue)
     if _hooked_pid == os.getpid():
         return
     _hooked_pid = os.getpid()

@@ -1,20 +1,20 @@
 """Lets a worker of `multiprocessing.Pool` send its last records. Leaving the pool's block ends it with SIGTERM.
 
-A thread does the work, woken through `signal.set_wakeup_fd`. A handler could not: it may interrupt a call that holds
-the producer's lock, and it never runs if the signal comes just before the worker waits for the pool's queue.
+A thread does the work, woken through `signal.set_wakeup_fd`. The handler of `termination` would not do: it never runs
+if the signal comes just before the worker waits for the pool's queue, and the pool would wait for that worker forever.
 """
 
 from __future__ import annotations
 
 import os
 import signal
-import sys
 import threading
 
 from zbroker.base.signals import not_handled
 from zbroker.base.system.signals import CAN_HANDLE_TERMINATION
 from zbroker.client.base_client import finish_clients
 from zbroker.client.logger import log
+from zbroker.client.termination import is_pool_worker
 
 _prepared_pid = 0
 
@@ -22,7 +22,7 @@ _prepared_pid = 0
 def finish_before_termination() -> None:
     """Takes SIGTERM in a pool's worker, unless the application handles it. Does nothing in other processes."""
     global _prepared_pid
-    if _prepared_pid == os.getpid() or not _is_pool_worker() or not not_handled([signal.SIGTERM]):
+    if _prepared_pid == os.getpid() or not is_pool_worker() or not not_handled([signal.SIGTERM]):
         return
     _prepared_pid = os.getpid()
     if CAN_HANDLE_TERMINATION and threading.current_thread() is threading.main_thread():
@@ -32,11 +32,6 @@ def finish_before_termination() -> None:
             "this worker loses its unsent records when its pool is terminated, as at the end of `with Pool()`; "
             "call producer.flush() at the end of each task"
         )
-
-
-def _is_pool_worker() -> bool:
-    process = sys.modules.get("multiprocessing.process")
-    return process is not None and "PoolWorker" in process.current_process().name
 
 
 def _take_sigterm() -> None:

@@ -8,13 +8,12 @@ from __future__ import annotations
 
 import contextlib
 import os
-import sys
 import threading
 from collections.abc import Callable, Iterator
 
 from zbroker.base.signals import handling_signals, not_handled
 from zbroker.base.system.signals import SPARE_SIGNALS, signal_main_thread
-from zbroker.client.base_client import finish_clients
+from zbroker.client.base_client import finish_clients, flush_output
 from zbroker.client.logger import log
 from zbroker.errors import WorkerFailed
 
@@ -65,14 +64,8 @@ class HangExit:
         try:
             log.error("the process exits, since the handler has not returned within another %g s", EXIT_GRACE)
             finish_clients()
-            flusher = threading.Thread(target=_flush_output, daemon=True)  # the handler may hang in a write
+            flusher = threading.Thread(target=flush_output, daemon=True)  # the handler may hang in a write
             flusher.start()
             flusher.join(FLUSH_SECONDS)
         finally:
             os._exit(1)
-
-
-def _flush_output() -> None:
-    for stream in (sys.stdout, sys.stderr):
-        with contextlib.suppress(AttributeError, OSError, ValueError):
-            stream.flush()
