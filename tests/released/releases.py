@@ -29,14 +29,16 @@ TWELFTH = "80a94cd"
 """Version 0.22.0."""
 THIRTEENTH = "20d0610"
 """Version 0.25.0."""
-LAST = "644840c"
-"""Version 0.25.1. Its programs and nodes run beside this version's. Of the others, only stored data counts."""
+OLDEST_PEER = "644840c"
+"""Version 0.25.1. Its nodes run beside this version's. Of the earlier ones, only stored data counts."""
 FOURTEENTH = "20099e7"
 """Version 0.26.0."""
 FIFTEENTH = "47b1c51"
 """Version 0.27.0, shortly before its release, with the same formats."""
 SIXTEENTH = "cb0036a"
 """Version 0.28.0, shortly before its release, with the same formats. Only what it has added is frozen."""
+LAST = "c28f642"
+"""Version 0.28.0, the released one. The programs that follow its manual keep working."""
 HERE = Path(__file__).parent
 
 

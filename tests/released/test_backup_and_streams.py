@@ -14,8 +14,8 @@ from released.releases import (
     FIFTH,
     FOURTH,
     HERE,
-    LAST,
     NINTH,
+    OLDEST_PEER,
     SECOND,
     SEVENTH,
     SIXTH,
@@ -49,7 +49,7 @@ pytestmark = [
         TENTH,
         TWELFTH,
         pytest.param(THIRTEENTH, marks=pytest.mark.long),
-        LAST,
+        OLDEST_PEER,
         pytest.param(FIFTEENTH, marks=pytest.mark.long),
     ]
 )
@@ -83,7 +83,7 @@ def test_the_last_release_saves_restores_and_reads_batches_with_restored_writers
     with running_node(tmp_path / "node") as node, Admin(node.servers) as admin:
 
         def run(*words):
-            return install(LAST).python("-m", "zbroker", *words, "--servers", node.servers).stdout
+            return install(OLDEST_PEER).python("-m", "zbroker", *words, "--servers", node.servers).stdout
 
         sales = Sales(node.servers, tmp_path)
         sales.run("ab")

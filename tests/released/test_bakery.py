@@ -16,8 +16,8 @@ from released.releases import (
     FIFTH,
     FOURTH,
     HERE,
-    LAST,
     NINTH,
+    OLDEST_PEER,
     SEVENTH,
     SIXTH,
     TENTH,
@@ -56,7 +56,7 @@ only_the_folder = pytest.mark.parametrize("servers", ["data"], indirect=True)
         pytest.param(TENTH, marks=pytest.mark.long),
         pytest.param(TWELFTH, marks=pytest.mark.long),
         pytest.param(THIRTEENTH, marks=pytest.mark.long),
-        LAST,
+        OLDEST_PEER,
         pytest.param(FIFTEENTH, marks=pytest.mark.long),
     ]
 )
@@ -116,7 +116,7 @@ def test_an_archive_is_queried_and_continued(servers, tmp_path, request):
         TENTH,
         TWELFTH,
         THIRTEENTH,
-        LAST,
+        OLDEST_PEER,
         FIFTEENTH,
     ):
         assert files.pop(0).startswith("0_columns_")  # it adds `_arrival`

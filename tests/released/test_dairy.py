@@ -14,7 +14,7 @@ import pytest
 from released.clocks import node_at
 from released.programs import dairy
 from released.programs.dairy import BEGIN, HOUR, MINUTE, STOPPED_AT, order
-from released.releases import FIFTEENTH, HERE, LAST, TENTH, THIRTEENTH, TWELFTH
+from released.releases import FIFTEENTH, HERE, OLDEST_PEER, TENTH, THIRTEENTH, TWELFTH
 from support.bridges import stored, values
 from support.patience import PATIENCE
 
@@ -38,7 +38,7 @@ NEW_ORDERS = [order(8, "ash", 256, -48), order(9, "fir", 3, 58), order(10, "ash"
         TENTH,
         pytest.param(TWELFTH, marks=pytest.mark.long),
         pytest.param(THIRTEENTH, marks=pytest.mark.long),
-        LAST,
+        OLDEST_PEER,
         pytest.param(FIFTEENTH, marks=pytest.mark.long),
     ]
 )

@@ -17,8 +17,8 @@ from released.releases import (
     FIFTH,
     FOURTH,
     HERE,
-    LAST,
     NINTH,
+    OLDEST_PEER,
     SEVENTH,
     SIXTH,
     TENTH,
@@ -53,7 +53,7 @@ only_the_folder = pytest.mark.parametrize("origin", ["data"])
         pytest.param(TENTH, marks=pytest.mark.long),
         pytest.param(TWELFTH, marks=pytest.mark.long),
         pytest.param(THIRTEENTH, marks=pytest.mark.long),
-        LAST,
+        OLDEST_PEER,
         pytest.param(FIFTEENTH, marks=pytest.mark.long),
     ]
 )
@@ -154,7 +154,7 @@ def test_a_sql_sink_goes_on_at_its_stored_position(servers, admin, tmp_path):
     assert query(f"sqlite:///{tmp_path}/depot.db", "select n from readings order by n") == [(n,) for n in range(8)]
 
 
-@pytest.mark.parametrize("commit", [LAST])
+@pytest.mark.parametrize("commit", [OLDEST_PEER])
 @pytest.mark.long
 def test_the_release_and_this_version_take_turns_at_the_same_sinks(commit, servers, install, tmp_path):
     for ends in (depot.sql_sink(tmp_path), depot.COPY):

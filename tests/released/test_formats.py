@@ -5,7 +5,7 @@ import sqlite3
 
 import msgspec
 import pytest
-from released.releases import HERE, LAST, SECOND
+from released.releases import HERE, LAST, OLDEST_PEER, SECOND
 from released.shared_names import shared_names
 from released.stored import snapshot_of, unpack
 
@@ -21,11 +21,13 @@ from zbroker.streams.task.progress import NEWEST_FORMAT
 from zbroker.streams.worker.sqlite_store import SqliteStore
 
 
-def test_all_that_nodes_share_is_known_to_0_25_or_has_a_feature_level():
-    released = set((HERE / f"data/shared-names-{LAST}.txt").read_text().split())
-    today = shared_names(with_level=ADDED)
+@pytest.mark.parametrize(("commit", "level"), [(OLDEST_PEER, MIN_LEVEL), (LAST, 18)])
+def test_all_that_nodes_share_is_known_to_a_release_or_has_a_higher_feature_level(commit, level):
+    released = set((HERE / f"data/shared-names-{commit}.txt").read_text().split())
+    added = {name for name in ADDED if ADDED[name] > level}
+    today = shared_names(with_level=added)
     assert released - today == set(), "stored data and older nodes still use these"
-    without_level = {name for name in today - released if ADDED.keys().isdisjoint((name, name.partition(".")[0]))}
+    without_level = {name for name in today - released if added.isdisjoint((name, name.partition(".")[0]))}
     assert without_level == set(), "see zbroker/protocol/features.py"
     assert all(level > MIN_LEVEL for level in ADDED.values())
 

@@ -8,7 +8,7 @@ from released.clocks import node_at
 from released.programs.cellar import STOPPED_AT
 from released.programs.foundry import run_view, view_command
 from released.programs.market import keyed_rows
-from released.releases import FIFTEENTH, HERE, LAST, SIXTEENTH
+from released.releases import FIFTEENTH, HERE, OLDEST_PEER, SIXTEENTH
 from support.command_line import CommandLine
 
 from zbroker import Admin
@@ -19,7 +19,7 @@ WITHOUT_B = [("a", 1), ("a", 2), ("a", 3)]
 WITH_MIXED_ROWS = [("a", 3), ("b", 2), ("b", 4)]
 
 
-@pytest.fixture(params=[LAST, SIXTEENTH])
+@pytest.fixture(params=[OLDEST_PEER, SIXTEENTH])
 def commit(request):
     return request.param
 
@@ -55,11 +55,11 @@ def test_an_erasure_after_the_views_have_run(servers):
 
 
 def test_an_erasure_before_the_views_have_run(servers, commit):
-    assert erase(servers) == ["is not running", *["may keep final rows"] * (commit == LAST)]
+    assert erase(servers) == ["is not running", *["may keep final rows"] * (commit == OLDEST_PEER)]
     assert follow(servers, "daily") == (False, WITHOUT_B)
     assert follow(servers, "mixed") == (True, WITH_MIXED_ROWS)
     # Before 0.28, an edit left no trace.
-    assert follow(servers, "edited") == ((False, [("a", 3)]) if commit == LAST else (True, WITH_MIXED_ROWS))
+    assert follow(servers, "edited") == ((False, [("a", 3)]) if commit == OLDEST_PEER else (True, WITH_MIXED_ROWS))
 
 
 def test_an_erasure_of_a_key_whose_records_have_all_expired(servers):

@@ -8,7 +8,7 @@ import shutil
 import pytest
 from client.outbox.devices import logged
 from released.programs import garage
-from released.releases import EIGHTH, FIFTEENTH, HERE, LAST, NINTH, SEVENTH, SIXTH, TENTH, THIRTEENTH, TWELFTH
+from released.releases import EIGHTH, FIFTEENTH, HERE, NINTH, OLDEST_PEER, SEVENTH, SIXTH, TENTH, THIRTEENTH, TWELFTH
 from support.bridges import stored
 from support.mqtt_devices import connected, publish, subscribe
 from support.patience import PATIENCE
@@ -36,7 +36,7 @@ print(sum(len(known) for body in input().split() for known in decode(bytes.fromh
         TENTH,
         TWELFTH,
         pytest.param(THIRTEENTH, marks=pytest.mark.long),
-        LAST,
+        OLDEST_PEER,
         pytest.param(FIFTEENTH, marks=pytest.mark.long),
     ]
 )
@@ -84,11 +84,11 @@ def test_an_outbox_is_uploaded_once_and_keeps_its_refused_record(commit, node, t
     assert len(warnings) == (0 if commit == SIXTH else 1)
     assert all("has 2 records saved in another" in warning for warning in warnings)
     # The last release can have the file back.
-    refused = json.loads(install(LAST).python("-m", "zbroker", "outbox", outbox, "--refused").stdout)
+    refused = json.loads(install(OLDEST_PEER).python("-m", "zbroker", "outbox", outbox, "--refused").stdout)
     assert (refused["value"], refused["partition"]) == ("refused", 9)
 
 
-@pytest.mark.parametrize("commit", [LAST])
+@pytest.mark.parametrize("commit", [OLDEST_PEER])
 def test_the_last_release_reads_a_producer_snapshot_that_has_an_outbox(commit, node, tmp_path, install):
     with Producer(node.servers, outbox=tmp_path / "new.db") as producer:
         producer.send("trips", "new")

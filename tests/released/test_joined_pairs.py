@@ -5,7 +5,7 @@ from collections import Counter
 
 import pytest
 from released.programs import tills
-from released.releases import LAST
+from released.releases import OLDEST_PEER
 from support.bridges import stored
 
 from zbroker import Admin, Producer
@@ -41,7 +41,7 @@ def test_no_pair_is_doubled_or_wrongly_withdrawn(install, tmp_path, caplog):
         send("payments", 1, 10)
         send("places", "hall", 0)
         send("readings", 1, 0, 10, 20)
-        install(LAST).python(tills.__file__, node.servers, tmp_path / "state")
+        install(OLDEST_PEER).python(tills.__file__, node.servers, tmp_path / "state")
 
         send("orders", 1, 30, 40)
         send("readings", 1, 30, 40)
@@ -58,7 +58,7 @@ def test_no_pair_is_doubled_or_wrongly_withdrawn(install, tmp_path, caplog):
         assert caplog.text.count("its history is full or began later") >= 3
 
         with pytest.raises(AssertionError, match="has format 7, and this zbroker knows up to 6"):
-            install(LAST).python(tills.__file__, node.servers, tmp_path / "state")
+            install(OLDEST_PEER).python(tills.__file__, node.servers, tmp_path / "state")
         with AppAdmin(node.servers) as apps:
             apps.reset_app("tills")
-        install(LAST).python(tills.__file__, node.servers, tmp_path / "state")
+        install(OLDEST_PEER).python(tills.__file__, node.servers, tmp_path / "state")

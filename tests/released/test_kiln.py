@@ -8,7 +8,7 @@ import shutil
 import pytest
 from released.clocks import node_at
 from released.programs import bakery, kiln
-from released.releases import EIGHTH, FIFTEENTH, HERE, LAST, NINTH, SEVENTH, TENTH, THIRTEENTH, TWELFTH
+from released.releases import EIGHTH, FIFTEENTH, HERE, NINTH, OLDEST_PEER, SEVENTH, TENTH, THIRTEENTH, TWELFTH
 from support.bridges import stored
 from support.mqtt_devices import connected, publish, subscribe
 from support.patience import PATIENCE
@@ -33,7 +33,7 @@ SOON = kiln.STOPPED_AT + 120_000
         TENTH,
         TWELFTH,
         pytest.param(THIRTEENTH, marks=pytest.mark.long),
-        LAST,
+        OLDEST_PEER,
         pytest.param(FIFTEENTH, marks=pytest.mark.long),
     ]
 )

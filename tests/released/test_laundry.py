@@ -11,7 +11,7 @@ import pytest
 from kombu import Connection, Queue
 from released.clocks import node_at
 from released.programs import laundry, market
-from released.releases import HERE, LAST, THIRTEENTH
+from released.releases import HERE, OLDEST_PEER, THIRTEENTH
 from support.bridges import query, stored
 from support.patience import PATIENCE
 
@@ -25,7 +25,7 @@ pytestmark = [
 ]
 
 
-@pytest.fixture(params=[pytest.param(THIRTEENTH, marks=pytest.mark.long), LAST])
+@pytest.fixture(params=[pytest.param(THIRTEENTH, marks=pytest.mark.long), OLDEST_PEER])
 def kept(request, tmp_path, monkeypatch):
     monkeypatch.setenv("ZBROKER_STATE_DIR", str(tmp_path / "state"))
     shutil.unpack_archive(HERE / f"data/laundry-{request.param}.tar.gz", tmp_path)

@@ -12,7 +12,7 @@ from typing import NamedTuple
 import pytest
 from released.clocks import node_at
 from released.programs import cellar, market, orchard
-from released.releases import FIFTEENTH, HERE, LAST, THIRTEENTH, TWELFTH
+from released.releases import FIFTEENTH, HERE, OLDEST_PEER, THIRTEENTH, TWELFTH
 from support.bridges import query, stored, values
 
 from zbroker import Producer
@@ -45,7 +45,7 @@ class Site(NamedTuple):
     params=[
         TWELFTH,
         pytest.param(THIRTEENTH, marks=pytest.mark.long),
-        LAST,
+        OLDEST_PEER,
         pytest.param(FIFTEENTH, marks=pytest.mark.long),
     ]
 )

@@ -8,7 +8,19 @@ import shutil
 import msgspec
 import pytest
 from released.programs import mill
-from released.releases import EIGHTH, FIFTEENTH, FIFTH, HERE, LAST, NINTH, SEVENTH, SIXTH, TENTH, THIRTEENTH, TWELFTH
+from released.releases import (
+    EIGHTH,
+    FIFTEENTH,
+    FIFTH,
+    HERE,
+    NINTH,
+    OLDEST_PEER,
+    SEVENTH,
+    SIXTH,
+    TENTH,
+    THIRTEENTH,
+    TWELFTH,
+)
 from support.bridges import stored
 from support.inboxes import Webhook
 from support.patience import PATIENCE
@@ -40,7 +52,7 @@ DAY = 86_400_000
         pytest.param(TENTH, marks=pytest.mark.long),
         pytest.param(TWELFTH, marks=pytest.mark.long),
         pytest.param(THIRTEENTH, marks=pytest.mark.long),
-        LAST,
+        OLDEST_PEER,
         pytest.param(FIFTEENTH, marks=pytest.mark.long),
     ]
 )
@@ -76,7 +88,7 @@ def test_the_journal_tickets_and_cursors_continue(commit, kept, tmp_path):
         # In the other releases' folders, this member's session had ended, so its last reply comes again.
         expected = (
             ["b", "c", "d"]
-            if commit in (SIXTH, EIGHTH, TENTH, TWELFTH, THIRTEENTH, LAST, FIFTEENTH)
+            if commit in (SIXTH, EIGHTH, TENTH, TWELFTH, THIRTEENTH, OLDEST_PEER, FIFTEENTH)
             else ["a", "b", "c", "d"]
         )
         assert read_with(node, kept["member"], len(expected)) == expected

@@ -10,7 +10,7 @@ from unittest.mock import patch
 
 import msgspec
 import pytest
-from released.releases import LAST
+from released.releases import OLDEST_PEER
 from support.packed_topics import wait_until_packed
 from support.patience import PATIENCE
 
@@ -148,7 +148,7 @@ def test_the_last_release_reads_and_saves_packs(packed, install, tmp_path):
         "with zbroker.Consumer(sys.argv[1], 'sensor', start=77, until_end=True) as consumer:\n"
         "    print(list(map(msgspec.structs.astuple, consumer)))"
     )
-    assert install(LAST).python("-c", program, packed.node.servers, tmp_path).stdout == f"{packed.sensor[77:]}\n"
+    assert install(OLDEST_PEER).python("-c", program, packed.node.servers, tmp_path).stdout == f"{packed.sensor[77:]}\n"
     (before,), (after,) = (saved(folder).topics[0].partitions[0].files for folder in (packed.plain_backup, tmp_path))
     assert after.size < after.plain_size == before.size
 

@@ -6,7 +6,7 @@ from itertools import count
 import pytest
 from released.programs import plant_apps
 from released.programs.plant_apps import DAY, order
-from released.releases import FOURTEENTH, HERE, LAST
+from released.releases import FOURTEENTH, HERE, OLDEST_PEER
 
 from zbroker.protocol.batch import read_header
 from zbroker.protocol.chunks import Batch
@@ -22,7 +22,7 @@ def restored(start, end, chunks):
     return MemoryLog(batches, start, end, producers)
 
 
-@pytest.mark.parametrize("commit", [LAST, FOURTEENTH])
+@pytest.mark.parametrize("commit", [OLDEST_PEER, FOURTEENTH])
 def test_state_goes_on(commit, install, tmp_path, monkeypatch):
     def table(topic):
         return {record.key: record.value for record in test.rows(topic)}

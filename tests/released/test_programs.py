@@ -1,4 +1,4 @@
-"""The clients and examples of 0.25.1, against today's nodes."""
+"""The clients and examples of 0.28.0, against today's nodes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Nothing disappears that the manual of 0.25.1 shows: names, arguments, flags, YAML keys, routes and metrics."""
+"""Nothing disappears that the manual of 0.28.0 shows: names, arguments, flags, YAML keys, routes and metrics."""
 
 from __future__ import annotations
 

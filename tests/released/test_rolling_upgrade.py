@@ -1,4 +1,4 @@
-"""Nodes of 0.25.1 and of today in one cluster, under load."""
+"""Nodes of a release and of today in one cluster, under load."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 from released.folder_contents import contents
-from released.releases import HERE, LAST, SECOND
+from released.releases import HERE, LAST, OLDEST_PEER, SECOND
 from released.stored import unpack
 
 import zbroker
@@ -108,13 +108,13 @@ class Load:
 
 
 @pytest.fixture
-def old(install):
-    return install(LAST).folder
+def old(request, install):
+    return install(getattr(request, "param", LAST)).folder
 
 
 @pytest.fixture
 def cluster(request, old, tmp_path):
-    """Three nodes of 0.25.1. With a parameter, they start on that frozen folder."""
+    """Three nodes of a release. With a parameter, they start on that frozen folder."""
     if hasattr(request, "param"):
         unpack(*request.param, tmp_path)
     with contextlib.closing(MixedCluster(tmp_path, session_timeout="5s")) as cluster:
@@ -145,7 +145,10 @@ def join(cluster, tmp_path):
         yield start
 
 
-def test_nodes_are_upgraded_one_by_one_and_go_back_again(cluster, old, load, join):
+@pytest.mark.parametrize(
+    ("old", "level"), [(LAST, 18), pytest.param(OLDEST_PEER, MIN_LEVEL, marks=pytest.mark.long)], indirect=["old"]
+)
+def test_nodes_are_upgraded_one_by_one_and_go_back_again(cluster, old, level, load, join):
     member = join("reader")
     for code in (TODAY, old):
         for name in cluster.nodes:
@@ -153,14 +156,14 @@ def test_nodes_are_upgraded_one_by_one_and_go_back_again(cluster, old, load, joi
             load.goes_on()
             cluster.bring_back(name, code)
         cluster.admin.create_topic(f"after-{len(cluster.admin.topics())}")
-        assert cluster.admin.cluster().feature_level == MIN_LEVEL
+        assert cluster.admin.cluster().feature_level == level
     load.finish()
     assert len(cluster.admin.topics()) == 3
     wait_for(lambda: cluster.admin.describe_group("books").lag == 0, 60, "the group to commit all")
     assert journals.missing([member.journal()], cluster.admin.offsets("load")) == []
 
 
-@pytest.mark.parametrize("cluster", [(SECOND, "3-stopped")], indirect=True, ids=["level-2"])
+@pytest.mark.parametrize(("old", "cluster"), [(OLDEST_PEER, (SECOND, "3-stopped"))], indirect=True, ids=["level-2"])
 def test_a_cluster_at_level_2_rises_to_the_minimum_although_its_controller_is_upgraded_last(cluster, load, join):
     def stored():
         found = contents(cluster.servers)
@@ -189,7 +192,7 @@ def test_a_mixed_cluster_survives_snapshots_fail_overs_and_rebalances(cluster, o
     members = [join("first")]
 
     cluster.kill("node1")
-    assert cluster.is_sent_a_snapshot("node1", TODAY)  # by a controller of 0.25.1
+    assert cluster.is_sent_a_snapshot("node1", TODAY)  # by a controller of the release
     members.append(join("second"))
 
     cluster.kill("node2")  # one node of each is left, and neither commits without the other

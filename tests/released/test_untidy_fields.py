@@ -4,7 +4,7 @@ import json
 from datetime import date
 
 import pytest
-from released.releases import LAST
+from released.releases import OLDEST_PEER
 from support.bridges import stored
 
 import zbroker
@@ -49,7 +49,7 @@ def run(*words):
 def test_an_archive_without_raw_values_shows_each_value_that_was_sent(site, install, tmp_path):
     archive = tmp_path / "archive"
     bridge = ("bridge", "topic:plugs", f"parquet:{archive}", "--group", "files", "--no-raw", "--until-end")
-    install(LAST).python("-m", "zbroker", *bridge)
+    install(OLDEST_PEER).python("-m", "zbroker", *bridge)
     send(site, [{"v": 0.5, "temp": "24", "ENERGY": {"Power": [5, 6]}}], MARCH_3 + DAY)
     run(*bridge)
     site.admin.delete_records("plugs", 0, 5)
@@ -66,7 +66,7 @@ def test_an_archive_without_raw_values_shows_each_value_that_was_sent(site, inst
 
 def test_a_view_keeps_its_keys_and_its_rows(site, install):
     view = ("view", "run", "daily", DAILY, "--each", "day", "--time-zone", "UTC", "--until-end")
-    install(LAST).python("-m", "zbroker", *view)
+    install(OLDEST_PEER).python("-m", "zbroker", *view)
     [old] = stored(site.servers, "daily")
     assert json.loads(old.value) == {"day": "2026-03-03", "total": 111, "watts": 20}
 

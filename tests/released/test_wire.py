@@ -1,4 +1,4 @@
-"""The frozen bytes of the messages of 0.25.1 mean today what they meant then."""
+"""The frozen bytes of the messages of 0.28.0 mean today what they meant then."""
 
 from __future__ import annotations
 

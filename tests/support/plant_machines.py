@@ -30,7 +30,7 @@ from zbroker.testing.nodes import wait_for
 MACHINES = ("hall", "store", "office")
 EXTRAS = "mqtt,notify,sql,web"
 OLD_RELEASE = "183117be"
-LAST_RELEASE = "644840c5"
+LAST_RELEASE = "c28f6428"
 COMMAND_TIMEOUT_S = 900
 
 
