@@ -7,6 +7,7 @@ without a name gets the name of a zone whose clocks show the same times.
 from __future__ import annotations
 
 import contextlib
+import re
 import time
 from collections.abc import Callable, Iterable
 from datetime import UTC, datetime, timedelta, timezone, tzinfo
@@ -47,13 +48,24 @@ def set_time_zone(connection: duckdb.DuckDBPyConnection, zone: tzinfo | None, no
     """Sets a connection's zone. `note` is told if DuckDB has no equal zone."""
     now = int(time.time())
     offsets = _offsets_of(zone, now + YEAR_S)
-    [(current,)] = connection.execute("select current_setting('TimeZone')").fetchall()
+    current = _setting_of(connection)
     # Windows applies its present rule to all years. DuckDB knows the name of that zone, and so its history.
     if zone is None and _last_difference(current, offsets) < now - AGREEMENT_S:
         return
     known = [name for (name,) in connection.execute("select name from pg_timezone_names()").fetchall()]
     name = str(zone) if str(zone) in known else _closest_name(known, offsets, now, note)
     connection.execute(f"set TimeZone = {literal(name)}")
+
+
+def name_of_zone(connection: duckdb.DuckDBPyConnection) -> str:
+    """Returns a connection's zone as a name that means the same on every machine."""
+    # `parse_zone` would read GMT+05:30 as a POSIX rule, which has the opposite sign.
+    return re.sub(r"^GMT(?=[-+])|^Etc/(?=UTC$)", "", _setting_of(connection))
+
+
+def _setting_of(connection: duckdb.DuckDBPyConnection) -> str:
+    [(name,)] = connection.execute("select current_setting('TimeZone')").fetchall()
+    return str(name)
 
 
 def _closest_name(known: Iterable[str], offsets: Offsets, now: int, note: Callable[[str], None]) -> str:

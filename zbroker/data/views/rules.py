@@ -61,7 +61,7 @@ def check_options(definition: Definition) -> None:
         if definition.margin:
             raise InvalidRequest("--margin widens the periods of --each; add --each, or drop --margin")
         return
-    if definition.time_zone.lower() in ("", "local"):
+    if not definition.names_a_zone:
         raise InvalidRequest(
             "--each needs a --time-zone, such as Europe/Berlin or UTC, so that the periods are the same on each machine"
         )
