@@ -8,6 +8,7 @@ import os
 import re
 import signal
 import tempfile
+import time
 from collections.abc import Generator, Iterator
 from fnmatch import fnmatchcase
 from pathlib import Path
@@ -137,3 +138,15 @@ def node(tmp_path: Path) -> Iterator[NodeProcess]:
     """A real node with default settings, as a process of its own."""
     with running_node(tmp_path / "node") as running:
         yield running
+
+
+@pytest.fixture
+def set_local_zone():
+    with pytest.MonkeyPatch.context() as patch:
+
+        def change(name):
+            patch.setenv("TZ", name)
+            time.tzset()
+
+        yield change
+    time.tzset()

@@ -90,6 +90,15 @@ def test_delete_lists_writers_and_readers_and_deletes_nothing_if_a_name_is_misty
     ]
 
 
+@pytest.mark.parametrize("time", ["2026-10-25T02:30", "2026-03-29T02:30"])
+@pytest.mark.parametrize("command", ["erase t --from", "erase t --until", "delete-records t --before"])
+def test_a_command_that_deletes_does_not_guess_a_local_time(command, time, set_local_zone):
+    set_local_zone("Europe/Berlin")
+    said = " ".join(zbroker(f"topic {command} {time}", status=2).split())
+    assert f"{time}:00+01:00" in said
+    assert f"{time}:00+02:00" in said
+
+
 def test_the_offsets_of_a_compacted_topic_are_only_a_limit_of_its_records(node, monkeypatch):
     questions = []
     monkeypatch.setattr("zbroker.cli.terminal.can_ask", lambda: True)
@@ -119,6 +128,26 @@ def test_alter_says_what_a_shorter_retention_deletes_and_asks_no_script(node):
     )
     assert "warning" not in alter("table", "retention_size=1MiB")[-1]
     assert "of table are deleted for good" in alter("table", "cleanup=delete")[-1]
+
+
+@pytest.mark.parametrize("setting", ["retention=1ms", "retention_size=1MiB"])
+def test_alter_names_the_groups_that_lose_unread_records(node, setting):
+    name = setting.partition("=")[0]
+    node.admin.create_topic(name)
+    send(node.servers, name, *[bytes(1 << 20)] * 3)
+    node.admin.reset_group(f"{name}-behind", 1, name)
+    node.admin.reset_group(f"{name}-current", "latest", name)
+    said = zbroker(f"topic alter {name} --set {setting} --servers", node.servers)
+    assert said.endswith(f"these groups have not read all of those records of {name}: {name}-behind\n")
+
+
+@pytest.mark.parametrize("key", [None, "oven-1"])
+def test_more_partitions_are_worth_a_warning_only_with_keys(node, key):
+    node.admin.create_topic(name := f"keys-{key}")
+    with Producer(node.servers) as producer:
+        producer.send(name, b"1", key)
+    said = zbroker(f"topic alter {name} --partitions 2 --servers", node.servers)
+    assert ("most keys move to another partition" in said) == (key is not None)
 
 
 @pytest.mark.parametrize(("hold", "finishes", "count"), [("yes", False, 0), ("yes", True, 1), ("no", True, 4)])
@@ -170,8 +199,11 @@ def test_records_without_keys_keep_a_topic_from_being_compacted_until_they_are_d
     zbroker(f"topic alter {name} --set cleanup=compact --servers", node.servers)
 
 
-def test_a_compaction_names_a_partition_without_a_leader(tmp_path):
+def test_a_cluster_says_what_fewer_replicas_risk_and_names_a_partition_without_a_leader(tmp_path):
     with ClusterProcesses(tmp_path, topics={"fsync": "never"}) as cluster:
+        cluster.admin.create_topic("sales")
+        said = zbroker("topic alter sales --replicas 1 --servers", cluster.servers)
+        assert "sales keeps only 1 of its 3 copies, so one lost disk then loses its records" in said
         cluster.admin.create_topic("stock", 1, 1)
         cluster.kill(cluster.leader_of("stock"))
         wait_for(lambda: not cluster.admin.describe_topic("stock").partitions[0].leader, PATIENCE, "the loss")

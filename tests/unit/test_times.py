@@ -1,6 +1,5 @@
 """Times and zones mean the same to the parser and to DuckDB."""
 
-import time
 from datetime import datetime
 from importlib.resources import files
 from pathlib import Path
@@ -12,23 +11,11 @@ import pytest
 from zbroker.data.bridge.sql import rows
 from zbroker.data.queries.zone_names import set_time_zone
 from zbroker.formats.fields import as_time
-from zbroker.formats.times import parse_start, parse_time
+from zbroker.formats.times import check_certain, parse_start, parse_time
 from zbroker.formats.zones import parse_zone
 from zbroker.streams.functions import event_time
 
 RULE = "CET-1CEST,M3.5.0,M10.5.0/3"
-
-
-@pytest.fixture
-def set_local_zone():
-    with pytest.MonkeyPatch.context() as patch:
-
-        def change(name):
-            patch.setenv("TZ", name)
-            time.tzset()
-
-        yield change
-    time.tzset()
 
 
 def clocks_in_sql(zone):
@@ -102,3 +89,19 @@ def test_options_and_fields_take_the_same_times(text):
 def test_a_version_or_a_number_in_a_field_is_no_date():
     assert as_time("1.2.2024") is None
     assert rows._time("1701011200000") is None
+
+
+@pytest.mark.parametrize(
+    ("text", "zone"),
+    [
+        ("2026-10-25T02:30+02:00", "Europe/Berlin"),
+        ("2026-10-25T03:00", "Europe/Berlin"),
+        ("2026-09-06", "America/Santiago"),  # this day has no midnight
+        ("-1h", "Europe/Berlin"),
+        ("latest", "Europe/Berlin"),
+    ],
+)
+def test_only_a_time_within_a_change_of_the_clocks_is_uncertain(text, zone):
+    check_certain(text, parse_zone(zone))
+    with pytest.raises(ValueError, match=r"showed twice; .*: 2026-10-25T02:00:00\+02:00 or 2026-10-25T02:00:00\+01:00"):
+        check_certain("2026-10-25 02:00", parse_zone("Europe/Berlin"))

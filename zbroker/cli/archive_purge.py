@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import click
 
 from zbroker.base.text import format_count
-from zbroker.cli.terminal import can_ask, confirm, print_info, print_table
+from zbroker.cli.terminal import confirm, print_info, print_table
 from zbroker.client.admin.partition_history import find_topic
 from zbroker.data.archive.deleted_topics import content_of, find_deleted_files
 from zbroker.data.archive.files import DataFile
@@ -39,9 +39,8 @@ def purge_deleted(admin: Admin, name: str, location: str, *, yes: bool) -> None:
     print_table(["file", "records", "from (UTC)", "to (UTC)"], rows, numbers=("records",))
     count = format_count(sum(content.records for content in contents), "record")
     records = f"{count} of the deleted topic {name}"
-    if not yes and not can_ask():  # unlike a topic, these files are not named on the command line
-        raise click.ClickException(f"nothing was changed; to remove these files with {records}, add --yes")
-    confirm(lambda: f"remove these files with {records} for good?", yes=yes)
+    removal = f"remove these files with {records}"
+    confirm(lambda: f"{removal} for good?", yes=yes, unnamed_loss=removal)
     if not set(files) <= set(_find_files(admin, name, archive)):
         raise click.ClickException(f"nothing was changed, since {name} or its files have changed; run this again")
     archive.purge(files)

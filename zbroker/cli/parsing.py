@@ -17,7 +17,7 @@ from zbroker.base.units import UnitError, parse_duration, parse_servers
 from zbroker.cli.new_cluster import advising_restore_first
 from zbroker.errors import InvalidTopic, OffsetOutOfRange, UnknownPartition
 from zbroker.formats.escapes import unescape
-from zbroker.formats.times import now_ms, parse_start, parse_time
+from zbroker.formats.times import Start, check_certain, now_ms, parse_start, parse_time
 from zbroker.formats.zones import parse_zone
 
 if TYPE_CHECKING:
@@ -82,8 +82,8 @@ class ParsedText(ParamType):
             self.fail(str(problem), param, ctx)
 
 
-def read_time(option: str, text: str | None, time_zone: str | None) -> int | None:
-    """Returns a time in ms. A time without a zone is in `--time-zone`."""
+def read_time(option: str, text: str | None, time_zone: str | None, *, deletes: bool = False) -> int | None:
+    """Returns a time in ms. A time without a zone is in `--time-zone`. If it `deletes`, it has to be certain."""
     try:
         zone = parse_zone(time_zone or "local")
     except ValueError as problem:
@@ -91,6 +91,8 @@ def read_time(option: str, text: str | None, time_zone: str | None) -> int | Non
     if text is None or (option, text) == ("--from", "earliest"):
         return None
     try:
+        if deletes:
+            check_certain(text, zone)
         return parse_time(text, now_ms(), zone)
     except ValueError as problem:
         raise click.BadParameter(str(problem), param_hint=f"'{option}'") from None
@@ -102,8 +104,15 @@ def _read_record_key(text: str) -> bytes:
     return os.fsencode(text)
 
 
+def _read_certain_start(text: str) -> Start:
+    check_certain(text)
+    return parse_start(text, now_ms())
+
+
 RECORD_KEY = ParsedText(_read_record_key)
 START = ParsedText(lambda text: parse_start(text, now_ms()))
+CERTAIN_START = ParsedText(_read_certain_start)
+"""For a command that deletes the records before it."""
 SECONDS = ParsedText(parse_seconds)
 
 

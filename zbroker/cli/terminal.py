@@ -414,16 +414,19 @@ def signal_status(error: BaseException | None) -> int | None:
 # Questions ----------------------------------------------------------------------------------------
 
 
-def confirm(question: Callable[[], str], *, yes: bool = False) -> None:
+def confirm(question: Callable[[], str], *, yes: bool = False, unnamed_loss: str = "") -> None:
     """Asks before something that cannot be undone. A script is not asked: the command then does what it says.
 
     Args:
         question: makes the question. It is only called if the question is asked.
         yes: the answer was already given as an option.
+        unnamed_loss: what the command destroys although its words do not show that. A script then needs `--yes`.
 
     Raises:
-        click.ClickException: the answer was no.
+        click.ClickException: the answer was no, or is missing.
     """
+    if unnamed_loss and not yes and not can_ask():
+        raise click.ClickException(f"nothing was changed; to {unnamed_loss}, add --yes")
     if yes or not can_ask():
         return
     try:

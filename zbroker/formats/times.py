@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import re
 import time
-from datetime import datetime, tzinfo
+from datetime import datetime, timezone, tzinfo
 from typing import Literal
 
 from zbroker.base.units import UnitError, parse_duration, to_milliseconds
 from zbroker.formats.datetimes import parse_datetime
-from zbroker.formats.zones import first_moment
+from zbroker.formats.zones import both_readings, first_moment, offset_at
 
 Start = Literal["earliest", "latest"] | int | tuple[Literal["time"], int]
 """Where to start in a partition, as the client takes it: an offset, or a time in ms since the epoch, or an end."""
@@ -63,6 +63,24 @@ def parse_moment(text: str, zone: tzinfo | None = None) -> datetime:
     """Returns the moment at which something begins or ends. A text without a zone is in `zone`; None is local."""
     moment = parse_datetime(text)
     return moment if moment.tzinfo else first_moment(moment, zone)
+
+
+def check_certain(text: str, zone: tzinfo | None = None) -> None:
+    """Raises `ValueError` if a zone's clocks showed the time in a text twice, or skipped it. Any other text passes.
+
+    A reader takes the first such moment, but a command that deletes must not guess. Midnight passes too: it stands for
+    the beginning of its day, which is certain.
+    """
+    try:
+        moment = parse_datetime(text)
+        first, second = both_readings(moment, zone)
+    except (ValueError, OverflowError, OSError):
+        return
+    if first != second and moment.tzinfo is None and moment.time() != datetime.min.time():
+        offsets = [offset_at(int(seconds), zone) for seconds in sorted((first, second))]
+        choices = " or ".join(moment.replace(tzinfo=timezone(offset)).isoformat() for offset in offsets)
+        event = "showed twice" if first < second else "skipped"
+        raise ValueError(f"found {text!r}, a time that the clocks {event}; add its offset from UTC: {choices}")
 
 
 def _expected_start(text: str) -> str:

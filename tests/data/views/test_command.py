@@ -307,3 +307,44 @@ def test_a_service_with_the_least_rights_raises_a_finding_and_recovers(tmp_path)
         assert admin.describe_service("views")[0].restarts == 0
         (tmp_path / "views.yaml").write_text("views:\n  v: {sql: selec 1}\n")
         assert "syntax error" in CommandLine()("config check", str(node.config), status=1)
+
+
+DAILY = "select _timestamp::date as day, sum(n) as n from T group by all"
+
+
+@pytest.mark.parametrize("command", ["topic delete V", "topic delete-records V --before latest", "group delete V"])
+def test_a_script_needs_yes_to_lose_final_rows(site, command):
+    site.create()
+    for day in (3, 2, 1):
+        site.send({"n": day}, at=TODAY - day * DAY)
+    site.refresh(DAILY, each="day")
+    site.admin.delete_records(site.t, 0, 1)  # while no worker runs
+    said = CommandLine()(site.named(command), status=1)
+    assert f"to lose the final rows of {site.v}, which cannot be computed again, add --yes" in said
+    assert len(site.rows()) == 3
+    CommandLine()(site.named(f"{command} --yes"))
+
+
+@pytest.mark.parametrize("has_input", [True, False])
+def test_a_script_deletes_a_view_only_if_it_can_be_computed_again(site, has_input):
+    site.create()
+    site.send({"n": 1}, at=TODAY - DAY)
+    site.refresh(DAILY, each="day")
+    if not has_input:
+        site.admin.delete_topic(site.t)
+    CommandLine()(f"topic delete {site.v}", status=0 if has_input else 1)
+    assert (site.v in [topic.name for topic in site.admin.topics()]) != has_input
+
+
+@pytest.mark.parametrize("first", ["Asia/Tokyo", "<+0917>-9:17"])
+def test_a_view_keeps_the_zone_of_its_first_start(site, first):
+    def run_in(zone, sql):
+        command = [*ZBROKER, "view", "run", site.v, site.named(sql), "--from", "2026-03-03", "--until-end"]
+        subprocess.run(command, env=os.environ | {"TZ": zone}, check=True, timeout=PATIENCE)
+        return site.rows()
+
+    site.create()
+    site.send({"n": 1}, at=1772481600000)  # 2026-03-02T20:00Z
+    assert run_in(first, DAILY) == [{"day": "2026-03-03", "n": 1}]
+    site.send({"n": 2}, at=1772481600000)
+    assert run_in("America/New_York", f"{DAILY} -- edited") == [{"day": "2026-03-03", "n": 3}]

@@ -136,6 +136,29 @@ def test_a_change_says_what_it_deletes_and_stops_and_enter_does_not_make_it(pers
     assert admin.describe_topic(topic).settings == before
 
 
+def test_enter_in_the_key_sends_no_empty_value(person, console, admin, topic):
+    person.visit(console, f"/topic?name={topic}")
+    click(person, "Produce")
+    enter(person, "key", "oven-1")
+    assert person.page.evaluate("document.activeElement.name") == "value"
+    person.page.select_option("dialog [name='value as']", "empty")
+    click(person, "Send")
+    person.sees("at offset 0", ".toast")
+    assert sum(admin.offsets(topic).values()) == 1
+
+
+def test_more_partitions_for_keys_need_a_second_step(person, console, admin, producer, topic):
+    producer.send(topic, b"1", key="oven-1").result(PATIENCE)
+    before = len(admin.describe_topic(topic).partitions)
+    person.visit(console, f"/topic?name={topic}")
+    click(person, "Change")
+    enter(person, "partitions", "9")
+    person.sees("most keys move to another partition", "dialog .warn")
+    assert len(admin.describe_topic(topic).partitions) == before
+    click(person, "Change anyway")
+    person.sees("Changed partitions.", ".toast")
+
+
 def test_deleting_a_topic_counts_its_records_and_its_queues_jobs(person, console, servers, admin, producer, topic):
     admin.declare_queue(topic, topic)
     producer.send_many(topic, [b"1", b"2"]).result(PATIENCE)

@@ -279,6 +279,7 @@ def test_a_visitor_signs_in_with_a_key_file(person: Person, lab: Lab, shared: Co
     assert secret not in person.page.content()
     person.follow(own)
     person.press("Produce")
+    person.type("Value", "1")
     person.press("Send")
     person.sees("may not write topic", "dialog")
     person.escape()

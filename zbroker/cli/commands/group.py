@@ -352,13 +352,18 @@ def delete(admin: Admin, name: str, topics: tuple[str, ...], yes: bool) -> None:
     """Delete a group and its offsets.
 
     The group must not have members. The command warns if it belongs to a view or an app. On a terminal, it asks first.
+    Without a terminal, the group of a view that has final rows needs --yes.
     """
+    from zbroker.operations.consequences.final_views import final_loss, find_final_views
     from zbroker.operations.consequences.groups import group_deletion_warnings
 
     for sentence in () if topics else group_deletion_warnings(admin.describe_group(name)):
         print_error(sentence, "warning")
     what = f"offsets of group {name} in {', '.join(topics)}" if topics else f"group {name}"
-    confirm(lambda: f"delete {what}? Consumers that join it later would start without offsets", yes=yes)
+    loss = "" if yes else final_loss(admin._run(find_final_views([name])))
+    confirm(
+        lambda: f"delete {what}? Consumers that join it later would start without offsets", yes=yes, unnamed_loss=loss
+    )
     if topics:
         gone = admin.delete_offsets(name, topics)
         print_info(f"group {name}: offsets of {format_count(len(gone), 'partition')} deleted")

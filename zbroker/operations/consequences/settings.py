@@ -2,21 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from msgspec.structs import replace
 
-from zbroker.base.text import command_line, escape_text, format_count, format_size
+from zbroker.base.text import command_line, escape_text, format_count, format_size, join_names
 from zbroker.base.units import format_duration
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.operations import optional_request
 from zbroker.client.admin.partition_history import find_topic
 from zbroker.client.part_names import MQTT_SERVER
-from zbroker.client.records import Record, TopicDescription
+from zbroker.client.records import GroupDescription, Record, TopicDescription
 from zbroker.errors import InvalidSetting, NotReady, ZBrokerError
 from zbroker.operations.consequences.losses import Losses, affected_views, losses_of
 from zbroker.protocol import messages
+from zbroker.shared.lag import LOAD_PREFIX
 from zbroker.shared.topics import SETTINGS, TopicSettings, parse_settings
 
 KEYS_CHECKED = 1000
@@ -24,11 +25,11 @@ KEYS_CHECKED = 1000
 WRITERS_NAMED = 5
 SOON_S = 60
 """A record that expires within this time counts as deleted by the change: nobody could undo it in time."""
-_AFFECT_VIEWS = ("retention", "retention_size", "cleanup", "timestamp")
+_HAVE_CONSEQUENCES = ("retention", "retention_size", "cleanup", "timestamp", "replicas", "partitions")
 
 
 def consequences_of_settings(client: BatchClient, name: str, changes: Mapping[str, Any]) -> list[str]:
-    """Returns sentences on the records that new settings delete, and on the programs that they affect.
+    """Returns sentences on the records that new settings delete or put at risk, and on the programs they affect.
 
     Call it before the change. What cannot be worked out is a sentence too.
 
@@ -37,7 +38,7 @@ def consequences_of_settings(client: BatchClient, name: str, changes: Mapping[st
     """
     found: list[str] = []
     parsed = parse_settings(changes)
-    if changes.keys().isdisjoint(_AFFECT_VIEWS):
+    if changes.keys().isdisjoint(_HAVE_CONSEQUENCES):
         return found
     topic = next((one for one in client.topics() if one.name == name), None)
     if topic is None:  # the change itself reports that
@@ -48,12 +49,16 @@ def consequences_of_settings(client: BatchClient, name: str, changes: Mapping[st
     losses = losses_of(old, new)
     if losses.compacts:
         _require_keys(client, name)
+    if new.replicas < old.replicas:
+        found.append(_fewer_replicas(name, old.replicas, new.replicas))
+    if new.partitions > old.partitions:
+        found += _moved_keys(client, name)
     if losses == (None, None, False) and (old.cleanup, old.timestamp) == (new.cleanup, new.timestamp):
         return found
     try:
         overview = client.overview(groups=True)
         for measured in (one for one in overview.topics if one.name == name):
-            found += _deleted(client, measured, losses)
+            found += _deleted(client, measured, losses, overview.groups)
         found += affected_views(overview.groups, topic, new.to_strings())
         if overview.groups_missing:
             found.append(f"a node does not answer, so further views of {name} may stop")
@@ -62,6 +67,30 @@ def consequences_of_settings(client: BatchClient, name: str, changes: Mapping[st
     except ZBrokerError as error:
         found.append(f"the change may delete records of {name}, and stop its views; which is not known: {error}")
     return found
+
+
+# Replicas and partitions ---
+
+
+def _fewer_replicas(name: str, before: int, after: int) -> str:
+    risk = "one lost disk then loses its records" if after == 1 else f"{after} lost disks then lose its records"
+    return f"{name} keeps only {after} of its {before} copies, so {risk}"
+
+
+def _moved_keys(client: BatchClient, name: str) -> Iterator[str]:
+    """Yields what more partitions do to a topic whose newest records have keys, or cannot be read."""
+    keys: set[bytes | None] = set()
+    condition = ""
+    try:
+        if count_records(client.describe_topic(name)) != 0:
+            client.sample(find_topic(client, name), KEYS_CHECKED, lambda record: keys.add(record.key), oldest=False)
+    except ZBrokerError:
+        condition = "if its records have keys, "
+    if condition or keys - {None}:
+        yield (
+            f"{name} cannot go back to fewer partitions, and {condition}most keys move to another partition. Readers "
+            "may then get a key's new records before its earlier ones"
+        )
 
 
 # Compaction ---
@@ -144,17 +173,21 @@ def count_records(topic: TopicDescription) -> int | None:
     return sum((part.high_watermark or 0) - (part.start_offset or 0) for part in topic.partitions)
 
 
-def _deleted(client: BatchClient, topic: TopicDescription, losses: Losses) -> Iterator[str]:
+def _deleted(
+    client: BatchClient, topic: TopicDescription, losses: Losses, groups: Sequence[GroupDescription]
+) -> Iterator[str]:
     if losses.size is not None:
-        yield from _deleted_by_size(topic, losses.size)
+        yield from _deleted_by_size(topic, losses.size, groups)
     if losses.age is not None:
-        yield from _deleted_by_age(client, topic, losses.age)
+        yield from _deleted_by_age(client, topic, losses.age, groups)
     if losses.compacts and (count := count_records(topic)) != 0:
         records = "records" if count is None else format_count(count, "record")
         yield f"of the {records} of {topic.name}, compaction deletes all but the newest of each key for good"
 
 
-def _deleted_by_age(client: BatchClient, topic: TopicDescription, age_ms: int) -> Iterator[str]:
+def _deleted_by_age(
+    client: BatchClient, topic: TopicDescription, age_ms: int, groups: Sequence[GroupDescription]
+) -> Iterator[str]:
     age = format_duration(age_ms)
     if any(part.high_watermark is None for part in topic.partitions):
         yield f"the records of {topic.name} that are older than {age} are deleted for good"
@@ -170,6 +203,7 @@ def _deleted_by_age(client: BatchClient, topic: TopicDescription, age_ms: int) -
     if expired and (old := _count_unheld(client, topic, expired)):
         total = format_count(count_records(topic) or 0, "record")
         yield f"retention={age} deletes about {old:,} of the {total} of {topic.name} for good"
+        yield from _unread(topic, {number: offsets.stop for number, offsets in expired.items()}, groups)
 
 
 def _count_unheld(client: BatchClient, topic: TopicDescription, expired: dict[int, range]) -> int:
@@ -187,10 +221,29 @@ def _count_unheld(client: BatchClient, topic: TopicDescription, expired: dict[in
     return sum(map(len, expired.values())) - sum(offset in expired.get(number, ()) for number, offset in jobs)
 
 
-def _deleted_by_size(topic: TopicDescription, limit: int) -> Iterator[str]:
+def _deleted_by_size(topic: TopicDescription, limit: int, groups: Sequence[GroupDescription]) -> Iterator[str]:
     if any(part.size is None for part in topic.partitions):
         yield f"the oldest records of {topic.name} are deleted for good where a partition exceeds {format_size(limit)}"
         return
     sizes = [part.size or 0 for part in topic.partitions]
     if excess := sum(max(0, size - limit) for size in sizes):
         yield f"up to {format_size(excess)} of the {format_size(sum(sizes))} of {topic.name} are deleted for good"
+        starts = {}
+        for part, size in zip(topic.partitions, sizes, strict=True):
+            if size > limit:  # estimated as if all records had one size
+                start, end = part.start_offset or 0, part.high_watermark or 0
+                starts[part.partition] = end - (end - start) * limit // size
+        yield from _unread(topic, starts, groups)
+
+
+def _unread(topic: TopicDescription, starts: Mapping[int, int], groups: Sequence[GroupDescription]) -> Iterator[str]:
+    """Yields the groups that lose records if some partitions start at these offsets."""
+    names = [
+        group.name
+        for group in groups
+        for one in group.offsets
+        if one.topic == topic.name and one.offset is not None and one.offset < starts.get(one.partition, 0)
+        if not group.name.startswith(LOAD_PREFIX)  # a load is no reader
+    ]
+    if names:
+        yield f"these groups have not read all of those records of {topic.name}: {join_names(names)}"

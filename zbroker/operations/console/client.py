@@ -18,6 +18,7 @@ from zbroker.client.partition_reader import NamedPartition
 from zbroker.client.records import GroupDescription, NodeDescription, TopicPartition
 from zbroker.errors import NotReady
 from zbroker.gateways.reading.client import FetchingClient
+from zbroker.operations.consequences.final_views import find_final_views
 from zbroker.operations.console.view_lags import Past, ends_needed, without_unknown_lag
 from zbroker.protocol import messages
 from zbroker.shared.security.keys import KeyFile
@@ -41,6 +42,10 @@ class ConsoleClient(FetchingClient):
         needed = list(ends_needed(groups))
         ends = await self._call(_past_ends(needed)) if needed else {}
         return [without_unknown_lag(group, ends) for group in groups]
+
+    async def final_views(self, names: Sequence[str]) -> list[str]:
+        """Returns those of some topics that have a view's final rows."""
+        return await self._call(find_final_views(names))
 
     async def arrival_time(self, topic: str, topic_id: str, partition: int, offset: int) -> float | None:
         """Returns when the leader took the first record from an offset on, in seconds since the epoch."""

@@ -34,25 +34,33 @@ class Notice(msgspec.Struct, frozen=True):
 
 
 class Deletion(msgspec.Struct, frozen=True):
-    """The consequences of deleting some topics. `content` names the topics with the numbers of their records."""
+    """The consequences of deleting some topics.
+
+    Attributes:
+        content: names the topics with the numbers of their records.
+        final_views: those of the topics that have a view's final rows.
+    """
 
     content: str
     notices: list[Notice]
+    final_views: Sequence[str] = ()
 
 
 async def consequences_of_deletion(client: ConsoleClient, names: Sequence[str]) -> Deletion:
     """Returns what deleting some topics does. What cannot be worked out is a notice too, and no error."""
     meter = RateMeter()
+    final_views: list[str] = []
     try:
+        final_views = await client.final_views(names)
         async with reading_apps(client) as apps:
             with contextlib.closing(FlowReader(client, apps, ClusterView(meter), meter.ends)) as reader:
                 await reader.look(with_readers=True)
                 await reader.wait_for_details(client.timeout)
     except ZBrokerError as error:
         unknown = Notice(f"the writers and readers of {', '.join(names)} are not known: {error}")
-        return Deletion(_describe_content(Facts(), names), [unknown])
+        return Deletion(_describe_content(Facts(), names), [unknown], final_views)
     flow = reader.describe()
-    notices = []
+    notices = [Notice(f"the final rows of the view {name} cannot be computed again") for name in final_views]
     for name in names:
         found = dependents_of(name, flow["parts"], flow["arrows"])
         lists = {
@@ -67,7 +75,7 @@ async def consequences_of_deletion(client: ConsoleClient, names: Sequence[str]) 
         notices.append(Notice("this key sees only the readers on which it has a right"))
     if flow["readers_missing"] or flow["apps_missing"]:
         notices.append(Notice("a node does not answer, so further programs may depend on what is deleted"))
-    return Deletion(_describe_content(reader.facts, names), notices)
+    return Deletion(_describe_content(reader.facts, names), notices, final_views)
 
 
 def _describe_content(facts: Facts, names: Sequence[str]) -> str:

@@ -55,10 +55,10 @@ export function RecordDialog({ name, queue = "", row: { partition, offset, times
 }
 
 // A text and its encoding. Null and empty are choices, because an empty field could mean either.
-function BytesField({ label, name, nullText = "null", placeholder, lines }) {
+function BytesField({ label, name, nullText = "null", placeholder, lines, required }) {
   const [encoding, setEncoding] = useState("text");
   const hints = { hex: "00 ff", msgpack: "JSON, which is sent as MessagePack", null: nullText, empty: "empty" };
-  const props = { name, disabled: encoding === "null" || encoding === "empty", placeholder: hints[encoding] ?? placeholder, class: "mono" };
+  const props = { name, required, disabled: encoding === "null" || encoding === "empty", placeholder: hints[encoding] ?? placeholder, class: "mono" };
   return html`
     <${Field} label=${label} wide>${lines ? html`<textarea rows=${lines} spellcheck=${false} ...${props} />` : html`<${Input} ...${props} />`}<//>
     <${Field} label="as">
@@ -81,7 +81,7 @@ export function Produce({ name, partitions }) {
   return html`
     <${Form} submit="Send" run=${run}>
       <div class="row"><${BytesField} label="Key" name="key" placeholder="no key" /></div>
-      <div class="row top-aligned"><${BytesField} label="Value" name="value" nullText="null: tombstone" placeholder="empty" lines="5" /></div>
+      <div class="row top-aligned"><${BytesField} label="Value" name="value" nullText="null: tombstone" required lines="5" /></div>
       ${headers.map((id) => html`
         <div class="row" key=${id}>
           <${Field} label="Header name" wide><${Input} name="name ${id}" class="mono" required /><//>

@@ -55,7 +55,6 @@ export function AlterTopic({ topic: { name, settings: present } }) {
     <div ref=${frame}>
       <${Form} submit="Save" tone=${plan ? "" : "primary"} stays run=${(fields) => alter(changed(fields, before), false)} onInput=${forget}>
         <${Settings} values=${before} />
-        <small>With more partitions, most keys go to another partition than before.</small>
       <//>
       ${plan && html`
         <${Form} submit="Change anyway" tone="danger" stays run=${() => alter(plan.settings, true)}>
