@@ -588,7 +588,7 @@ def test_waiting_names_the_same_nodes_as_down_as_the_table():
 @pytest.mark.parametrize(
     ("replicas", "rest"),
     [
-        (1, ""),
+        (1, "zbroker: warning: sales keeps only 1 of its 3 copies, so one lost disk then loses its records\n"),
         (3, "zbroker: nodes that are down get their replicas later: node3\nzbroker: copying to node2; follow the"),
     ],
 )

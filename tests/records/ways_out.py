@@ -47,6 +47,7 @@ def consumer(setting):
 def queue(setting):
     jobs = []
     name = setting.new_name()
+    setting.admin.declare_queue(name, setting.topic)
     with QueueWorker(setting.servers, setting.topic, queue=name) as worker:
         worker.run(jobs.append, prefetch=100, until_empty=True)
     said = ""

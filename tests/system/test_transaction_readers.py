@@ -321,6 +321,7 @@ def test_a_queue_has_the_committed_records_and_counts_no_trailing_blank(servers,
     history.begin(b"-2", b"-3").abort()  # while no worker asks
     assert counts() == (0, 0)
     admin.delete_records(topic, 0, OPEN_AT)
+    admin.declare_queue(f"{topic}-late", topic)
     with QueueWorker(servers, topic, queue=f"{topic}-late") as worker:
         worker.run(lambda job: done.append((job.offset, job.value)), until_empty=True)
     assert done[4:] == AFTER[2:]

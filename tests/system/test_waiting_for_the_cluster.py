@@ -45,6 +45,8 @@ def test_all_kinds_of_workers_start_once_the_cluster_is_there(tmp_path, monkeypa
     with running_node(tmp_path / "node") as node, contextlib.ExitStack() as stack:
         with Admin(node.servers, PATIENCE) as admin, Producer(node.servers) as producer:
             admin.create_topics(["jobs", "out"])
+            for queue in ("q", "other"):
+                admin.declare_queue(queue, "jobs")
             producer.send("jobs", b"1").result(PATIENCE)
         node.stop()
         processes = [stack.enter_context(waiting(tmp_path, node.servers, words)) for words in (WORK, APP)]

@@ -156,6 +156,7 @@ def test_a_table_is_usable_again_as_advised(servers, command, kind):
 
 def test_a_queue_counts_them_as_lost(shared_node, servers, admin, kind, name):
     got = []
+    admin.declare_queue(name, kind)
     with QueueWorker(servers, kind, queue=name) as worker:
         worker.run(lambda job: got.append(job.value), until_empty=True)
     assert sorted(got) == GOOD
