@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from zbroker.shared.topics import is_internal, matches_pattern
+from zbroker.shared.topics import is_internal, matches_pattern, needs_its_name
 
 
 def is_pattern(topic: str) -> bool:
@@ -21,5 +21,6 @@ def matches(patterns: Iterable[str], topic: str) -> bool:
     False
     """
     return not is_internal(topic) and any(
-        matches_pattern(topic, pattern) if is_pattern(pattern) else topic == pattern for pattern in patterns
+        matches_pattern(topic, pattern) and not needs_its_name(topic) if is_pattern(pattern) else topic == pattern
+        for pattern in patterns
     )

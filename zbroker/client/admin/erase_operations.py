@@ -26,7 +26,7 @@ from zbroker.protocol.batch import HEADER_SIZE, encode_batch
 from zbroker.protocol.erasures import make_erasure, once_digest
 from zbroker.protocol.loaded_history import ERASING
 from zbroker.shared.column_files import remove_own_erased
-from zbroker.shared.mqtt.routes import refused_topic
+from zbroker.shared.refused_topics import refused_topic
 from zbroker.shared.topics import is_error_topic
 
 LATE_TRIES = 15

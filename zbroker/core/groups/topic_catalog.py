@@ -14,7 +14,7 @@ from functools import cached_property
 
 import msgspec
 
-from zbroker.shared.topics import app_of_registry, app_registry, is_internal, matches_pattern
+from zbroker.shared.topics import app_of_registry, app_registry, matches_pattern, needs_its_name
 
 CACHE_MAX = 4 << 20
 """Characters of subscriptions and ids of their topics that are remembered."""
@@ -53,7 +53,7 @@ class TopicCatalog:
     @cached_property
     def _names(self) -> list[str]:
         """The names that a pattern can fit, in order."""
-        return sorted(name for name in self.by_name if not is_internal(name))
+        return sorted(name for name in self.by_name if not needs_its_name(name))
 
     def _candidates(self, pattern: str) -> range:
         """The places in `_names` of those that begin as a pattern does."""

@@ -35,6 +35,17 @@ class Crowding(msgspec.Struct, frozen=True):
     """How much is used and by whom. It follows the words `the MQTT server`."""
 
 
+class Denial(msgspec.Struct, frozen=True):
+    """A user that has lately sent forbidden messages."""
+
+    user: str
+    topic: str
+    """The MQTT topic of the latest."""
+    messages: int
+    stored: int
+    """How many of them went to the topic for forbidden messages."""
+
+
 class Report(msgspec.Struct, frozen=True, kw_only=True):
     """The state of a running MQTT server."""
 
@@ -48,6 +59,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     counts: Counts = {}
     """The metrics of `METRICS`, but for the first three."""
     crowdings: tuple[Crowding, ...] = ()
+    denials: tuple[Denial, ...] = ()
 
 
 def encode_report(report: Report) -> bytes:

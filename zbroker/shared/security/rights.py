@@ -1,8 +1,8 @@
 """What a user may do. Pure.
 
 A right is given on a name, or on all names with a prefix (`sensors.*`). Rights only allow, and nothing denies. A prefix
-never covers an internal topic. A right on a topic covers the MQTT messages that its schema has refused. The rights
-`publish` and `subscribe` are given on MQTT filters, and only the MQTT server looks at them.
+never covers an internal topic, or the forbidden MQTT messages. A right on a topic covers the messages that it has
+refused. The rights `publish` and `subscribe` are given on MQTT filters, and only the MQTT server looks at them.
 """
 
 from __future__ import annotations
@@ -19,9 +19,10 @@ from zbroker.protocol.frames import CLUSTER_SUBJECT
 from zbroker.protocol.messages import User
 from zbroker.protocol.mqtt_patterns import CLIENT, filled, without_literal_patterns
 from zbroker.shared.mqtt.filters import covers, matches, overlap, written_filter_problem
-from zbroker.shared.mqtt.routes import REFUSED_PREFIX, original_topic
+from zbroker.shared.mqtt.routes import STATE_TOPIC
+from zbroker.shared.refused_topics import REFUSED_PREFIX, original_topic
 from zbroker.shared.security.passwords import hash_problem
-from zbroker.shared.topics import GROUPS_TOPIC, TRANSACTIONS_TOPIC, is_internal
+from zbroker.shared.topics import FORBIDDEN_TOPIC, GROUPS_TOPIC, TRANSACTIONS_TOPIC, needs_its_name
 
 Right = Literal["read", "write", "manage", "group"]
 RIGHTS: tuple[Right, ...] = get_args(Right)
@@ -62,7 +63,7 @@ def may(user: User, right: Right, name: str) -> bool:
         return True
     if right == "group":
         return name.startswith(_prefixes(grants))
-    if name.startswith(_prefixes(grants)) and not is_internal(name):
+    if name.startswith(_prefixes(grants)) and not needs_its_name(name):
         return True
     return name.startswith(REFUSED_PREFIX) and _covers_original(grants, name)
 
@@ -126,7 +127,7 @@ def describable(user: User) -> Callable[[str], bool]:
     prefixes = _prefixes(grants)
 
     def is_known(topic: str) -> bool:
-        if topic in names or (topic.startswith(prefixes) and not is_internal(topic)):
+        if topic in names or (topic.startswith(prefixes) and not needs_its_name(topic)):
             return True
         return topic.startswith(REFUSED_PREFIX) and _covers_original(grants, topic)
 
@@ -134,7 +135,7 @@ def describable(user: User) -> Callable[[str], bool]:
 
 
 def may_subscribe(user: User, subject: bytes) -> bool:
-    """Whether a user may read everything that is pushed under a prefix. With keys, no internal topic is pushed.
+    """Whether a user may read everything that is pushed under a prefix. No topic that `needs_its_name` is.
 
     >>> robot = User(name="robot7", read=("orders", "sensors.*"))
     >>> [may_subscribe(robot, subject) for subject in (b"orders/", b"orders", b"sensors.", b"sensors", b"")]
@@ -157,9 +158,9 @@ def readable_part(user: User, pattern: str) -> list[str]:
         rests = _rests(pattern, prefix := grant.removesuffix("*"))
         if prefix != grant:
             found += [prefix + rest for rest in rests]
-        elif not is_internal(grant) and any(not rest.strip("*") for rest in rests):
+        elif not needs_its_name(grant) and any(not rest.strip("*") for rest in rests):
             found.append(grant)
-    return sorted({one for one in found if not is_internal(one)})
+    return sorted({one for one in found if not needs_its_name(one)})
 
 
 def _rests(pattern: str, prefix: str) -> list[str]:
@@ -182,6 +183,12 @@ def _rests(pattern: str, prefix: str) -> list[str]:
 def forbidden(user: str, right: Right | MqttRight | Literal["admin"], name: str) -> Forbidden:
     """The error for a missing right, with the command that grants it. For `admin`, the name is the request's."""
     name = name[:260]
+    if right in RIGHTS and name in (STATE_TOPIC, FORBIDDEN_TOPIC):
+        # Granting that right would give away the messages of all topics.
+        sentence = (
+            f"user {user} may not {_VERBS[right]} {name!r}, which serves all MQTT users; use an administrator's key"
+        )
+        return Forbidden(sentence, user=user, right=right, name=name)
     option: str | bool
     if right == "admin":
         what, option = f"send {name}, which requires the right admin", True

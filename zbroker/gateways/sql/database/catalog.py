@@ -31,7 +31,8 @@ from zbroker.gateways.sql.sql_error import SqlError, State
 from zbroker.gateways.sql.sql_text import tokens
 from zbroker.protocol.erasures import last_erasure_id
 from zbroker.protocol.messages import Topic
-from zbroker.shared.mqtt.routes import REFUSED_PREFIX, STATE_TOPIC
+from zbroker.shared.mqtt.routes import STATE_TOPIC
+from zbroker.shared.refused_topics import REFUSED_PREFIX
 from zbroker.shared.topics import APP_TOPIC_PREFIX, is_bookkeeping, is_error_topic
 
 MEMORY = "64MiB"
