@@ -9,7 +9,7 @@ a request's    before its handler                                   when it is a
 `known`        the key has a user                                   topics and groups without a right are left out
 `read`         the right on the topic, by name and by id            the same again: a fetch may have waited
 `write`        the same; the reserved producer id needs `admin`
-`manage`       the same                                             a change is logged
+`manage`       the same; `write` creates a topic's refused topic    a change is logged
 `group`        the right on the group; topics are narrowed to those the same again; other topics are left out
                that the user may read
                for a queue: the same right, and `check_queue`       the same again
@@ -41,6 +41,7 @@ from zbroker.protocol.frames import Frame
 from zbroker.protocol.messages import GroupOffset, TopicPartitions, User
 from zbroker.protocol.view_notes import is_view_note
 from zbroker.shared.celery_layout import CONTROL, namespace_of_queue, shared_topic
+from zbroker.shared.refused_topics import original_topic, refused_settings
 from zbroker.shared.security.rights import (
     ADMIN,
     ANONYMOUS,
@@ -216,6 +217,8 @@ class Authorizer:
         is_of_bridge = isinstance(request, messages.ReportOutcomes) and (request.drops or request.failures)
         if is_of_bridge and not request.parts and request.clock_lead is None and may(user, "read", request.topic):
             return  # a bridge out of a topic may have no right to write
+        if isinstance(request, messages.CreateTopic) and self._is_for_refused_messages(user, request):
+            return
         if need == "known" or hasattr(request, "transactional_id"):
             return
         if need == "admin":
@@ -232,6 +235,19 @@ class Authorizer:
                 name = ""  # the id is that of another topic
         if not allowed:
             raise forbidden(user.name, need, name or "")
+
+    def _is_for_refused_messages(self, user: User, request: messages.CreateTopic) -> bool:
+        """Returns whether a request only creates the usual topic for what a topic of this writer refuses."""
+        original = self._metadata().topic_by_name(original_topic(request.name))
+        if original is None or original.name == request.name or original.name != original_topic(original.name):
+            return False
+        is_plain = not (request.restored_from or request.kafka_configs or request.ancestors or request.replaces)
+        wanted = {name: str(value) for name, value in request.settings.items()}
+        usual = [
+            {name: str(value) for name, value in one.items()}
+            for one in refused_settings(original.settings.to_strings())
+        ]
+        return is_plain and may(user, "write", original.name) and wanted in usual
 
     def may_command(self, user: User, queue: str) -> bool:
         """Returns whether a user may send commands to the Celery workers of a queue, and so may revoke its tasks."""
