@@ -36,6 +36,7 @@ from zbroker.protocol.batch import Buffer
 from zbroker.protocol.frames import Frame
 from zbroker.protocol.messages import ClusterChange, ErrorReply, FetchReply, ProduceReply, Push, Reply
 from zbroker.shared.security.keys import KeyFile
+from zbroker.shared.topics import FORBIDDEN_TOPIC
 
 REPLIES_MAX = 1000
 """Replies that may wait for one client before more are dropped."""
@@ -73,6 +74,8 @@ _CHOSEN_ID = (
     "the client has chosen its own routing id, and could get the answers to another client's requests with it; "
     f"leave ZMQ_ROUTING_ID (ZMQ_IDENTITY) unset. A cluster without keys also takes {RANDOM_ID_MIN} or more random bytes"
 )
+_NEVER_PUSHED = (b"__", f"{FORBIDDEN_TOPIC}/".encode())
+"""With keys. A subscription to a prefix would get these topics, which no right on a prefix covers."""
 
 
 class ZmqListener:
@@ -374,7 +377,7 @@ class ZmqListener:
 
     def publish(self, subject: bytes, head: Push | ClusterChange, batch: Buffer | None = None) -> None:
         """Pushes to those who subscribed; those who do not read miss it."""
-        if self._key is not None and (subject.startswith(b"__") or not self._subscriptions.is_safe):
+        if self._key is not None and (subject.startswith(_NEVER_PUSHED) or not self._subscriptions.is_safe):
             return  # the empty prefix of a user who may read `*` would match an internal topic too
         if self._key is not None and isinstance(head, Push):
             head.body_crc = wire.body_crc(None if batch is None or len(batch) > PUSHED_BATCH_MAX else batch)
