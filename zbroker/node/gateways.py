@@ -45,6 +45,7 @@ class Gateways:
         if self._mqtt is not None:
             self._mqtt.on_tick(is_node_serving=not facts.waiting_for)
             facts.mqtt_crowdings = self._mqtt.crowdings
+            facts.mqtt_denials = self._mqtt.denials
             outage = facts.mqtt_outage = self._mqtt.outage
             if outage is not None and outage.is_finding:  # which names the failure too
                 facts.failing_gateways.pop(self._mqtt.gateway.title, None)

@@ -13,7 +13,7 @@ from zbroker.base.tls import server_context
 from zbroker.core.broker.interfaces import ReportEvent
 from zbroker.core.metadata.health.mqtt_outage import MqttOutage
 from zbroker.node.gateway_process import GatewayProcess
-from zbroker.shared.mqtt.report import METRIC_PREFIX, METRICS, Crowding, Report, counts_of, decode_report
+from zbroker.shared.mqtt.report import METRIC_PREFIX, METRICS, Crowding, Denial, Report, counts_of, decode_report
 from zbroker.shared.mqtt.settings import MqttSettings, open_listener
 
 SAVE_TIMEOUT_S = 5.0
@@ -48,6 +48,11 @@ class MqttProcess:
     def crowdings(self) -> tuple[Crowding, ...]:
         """The limits that the server has nearly reached."""
         return (self.gateway.latest or Report()).crowdings
+
+    @property
+    def denials(self) -> tuple[Denial, ...]:
+        """The users that have lately sent forbidden messages."""
+        return (self.gateway.latest or Report()).denials
 
     def on_tick(self, *, is_node_serving: bool) -> None:
         """Logs when the server begins or ceases to accept clients, and keeps `outage` up to date.

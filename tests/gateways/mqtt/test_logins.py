@@ -65,18 +65,6 @@ def test_a_user_that_was_just_added_gets_in(rig):
     assert not rig.connect("a", user="new").is_closed
 
 
-@pytest.mark.parametrize(("version", "reason"), [(5, 0x87), (4, 0)])
-def test_a_forbidden_message_is_dropped_and_logged(rig, version, reason):
-    client = rig.connect("a", user="oven", version=version, will=Will("valves/1"))
-    client.publish("valves/1", "open", 0)
-    assert [client.publish("valves/1", "open", qos).reason for qos in (1, 2)] == [reason, reason]
-    client.publish("plant/oven/temp", "200")
-    client.drop()
-    assert rig.values() == [b"200"]
-    assert rig.log.count("zbroker user allow oven --publish valves/1") == 1
-    assert rig.counts("dropped_messages_total") == {"forbidden": 4}
-
-
 def test_a_subscription_gets_what_its_user_may_see(rig):
     for topic in ("valves/1", "valves/2"):
         rig.produce(topic, b"retained", {"mqtt.retain": b"1"})

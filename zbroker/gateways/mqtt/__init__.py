@@ -44,6 +44,7 @@ module                    owns
 `sessions/forgetting`     `zbroker mqtt forget`, and the sessions of removed users
 `sessions/erasing`        the copies of erased records, in memory and in the table
 `sessions/publishing`     from PUBLISH to a record, and from its commit to the acknowledgement
+`sessions/denials`        forbidden messages; `store/forbidden` writes them
 `sessions/subscriptions`  SUBSCRIBE and UNSUBSCRIBE; `tree` matches them
 `sessions/delivering`     who gets a record at once, and who later
 `sessions/loading`        reading the log for a backlog

@@ -180,6 +180,7 @@ class Active:
 
     def _each_second(self) -> None:
         self.parts.presence.expire()
+        self.parts.log.forbidden.on_tick()
         self.parts.saver.save_changed()
         for address in [address for address, standby in self._standbys.items() if standby.is_gone]:
             self._standbys.pop(address).on_end()

@@ -13,7 +13,8 @@ from zbroker.gateways.mqtt.wire.fields import is_text, is_topic
 from zbroker.gateways.mqtt.wire.properties import Property, encode_property
 from zbroker.protocol.batch import Headers
 from zbroker.shared.mqtt.filters import BYTES_MAX
-from zbroker.shared.mqtt.routes import DEFAULT_TOPIC, refused_topic
+from zbroker.shared.mqtt.routes import DEFAULT_TOPIC
+from zbroker.shared.refused_topics import refused_topic
 
 PREFIX = "mqtt."
 QOS, RETAIN, EXPIRY, UTF8 = "mqtt.qos", "mqtt.retain", "mqtt.expiry", "mqtt.utf8"
@@ -21,7 +22,8 @@ CONTENT_TYPE, RESPONSE_TOPIC, CORRELATION = "mqtt.content_type", "mqtt.response_
 CLIENT, PACKET, WILL = "mqtt.client", "mqtt.packet", "mqtt.will"
 """These three count only in the server's own batches."""
 LATE = "mqtt.late"
-ERROR = "zbroker.error"
+USER = "mqtt.user"
+ERROR, ORIGIN = "zbroker.error", "zbroker.topic"
 TRUE = b"1"
 
 RECORD_BYTES = 32

@@ -111,10 +111,11 @@ class Server:
         counts["refused_connections_total"] = dict(events.refused)
         counts["given_up_total"] = dict(events.given_up)
         crowdings = () if self.active is None else crowdings_of(self.active.parts)
+        denials = () if self.active is None else self.active.parts.denials.report(self._directory.users)
         clause, command = self.problem or Problem("")
         return Report(
             is_serving=not clause, is_active=self.active is not None, problem=clause, command=command, counts=counts,
-            crowdings=crowdings,
+            crowdings=crowdings, denials=denials,
         )  # fmt: skip
 
     async def _run(self) -> None:

@@ -28,7 +28,8 @@ from zbroker.gateways.mqtt.store.table import Table
 from zbroker.gateways.mqtt.store.writer import Writer
 from zbroker.gateways.reading.positions import Position
 from zbroker.protocol.messages import ReserveProducerId, Topic
-from zbroker.shared.mqtt.routes import STATE_TOPIC, original_topic, refused_topic, routed_topics
+from zbroker.shared.mqtt.routes import STATE_TOPIC, routed_topics
+from zbroker.shared.refused_topics import original_topic, refused_topic
 from zbroker.shared.topics import NAME_MAX
 
 if TYPE_CHECKING:

@@ -85,7 +85,7 @@ class Connection:
         if len(self._connack(connect, b"-" * 23, is_present=False)) > self._link.packet_max:
             raise Refusal(Reason.TOO_LARGE, "its Maximum Packet Size is too small for a CONNACK")
         self.session, is_present = self._open(connect, account)
-        self._publishing = Publishing(parts.log, parts.changes, parts.limits, self.session, self._link)
+        self._publishing = Publishing(parts.log, parts.changes, parts.denials, parts.limits, self.session, self._link)
         self._link.on_room = partial(parts.delivering.drain, self.session)
         self._link.end = self.end
         everyone[self] = None

@@ -24,6 +24,7 @@ from zbroker.gateways.mqtt.sessions.tree import Targets, Tree
 from zbroker.gateways.mqtt.store.log import Log
 from zbroker.gateways.mqtt.wire.decoding import QOS_BITS
 from zbroker.shared.mqtt.routes import DEFAULT_TOPIC
+from zbroker.shared.refused_topics import original_topic
 
 
 class Delivering:
@@ -72,7 +73,7 @@ class Delivering:
                     continue
             message = message_of(partition, record, topic, is_own)
             if topic != record.topic and not message.is_stray:  # whoever writes one topic must not reach all devices
-                if topic != DEFAULT_TOPIC and not is_own and targets:
+                if topic != DEFAULT_TOPIC and not is_own and targets and record.topic == original_topic(record.topic):
                     self._on_misrouted(record, topic)
                 continue
             if message.retain:

@@ -22,7 +22,7 @@ from zbroker.gateways.mqtt.store.directory import Directory
 from zbroker.gateways.mqtt.store.requests import TOPIC_GONE
 from zbroker.protocol.erasures import Rule, erasures_after, last_erasure_id, rules_for
 from zbroker.protocol.messages import CompactTopic, Erasure
-from zbroker.shared.mqtt.routes import refused_topic
+from zbroker.shared.refused_topics import refused_topic
 
 PAUSE_S = 0.05
 CATCH_UP_S = 5.0

@@ -7,6 +7,7 @@ from zbroker.gateways.mqtt.limits import Limits
 from zbroker.gateways.mqtt.sessions.accounts import Accounts
 from zbroker.gateways.mqtt.sessions.changes import Changes
 from zbroker.gateways.mqtt.sessions.delivering import Delivering
+from zbroker.gateways.mqtt.sessions.denials import Denials
 from zbroker.gateways.mqtt.sessions.history import History
 from zbroker.gateways.mqtt.sessions.intake import Intake
 from zbroker.gateways.mqtt.sessions.link import Links
@@ -49,7 +50,8 @@ class Parts:
         self.delivering = Delivering(
             log, self.tree, self.retained, self.sending, self.changes, self.history, clock, limits
         )
-        self.wills = Wills(log, self.changes, clock)
+        self.denials = Denials(log)
+        self.wills = Wills(log, self.changes, self.denials, clock)
         self.presence = Presence(
             log, self.changes, self.subscriptions, self.sending, self.delivering, self.wills, clock, limits
         )

@@ -10,6 +10,7 @@ from zbroker.gateways.mqtt.events import shown
 from zbroker.gateways.mqtt.limits import Limits
 from zbroker.gateways.mqtt.messages import CLIENT, PACKET, RECORD_BYTES, headers_of, record_size, value_of
 from zbroker.gateways.mqtt.sessions.changes import Changes
+from zbroker.gateways.mqtt.sessions.denials import Denials
 from zbroker.gateways.mqtt.sessions.link import Link
 from zbroker.gateways.mqtt.sessions.session import Session
 from zbroker.gateways.mqtt.store.log import Log
@@ -18,7 +19,6 @@ from zbroker.gateways.mqtt.wire import encoding
 from zbroker.gateways.mqtt.wire.decoding import MQTT_5, PUBACK, PUBCOMP, PUBREC, Publish
 from zbroker.gateways.mqtt.wire.properties import Property
 from zbroker.gateways.mqtt.wire.reasons import Reason, Refusal, protocol_error
-from zbroker.shared.security.rights import forbidden
 
 PROMPT_MS = 5
 """A client earns credit by sending sooner than this after its last acknowledgement, and loses it by sending later."""
@@ -38,15 +38,18 @@ class Publishing:
     """
 
     __slots__ = (
-        "_acknowledged_at", "_aliases", "_changes", "_credit_ms", "_limits", "_link", "_log", "_session",
+        "_acknowledged_at", "_aliases", "_changes", "_credit_ms", "_denials", "_limits", "_link", "_log", "_session",
         "on_progress", "unacknowledged",
     )  # fmt: skip
 
-    def __init__(self, log: Log, changes: Changes, limits: Limits, session: Session, link: Link) -> None:
+    def __init__(
+        self, log: Log, changes: Changes, denials: Denials, limits: Limits, session: Session, link: Link
+    ) -> None:
         self.unacknowledged: deque[Write] = deque()
         self.on_progress: Callable[[], None] | None = None
         self._log = log
         self._changes = changes
+        self._denials = denials
         self._limits = limits
         self._session = session
         self._link = link
@@ -55,14 +58,14 @@ class Publishing:
         self._credit_ms = 0
 
     def on_publish(self, packet: Publish, now: int) -> None:
-        """Has a message stored, unless it is a repetition or is forbidden. Raises `Refusal`."""
+        """Has a message stored, unless it is a repetition. Raises `Refusal`."""
         session = self._session
         if packet.properties and Property.TOPIC_ALIAS in packet.properties:
             packet.topic = self._resolve_alias(packet.properties[Property.TOPIC_ALIAS], packet.topic)
         if packet.qos == 2 and self._answer_repetition(packet.packet_id):
             return
         if not session.account.may("publish", packet.topic, session.key):
-            self._refuse(packet)
+            self._refuse(packet, now)
             return
         write = self._write_of(packet, now)
         writer = self._log.writer_of[packet.topic]
@@ -72,9 +75,7 @@ class Publishing:
                 f"a message for {shown(packet.topic)} has {write.size:,} bytes, and the topic {writer.partition.topic} "
                 f"takes {writer.record_max:,} (max_batch)",
             )
-        if packet.qos == 2:
-            session.arriving[packet.packet_id] = write
-            write.on_commit = partial(self._on_stored, packet.packet_id)
+        self._await_receipt(packet, write)
         self._append(writer, write)
         if packet.retain or 2 * self._log.size > self._limits.uncommitted_bytes:
             self._log.origins.note(write, session.holder, is_retained=packet.retain)
@@ -167,13 +168,24 @@ class Publishing:
         self.unacknowledged.append(first)
         return True
 
-    def _refuse(self, packet: Publish) -> None:
-        user = self._session.account.user.name
-        sentence = f"forbidden: a message is dropped: {forbidden(user, 'publish', packet.topic.decode())}"
-        self._log.requests.events.on_dropped("forbidden", (user, packet.topic), sentence)
+    def _refuse(self, packet: Publish, now: int) -> None:
+        """Answers a forbidden message. MQTT 3 has only an acknowledgement, for which the message has to be stored."""
+        if packet.qos and self._link.version != MQTT_5:
+            write = self._write_of(packet, now)
+            self._await_receipt(packet, write)
+            self.unacknowledged.append(write)
+            self._denials.keep(self._session, write)
+            return
+        self._denials.drop(self._session, packet.topic)
         if packet.qos:
             kind = _ACK_KINDS[packet.qos]
             self._acknowledge_in_turn(encoding.ack(kind, packet.packet_id, Reason.NOT_AUTHORIZED, self._link.version))
+
+    def _await_receipt(self, packet: Publish, write: Write) -> None:
+        """Has the session remember a message with QoS 2, so that it recognises a repetition."""
+        if packet.qos == 2:
+            self._session.arriving[packet.packet_id] = write
+            write.on_commit = partial(self._on_stored, packet.packet_id)
 
     def _acknowledge_in_turn(self, ack: bytes) -> None:
         answer = Write(0, b"", None, (), 0, ack=ack, is_done=True)

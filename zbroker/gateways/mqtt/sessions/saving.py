@@ -21,7 +21,8 @@ from zbroker.gateways.mqtt.snapshot import (
     SavedSession,
     SavedSubscription,
 )
-from zbroker.shared.mqtt.routes import original_topic, routed_topics
+from zbroker.shared.mqtt.routes import routed_topics
+from zbroker.shared.refused_topics import original_topic
 
 
 def encode_value(parts: Parts, key: bytes) -> bytes | None:

@@ -109,7 +109,7 @@ class _LatePublishing(Publishing):
     __slots__ = ("_made_at", "_parts")
 
     def __init__(self, parts: Parts, session: Session, link: Link, made_at: int) -> None:
-        super().__init__(parts.log, parts.changes, parts.limits, session, link)
+        super().__init__(parts.log, parts.changes, parts.denials, parts.limits, session, link)
         self._parts = parts
         self._made_at = made_at
 

@@ -25,12 +25,12 @@ from zbroker.gateways.mqtt.clock import RunClock
 from zbroker.gateways.mqtt.events import shown
 from zbroker.gateways.mqtt.messages import CLIENT, RETAIN, TRUE, record_size
 from zbroker.gateways.mqtt.sessions.changes import Changes
+from zbroker.gateways.mqtt.sessions.denials import Denials
 from zbroker.gateways.mqtt.sessions.session import Session
 from zbroker.gateways.mqtt.sessions.standby import Standby
 from zbroker.gateways.mqtt.snapshot import Will
 from zbroker.gateways.mqtt.store.log import Log
 from zbroker.gateways.mqtt.store.writer import Write
-from zbroker.shared.security.rights import forbidden
 
 GRACE_MIN_S = 30.0
 
@@ -65,9 +65,10 @@ class _Pending(msgspec.Struct):
 class Wills:
     """The wills of clients that have left."""
 
-    def __init__(self, log: Log, changes: Changes, clock: RunClock) -> None:
+    def __init__(self, log: Log, changes: Changes, denials: Denials, clock: RunClock) -> None:
         self._log = log
         self._changes = changes
+        self._denials = denials
         self._clock = clock
         self._pending: dict[bytes, _Pending] = {}
         self._doubted: dict[Subject, dict[bytes, None]] = {}
@@ -177,19 +178,17 @@ class Wills:
         self._undoubt(pending)
         del self._pending[pending.session.key]
         will = pending.will
-        account = pending.session.account
-        if account.may("publish", will.topic, pending.session.key):
-            headers = will.headers + (((CLIENT, pending.session.token),) if pending.session.no_local_count else ())
-            write = Write(
-                self._log.requests.tasks.host.wall_clock(), will.topic, will.value, headers,
-                record_size(will.topic, will.value, headers), partial(self._on_done, pending), is_will=True,
-            )  # fmt: skip
-            self._log.append(self._log.writer_of[will.topic], write, pending.session.key)
-            self._log.origins.note(write, pending.session.holder, is_retained=(RETAIN, TRUE) in headers)
+        session = pending.session
+        headers = will.headers + (((CLIENT, session.token),) if session.no_local_count else ())
+        write = Write(
+            self._log.requests.tasks.host.wall_clock(), will.topic, will.value, headers,
+            record_size(will.topic, will.value, headers), partial(self._on_done, pending), is_will=True,
+        )  # fmt: skip
+        if session.account.may("publish", will.topic, session.key):
+            self._log.append(self._log.writer_of[will.topic], write, session.key)
+            self._log.origins.note(write, session.holder, is_retained=(RETAIN, TRUE) in headers)
         else:
-            sentence = f"forbidden: a will is dropped: {forbidden(account.user.name, 'publish', will.topic.decode())}"
-            self._log.requests.events.on_dropped("forbidden", (account.user.name, will.topic), sentence)
-            self._discharge(pending)
+            self._denials.keep(session, write)
 
     def _on_done(self, pending: _Pending, write: Write) -> None:
         if write.error:

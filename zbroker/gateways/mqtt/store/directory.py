@@ -14,7 +14,8 @@ from zbroker.gateways.mqtt.limits import Limits
 from zbroker.gateways.mqtt.store.requests import Requests
 from zbroker.protocol.erasures import last_erasure_id
 from zbroker.protocol.messages import DescribeUsers, Erasure, Metadata, MetadataReply, Topic, User
-from zbroker.shared.mqtt.routes import OWN_TOPICS, STATE_TOPIC, Route, refused_topic, routed_topics
+from zbroker.shared.mqtt.routes import OWN_TOPICS, STATE_TOPIC, Route, routed_topics
+from zbroker.shared.refused_topics import refused_topic
 from zbroker.shared.topics import NAME_MAX, SETTINGS, TopicSettings, parse_settings
 
 

@@ -6,6 +6,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from zbroker.client.partition_reader import NamedPartition
 from zbroker.client.periods import stamps_records
 from zbroker.client.producer.partitioner import partition_of
@@ -17,15 +19,17 @@ from zbroker.gateways.mqtt.messages import ERROR, TRUE, WILL, record_size
 from zbroker.gateways.mqtt.snapshot import Claim, Offsets
 from zbroker.gateways.mqtt.store.directory import settings_of
 from zbroker.gateways.mqtt.store.follower import Follower
+from zbroker.gateways.mqtt.store.forbidden import ForbiddenLog
 from zbroker.gateways.mqtt.store.order import Order
 from zbroker.gateways.mqtt.store.origins import Origins
-from zbroker.gateways.mqtt.store.refused import provide_refused_topic
+from zbroker.gateways.mqtt.store.refused import provide_topic
 from zbroker.gateways.mqtt.store.requests import TOPIC_GONE, Requests
 from zbroker.gateways.mqtt.store.routing import Routing
-from zbroker.gateways.mqtt.store.writer import Write, Writer
+from zbroker.gateways.mqtt.store.writer import BATCH_OVERHEAD, Write, Writer
 from zbroker.gateways.reading.positions import Position
 from zbroker.protocol.messages import ProduceReply, Topic
-from zbroker.shared.mqtt.routes import original_topic, refused_topic, routed_topics
+from zbroker.shared.mqtt.routes import routed_topics
+from zbroker.shared.refused_topics import original_topic, refused_settings, refused_topic
 
 OPEN_ATTEMPTS = 50
 """The nodes hear of a new topic one after the other."""
@@ -56,6 +60,9 @@ class Log:
         self.size = 0
         self.acknowledged_at = 0
         self.origins = Origins()
+        self.forbidden = ForbiddenLog(
+            requests, self._unfenced_writer, lambda: self.record_max + BATCH_OVERHEAD, self._on_done
+        )
         self._order = Order(requests.tasks.host)
         self._writers: dict[str, list[Writer]] = {}
         self.writer_of: Cache[bytes, Writer] = Cache(self._find_writer, lambda mqtt_topic, _writer: len(mqtt_topic))
@@ -76,6 +83,9 @@ class Log:
         writer.on_refused = partial(self._on_refused, follower, topic.name)
         follower.on_done = self._on_done
         return Partition(writer, follower)
+
+    def _unfenced_writer(self, partition: NamedPartition, producer_id: int) -> Writer:
+        return Writer(self.requests, partition, replace(self.claim, producer_id=producer_id, generation=0), 0)
 
     def _add(self, topic: Topic, partitions: list[Partition]) -> None:
         self._writers[topic.name] = [partition.writer for partition in partitions]
@@ -120,6 +130,11 @@ class Log:
             write.run = run
         self.size += write.size
         writer.append(write)
+
+    def append_forbidden(self, write: Write) -> None:
+        """Has a message written that no subscriber may get."""
+        self.size += write.size
+        self.forbidden.append(write)
 
     def after_commit(self, action: Callable[[], None]) -> None:
         """Calls a function once, when `size` has fallen."""
@@ -204,7 +219,9 @@ class Log:
             self._append_refused(name, write)
 
     async def _open_refused(self, topic: str) -> None:
-        refused = await provide_refused_topic(self.requests, self._topics[topic])
+        refused = await provide_topic(
+            self.requests, refused_topic(topic), refused_settings(self._topics[topic].settings)
+        )
         partitions = self._new_partitions(refused)
         for writer, follower in partitions:
             await writer.fence()

@@ -1,40 +1,44 @@
-"""Creates the topic for the messages that a routed topic's schema refuses, at the first such message."""
+"""Creates the topics for refused and for forbidden messages, at the first such message."""
 
 from __future__ import annotations
 
 import contextlib
 
-from zbroker.errors import InvalidRequest, TopicExists, UnknownTopic
+from zbroker.errors import InvalidRequest, InvalidSetting, TopicExists, UnknownTopic
 from zbroker.gateways.mqtt.store.directory import describe, settings_of
 from zbroker.gateways.mqtt.store.requests import Requests
 from zbroker.protocol.messages import CreateTopic, Topic
-from zbroker.shared.mqtt.routes import refused_topic
+from zbroker.shared.refused_topics import Settings
 from zbroker.shared.topics import check_name
 
-INHERITED = ("retention", "retention_size", "max_batch")
-"""A retention may be a promise to delete, which also holds for the refused messages."""
 
-
-async def provide_refused_topic(requests: Requests, original: Topic) -> Topic:
-    """Returns the topic for a topic's refused messages, and creates it if it is missing.
+async def provide_topic(requests: Requests, name: str, choices: list[Settings]) -> Topic:
+    """Returns a topic, and creates it if it is missing, with the first of the settings that the nodes accept.
 
     Raises:
         UnknownTopic: the node that has answered does not know it yet.
         ZBrokerError: it cannot be created, or cannot take messages.
     """
-    name = refused_topic(original.name)
     check_name(name)
     if not (found := (await describe(requests, [name])).topics):
-        inherited = {setting: original.settings[setting] for setting in INHERITED if setting in original.settings}
-        settings = {"partitions": 1, "cleanup": "delete", **inherited}
         with contextlib.suppress(TopicExists):
-            await requests.ask(CreateTopic(name=name, request_id=requests.tasks.host.new_token(), settings=settings))
+            await _create(requests, name, choices)
         found = (await describe(requests, [name])).topics
     if not found:
         raise UnknownTopic(f"there is no topic {name!r}")
     if not is_usable(found[0]):
         raise InvalidRequest(f"the topic {name} is compacted, or is being restored")
     return found[0]
+
+
+async def _create(requests: Requests, name: str, choices: list[Settings]) -> None:
+    for settings in choices:
+        try:
+            await requests.ask(CreateTopic(name=name, request_id=requests.tasks.host.new_token(), settings=settings))
+            return
+        except InvalidSetting:
+            if settings is choices[-1]:
+                raise
 
 
 def is_usable(topic: Topic) -> bool:
