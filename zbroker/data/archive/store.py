@@ -111,7 +111,7 @@ class FolderStore(Store):
         if not folder:
             if problem := mount_problem(self._folder):
                 raise OSError(problem)
-            _make_folder(self._folder)
+            _make_folder(self._folder, 0o700)  # the files keep the umask, so opening this folder opens the archive
         path = self._folder
         for part in Path(folder).parts:
             path /= part
@@ -149,9 +149,9 @@ class FolderStore(Store):
             return None
 
 
-def _make_folder(path: Path) -> None:
+def _make_folder(path: Path, mode: int = 0o777) -> None:
     if not path.is_dir():
-        path.mkdir(exist_ok=True)
+        path.mkdir(mode, exist_ok=True)
         _flush_folder(path.parent)
 
 

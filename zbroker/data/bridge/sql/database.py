@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import os
 from collections.abc import Iterator, Sequence
+from pathlib import Path
 from typing import Any
+from urllib.parse import parse_qs, unquote, urlsplit
 
 import sqlalchemy as sa
 from sqlalchemy import exc
 
 from zbroker.base.wait_reasons import Reason, reason_in
+from zbroker.client.outbox.privacy import create_private
 from zbroker.client.records import Record
 from zbroker.data.bridge.endpoint import Away, BridgeError, BridgeRun
 from zbroker.data.bridge.reasons import place_of
@@ -249,7 +253,21 @@ def _create_engine(job: BridgeRun) -> sa.Engine:
             f"found {sink}, expected a URL such as sql:sqlite:///plant.db or sql:postgresql://USER@HOST/DATABASE"
         ) from None
     sa.event.listen(engine, "do_executemany", _run_copy)
+    if engine.dialect.name == "sqlite":
+        sa.event.listen(engine, "do_connect", _create_file)
     return engine
+
+
+def _create_file(_dialect: object, _record: object, arguments: Sequence[str], options: dict[str, Any]) -> None:
+    """Creates a missing SQLite file for this account only, before SQLite would create it for all."""
+    path = arguments[0]
+    if options.get("uri") and path.startswith("file:"):
+        parts = urlsplit(path)
+        if parse_qs(parts.query).get("mode", ["rwc"]) != ["rwc"]:
+            return
+        path = unquote(parts.path)
+    with contextlib.suppress(OSError):  # SQLite says why it cannot open the file
+        create_private(Path(os.path.realpath(path)))
 
 
 def _run_copy(cursor: Any, statement: str, rows: Sequence[Sequence[Any]], _context: object) -> bool:
