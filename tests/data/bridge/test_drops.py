@@ -17,9 +17,7 @@ from zbroker.core.metadata.health.app_checks import bridge_dropping
 from zbroker.core.metadata.health.node_checks import NodeFacts
 from zbroker.data.bridge.drop_reports import DropReports
 from zbroker.data.bridge.endpoint import BridgeRun
-from zbroker.data.bridge.set_aside.refused_messages import RefusedMessages
 from zbroker.data.bridge.settings import BridgeSettings, End
-from zbroker.errors import InvalidRecord
 from zbroker.protocol.messages import BridgeDrops
 from zbroker.testing.nodes import NodeProcess, wait_for
 
@@ -32,6 +30,7 @@ def test_a_recorder_that_drops_is_a_finding_and_a_quiet_one_is_none(admin, name,
     cameras = {}
     for camera in ("large", "off"):
         admin.create_topic(name + camera, max_batch="64KiB")
+        admin.create_topic(f"_mqtt.refused.{name}{camera}", max_batch="64KiB")
         cameras[camera] = program(zmq.XPUB, bind=(address := tcp()))
         bridge(f"sub:{address}", f"topic:{name}{camera}").ready()
         cameras[camera].recv()
@@ -70,23 +69,12 @@ def test_reports_are_repeated_for_an_hour_and_then_count_anew():
     assert reports.due(job.last_drop[0]) == BridgeDrops("topic:t", overrun_seconds=1, cause="full")
 
 
-@pytest.mark.parametrize(
-    ("good", "bad", "too_large", "is_warning"),
-    [([b"p1"], b"p4", 0, True), ([], b"p4", 0, False), ([b"p1"], None, 0, False), ([b"p1"], b"p4", 5, False)],
-)
-def test_the_misfits_of_one_key_among_others_are_a_warning(good, bad, too_large, is_warning):
-    job = BridgeRun(BridgeSettings(End("sub", "ipc://x"), End("topic", "t")), print, print)
-    reports = DropReports(job)
-    job.tally.on_processed(good)
-    for _ in range(50):
-        RefusedMessages(job, None).add(InvalidRecord("no number"), bad, None)
-    job.note_dropped(too_large, "too large")
-    reports.due(monotonic())
+@pytest.mark.parametrize(("of_few_keys", "is_warning"), [(50, True), (45, False)])
+def test_reported_misfits_of_one_key_among_others_are_a_warning(of_few_keys, is_warning):
     bridges = DroppingBridges()
-    bridges.add("t", reports.due(monotonic() + 11), 11_000)
-    (problem,) = bridge_dropping(NodeFacts(node="n1", dropping_bridges=bridges.dropping(11_000)))
-    assert problem.is_warning == is_warning
-    assert "the key 'p4'" in problem.sentence or not is_warning
+    bridges.add("t", BridgeDrops("recorder", dropped=50, of_few_keys=of_few_keys, last_key="p4"), 0)
+    (problem,) = bridge_dropping(NodeFacts(node="n1", dropping_bridges=bridges.dropping(0)))
+    assert (problem.is_warning, "the key 'p4'" in problem.sentence) == (is_warning, True)
 
 
 def test_the_finding_becomes_a_warning_after_five_minutes_and_ends_after_an_hour():

@@ -197,4 +197,6 @@ def test_a_bridge_that_sets_most_messages_aside_is_a_finding(
 
 def test_a_retry_needs_the_topic_for_errors(run):
     status, said = run("pull:tcp://127.0.0.1:1", "topic:t", "--retry")
-    assert (status, "--retry needs the bridge's --errors-to" in said) == (2, True)
+    assert (status, "there is no topic _mqtt.refused.t" in said) == (1, True)
+    status, said = run("topic:t", "push:tcp://127.0.0.1:1", "--retry")
+    assert (status, "--retry is for the sinks topic: and sql:" in said) == (2, True)

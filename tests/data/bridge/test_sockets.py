@@ -80,7 +80,8 @@ def test_rep_answers_in_order_and_goes_on_after_a_refusal(servers, admin, name, 
     asker.send_multipart([b"c", b"2"])
     assert asker.recv() == b"OK"
     assert source.stop() == 1
-    assert source.said.endswith("zbroker: bridge ended: 202 messages, 3 dropped\n")
+    assert source.said.endswith("zbroker: bridge ended: 202 messages, 1 dropped\n")
+    assert sorted(values(servers, f"_mqtt.refused.{name}")) == [bytes(70_000), b"no key"]
     assert values(servers, name) == [b"1", *numbers(0, 200), b"2"]
 
 

@@ -119,7 +119,7 @@ def test_misfits_that_fail_while_the_bridge_looks_at_them_are_set_aside_in_order
     assert values(servers, errors) == misfits
 
 
-def test_a_rep_bridge_answers_a_misfit_and_counts_it_as_dropped(servers, topic, tmp_path):
+def test_a_rep_bridge_answers_a_misfit_and_keeps_it(servers, topic, tmp_path):
     address = tcp()
     with (
         bridge(servers, tmp_path / "log", f"rep:{address}", f"topic:{topic}", "--bind") as process,
@@ -131,7 +131,8 @@ def test_a_rep_bridge_answers_a_misfit_and_counts_it_as_dropped(servers, topic, 
             answers.append(socket.recv())
         process.stop()
     assert answers == [b"OK", b"ERROR invalid_record", b"OK"]
-    assert "2 messages, 1 dropped" in process.said
+    assert "2 messages, 0 dropped" in process.said
+    assert values(servers, f"_mqtt.refused.{topic}") == bad(readings(36, 39))
 
 
 def test_a_copy_goes_on_behind_a_misfit_at_its_start_and_end(servers, plain, topic, tmp_path):

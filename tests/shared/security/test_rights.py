@@ -14,8 +14,12 @@ from support.rawclient import batch
 
 from zbroker import Admin, Consumer, Forbidden, InvalidRequest, KeyRefused, Producer, User
 from zbroker.cli.root import cli
+from zbroker.client.admin.batch_client import BatchClient
+from zbroker.client.topic_patterns import matches
+from zbroker.data.bridge.set_aside.refused_topic import provide_refused_topic
 from zbroker.protocol import messages as m
 from zbroker.shared.security.rights import RIGHTS, forbidden, may, readable_part
+from zbroker.shared.topics import FORBIDDEN_TOPIC
 from zbroker.streams import App, count
 from zbroker.testing.nodes import wait_for
 
@@ -199,6 +203,31 @@ def test_refused_mqtt_messages_have_the_rights_of_their_topic(lab: Lab) -> None:
             assert [record.value for record in consumer] == [b"4711"]
     stranger = lab.user(read=["mqtt", "_mqtt", f"{topic}.*"], write=topic)
     assert lab.raw(stranger).ask(m.Fetch(topic=refused)).code == "forbidden"
+
+
+def test_a_writer_may_create_only_the_usual_topic_for_its_refused_messages(lab: Lab) -> None:
+    topic, other = lab.topic("badges"), lab.topic("doors")
+    key = lab.user(write=topic, read=other)
+    with BatchClient(None, PATIENCE, key=key) as writer:
+        with pytest.raises(Forbidden):
+            writer.create_topic(f"_mqtt.refused.{topic}", 50)
+        with pytest.raises(Forbidden):
+            provide_refused_topic(writer, other)
+        assert provide_refused_topic(writer, topic).name == f"_mqtt.refused.{topic}"
+        with pytest.raises(Forbidden):
+            writer.delete_topic(f"_mqtt.refused.{topic}")
+
+
+def test_no_prefix_or_pattern_reaches_forbidden_mqtt_messages(lab: Lab) -> None:
+    lab.admin.create_topics([FORBIDDEN_TOPIC], exist_ok=True)
+    assert lab.raw(lab.user(read="*")).ask(m.Fetch(topic=FORBIDDEN_TOPIC)).code == "forbidden"
+    assert not matches(["*"], FORBIDDEN_TOPIC)
+
+
+@pytest.mark.parametrize(("right", "name"), [("read", "_mqtt"), ("group", "_mqtt"), ("read", FORBIDDEN_TOPIC)])
+def test_no_error_advises_a_right_that_shows_the_messages_of_all_mqtt_users(right, name) -> None:
+    sentence = str(forbidden("ada", right, name))
+    assert ("user allow" in sentence, "an administrator's key" in sentence) == (False, True)
 
 
 def test_the_readable_part_of_a_pattern_is_exact() -> None:

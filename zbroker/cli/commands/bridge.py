@@ -219,12 +219,12 @@ class _Command(SectionedCommand):
     metavar="TOPIC",
     type=TopicName(new=True),
     help="For sql: and topic: sinks, write what does not fit the table or the schema to this topic. "
-    "A sink sql: that keeps running has zbroker.refused.GROUP by default.",
+    "By default, a sink topic: has _mqtt.refused.TOPIC, and a sink sql: that keeps running zbroker.refused.GROUP.",
 )
 @click.option(
     "--retry",
     is_flag=True,
-    help="Only deliver the records that this bridge has written to --errors-to, once each, and end.",
+    help="Only deliver the records that this bridge has set aside, once each, and end.",
 )
 @click.option(
     "--skip-unreadable",
@@ -313,9 +313,9 @@ def read_settings(ctx: click.Context, config: Path | None, options: dict[str, An
         except OptionError as problem:
             raise click.UsageError(str(problem)) from None
     if is_retry:
-        bridges = {name: each for name, each in bridges.items() if each.errors_to or each.sink.kind == "sql"}
+        bridges = {name: each for name, each in bridges.items() if each.sink.kind in ("sql", "topic")}
         if not bridges:
-            raise click.UsageError("--retry needs the bridge's --errors-to, the topic with the records to retry")
+            raise click.UsageError("--retry is for the sinks topic: and sql:, since only those set records aside")
     for settings in bridges.values():
         check_extras(settings)
         # A reader of a topic would end at its present end, while an archive has nothing more to wait for.

@@ -28,7 +28,6 @@ from zbroker.protocol.messages import (
     BridgeFailure,
     ReportOutcomes,
 )
-from zbroker.protocol.recent_keys import RecentKeys
 
 LAST_REPORT_S = 1.0
 """How long a bridge that ends waits for the nodes to take its last report."""
@@ -44,33 +43,26 @@ class DropReports:
 
     def __init__(self, job: BridgeRun) -> None:
         self._job = job
-        self._forgotten = (0, 0, 0)
-        """The job's drops, seconds of overrun and misfits with a key when the last finding ended."""
-        self._keys = RecentKeys()
+        self._forgotten = (0, 0)
+        """The job's drops and seconds of overrun when the last finding ended."""
         self._limiter = LogLimiter(IDLE_INTERVAL_S)
 
     def due(self, now: float) -> BridgeDrops | None:
         """Returns the report that is due. It is repeated from time to time, since a node may have missed it."""
         job = self._job
-        totals = (job.dropped, job.overrun_seconds, job.keyed_misfits)
-        now_ms = int(now * 1000)
-        if job.settings.sink.kind == "topic" and job.settings.errors_to is None:  # else misfits are not dropped
-            self._keys.add(job.tally.take(), now_ms)
+        totals = (job.dropped, job.overrun_seconds)
         at, cause = job.last_drop
         if now - at >= DROPS_KEPT_MS / 1000:
             self._forgotten = totals
             return None
         if not self._limiter.admits(totals, now):
             return None
-        of_few_keys = totals[2] - self._forgotten[2] if self._keys.few_fail(now_ms) else 0
         return BridgeDrops(
             name=reported_name(job),
             dropped=totals[0] - self._forgotten[0],
             overrun_seconds=totals[1] - self._forgotten[1],
             ago=max(0, int((now - at) * 1000)),
             cause=reportable(cause),
-            of_few_keys=of_few_keys,
-            last_key=self._keys.last_failed if of_few_keys else "",
         )
 
 

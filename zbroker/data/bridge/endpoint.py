@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import threading
 from abc import ABC, abstractmethod
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from math import inf
 from time import monotonic
@@ -20,6 +20,7 @@ from zbroker.data.bridge.settings import BridgeSettings
 from zbroker.data.bridge.speed.pacing import Pace
 from zbroker.data.bridge.waits import Waits
 from zbroker.errors import UnknownPartition, UnknownTopic, ZBrokerError
+from zbroker.formats.values import escaped_text
 
 if TYPE_CHECKING:
     from zbroker.client.records import Record, TopicPartition
@@ -32,6 +33,7 @@ RETRY_S = 0.5
 WAITING_REPORT_S = 30.0
 """The least seconds between two warnings about the same subject."""
 DROP_REPORT_S = 1.0
+KEY_BYTES_SHOWN = 60
 
 
 class BridgeError(ZBrokerError):
@@ -73,11 +75,10 @@ class BridgeRun:
         is_ready: whether the bridge may hold messages, and so needs time to stop.
         messages: how many have reached the sink.
         dropped: how many never will. `note_dropped` counts them.
-        keyed_misfits: how many of those had a key, and did not fit the sink's schema.
         overrun_seconds: for how long the bridge has left a publisher's messages unread. It cannot count those drops.
         last_drop: the monotonic time and the cause of the last drop or overrun.
-        set_aside: how many have gone to `--errors-to`. `last_error` says why the last one has.
-        last_key: the key of the last record that did not fit a table, as text.
+        set_aside: how many have gone to each topic for errors. `last_error` says why the last one has.
+        last_key: the key of that message, as text.
         left_out: says which rows of a view the table lacks; empty once it has them all. None if it has lacked none.
         tally: the keys of the messages that have reached a table or a topic, and of those that did not fit it.
         unfinished: what was still on its way when the bridge ended; empty if nothing was.
@@ -98,10 +99,9 @@ class BridgeRun:
         self.is_ready = False
         self.messages = 0
         self.dropped = 0
-        self.keyed_misfits = 0
         self.overrun_seconds = 0
         self.last_drop = (-inf, "")
-        self.set_aside = 0
+        self.set_aside: Counter[str] = Counter()
         self.last_error = ""
         self.last_key = ""
         self.left_out: str | None = None
@@ -129,7 +129,6 @@ class BridgeRun:
         job.is_watched = self.is_watched
         job.messages = self.messages
         job.dropped = self.dropped
-        job.keyed_misfits = self.keyed_misfits
         job.overrun_seconds = self.overrun_seconds
         job.last_drop = self.last_drop
         job.skipped = self.skipped
@@ -229,11 +228,12 @@ class BridgeRun:
             self.overrun_seconds += 1
         self.warn_seldom("full", cause)
 
-    def note_set_aside(self, count: int, what: str, reason: str) -> None:
-        """Counts messages that go to `--errors-to`. `what` names one of them, and `reason` says why it goes there."""
+    def note_set_aside(self, topic: str, count: int, what: str, reason: str, key: bytes | None) -> None:
+        """Counts messages that go to a topic for errors. `what`, `reason` and `key` are of the last of them."""
         self.last_error = reason
-        self.set_aside += count
-        self.warn_seldom("misfit", f"{what} went to {self.settings.errors_to!r}: {reason}")
+        self.last_key = escaped_text((key or b"(none)")[:KEY_BYTES_SHOWN])
+        self.set_aside[topic] += count
+        self.warn_seldom("misfit", f"{what} went to {topic!r}: {reason}")
 
     def wait_out(self, error: Away | ZBrokerError, subject: str = "away") -> None:
         """Pauses after an error that may pass, and raises any other. `subject` is as for `warn_seldom`."""

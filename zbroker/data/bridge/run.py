@@ -8,6 +8,7 @@ import itertools
 import threading
 from collections.abc import Iterator
 from concurrent.futures import Future, wait
+from dataclasses import replace
 from typing import Any
 
 from zbroker.base.extras import missing_extra
@@ -30,6 +31,7 @@ from zbroker.data.bridge.outbound.shared_group import watching_group
 from zbroker.data.bridge.outbound.source_watch import watching_source
 from zbroker.data.bridge.outbound.topic_reader import TopicReader, wait_for_sink
 from zbroker.data.bridge.set_aside.own_topic import find_own_topic, own_topic
+from zbroker.data.bridge.set_aside.refused_topic import find_refused_topics
 from zbroker.data.bridge.settings import BridgeSettings
 from zbroker.data.bridge.speed.pacing import Pace
 from zbroker.data.bridge.zeromq.newest_sink import NewestSink
@@ -38,6 +40,7 @@ from zbroker.data.bridge.zeromq.sinks import PushSink, ReqSink
 from zbroker.data.bridge.zeromq.sources import PullSource, RepSource, SubSource
 from zbroker.errors import ClientClosed, UnknownGroup, UnknownTopic, ZBrokerError
 from zbroker.protocol.messages import PartOutcomes, ReportOutcomes
+from zbroker.shared.refused_topics import refused_topic
 
 LIBRARIES = {"mqtt": "paho", "parquet": "pyarrow", "sql": "sqlalchemy"}
 """The kinds of end that need the extra of the same name, and what that installs."""
@@ -66,37 +69,68 @@ def run_bridge(job: BridgeRun) -> None:
             _run_into_topic(job, admin)
     if settings.has_end and job.left_out and not job.unfinished:
         job.unfinished = job.left_out
+    is_finite = settings.has_end or settings.source.kind == "parquet"
+    if is_finite and job.set_aside and job.settings.errors_to is None and not job.unfinished:
+        job.unfinished = (
+            f"records that {settings.sink} has refused, and that are in {_places(job)}: {job.set_aside.total()}; "
+            "once they fit, deliver them with --retry"
+        )
 
 
 def retry_bridge(job: BridgeRun) -> None:
     """Delivers the records that a bridge has set aside, and ends. Raises if it cannot go on."""
     settings = job.settings
     with BatchClient(settings.servers, settings.timeout, key=settings.key) as admin, contextlib.suppress(Stopped):
-        if settings.errors_to is None:
-            find_own_topic(job, admin)
-            settings = job.settings
-        if settings.errors_to is None:
-            problem = f"nothing is retried: there is no topic {own_topic(settings)} to which this user may write"
-            if not job.name:  # in a file, the retry may be meant for another bridge
-                raise BridgeError(f"{problem}; give the --group, --errors-to and --key of the running bridge")
-            job.say(problem)
-        elif settings.sink.kind == "topic":
-            retry_into_topic(job, admin)
-        else:
-            from zbroker.data.bridge.sql.retry import retry_into_table
-
-            retry_into_table(job, admin)
-            _report_retry(job, admin)
+        (_retry_into_topic if settings.sink.kind == "topic" else _retry_into_table)(job, admin)
     if job.stopping.is_set():
         job.unfinished = "the retry was stopped; repeat the command for the other records"
     elif job.set_aside:
-        job.unfinished = f"records that still do not fit, and are in {settings.errors_to!r} again: {job.set_aside}"
+        job.unfinished = f"records that still do not fit, and are in {_places(job)} again: {job.set_aside.total()}"
 
 
-def _report_retry(job: BridgeRun, admin: BatchClient) -> None:
-    """Ends the warning about the bridge's own topic for errors, if the retry has left no record there."""
-    topic = own_topic(job.settings)
-    if topic and topic == job.settings.errors_to and not (job.stopping.is_set() or job.set_aside):
+def _places(job: BridgeRun) -> str:
+    return ", ".join(map(repr, job.set_aside))
+
+
+def _retry_into_topic(job: BridgeRun, admin: BatchClient) -> None:
+    settings = job.settings
+    servers, key = sink_cluster(settings)
+    with BatchClient(servers, settings.timeout, key=key) as sink:
+        own = find_refused_topics(sink, settings.sink.address)
+        topics = list(dict.fromkeys(filter(None, [settings.errors_to, *own])))
+        if not topics:
+            _retry_nothing(job, refused_topic(settings.sink.address))
+        for topic in topics:
+            job.settings = replace(settings, errors_to=topic)
+            retry_into_topic(job, admin)
+            if topic != settings.errors_to:
+                _report_retry(job, sink, topic)
+
+
+def _retry_into_table(job: BridgeRun, admin: BatchClient) -> None:
+    from zbroker.data.bridge.sql.retry import retry_into_table
+
+    own = str(own_topic(job.settings))
+    if job.settings.errors_to is None:
+        find_own_topic(job, admin)
+    if job.settings.errors_to is None:
+        _retry_nothing(job, own)
+        return
+    retry_into_table(job, admin)
+    if job.settings.errors_to == own:
+        _report_retry(job, admin, own)
+
+
+def _retry_nothing(job: BridgeRun, topic: str) -> None:
+    problem = f"nothing is retried: there is no topic {topic} to which this user may write"
+    if not job.name:  # in a file, the retry may be meant for another bridge
+        raise BridgeError(f"{problem}; give the --group, --errors-to and --key of the running bridge")
+    job.say(problem)
+
+
+def _report_retry(job: BridgeRun, admin: BatchClient, topic: str) -> None:
+    """Ends the warning about a topic for errors that nobody has chosen, if the retry has left no record there."""
+    if not (job.stopping.is_set() or job.set_aside[topic]):
         # A retry without records counts too, since a node may have missed the retry that has delivered them.
         part = PartOutcomes(reported_name(job), retried=max(1, job.messages))
         with contextlib.suppress(ZBrokerError):  # the warning then ends after a day
@@ -105,25 +139,28 @@ def _report_retry(job: BridgeRun, admin: BatchClient) -> None:
 
 @contextlib.contextmanager
 def _reporting(job: BridgeRun) -> Iterator[None]:
-    """Tells the nodes how many messages go to `--errors-to`, for the finding `bridge_failing`."""
+    """Tells the nodes how many messages are set aside, for the finding `bridge_failing`."""
     settings = job.settings
-    if settings.errors_to is None and own_topic(settings) is None:
+    if settings.sink.kind not in ("topic", "sql"):
         yield
         return
     name = reported_name(job)
     earlier = job.messages  # the runs before a failure have reported theirs
 
     def count() -> Totals:
-        if (topic := job.settings.errors_to) is None:
-            return {}
-        failed = job.set_aside
-        taken = job.messages - earlier + failed
-        # Nobody has chosen the bridge's own topic, so nobody would look there without a finding.
-        key = job.last_key if topic == own_topic(settings) else ""
-        outcomes = PartOutcomes(
-            name, taken=taken, malformed=failed, error=job.last_error, rejected_key=key, keys=job.tally.take()
-        )
-        return {(topic, name): outcomes}
+        counts = dict(job.set_aside)
+        if (errors_to := job.settings.errors_to) is not None:
+            counts.setdefault(errors_to, 0)
+        taken = job.messages - earlier + sum(counts.values())
+        keys = job.tally.take() if len(counts) == 1 else None  # the tally does not tell topics apart
+        totals = {}
+        for topic, failed in counts.items():
+            # Nobody would look into a topic that nobody has chosen without a finding.
+            key = job.last_key if topic != settings.errors_to or topic == own_topic(settings) else ""
+            totals[topic, name] = PartOutcomes(
+                name, taken=taken, malformed=failed, error=job.last_error, rejected_key=key, keys=keys
+            )
+        return totals
 
     servers, key = sink_cluster(settings)
     with BatchClient(servers, settings.timeout, key=key) as client, reporting_outcomes(client, OutcomeReports(), count):

@@ -24,7 +24,7 @@ class CopyMisfits:
     """The misfits among the records that a copy is not yet done with.
 
     Attributes:
-        aside: the misfits that were dropped, or were sent to `--errors-to`.
+        aside: the misfits that were set aside.
     """
 
     def __init__(self, admin: BatchClient, refused: RefusedMessages) -> None:
@@ -44,7 +44,7 @@ class CopyMisfits:
         if self._refusals or any(sink.schema for sink in self._sinks.values()):
             for record, error in self._misfits(records):
                 if not self.is_aside(record) and not is_left_out(record):
-                    self._refused.add(error, record.key, record)
+                    self._refused.add(error, self._sinks[record.topic].name, record)
                     self.aside.add(_identity_of(record))
         return self._refused.wait()
 

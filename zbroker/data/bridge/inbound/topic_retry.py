@@ -10,18 +10,21 @@ import contextlib
 from functools import cache, partial
 from hashlib import blake2b
 
+from zbroker.base.units import parse_size
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import find_topic
-from zbroker.client.producer.producer import Producer
+from zbroker.client.producer.accumulator import record_size, record_too_large
+from zbroker.client.producer.producer import BUFFER_BYTES, Producer
 from zbroker.client.producer.transaction import Transaction
 from zbroker.client.records import Record, TopicPartition
 from zbroker.data.bridge.copy.misfits import refusing_checker
 from zbroker.data.bridge.copy.retried import RetriedCopies
 from zbroker.data.bridge.endpoint import BridgeRun
-from zbroker.data.bridge.inbound.topic_writer import sink_cluster
+from zbroker.data.bridge.inbound.topic_writer import missing_key, sink_cluster
 from zbroker.data.bridge.set_aside.error_topic import Misfit, bridge_name
 from zbroker.data.bridge.set_aside.retry import own_misfit, read_until_end, sink_name
 from zbroker.data.bridge.settings import BridgeSettings
+from zbroker.protocol.messages import Topic
 
 RETRIED_HEADER = "zbroker.retried"
 """Marks a record whose key is a bridge's name, and whose value is the offset up to which that bridge has retried."""
@@ -36,7 +39,9 @@ def retry_into_topic(job: BridgeRun, source: BatchClient) -> None:
     identity = blake2b(b"%b %b" % (errors.encode(), name), digest_size=8).hexdigest()
     with (
         BatchClient(servers, settings.timeout, key=key) as admin,
-        Producer(servers, key=key, transactional_id=f"zbroker-retry-{identity}") as producer,
+        Producer(
+            servers, key=key, transactional_id=f"zbroker-retry-{identity}", buffer_bytes=2 * BUFFER_BYTES
+        ) as producer,
     ):
         find_topic(admin, errors)
         # This fences a retry that still runs, and settles the transaction of one that was killed.
@@ -57,7 +62,7 @@ def retry_into_topic(job: BridgeRun, source: BatchClient) -> None:
                         transaction.send(errors, b"%d" % end, name, partition=partition, headers=marked)
                 job.messages += reasons.count("")
                 if refusals := list(filter(None, reasons)):
-                    job.note_set_aside(len(refusals), "a message", refusals[0])
+                    job.note_set_aside(errors, len(refusals), "a message", refusals[0], None)
 
 
 def _retried(job: BridgeRun, name: bytes) -> dict[TopicPartition, int]:
@@ -98,19 +103,31 @@ class _Sender:
         """Sends a record to the sink. If it still does not fit, sets it aside again, and returns why."""
         original = misfit.original
         sink = self._find_sink(sink_name(self._settings, original))
-        checker = refusing_checker(sink)
-        if checker is not None and checker.misfits([original.value]):
+        if reason := _refusal(sink, original):
             transaction.send(
                 record.topic, record.value, record.key, partition=record.partition, timestamp=record.timestamp,
                 headers=record.headers,
             )  # fmt: skip
-            return f"it still does not fit the schema of topic {sink.name!r}: {checker.explain(original.value or b'')}"
+            return reason
         copies = self._copies_of(original)
         transaction.send(
             sink.name, original.value, original.key, partition=_partition(self._settings, original),
             timestamp=misfit.valid_timestamp, headers=original.headers if copies is None else copies.headers(original),
         )  # fmt: skip
         return ""
+
+
+def _refusal(sink: Topic, original: Record) -> str:
+    """Returns why a topic would still refuse a record; empty if it takes the record."""
+    size = record_size(original.value, original.key, original.headers)
+    if size > (limit := parse_size(str(sink.settings["max_batch"]))):
+        return str(record_too_large(size, limit, sink.name))
+    if original.key is None and sink.settings["cleanup"] != "delete":
+        return str(missing_key(sink.name))
+    checker = refusing_checker(sink)
+    if checker is not None and checker.misfits([original.value]):
+        return f"it still does not fit the schema of topic {sink.name!r}: {checker.explain(original.value or b'')}"
+    return ""
 
 
 def _partition(settings: BridgeSettings, original: Record) -> int | None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections import deque
 from collections.abc import Callable, Iterator
+from functools import partial
 from time import monotonic, time
 
 from zbroker.base.text import command_line
@@ -13,13 +14,14 @@ from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.part_names import BridgeWriter
 from zbroker.client.producer.delivery import Delivery, OnDelivery
 from zbroker.client.producer.producer import BUFFER_BYTES, TIMEOUT_MAX, Producer, TrackedProducer
-from zbroker.client.records import Headers, TopicDescription
+from zbroker.client.records import Headers, Record, TopicDescription
 from zbroker.data.bridge.client_links import Upload
 from zbroker.data.bridge.early_buffer import EarlyBuffer
 from zbroker.data.bridge.endpoint import TICK_S, BridgeError, BridgeRun, Stopped
 from zbroker.data.bridge.reasons import takes_nothing
 from zbroker.data.bridge.set_aside.error_topic import ErrorTopic, Message, bridge_name
-from zbroker.data.bridge.set_aside.refused_messages import RefusedMessages
+from zbroker.data.bridge.set_aside.refused_messages import RefusedMessages, is_refusal
+from zbroker.data.bridge.set_aside.refused_topic import provide_in_background
 from zbroker.data.bridge.settings import BridgeSettings
 from zbroker.errors import (
     BufferFull,
@@ -28,8 +30,8 @@ from zbroker.errors import (
     UnknownTopic,
     WaitTimedOut,
     ZBrokerError,
-    is_schema_refusal,
 )
+from zbroker.protocol.messages import Topic
 from zbroker.shared.security.keys import find_key
 
 NAME_MAX = 60
@@ -39,8 +41,9 @@ WATCH_S = 1.0
 OFFER_S = 0.005
 """How long `offer` waits for room. A message that arrives meanwhile gets its timestamp so much later."""
 
-_Pending = tuple[Delivery, bytes | None, Message | None]
-"""A record's delivery, its key, and its message if `--errors-to` may need that."""
+_Fields = tuple[bytes | None, bytes | None, Headers, int]
+"""Those of a `Message`. A plain tuple costs less, and most messages are never refused."""
+_Pending = tuple[Delivery, _Fields]
 
 
 def open_producer(
@@ -96,19 +99,24 @@ def open_refused_messages(
     job: BridgeRun, errors: TopicDescription | None, servers: str | None, key: str | None
 ) -> RefusedMessages:
     """Returns the handler of refused messages. `errors` is the topic of `--errors-to`."""
-    return RefusedMessages(job, None if errors is None else open_error_topic(job, errors, servers, key))
+    open_topic = partial(open_error_topic, job, servers=servers, key=key)
+    connect = partial(BatchClient, servers, job.settings.timeout, key=key)
+    option = None if errors is None else open_topic(errors)
+    return RefusedMessages(job, option, partial(provide_in_background, connect), open_topic)
 
 
-def open_error_topic(job: BridgeRun, topic: TopicDescription, servers: str | None, key: str | None) -> ErrorTopic:
-    """Returns the writer for the topic of `--errors-to`."""
+def open_error_topic(
+    job: BridgeRun, topic: TopicDescription | Topic, servers: str | None, key: str | None
+) -> ErrorTopic:
+    """Returns the writer for a topic for errors."""
     max_batch = parse_size(str(topic.settings["max_batch"]))
     producer = open_producer(servers, key, client_id=writer_id(job), linger_ms=5, max_batch=max_batch)
     return ErrorTopic(topic.name, producer, bridge_name(job.settings))
 
 
-def is_refusal(error: ZBrokerError | None) -> bool:
-    """Returns whether a topic has refused a message for good, which a bridge counts or sets aside, and goes on."""
-    return isinstance(error, MessageTooLarge) or is_schema_refusal(error)
+def missing_key(topic: str) -> InvalidRecord:
+    """Returns the refusal of a message without a key."""
+    return InvalidRecord(f"topic {topic!r} is compacted, and needs a frame for the key")
 
 
 class TopicWriter:
@@ -118,6 +126,7 @@ class TopicWriter:
         on_outcome: called on the producer's thread whenever a record is stored or has failed.
         full_warning: what it means for the source's messages that `send` waits, if they may be lost meanwhile.
         unstored: how many records have failed or were given up, apart from those that count as dropped.
+        unstored_refused: those of them that the topic has refused, once the writer is closed.
     """
 
     def __init__(
@@ -133,6 +142,7 @@ class TopicWriter:
         self.on_outcome: OnDelivery | None = None
         self.full_warning = ""
         self.unstored = 0
+        self.unstored_refused: list[Record | Message] = []
         self._job = job
         self._topic = topic.name
         self._partition = None if chosen == "key" else chosen
@@ -150,7 +160,6 @@ class TopicWriter:
             max_block=OFFER_S,
         )  # fmt: skip
         self._upload = Upload(self._producer)
-        self._keeps_messages = errors is not None
         self._refused = open_refused_messages(job, errors, settings.servers, settings.key)
 
     def send(
@@ -178,7 +187,7 @@ class TopicWriter:
     ) -> Delivery | ZBrokerError | None:
         """Sends a message, or returns None if the buffer is full.
 
-        Returns the reason if the topic refuses the message, which counts as dropped.
+        Returns the reason if the topic refuses the message, which is then set aside.
 
         Args:
             partition: the one that the message has had. It counts without `--partition`.
@@ -186,20 +195,18 @@ class TopicWriter:
         Raises:
             Stopped: the buffer is still full at the job's deadline.
         """
+        message = (key, value, headers, int(time() * 1000) if timestamp is None else timestamp)
         if key is None and self._needs_keys:
-            return self._refuse(InvalidRecord(f"topic {self._topic!r} is compacted, and needs a frame for the key"))
+            return self._refuse(missing_key(self._topic), message)
         partition = self.partition_for(partition)
         try:
             delivery = self._producer.send(self._topic, value, key, partition, timestamp, headers, self.on_outcome)
         except MessageTooLarge as error:
-            return self._refuse(error)
+            return self._refuse(error, message)
         except BufferFull:
             self._check_deadline()
             return None
-        kept = None
-        if self._keeps_messages:
-            kept = Message(key, value, headers, int(time() * 1000) if timestamp is None else timestamp)
-        self._pending.append((delivery, key, kept))
+        self._pending.append((delivery, message))
         return delivery
 
     def partition_for(self, original: int | None) -> int | None:
@@ -257,32 +264,29 @@ class TopicWriter:
                 waits.on_progress("store", moved_at)
 
     def has_set_aside(self) -> bool:
-        """Returns whether all records that the schema has refused so far are dropped, or stored in `--errors-to`."""
-        if self._keeps_messages:
-            self._sweep()
+        """Returns whether all messages that the topic has refused so far are set aside."""
+        self._sweep()
         return self._refused.wait()
 
     def _sweep(self) -> None:
         """Counts all finished records, so that they do not pile up behind a record whose partition has no leader."""
         pending = self._pending
         # Records finish meanwhile, in their partition's order. Asking the newest first keeps that order for misfits.
-        newest_first = [delivery.done() for delivery, _, _ in reversed(pending)]
+        newest_first = [delivery.done() for delivery, _ in reversed(pending)]
         for is_done in reversed(newest_first):
             record = pending.popleft()
             (self._count if is_done else pending.append)(record)
         self._sweep_at = 2 * len(pending) + SWEEP_MIN
 
     def _count(self, record: _Pending) -> None:
-        delivery, key, message = record
+        delivery, message = record
         error = delivery.exception()
         if error is None:
             self._job.messages += 1
-            if key and self._job.tally.room > 0:
-                self._job.tally.on_processed([key])
-        elif isinstance(error, MessageTooLarge):  # it was sent before the topic's limit was known
-            self._refuse(error)
-        elif is_schema_refusal(error):
-            self._refused.add(error, key, message)
+            if message[0] and self._job.tally.room > 0:
+                self._job.tally.on_processed(message[:1])
+        elif is_refusal(error):
+            self._refuse(error, message)
         else:
             self.unstored += 1
             self._failure = self._failure or error
@@ -303,9 +307,9 @@ class TopicWriter:
             self._sweep()
             self._refused.wait()
         finally:
-            self.unstored += self._refused.close()
+            self.unstored_refused = self._refused.close()
+            self.unstored += len(self.unstored_refused)
 
-    def _refuse(self, error: ZBrokerError) -> ZBrokerError:
-        alter = f"; allow more with `zbroker topic alter {self._topic} --set max_batch=SIZE`"
-        self._job.drop(f"{error}{alter if isinstance(error, MessageTooLarge) else ''}")
+    def _refuse(self, error: ZBrokerError, message: _Fields) -> ZBrokerError:
+        self._refused.add(error, self._topic, Message(*message))
         return error

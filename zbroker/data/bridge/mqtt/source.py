@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
-from collections import deque
+from collections import Counter, deque
 from math import inf
 from time import monotonic
 from typing import Any
@@ -23,13 +23,14 @@ from zbroker.client.producer.delivery import Delivery
 from zbroker.data.bridge.early_buffer import ENDED_EARLY, EarlyBuffer, Origin
 from zbroker.data.bridge.endpoint import TICK_S, Away, BridgeError, BridgeRun
 from zbroker.data.bridge.inbound.source import Source
-from zbroker.data.bridge.inbound.topic_writer import TopicWriter, is_refusal
+from zbroker.data.bridge.inbound.topic_writer import TopicWriter
 from zbroker.data.bridge.mqtt.circles import marks_as_headers
 from zbroker.data.bridge.mqtt.connection import Connection
 from zbroker.data.bridge.mqtt.redeliveries import Outcome, Redeliveries
 from zbroker.data.bridge.mqtt.spares import Spares
+from zbroker.data.bridge.set_aside.refused_messages import is_refusal
 from zbroker.data.bridge.settings import parse_mqtt
-from zbroker.errors import WaitTimedOut, ZBrokerError, is_schema_refusal
+from zbroker.errors import WaitTimedOut, ZBrokerError
 
 STAND_IN_AFTER_S = 1.0
 """A cluster that runs answers sooner, and then no stand-in is needed."""
@@ -48,7 +49,7 @@ def session_name(cluster_id: str, topic: str, topic_filter: str) -> str:
 
 
 def _is_unstored(delivery: Delivery) -> bool:
-    """Returns whether a record has failed, other than by a refusal that the writer counts as dropped."""
+    """Returns whether a record has failed, other than by a refusal for which the writer sets it aside."""
     error = delivery.exception()
     return error is not None and not is_refusal(error)
 
@@ -168,6 +169,7 @@ class MqttSource(Source):
     """A message is acknowledged once its record is committed. Until then the broker keeps it."""
 
     _writer: TopicWriter
+    _is_open = False
 
     def __init__(self, job: BridgeRun) -> None:
         self._job = job
@@ -207,6 +209,7 @@ class MqttSource(Source):
 
     def open(self, writer: TopicWriter) -> None:
         self._writer = writer
+        self._is_open = True
         writer.full_warning = "further messages get late timestamps, and the broker may be dropping messages of QoS 0"
 
     def step(self) -> None:
@@ -358,10 +361,10 @@ class MqttSource(Source):
         with contextlib.suppress(WaitTimedOut):
             while waiting:
                 message, outcome = waiting[0]
-                error = outcome.exception(timeout) if isinstance(outcome, Delivery) else None
+                error = outcome.exception(timeout) if isinstance(outcome, Delivery) else outcome
                 if error is not None and not is_refusal(error):
                     raise error
-                if is_schema_refusal(error) and not self._writer.has_set_aside():
+                if error is not None and not self._writer.has_set_aside():
                     return
                 connection.client.ack(message.mid, 1)
                 waiting.popleft()
@@ -401,3 +404,8 @@ class MqttSource(Source):
         if may_be_kept:
             self._job.warn("if the bridge has run before, its session at the broker still has those of QoS 1")
         self._job.note_dropped(sum(1 for delivery in self._unkept if _is_unstored(delivery)), ENDED_EARLY)
+        if self._is_open:
+            refused = Counter((one.key, one.value) for one in self._writer.unstored_refused)
+            # The broker sends those again that have no acknowledgement.
+            refused.subtract((one.topic.encode(), bytes(one.payload)) for one, _ in self._unacknowledged)
+            self._job.note_dropped((+refused).total(), ENDED_EARLY)

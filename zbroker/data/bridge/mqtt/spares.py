@@ -12,6 +12,7 @@ from zbroker.data.bridge.early_buffer import EarlyMessage
 from zbroker.data.bridge.endpoint import TICK_S
 from zbroker.data.bridge.settings import BridgeSettings
 from zbroker.errors import ZBrokerError
+from zbroker.shared.refused_topics import refused_topic
 
 LEAD_S = 1.0
 """How much earlier than this bridge another bridge may have received the same message."""
@@ -72,13 +73,20 @@ class Spares:
             taken_over_at: the monotonic time at which this bridge got the session. Later records may be its own.
         """
         starts = {content: _timestamp(self._earliest[content]) for content in self._by_content}
-        since = min(starts.values())
         until = _timestamp(taken_over_at)
+        sink = settings.sink.address
+        is_known = self._discard_found(settings, sink, starts, until)
+        self._discard_found(settings, refused_topic(sink), starts, until)  # which most topics lack
+        return is_known
+
+    def _discard_found(
+        self, settings: BridgeSettings, topic: str, starts: dict[tuple[bytes | None, bytes], int], until: int
+    ) -> bool:
+        """Drops the spares that a topic has from their `starts` on. Returns whether it was read to its end."""
         deadline = monotonic() + settings.timeout
         try:
-            with Consumer(
-                settings.servers, settings.sink.address, key=settings.key, start=("time", since), until_end=True
-            ) as consumer:
+            start = ("time", min(starts.values()))
+            with Consumer(settings.servers, topic, key=settings.key, start=start, until_end=True) as consumer:
                 while not consumer.ended and monotonic() < deadline:
                     for record in consumer.poll(TICK_S):
                         content = (record.key or b"", record.value or b"")

@@ -1,1 +1,1 @@
-"""`--errors-to`: sets aside the messages that a sink refuses, and finds them again for `--retry`."""
+"""Sets aside the messages that a sink refuses, and finds them again for `--retry`."""

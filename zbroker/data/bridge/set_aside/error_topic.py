@@ -1,4 +1,4 @@
-"""Writes and reads the records of the topic of `--errors-to`, for all kinds of bridge."""
+"""Writes and reads the records of a topic for errors, such as that of `--errors-to`, for all kinds of bridge."""
 
 from __future__ import annotations
 
@@ -99,7 +99,7 @@ class ErrorTopic:
         except BufferFull:
             return None
         except ZBrokerError as error:
-            raise self._failure(problem, error) from None
+            raise self._failure(problem, error) from error
 
     def wait(self, delivery: Delivery, timeout: float, problem: str) -> bool:
         """Returns whether a record is stored within the timeout."""
@@ -108,7 +108,7 @@ class ErrorTopic:
         except WaitTimedOut:
             return False
         except ZBrokerError as error:
-            raise self._failure(problem, error) from None
+            raise self._failure(problem, error) from error
         return True
 
     def close(self) -> None:

@@ -60,7 +60,7 @@ from zbroker.data.bridge.sql.writer import RowWriter
 from zbroker.errors import UnknownTopic, ZBrokerError
 from zbroker.formats.message_parts import USE_ARCHIVE, OmittedParts
 from zbroker.formats.row_versions import has_rows, is_removable, row_in
-from zbroker.formats.values import are_json, escaped_text
+from zbroker.formats.values import are_json
 from zbroker.protocol.messages import TopicSchema
 from zbroker.shared.schemas.fields import ColumnType, column_types, protobuf_types, schema_fields
 from zbroker.shared.schemas.foreign_values import ADVICE, JSON_NULL, NULL_ADVICE, looks_like, with_advice
@@ -79,7 +79,6 @@ ERROR_TOPIC_WAIT_S = 0.5
 REFUSED_AT_ONCE = 64
 """The most refused records that are collected before they are set aside."""
 VALUE_WARNING_S = 3600.0
-KEY_BYTES_SHOWN = 60
 SQLITE_WRITE_INTERVAL_S = 10.0
 """A commit of SQLite writes over 80 KB to the disk, however few rows it has. That disk is often an SD card."""
 
@@ -561,8 +560,7 @@ class SqlSink(Sink):
         for record, _ in batch.misfits:
             job.tally.on_failed(record.key)
         record, reason = batch.misfits[-1]
-        job.last_key = escaped_text((record.key or b"(none)")[:KEY_BYTES_SHOWN])
-        job.note_set_aside(len(places), describe(places[-1]), reason)
+        job.note_set_aside(str(job.settings.errors_to), len(places), describe(places[-1]), reason, record.key)
 
 
 def _key_of(row: Row) -> str:
