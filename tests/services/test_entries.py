@@ -92,7 +92,20 @@ def test_what_a_shell_would_take_as_text_stays_text():
 
 
 @pytest.mark.parametrize(
-    "lines", [["command: a", "schedule: '@daily'"], ["zbroker: sql"], ["zbroker: bridge sub:tcp://hall:1 topic:a"]]
+    "lines",
+    [
+        ["command: a", "schedule: '@daily'"],
+        ["zbroker: bridge sub:tcp://hall:1 topic:a"],
+        ["zbroker: sql"],
+        ["zbroker: sql --listen 127.0.0.1:5432"],
+        ["zbroker: web"],
+        ["zbroker: web --listen=localhost:80"],
+        ["zbroker: kafka --listen [::1]:9092"],
+        ["zbroker: console --behind-proxy"],
+        ["zbroker: plain"],
+        ["zbroker: bridge pull:tcp://127.0.0.1:1 topic:a --bind"],
+        ["zbroker: bridge topic:a pub:ipc://feed --bind"],
+    ],
 )
 def test_a_service_that_cannot_move_stays_on_the_first_node_when_the_cluster_grows(lines, tmp_path):
     grown = text_of(*lines)
@@ -107,7 +120,14 @@ def test_a_service_that_cannot_move_stays_on_the_first_node_when_the_cluster_gro
 
 @pytest.mark.parametrize(
     "lines",
-    [["zbroker: sql --listen=0.0.0.0:5532"], ["zbroker: sql", "one_of: all"], ["zbroker: web"], ["command: sql"]],
+    [
+        ["zbroker: sql --listen=0.0.0.0:5532"],
+        ["zbroker: sql", "one_of: all"],
+        ["command: sql"],
+        ["zbroker: web --listen hall.lan:80"],
+        ["zbroker: bridge pull:tcp://*:1 topic:a --bind --open"],
+        ["zbroker: bridge pull:tcp://hall:1 topic:a"],
+    ],
 )
 def test_other_services_move(lines):
     (service,) = config.loads(text_of(*lines)).services

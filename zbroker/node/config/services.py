@@ -20,6 +20,7 @@ from zbroker.errors import ConfigError
 from zbroker.node.config import paths, yaml
 from zbroker.node.config.schedule import check_schedule
 from zbroker.node.config.yaml import YamlValue
+from zbroker.shared.placement.machines import LOCALHOST, plain_host
 from zbroker.shared.topics import did_you_mean
 
 SERVICES_MAX = 200
@@ -32,6 +33,7 @@ KEYS = (
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}", re.ASCII)
 _VARIABLE = re.compile(r"[A-Za-z_]\w*", re.ASCII)
+_SOCKET_END = re.compile(r"[a-z]+:(?P<address>(?:tcp|ipc)://.*)")
 _SHELL_OPERATOR = re.compile(r"[|&<]|&&|\|\||[12&]?>.*|.*;")
 _SHELL_VARIABLE = re.compile(r"\$[{(]|(?<!/)\$[A-Za-z_]")  # but not MQTT's /$SYS
 _NEXT_COMMAND = re.compile(r"\n[^\s-]")
@@ -51,6 +53,7 @@ class Needs(msgspec.Struct, frozen=True):
     reports: bool = False  # it can fail without ending, and may tell its node what it moves and waits for
     is_notifier: bool = False
     serves_tls: bool = False  # with --tls-cert, whose files it follows, and whose end it tells its node
+    listens: bool = False  # on loopback, unless --listen says otherwise
     borrows_key: bool = False  # it runs no user's program, and has no socket without a login: `key` is optional
 
 
@@ -63,10 +66,11 @@ COMMANDS = {
     "view run": Needs(reports=True, borrows_key=True),
     "notify": Needs(reports=True, is_notifier=True, borrows_key=True),
     "backup": Needs(borrows_key=True),
-    "web": Needs(serves_tls=True),
-    "sql": Needs(serves_tls=True, borrows_key=True),
-    "console": Needs(serves_tls=True),
-    "kafka": Needs(serves_tls=True),
+    "web": Needs(listens=True, serves_tls=True),
+    "sql": Needs(listens=True, serves_tls=True, borrows_key=True),
+    "console": Needs(listens=True, serves_tls=True),
+    "kafka": Needs(listens=True, serves_tls=True),
+    "plain": Needs(listens=True),
 }
 
 
@@ -267,9 +271,25 @@ def _listed_nodes(
 
 
 def _is_tied_to_a_machine(words: Sequence[str]) -> bool:
-    """Returns whether a move would break the command after `zbroker`, as it breaks an SQL port on loopback."""
-    is_local_port = words[0] == "sql" and not any(word.partition("=")[0] == "--listen" for word in words)
-    return is_local_port or _is_bridge_from_sub(words)
+    """Returns whether a move would break the command after `zbroker`."""
+    return _is_reached_only_locally(words) or _is_bridge_from_sub(words)
+
+
+def _is_reached_only_locally(words: Sequence[str]) -> bool:
+    """Returns whether the command after `zbroker` listens where only programs of its own machine can connect."""
+    if words[0] == "bridge":
+        addresses = [found["address"] for word in words if (found := _SOCKET_END.fullmatch(word))]
+        return "--bind" in words and any(one.startswith("ipc://") or _is_loopback(one) for one in addresses)
+    if not COMMANDS.get(words[0], Needs()).listens:
+        return False
+    parts = [part for word in words for part in (word.split("=", 1) if word.startswith("--listen=") else [word])]
+    given = [value for option, value in pairwise(parts) if option == "--listen"]
+    return not given or _is_loopback(given[-1])
+
+
+def _is_loopback(address: str) -> bool:
+    host = address.removeprefix("tcp://").rpartition(":")[0].strip("[]")
+    return plain_host(host) in (LOCALHOST, "lo", "lo0")  # ZeroMQ also binds to an interface
 
 
 def _is_bridge_from_sub(words: Sequence[str]) -> bool:
