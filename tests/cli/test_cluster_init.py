@@ -31,7 +31,7 @@ def files(folder):
 
 
 @pytest.mark.slow
-def test_each_folder_is_whole_wherever_it_is_put(tmp_path):
+def test_each_folder_with_the_shared_files_is_whole_wherever_it_is_put(tmp_path):
     status, said = init(tmp_path / "my plant", *THREE, "--name", "2024")
     assert status == 0, said
     assert said.splitlines()[1:] == [f"zbroker cluster deploy '{tmp_path}/my plant'"]
@@ -41,6 +41,7 @@ def test_each_folder_is_whole_wherever_it_is_put(tmp_path):
     keys = set()
     for name in ("hall", "007", "no"):
         moved = shutil.move(tmp_path / "my plant" / name, tmp_path / name)
+        shutil.copytree(tmp_path / "my plant/shared", moved, dirs_exist_ok=True)
         found = config.load(moved / "node.yaml")
         assert (found.node, found.data, found.cluster.key) == (name, moved / "data", moved / "cluster.key")
         assert found.cluster.name == "2024"
@@ -56,6 +57,19 @@ def test_each_folder_is_whole_wherever_it_is_put(tmp_path):
             (moved / file).write_text(re.sub(r"(?m)^# (\w+: )", r"\1", (moved / file).read_text()))
         assert config.load(moved / "node.yaml").cluster.topics == {"partitions": 4}
     assert [servers for _, servers in keys] == ["10.0.0.1:5550,store.lan:6000,[fd00::3]:5550"]
+
+
+def test_the_steps_by_hand_install_the_only_cluster_file(tmp_path):
+    plant, machine = tmp_path / "plant", tmp_path / "machine"
+    init(plant, "--node", "hall=10.0.0.1", "--processes", "2")
+    (file,) = plant.rglob("cluster.yaml")
+    file.write_text(file.read_text() + "mqtt_routes: {plant/#: readings}\n")
+    machine.mkdir()
+    steps = [line for line in (plant / "by-hand.txt").read_text().splitlines() if line.startswith(("scp ", "cp "))]
+    script = "\n".join(steps).replace("scp ", "cp ").replace("10.0.0.1:", "./")
+    subprocess.run(["sh", "-ec", script], cwd=machine, check=True)
+    for folder in (machine / "hall-1", machine / "hall-2", plant / "hall-1"):
+        assert config.load(folder / "node.yaml").cluster.mqtt_routes == (("plant/#", "readings"),)
 
 
 @pytest.mark.tools
@@ -125,7 +139,7 @@ def test_each_process_gets_a_whole_folder_and_ports_of_its_own(tmp_path):
     assert "its 3 nodes may take 768MiB" in said
     ports, keys = [], set()
     for folder in [file.parent for file in tmp_path.glob("*/node.yaml")]:
-        for file in (folder / "node.yaml", folder / "cluster.yaml"):
+        for file in (folder / "node.yaml", tmp_path / "shared/cluster.yaml"):
             file.write_text(re.sub(r"(?m)^( *)# (\w+: )", r"\1\2", file.read_text()))
         found = config.load(folder / "node.yaml")
         assert (found.node, found.data) == (folder.name, folder / "data")
@@ -184,7 +198,7 @@ def test_config_check_names_the_machine_s_nodes_and_warns_of_voters_on_one_machi
     said = CliRunner().invoke(config_command, words).output
     assert "a-1, a-2 count as one machine" in said
     assert "voters" not in said.replace(str(tmp_path), "")
-    file = tmp_path / "a-2/cluster.yaml"
+    file = tmp_path / "shared/cluster.yaml"
     file.write_text(file.read_text().replace("[a-1, b-1, c-1]", "[a-1, a-2, b-1]"))
     done = CliRunner().invoke(config_command, words)
     assert done.exit_code == 0

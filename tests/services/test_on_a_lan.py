@@ -143,6 +143,8 @@ def test_both_bridges_start_elsewhere_when_their_machine_loses_power(tmp_path):
         postgres = stack.enter_context(Postgres(servers))
         mosquitto = stack.enter_context(Mosquitto(tmp_path, f"listener 1884 {servers}", "allow_anonymous true"))
         zbroker("cluster", "init", tmp_path / "plant", *(f"--node={name}={lan.addresses[name]}" for name in MACHINES))
+        for name in MACHINES:
+            shutil.copy(tmp_path / "plant/shared/cluster.yaml", tmp_path / "plant" / name)
         machines = hall, *others = [Machine(lan, tmp_path / "plant", name) for name in MACHINES]
         for machine in machines:
             machine.boot()

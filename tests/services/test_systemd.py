@@ -36,6 +36,7 @@ def install(machine):
     def install(*other_nodes):
         nodes = " ".join(f"--node {node}" for node in (f"hall={machine.address}", *other_nodes))
         machine.run(f"/opt/zbroker/.venv/bin/zbroker cluster init /var/lib/zbroker {nodes}")
+        machine.run("cp -r /var/lib/zbroker/shared/. /var/lib/zbroker/hall/")
         with (machine.root / "var/lib/zbroker/hall/node.yaml").open("a") as file:
             file.write(SERVICES)
         machine.run(f"cp /var/lib/zbroker/hall/{UNIT}.service /etc/systemd/system/; systemctl daemon-reload")

@@ -73,6 +73,7 @@ class Plant(contextlib.ExitStack):
     def set_up_machines(self):
         for name in MACHINES:
             copy = shutil.copytree(self.folder / "plant" / name, self.folder / "machines" / name)
+            shutil.copytree(self.folder / "plant/shared", copy, dirs_exist_ok=True)
             with self.lan.inside(name), (self.folder / f"{name}.log").open("a") as log:
                 words = "-m", "zbroker", "run", str(copy / "node.yaml"), "--stop-with-stdin"
                 self.nodes.append(self.start(*words, cwd="/", stdin=subprocess.PIPE, stderr=log))

@@ -157,7 +157,7 @@ def test_cluster_init_gives_each_node_a_port_on_request(tmp_path, has_option):
     words = ["cluster", "init", str(tmp_path), "--node=a=192.0.2.1", "--processes=2", *["--mqtt"] * has_option]
     assert CliRunner().invoke(cli, words).exit_code == 0
     assert (config.load(tmp_path / "a-1/node.yaml").mqtt is not None) == has_option
-    for file in tmp_path.glob("a-*/*.yaml"):
+    for file in tmp_path.glob("*/*.yaml"):
         file.write_text(file.read_text().replace("# mqtt", "mqtt"))
     servers = [config.load(tmp_path / node / "node.yaml").mqtt for node in ("a-1", "a-2")]
     assert [str(server.listen) for server in servers] == ["0.0.0.0:1883", "0.0.0.0:1884"]

@@ -1,5 +1,7 @@
 """What a deployment decides, from real folders and without machines."""
 
+import hashlib
+import json
 import shutil
 import zipfile
 from pathlib import Path
@@ -262,17 +264,24 @@ def test_a_difference_shows_no_secret(path, line):
     assert "hunter2" not in show_difference(path, b"", line.encode())
 
 
-def test_outdated_copies_are_updated_and_edited_copies_are_questioned(tmp_path):
+def test_outdated_copies_of_the_clusters_file_are_removed_and_edited_copies_are_questioned(tmp_path):
     site = Site(tmp_path)
+    for node in "ab":
+        (tmp_path / node / "cluster.yaml").write_text("name: old\n")
+    known = json.loads((tmp_path / ".deployed.json").read_text())
+    known |= {f"{node}/cluster.yaml": hashlib.sha256(b"name: old\n").hexdigest() for node in "ab"}
+    (tmp_path / ".deployed.json").write_text(json.dumps(known))
     assert site.folder().questions == []
-    site.folder().update_copies()
-    assert (tmp_path / "b/cluster.yaml").read_text() == SERVICES
     site.append("b/cluster.yaml", "session_timeout: 2s")
     (question,) = site.folder().questions
     assert "-session_timeout: 2s" in question
-    shutil.rmtree(tmp_path / "shared")
+    shutil.move(tmp_path / "shared", tmp_path / "away/shared")
     with pytest.raises(DeployError, match="copy the right file"):
         site.folder()
+    shutil.move(tmp_path / "away/shared", tmp_path / "shared")
+    site.folder().update_copies()
+    assert list(tmp_path.rglob("cluster.yaml")) == [tmp_path / "shared/cluster.yaml"]
+    assert "session_timeout" in (tmp_path / "b/.replaced-cluster.yaml").read_text()
 
 
 def test_the_running_code_and_its_wheel_have_one_hash(tmp_path):

@@ -66,7 +66,8 @@ def apply(file: Path, dry_run: bool, yes: bool, servers: str, timeout: float) ->
 
 def _provision_of_folder(file: Path, client: BatchClient, terminal: DeployTerminal) -> Provision | None:
     """Returns the provision of the folder that this cluster is deployed from, if the file is that folder's."""
-    from zbroker.node.config.cluster_folders import RESOURCES, SHARED
+    from zbroker.node.config.cluster_folders import RESOURCES
+    from zbroker.node.config.paths import SHARED
     from zbroker.operations.deploy.folder import Folder
     from zbroker.operations.deploy.model import Contents, DeployError
     from zbroker.operations.deploy.provision import Provision

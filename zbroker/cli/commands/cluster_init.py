@@ -65,8 +65,8 @@ def init(
 ) -> None:
     """Write a folder for each node of a new cluster.
 
-    DIR/NAME gets node.yaml, cluster.yaml, cluster.key and a systemd unit. DIR/shared is for the files of all nodes,
-    and DIR/resources.yaml for topics, queues and users. Nothing is overwritten. Continue with `zbroker cluster
+    DIR/NAME gets node.yaml, cluster.key and a systemd unit. DIR/shared has cluster.yaml and the other files of all
+    nodes, and DIR/resources.yaml the topics, queues and users. Nothing is overwritten. Continue with `zbroker cluster
     deploy DIR`, or with the steps in DIR/by-hand.txt.
 
     The unit runs as the user zbroker, and expects the folder at /var/lib/zbroker/NAME. It first looks for the zbroker
@@ -90,15 +90,19 @@ def init(
 
 
 def _instructions(folder: Path, nodes: Sequence[tuple[str, Address]]) -> Iterator[str]:
-    from zbroker.node.config.cluster_folders import by_machine, program_folders
+    from zbroker.node.config.cluster_folders import RESOURCES, by_machine, program_folders
+    from zbroker.node.config.paths import SHARED
 
     machines = by_machine(nodes)
-    yield "# Here: copy each folder to its machine."
+    shared = (folder / SHARED).absolute()
+    yield "# Here: copy each node's folder to its machine, and the shared files into that folder."
     for machine in machines:
         host = machine[0][1].host
         target = f"[{host}]:" if ":" in host else f"{host}:"
         folders = " ".join(quote_word(str((folder / name).absolute())) for name, _ in machine)
         yield f"scp -rp {folders} {quote_word(target)}"
+        for name, _ in machine:
+            yield f"scp -rp {quote_word(str(shared))} {quote_word(f'{target}{name}/')}"
     yield ""
     yield "# The units run as the user zbroker, who needs the command zbroker in one of these folders:"
     yield f"# {', '.join(program_folders())}"
@@ -107,8 +111,9 @@ def _instructions(folder: Path, nodes: Sequence[tuple[str, Address]]) -> Iterato
         yield from _machine_instructions(machine)
     yield ""
     yield "# Here again. Keep a copy of this key apart from the machines: a restore needs it."
-    yield set_variable("ZBROKER_KEY", str((folder / nodes[0][0] / "cluster.key").absolute()))
+    yield set_variable("ZBROKER_KEY", str(shared / "cluster.key"))
     yield "zbroker cluster status --wait"
+    yield f"# If {RESOURCES} lists topics, queues or users: {command_line('apply', (folder / RESOURCES).absolute())}"
 
 
 def _machine_instructions(nodes: Sequence[tuple[str, Address]]) -> Iterator[str]:
@@ -116,7 +121,7 @@ def _machine_instructions(nodes: Sequence[tuple[str, Address]]) -> Iterator[str]
     from zbroker.node.config import Limits
     from zbroker.node.config.addresses import PORTS_PER_NODE
     from zbroker.node.config.cluster_folders import unit_name
-    from zbroker.node.config.paths import HOME
+    from zbroker.node.config.paths import HOME, SHARED
 
     names = [name for name, _ in nodes]
     ports = ", ".join(f"{port} to {port + PORTS_PER_NODE - 1}" for _, (_, port) in nodes)
@@ -124,6 +129,8 @@ def _machine_instructions(nodes: Sequence[tuple[str, Address]]) -> Iterator[str]
     if len(nodes) > 1:
         memory = format_size(len(nodes) * Limits().memory)
         yield f"# (its {len(nodes)} nodes may take {memory} for requests and replies; see `limits` in each node.yaml)"
+    for name in names:
+        yield f"cp -rp {name}/{SHARED}/. {name}/ && rm -r {name}/{SHARED}"
     yield "id zbroker || sudo useradd --system zbroker"
     yield f"sudo cp {' '.join(f'{name}/{unit_name(name)}' for name in names)} /etc/systemd/system/"
     yield f"sudo mkdir -p {HOME} && sudo mv {' '.join(names)} {HOME}/"

@@ -13,7 +13,8 @@ from zbroker.base.text import command_line
 from zbroker.cli.terminal import print_error, print_info
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.errors import NotReady, ZBrokerError
-from zbroker.node.config.cluster_folders import RESOURCES, SHARED
+from zbroker.node.config.cluster_folders import RESOURCES
+from zbroker.node.config.paths import SHARED
 from zbroker.operations.deploy.resources.apply import Application, read_present
 from zbroker.operations.deploy.resources.changes import interim
 from zbroker.operations.deploy.resources.file import Resources, read_resources

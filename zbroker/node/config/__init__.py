@@ -403,6 +403,10 @@ def _load_included(item: YamlValue) -> YamlValue:
     if item.is_mapping:
         return item
     file = paths.file_path(item, "a mapping, or the name of a file that holds it")
+    # A node's folder that is not installed yet has the cluster's file in the shared folder beside it.
+    shared = paths.absolute(file).parent.parent / paths.SHARED / file.name
+    if not os.path.isfile(file) and os.path.isfile(shared):
+        file = shared
     if not os.path.isfile(file):
         item.fail(f"found {item.text('')!r}, expected a mapping, or a file: there is no file {file}")
     included = yaml.read(file)

@@ -20,7 +20,7 @@ from zbroker.base.units import Address, UnitError, parse_address
 from zbroker.errors import ConfigError
 from zbroker.node import config
 from zbroker.node.config import addresses
-from zbroker.node.config.paths import HOME
+from zbroker.node.config.paths import HOME, SHARED
 from zbroker.shared.mqtt.settings import MQTT_PORT
 from zbroker.shared.placement.machines import LOCALHOST, first_voters, group_by_host, plain_host
 from zbroker.shared.security.keys import KeyFile, cluster_key
@@ -31,10 +31,9 @@ PORT_STEP = 10
 """The distance between the base ports of a machine's nodes. It leaves room for each node's HTTP port."""
 PORT_MAX = 65535
 PROGRAM_FOLDERS = ("/opt/zbroker/.venv/bin", "/usr/local/bin", "/usr/bin")
-SHARED = "shared"
-"""The folder with the files that `zbroker cluster deploy` gives to every node."""
-COPIED_FILES = ("cluster.yaml", "cluster.key")
-"""The shared files of which each node's folder has a copy."""
+CLUSTER_FILE = "cluster.yaml"
+KEY_FILE = "cluster.key"
+"""The only shared file of which each node's folder has a copy."""
 COPIES_RECORD = ".deployed.json"
 """The hashes of the copies as zbroker wrote them, which tell an outdated copy from an edited copy."""
 RESOURCES = "resources.yaml"
@@ -79,11 +78,11 @@ __pycache__/
 """
 
 _NODE = """\
-# A node on this machine: `zbroker run node.yaml`. Paths start at this file's folder, so the folder can be anywhere.
+# A node on this machine: `zbroker run node.yaml`. Paths start at this file's folder.
 
 node: {name}
 data: data                       # made at the first start. Never copy it to another machine
-cluster: cluster.yaml            # the same file on every machine
+cluster: cluster.yaml            # from the folder shared, whose files every machine gets beside this one
 
 plain: "{plain_host}:{plain}"            # for ZeroMQ clients in any language, with the same keys
 
@@ -275,23 +274,22 @@ def write_folders(
     made: list[Path] = []
     try:
         taken = [folder / node for node, _ in nodes if os.path.lexists(folder / node)]
-        if taken := taken or [file.parent for file in sorted(folder.glob("*/cluster.yaml"))]:
+        if taken := taken or [file.parent for file in sorted(folder.glob(f"*/{CLUSTER_FILE}"))]:
             raise ConfigError(
-                f"{taken[0]} exists, and nothing was written; give another folder. To add a machine to a cluster, copy "
-                "a node's folder without its data, and name the new node in node.yaml and cluster.yaml"
+                f"{taken[0]} exists, and nothing was written; give another folder. To add a machine to a cluster, name "
+                f"its node in {SHARED}/{CLUSTER_FILE}, and deploy"
             )
         folder.mkdir(parents=True, exist_ok=True)
         for node, _ in nodes:
             (own := folder / node).mkdir(0o700)
             made.append(own)
-            texts = node_files(node, nodes, mqtt=mqtt) | {"cluster.yaml": cluster}
-            for file, text in texts.items():
+            for file, text in node_files(node, nodes, mqtt=mqtt).items():
                 (own / file).write_text(text, encoding="utf-8", newline="\n")
-            msgspec.structs.replace(key, path=own / "cluster.key").write()
+            msgspec.structs.replace(key, path=own / KEY_FILE).write()
         if not os.path.lexists(folder / SHARED):
             (folder / SHARED).mkdir(0o700)
             made.append(folder / SHARED)
-            _write_shared(folder, [node for node, _ in nodes])
+        _write_shared(folder, cluster, [node for node, _ in nodes])
         for file, text in others.items():
             if not os.path.lexists(folder / file):
                 (folder / file).write_text(text, encoding="utf-8", newline="\n")
@@ -318,13 +316,15 @@ def node_files(node: str, nodes: Sequence[tuple[str, Address]], *, mqtt: bool = 
     }
 
 
-def _write_shared(folder: Path, nodes: Sequence[str]) -> None:
-    (folder / SHARED / "keys").mkdir(0o700)
-    copies: dict[str, str] = {}
-    for name in COPIED_FILES:
-        shutil.copy(folder / nodes[0] / name, folder / SHARED)
-        digest = hashlib.sha256((folder / SHARED / name).read_bytes()).hexdigest()
-        copies |= {f"{node}/{name}": digest for node in nodes}
+def _write_shared(folder: Path, cluster: str, nodes: Sequence[str]) -> None:
+    shared = folder / SHARED
+    (shared / "keys").mkdir(0o700, exist_ok=True)
+    (shared / CLUSTER_FILE).write_text(cluster, encoding="utf-8", newline="\n")
+    own_key = folder / nodes[0] / KEY_FILE
+    if not os.path.lexists(shared / KEY_FILE):
+        shutil.copy(own_key, shared)
+    digest = hashlib.sha256(own_key.read_bytes()).hexdigest()
+    copies = {f"{node}/{KEY_FILE}": digest for node in nodes}
     (folder / COPIES_RECORD).write_text(json.dumps(copies, indent=2), encoding="utf-8")
 
 

@@ -17,6 +17,8 @@ from zbroker.base.system.files import HAS_DRIVE_LETTERS
 from zbroker.errors import ConfigError
 from zbroker.node.config.yaml import YamlValue
 
+SHARED = "shared"
+"""In a folder of `zbroker cluster init`, the folder with the files that every node gets."""
 HOME = "/var/lib/zbroker"
 """Where the systemd unit expects a node's folder."""
 DEPLOY_STATE = Path("/opt/zbroker/deploy")

@@ -11,7 +11,8 @@ from pathlib import Path
 
 from zbroker.base.encodings import detect_encoding
 from zbroker.node.config import cluster_folders
-from zbroker.node.config.cluster_folders import COPIED_FILES, COPIES_RECORD, RESOURCES, SHARED, unit_name
+from zbroker.node.config.cluster_folders import CLUSTER_FILE, COPIES_RECORD, KEY_FILE, RESOURCES, unit_name
+from zbroker.node.config.paths import SHARED
 from zbroker.node.disk.data_folder_info import IDENTITY, LOG_FOLDERS
 from zbroker.operations.deploy.differences import show_difference
 from zbroker.operations.deploy.model import Contents, DeployError, File
@@ -71,6 +72,7 @@ class Folder:
         self._edited: dict[tuple[str, str], list[str]] = {}
         self._contents = contents
         self._updates: dict[Path, File] = {}
+        self._removals: list[Path] = []
         self._copies: dict[str, str] = {}
         self._shared = self._read_shared()
         self.nodes = read_nodes(contents[self._shared["cluster.yaml"].digest], path / SHARED / "cluster.yaml")
@@ -110,13 +112,16 @@ class Folder:
             self.files[node]["/".join(parts)] = file
 
     def update_copies(self) -> None:
-        """Makes the copies equal to the shared files, and writes the added files and the folders of new nodes."""
+        """Updates the copies of shared files, removes those of cluster.yaml, and writes added files and new nodes."""
         for path, file in self._updates.items():
             path.parent.mkdir(0o700, parents=True, exist_ok=True)
             draft = path.with_name(f".draft-{path.name}")
             draft.touch(0o600)
             draft.write_bytes(self._contents[file.digest])
             draft.replace(path)
+        for path in self._removals:
+            if path.is_symlink() or path.resolve() != (self.path / SHARED / CLUSTER_FILE).resolve():
+                path.unlink(missing_ok=True)  # but not the file to which the shared one only links
         if self._copies != self._known_copies():
             (self.path / COPIES_RECORD).write_text(json.dumps(self._copies, indent=2))
 
@@ -143,7 +148,7 @@ class Folder:
         shared = self._read(SHARED)
         if "node.yaml" in shared:
             raise DeployError(f"{self.path / SHARED} contains node.yaml; move that file to its node's folder")
-        for name in sorted(set(COPIED_FILES) - set(shared)):
+        for name in sorted({CLUSTER_FILE, KEY_FILE} - set(shared)):
             versions = {copy.read_bytes(): copy for copy in sorted(self.path.glob(f"*/{name}"))}
             if len(versions) > 1:
                 first, second, *_ = versions
@@ -168,16 +173,18 @@ class Folder:
         self.units[node] = unit.decode(detect_encoding(unit), errors="replace").lstrip("\ufeff")
         self.files[node] = own | self._shared
         for name in self._shared:
-            if name in own or name in COPIED_FILES:
+            if name in own or name == KEY_FILE:
                 self._compare_copy(node, name, own.get(name))
 
     def _compare_copy(self, node: str, name: str, copy: File | None) -> None:
         original = self._shared[name]
         path = self.path / node / name
-        self._copies[f"{node}/{name}"] = original.digest
-        if copy and copy.digest == original.digest:
-            return
-        if copy and copy.digest != self._known_copies().get(f"{node}/{name}"):
+        if copy and copy.digest not in (original.digest, self._known_copies().get(f"{node}/{name}")):
             self._edited.setdefault((name, copy.digest), []).append(str(path))
             self._updates[path.with_name(f".replaced-{path.name}")] = copy
-        self._updates[path] = original
+        if name == CLUSTER_FILE:  # the next edit would outdate this copy, and somebody might install it
+            self._removals.append(path)
+            return
+        self._copies[f"{node}/{name}"] = original.digest
+        if copy is None or copy.digest != original.digest:
+            self._updates[path] = original

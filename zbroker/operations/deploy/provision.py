@@ -10,7 +10,8 @@ from msgspec.structs import replace
 
 from zbroker.base.text import command_line
 from zbroker.client.admin.batch_client import BatchClient
-from zbroker.node.config.cluster_folders import CLUSTER_ID, RESOURCES, SHARED
+from zbroker.node.config.cluster_folders import CLUSTER_ID, RESOURCES
+from zbroker.node.config.paths import SHARED
 from zbroker.operations.deploy.folder import Folder
 from zbroker.operations.deploy.model import Contents, DeployError, Terminal
 from zbroker.operations.deploy.outline import outline_if_valid, read_outline
