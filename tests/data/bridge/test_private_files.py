@@ -1,9 +1,13 @@
 """What a bridge creates on its machine is for its own account."""
 
 import os
+from unittest.mock import Mock
 
 import pytest
 from support.bridges import fill
+
+from zbroker.data.archive.folders import check_archive
+from zbroker.data.archive.store import ArchiveError, FolderStore
 
 
 @pytest.fixture(autouse=True)
@@ -36,3 +40,10 @@ def test_only_the_top_folder_of_a_new_archive_is_private(servers, topic, run, tm
     assert run(f"topic:{topic}", f"parquet:{top}", "--group", topic, "--until-end")[0] == 0
     assert mode(top) == (0o755 if exists else 0o700)
     assert {mode(path) for path in top.rglob("*")} == {0o755, 0o644}
+
+
+def test_another_account_learns_how_to_be_let_into_an_archive():
+    store = Mock(FolderStore, location="plant")
+    store.get.side_effect = PermissionError
+    with pytest.raises(ArchiveError, match="may not read the archive plant; its owner can"):
+        check_archive(store)

@@ -83,7 +83,16 @@ def is_archive(store: Store) -> bool:
 
 def check_archive(store: Store) -> None:
     """Raises `ArchiveError` unless a store is the root of an archive."""
-    if not is_archive(store):
+    try:
+        is_found = is_archive(store)
+    except PermissionError:
+        if not isinstance(store, FolderStore):
+            raise
+        raise ArchiveError(
+            f"this account may not read the archive {store.location}; its owner can give that folder to one of your "
+            "groups, with the mode 750"
+        ) from None
+    if not is_found:
         raise ArchiveError(
             f"{store.location} holds no archive; name the folder that the bridge writes, or mount the share"
         )
