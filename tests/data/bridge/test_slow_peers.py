@@ -63,7 +63,7 @@ def test_a_copy_over_a_slow_link_is_not_reported_as_stuck(topic, run, servers, d
 
 def test_a_stopping_source_waits_for_as_long_as_its_batch_moves(name, bridge, program, distant):
     with Admin(distant, PATIENCE) as admin:
-        admin.create_topic(name)
+        admin.create_topics([name, f"_mqtt.refused.{name}"])  # with the same limit, so that it takes no second upload
     source = bridge(f"pull:{(address := tcp())}", f"topic:{name}", "--bind", "--servers", distant, *SHORT).ready()
     sender = program(zmq.PUSH, connect=address)
     sender.send(b"first")

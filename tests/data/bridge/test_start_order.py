@@ -58,8 +58,9 @@ def test_sub_keeps_messages_and_their_times_until_a_node_answers(node, admin, na
     records = stored(node.servers, name)
     assert [record.value for record in records] == [*numbers(0, 3000), b"later"]
     assert records[0].timestamp < thawed_ms
-    assert source.stop() == 1
-    assert source.said.endswith("3001 messages, 1 dropped\n")
+    assert source.stop() == 0
+    assert source.said.endswith("3001 messages, 0 dropped\n")
+    assert values(node.servers, f"_mqtt.refused.{name}") == [b"no key"]
 
 
 def test_sub_that_has_waited_for_the_cluster_waits_for_its_topic(node, admin, name, bridge, program):
