@@ -42,10 +42,20 @@ class ConnectionCounter:
         on_accepted: Callable[[int], None] = lambda _: None,
         *,
         on_gone: Callable[[bytes], object] = lambda _: None,
+        on_wrong: Callable[[int], None] = lambda _: None,
         curve: bool = False,
     ) -> None:
-        """`on_accepted` gets the descriptor of each new connection, and `on_gone` each id that leaves `addresses`."""
-        self._on_accepted, self._on_gone = on_accepted, on_gone
+        """
+        Args:
+            on_accepted: gets the descriptor of each new connection.
+            on_gone: gets each id that leaves `addresses`.
+            on_wrong: gets the former descriptor of each connection that has ended because it lacks the socket's key,
+                or has a key where the socket has none.
+        """
+        self._on_accepted, self._on_gone, self._on_wrong = on_accepted, on_gone, on_wrong
+        self._curve = curve
+        self._has_other_mechanism = False
+        """Whether the next connection to end has. libzmq reports its end right after the mismatch."""
         endpoint = f"inproc://connected-{uuid.uuid4().hex}"
         socket.monitor(endpoint, ACCEPTED | DISCONNECTED | HANDSHAKE_ENDED | (0 if curve else PROTOCOL_ERROR))
         self._watched = socket
@@ -96,11 +106,21 @@ class ConnectionCounter:
             elif event == DISCONNECTED:
                 if self._open.pop(value, None) == self._handshakes:
                     self.wrong_types += 1
+                    if self._curve:
+                        self._on_wrong(value)
+                elif self._has_other_mechanism:
+                    self._on_wrong(value)
+                self._has_other_mechanism = False
                 self._forget(self._routing_ids.pop(value, None))
             else:
                 self._handshakes += 1
                 if (event, value) == _OTHER_MECHANISM:
                     self.wrong_mechanisms += 1
+                    self._has_other_mechanism = True
+
+    def fileno(self) -> int:
+        """Returns a descriptor that becomes readable when there is something new for `count`."""
+        return int(self._socket.fileno())
 
     def close(self) -> None:
         """To be called before the socket that it counts for is closed."""

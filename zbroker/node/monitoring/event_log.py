@@ -226,6 +226,10 @@ EVENTS: dict[str, tuple[int, str]] = {
         logging.WARNING,
         "{peer} connects to port {port} {fault}: nothing that it sends is stored (see docs/reference/protocol.md)",
     ),
+    "plain_stranger": (
+        logging.WARNING,
+        "{peer} connects to the plain port {port} {fault}: it gets no answer (see Keys in docs/reference/plain.md)",
+    ),
     "subscriber_closed": (
         logging.WARNING,
         "closed a subscriber at {peer}: {reason}; it can still fetch (see docs/reference/limits.md)",
