@@ -16,6 +16,7 @@ from zbroker import errors
 from zbroker.errors import NotEnoughReplicas
 from zbroker.gateways.plain import answers
 from zbroker.gateways.plain.appends import describe_wait
+from zbroker.gateways.plain.pieces import Piece
 from zbroker.gateways.plain.reading import move_to_topic
 from zbroker.gateways.plain.replies import refusal
 from zbroker.gateways.plain.requests import envelope_length, parse_request
@@ -98,9 +99,11 @@ def test_any_frames_are_a_request_or_an_error(seed):
 
 def test_a_write_that_may_be_stored_never_gets_error():
     doubted = errors.Forbidden("no right", outcome_unknown=True)
-    assert produce_reply(b"t", {0: [0]}, {0: doubted})[:3] == [b"warning", b"t", b"outcome_unknown"]
+    assert produce_reply(b"t", {Piece(0): [0]}, {Piece(0): doubted})[:3] == [b"warning", b"t", b"outcome_unknown"]
     with pytest.raises(errors.NotReady):
-        produce_reply(b"t", {0: [0], 1: [1]}, {0: errors.InvalidRecord(), 1: errors.NotReady()})
+        produce_reply(
+            b"t", {Piece(0): [0], Piece(1): [1]}, {Piece(0): errors.InvalidRecord(), Piece(1): errors.NotReady()}
+        )
 
 
 def test_a_cursor_goes_on_behind_what_a_restored_topic_shares():

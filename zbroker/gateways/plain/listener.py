@@ -17,6 +17,8 @@ from zbroker.errors import InvalidRequest, NotReady, Overloaded
 from zbroker.gateways.plain.answers import Respond, open_bytes_max
 from zbroker.gateways.plain.replies import Frames, refusal
 from zbroker.gateways.plain.requests import FRAMES_MAX, SMALL_REQUEST_BYTES, envelope_length, too_large
+from zbroker.gateways.plain.strangers import Strangers
+from zbroker.gateways.reading.tables import TABLES_BYTES_MAX
 from zbroker.node.limits import descriptors
 from zbroker.node.limits.connection_limiter import ConnectionLimiter, close_connection
 from zbroker.node.limits.long_messages import LongMessages
@@ -70,7 +72,7 @@ class Listener:
         self._is_limit_known = False
         self._report = report
         self._log_limiter = LogLimiter(REPORT_MS)
-        self._memory = MemoryGuard(open_bytes_max(self._request_max))
+        self._memory = MemoryGuard(open_bytes_max(self._request_max) + TABLES_BYTES_MAX)
         allowance = descriptors.set_limit(CLIENTS_MAX, lambda *_, **__: None)  # the node has warned of a low limit
         self._limiter = ConnectionLimiter(
             [server_socket.getsockname()[1]],
@@ -86,6 +88,7 @@ class Listener:
         for option, value in _OPTIONS.items():
             self._router.set(option, value)
         self._ids = routing_ids.RoutingIds(self._router, self.zap)
+        self._strangers = Strangers(self._router, server_socket.getsockname()[1], report, has_keys=self._has_keys)
         server_socket.setblocking(False)
         sockets.set_paused(server_socket, paused=False)  # the previous process may have left it paused
         acceptor.attach(self._router, server_socket, REQUESTS, key)
@@ -97,13 +100,14 @@ class Listener:
         """Closes all connections."""
         self._loop.remove_reader(self._router.fileno())
         self._loop.remove_reader(self.zap.socket.fileno())
+        self._strangers.close()
         self._context.destroy(linger=0)
 
     def set_request_max(self, size: int) -> None:
         """Sets the bytes of the largest request, which the nodes' limits decide."""
         self._request_max = size
         self._is_limit_known = True
-        self._memory.set_limit(open_bytes_max(size))
+        self._memory.set_limit(open_bytes_max(size) + TABLES_BYTES_MAX)
 
     def on_tick(self, now: int) -> None:
         """Keeps the limits; `now` is monotonic, in ms. Raises `Overloaded` if only a restart can free the memory."""

@@ -9,6 +9,8 @@ module       owns
 `positions`  a reader's position, and gaps; pure
 `spans`      records that were read; pure
 `partitions` the fetches of one partition
+`ranges`     which `from` and `until` are refused; pure
+`tables`     copies of tables, and the bound on their memory
 ============ ====================================================================
 
 It imports only the floors below `gateways`, and no other part of `gateways`.

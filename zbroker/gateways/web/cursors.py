@@ -6,13 +6,13 @@ from collections import deque
 from functools import partial
 from typing import NamedTuple
 
-from zbroker.client.admin.log_ends import may_hold_back
 from zbroker.client.last_records import rank_last
 from zbroker.client.periods import LATEST
 from zbroker.errors import InvalidRequest, OffsetOutOfRange, UnknownPartition
 from zbroker.formats.times import Start
 from zbroker.gateways.reading.partitions import FETCH_BYTES, PositionReader, for_each
 from zbroker.gateways.reading.positions import NONE, Position
+from zbroker.gateways.reading.ranges import describe_missing_offset
 from zbroker.gateways.reading.reading import aside
 from zbroker.gateways.reading.spans import Span
 from zbroker.gateways.web.bookmarks import Progress
@@ -21,7 +21,6 @@ from zbroker.gateways.web.parameters import Choices
 from zbroker.gateways.web.snapshots import Snapshots
 from zbroker.gateways.web.spans import Selection
 from zbroker.protocol.messages import Topic
-from zbroker.protocol.timestamps import LIKELY_SECONDS
 
 SEARCHED_MAX = 2_000_000
 """Records among which `last` looks for matches."""
@@ -33,7 +32,6 @@ class Cursor:
     def __init__(self, login: Login, topic: Topic, partition: int, choices: Choices, snapshots: Snapshots) -> None:
         self.reader = PositionReader(login.client, topic, partition)
         self.progress: Progress = choices.bookmark.partitions_of(topic)[partition]
-        self._login = login
         self._choices = choices
         self._snapshots = snapshots
         self._has_snapshot_gaps = False
@@ -86,12 +84,9 @@ class Cursor:
         reader = self.reader
         if not isinstance(until, tuple):
             return await reader.offset_of(until)
-        ends = await reader.ends()
-        held = range(ends.high_watermark, ends.replicated_end)
-        if not held or self._choices.ends_in_future or self._choices.last is not None:
-            return held.start
-        must_wait = await self._login.client.run(may_hold_back(reader.topic, reader.partition, held, self._period))
-        return held.stop if must_wait else held.start
+        if self._choices.ends_in_future or self._choices.last is not None:
+            return (await reader.ends()).high_watermark
+        return await reader.end_of(self._period)
 
     async def read(self, count_max: int, size: int = FETCH_BYTES, *, wait: bool = False) -> Span:
         """Returns the next wanted records. The cursor stays where it is until `move_to`."""
@@ -103,8 +98,7 @@ class Cursor:
         else:
             span = await self.read_at(self.position, size, wait=wait)
         if span.is_last and span.position.offset < self.progress.end:
-            ends = await self.reader.ends()  # a log that has lost its tail may never reach the end
-            self.progress.end = min(self.progress.end, max(ends.high_watermark, ends.replicated_end))
+            self.progress.end = await self.reader.reachable_end(self.progress.end)
         schema = self.reader.topic.schema
         return await aside(partial(self._choices.selection.select, self.within_end(span), schema, count_max))
 
@@ -140,24 +134,12 @@ def partitions_of(topic: Topic, choices: Choices) -> range:
 async def locate(cursors: list[Cursor], choices: Choices) -> None:
     """Finds out where the cursors of a new request begin and end. Raises `ZBrokerError`."""
     await for_each(cursors, Cursor.locate)
-    start = choices.start
-    if isinstance(start, int) and cursors and all(cursor.position.offset < start for cursor in cursors):
-        end = max(cursor.position.offset for cursor in cursors)
-        raise OffsetOutOfRange(
-            f"from: found the offset {start}, but the records end at {end}; a time is written as 2024-05-31T12:00:00Z"
-        )
-    until = choices.until
-    if isinstance(until, int) and _looks_like_time(until) and all(cursor.progress.end < until for cursor in cursors):
-        raise OffsetOutOfRange(
-            f"until: found the offset {until}, which no partition has; a time is written as 2024-05-31T12:00:00Z"
-        )
+    starts = [cursor.position.offset for cursor in cursors]
+    ends = [cursor.progress.end for cursor in cursors]
+    if mistake := describe_missing_offset(choices.start, choices.until, starts, ends):
+        raise OffsetOutOfRange(mistake)
     if choices.last is not None:
         await _move_to_last(cursors, choices.last, choices.selection)
-
-
-def _looks_like_time(number: int) -> bool:
-    """Returns whether a number is a time of these years in seconds, or in milli-, micro- or nanoseconds."""
-    return any(number // 1000**power in LIKELY_SECONDS for power in range(4))
 
 
 class _Match(NamedTuple):

@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable
 from time import monotonic
-from typing import Any
 
 from zbroker.base.units import Address
 from zbroker.client.admin import operations
@@ -15,6 +14,7 @@ from zbroker.errors import ClientClosed, Forbidden, UnknownTopic, ZBrokerError, 
 from zbroker.gateways.reading.erased import newly_erased
 from zbroker.gateways.reading.partitions import PositionReader
 from zbroker.gateways.reading.reading import TAIL_PARTITIONS_MAX
+from zbroker.gateways.reading.tables import CACHED_S
 from zbroker.gateways.web import producer_ids
 from zbroker.gateways.web.availability import Availability
 from zbroker.gateways.web.client import WebClient
@@ -34,8 +34,6 @@ PAGES_MAX = 8
 """Pages of records that are read at a time. Further requests wait."""
 FETCHES_MAX = 16
 """Streams that fetch older records at a time. Each fetch stays in memory until it is decoded."""
-CACHED_S = 300.0
-"""For how long a table or a partition's last values stay in memory after their last use."""
 
 closing: set[asyncio.Task[None]] = set()
 """The tasks that close logins."""
@@ -141,6 +139,8 @@ class Login:
             with contextlib.suppress(ZBrokerError):  # each request reports its own records, unless its client has gone
                 await producer.close(0)
         await self.client.close()
+        for table in self._tables.values():
+            table.clear()
         if was_idle:
             self._return_producer_ids()
         self._tell_watchers()
@@ -284,7 +284,7 @@ class Login:
 
     def drop_unused(self, now: float) -> None:
         """Frees the tables and last values that nobody has asked for lately."""
-        caches: tuple[dict[Any, Table], dict[Any, LastValues]] = (self._tables, self._last_values)
-        for cache in caches:
-            for name in [name for name in cache if now - cache[name].used_at > CACHED_S]:
-                del cache[name]
+        for name in [name for name, table in self._tables.items() if now - table.used_at > CACHED_S]:
+            if not self._tables[name].requests:
+                self._tables.pop(name).clear()
+        self._last_values = {place: one for place, one in self._last_values.items() if now - one.used_at <= CACHED_S}

@@ -9,13 +9,12 @@ from typing import NamedTuple
 
 import msgspec
 
-from zbroker.client.expiry import find_expiry_note
 from zbroker.client.periods import ALWAYS
 from zbroker.errors import InvalidRequest
 from zbroker.formats.csv_output import CsvWriter
 from zbroker.formats.record_table import fields_of
 from zbroker.formats.row_versions import newest_versions
-from zbroker.gateways.reading.partitions import FETCH_BYTES, for_each
+from zbroker.gateways.reading.partitions import FETCH_BYTES, find_expired, for_each
 from zbroker.gateways.reading.positions import NONE, Gap
 from zbroker.gateways.reading.spans import Entry, Span
 from zbroker.gateways.web.cursors import Cursor, locate, partitions_of
@@ -24,7 +23,6 @@ from zbroker.gateways.web.parameters import RECORDS_MAX, Choices
 from zbroker.gateways.web.problems import HttpError
 from zbroker.gateways.web.shared_keys import merge_rank
 from zbroker.gateways.web.snapshots import Snapshots
-from zbroker.protocol.messages import Topic
 
 LIMIT_DEFAULT = 100
 PAGE_BYTES_MAX = 8 << 20
@@ -121,7 +119,7 @@ async def read_page(login: Login, name: str, choices: Choices, limit: int, searc
     else:
         await locate(cursors, choices)
         if choices.last is None and isinstance(choices.start, tuple):
-            gaps += await _find_expired(login, topic, choices)
+            gaps += await find_expired(login.client, topic, partitions_of(topic, choices), bookmark.period)
     bookmark.opened_at = None
     sources = list(map(Source, cursors))
     entries = await _merge(sources, limit, search_s, gaps)
@@ -133,18 +131,6 @@ async def read_page(login: Login, name: str, choices: Choices, limit: int, searc
             cursor.progress.end = NONE
     is_full = len(entries) == limit or sum(len(entry.json) for entry in entries) >= PAGE_BYTES_MAX
     return Page(entries, gaps, bookmark.format().decode(), has_more, is_full)
-
-
-async def _find_expired(login: Login, topic: Topic, choices: Choices) -> list[Gap]:
-    """Returns a gap for each partition in which the start of the period has expired."""
-    gaps = {}
-
-    async def check(partition: int) -> None:
-        if note := await login.client.run(find_expiry_note(topic, partition, choices.bookmark.period)):
-            gaps[partition] = Gap(topic.name, partition, "deleted", note)
-
-    await for_each(partitions_of(topic, choices), check)
-    return [gaps[partition] for partition in sorted(gaps)]
 
 
 async def read_whole(login: Login, name: str, choices: Choices) -> Page:

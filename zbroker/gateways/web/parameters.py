@@ -12,6 +12,7 @@ from zbroker.client.periods import ALWAYS, LATEST, Period
 from zbroker.errors import InvalidRequest
 from zbroker.formats.times import Start, parse_start
 from zbroker.gateways.http.parameters import parse_number
+from zbroker.gateways.reading.ranges import is_in_future
 from zbroker.gateways.web.bookmarks import Bookmark, is_bookmark
 from zbroker.gateways.web.spans import Selection
 from zbroker.shared.topics import PARTITIONS_MAX
@@ -19,8 +20,6 @@ from zbroker.shared.topics import PARTITIONS_MAX
 PARAMETERS_MAX = 300
 RECORDS_MAX = 10_000
 """Of a page, of `last`, and of a request that writes."""
-CLOCK_SKEW_MS = 60_000
-"""How far a stream's `until` may lie in the future, since the client's clock is not the server's."""
 CHOICES = ("from", "until", "last", "key", "filter", "limit", "partition", "values")
 LAST_VALUES = "last-values"
 
@@ -167,7 +166,7 @@ def _parse_until(text: str | None, now_ms: int, *, is_stream: bool) -> Start | N
     if text is None:
         return None
     until = _parse_place("until", text, now_ms)
-    if is_stream and isinstance(until, tuple) and until[1] > now_ms + CLOCK_SKEW_MS:
+    if is_stream and is_in_future(until, now_ms):
         raise InvalidRequest(f"until: found {text!r}, which is in the future; leave it out, or write latest")
     return until
 

@@ -2,21 +2,20 @@
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
-import time
 import zlib
-from collections.abc import AsyncIterator
 from typing import NamedTuple
 
 from zbroker.client.records import Record
-from zbroker.client.table.reader import TableReader
-from zbroker.client.table.writer import ABSENT, TableWriter
+from zbroker.client.table.writer import ABSENT
 from zbroker.errors import Conflict, NotReady
+from zbroker.gateways.reading.tables import CachedTable, TableMemory
 from zbroker.gateways.web.client import WebClient
 
 ATTEMPTS_MAX = 5
 """Of a write whose condition, such as `If-Match: *`, still holds after another client has changed the key."""
+
+_memory = TableMemory(is_strict=False)
+"""Of all logins."""
 
 
 def etag_of(revision: int, value: bytes) -> str:
@@ -50,28 +49,20 @@ class Conditions(NamedTuple):
             raise Conflict(f"{'If-Match' if fails_match else 'If-None-Match'} does not hold: the key has {found}")
 
 
-class Table:
-    """One user's copy of a table. Requests take turns."""
+class Table(CachedTable):
+    """One user's copy of a table, with conditional writes."""
 
     def __init__(self, client: WebClient, name: str) -> None:
-        self.used_at = 0.0
-        self._client = client
-        self._reader = TableReader(name, client.timeout, time.monotonic, disconnects=lambda: client.disconnects)
-        self.writer = TableWriter(self._reader, time.time)
-        self._lock = asyncio.Lock()
-
-    async def get(self, key: bytes) -> Record | None:
-        """Returns a key's record, as of some moment during the call."""
-        async with self._turn():
-            return await self._get(key)
+        super().__init__(client, name, _memory)
 
     async def write(self, key: bytes, value: bytes | None, conditions: Conditions) -> int:
         """Sets or deletes a key's value, and returns the new revision. Raises `Conflict` if a condition fails."""
-        async with self._turn():
+        async with self.turn():
             if conditions == (None, None):
                 return await self._client.run(self.writer.write(key, value, None))
             for _ in range(ATTEMPTS_MAX):
-                record = await self._get(key)
+                await self._client.run(self.reader.catch_up())
+                record = self.record_of(key)
                 conditions.check(record)
                 revision = ABSENT if record is None else record.offset
                 try:
@@ -80,19 +71,3 @@ class Table:
                     if error.outcome_unknown:
                         raise
         raise NotReady(f"other clients have changed the key before each of {ATTEMPTS_MAX} attempts; try again")
-
-    async def _get(self, key: bytes) -> Record | None:
-        await self._client.run(self._reader.catch_up())
-        return self._reader.copy.records.get(key)
-
-    @contextlib.asynccontextmanager
-    async def _turn(self) -> AsyncIterator[None]:
-        try:
-            async with asyncio.timeout(self._client.timeout):
-                await self._lock.acquire()
-        except TimeoutError:
-            raise NotReady(f"earlier requests for table {self._reader.topic.name!r} are not done yet") from None
-        try:
-            yield
-        finally:
-            self._lock.release()
