@@ -1,7 +1,7 @@
 """Measures each feature at a small size and at ten times that size, beside a peer or a floor.
 
-The exit status is 1 if a measurement fails, or if a cost grows faster than its job. It needs Linux, the extra `dev`,
-and `bench/peers/install mosquitto`. A short look at one feature:
+The exit status is 1 if a measurement fails, if a cost grows faster than its job, or if a gap exceeds its limit. It
+needs Linux, the extra `dev`, and `bench/peers/install mosquitto`. A short look at one feature:
 
     python -m bench wide --case tables --quick
 """
@@ -15,6 +15,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Sequence
+from math import inf
 from pathlib import Path
 
 import duckdb
@@ -33,13 +34,13 @@ QUICK_SHARE = 10
 
 
 def main(argv: Sequence[str]) -> int:
-    """Measures what it is told to; returns 1 if anything failed, or has grown faster than its job."""
+    """Measures what it is told to; returns 1 if anything failed, or has missed a goal."""
     args = arguments(argv)
     runs, calls = (1, CALLS // QUICK_SHARE) if args.quick else (RUNS, CALLS)
     found = Results()
     versions = {page.OWN: f"DuckDB {duckdb.__version__}"}
     jobs = {
-        case: {"size": job.size, "unit": job.unit, "growth": job.growth}
+        case: {"size": job.size, "unit": job.unit, "growth": job.growth, "gap_max": job.gap_max}
         for cases in args.todo.values()
         for case, job in cases.items()
     }
@@ -54,7 +55,7 @@ def main(argv: Sequence[str]) -> int:
                     measure(site, case, job, runs, found)
     print(*table.aligned(page.medians(found)), *table.omissions(found), sep="\n")
     is_met = all(goal.is_met(growth) for goal, growth in page.goals(found).measured(found))
-    return 0 if is_met and not found.failed else 1
+    return page.gap_goals(found).judge(found) or int(not is_met)
 
 
 def measure(site: Site, case: str, job: Job, runs: int, found: Results) -> None:
@@ -74,7 +75,8 @@ def measure(site: Site, case: str, job: Job, runs: int, found: Results) -> None:
     try:
         job.work(site, job.size)
         turns = [turn() for _ in range(runs)]
-        if not goal.is_met(statistics.median(growth for _, _, growth, _ in turns)):
+        _, large, growth, floor_ms = map(statistics.median, zip(*turns, strict=True))
+        if not goal.is_met(growth) or large > (job.gap_max or inf) * floor_ms:
             turns += [turn() for _ in range(RUNS_OF_A_SUSPECT - runs)]
     except Unsupported as reason:
         found.skip(page.OWN, page.SCENARIO, case, str(reason))

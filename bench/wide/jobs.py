@@ -21,7 +21,11 @@ class Floor(NamedTuple):
 
 
 class Job(NamedTuple):
-    """A row of the table. It is measured at `size` and at ten times that size, where its floor is measured too."""
+    """A row of the table. It is measured at `size` and at ten times that size, where its floor is measured too.
+
+    Attributes:
+        gap_max: how many times its floor's cost it may have, if there is a limit.
+    """
 
     name: str
     work: Work
@@ -29,6 +33,7 @@ class Job(NamedTuple):
     growth: str = LINEAR
     size: int = 20_000
     unit: str = "records"
+    gap_max: float | None = None
 
 
 def _duckdb(**options: str) -> Floor:
@@ -68,6 +73,7 @@ LAST = Job("`consume --last 10`", commands.consume_last, PYTHON, CONSTANT)
 QUERY = Job("a first `query`", commands.first_query, COUNTS)
 ERASE = Job("`topic erase` of a key", commands.erase, COPY, size=10_000)
 SWAP = Job("compare-and-set", partial(clients.table_put, is_conditional=True), WRITE, CONSTANT, 5000, "keys")
+PYTHON_SWAP, PYTHON_WORKER = Floor("Python's compare-and-set", SWAP.work), Floor("`QueueWorker`", clients.work)
 
 FEATURES: dict[str, tuple[Setup, list[Job]]] = {
     "Python": (Setup(), [
@@ -142,6 +148,17 @@ FEATURES: dict[str, tuple[Setup, list[Job]]] = {
     "plain port": (Setup(options={"plain": True}), [
         Job("`produce`", ports.plain_produce, FRAMES_IN, size=5000),
         Job("`fetch`", ports.plain_fetch, FRAMES_OUT, size=5000),
+        Job("a range", ports.plain_range, FRAMES_OUT, size=5000),
+        Job("`get`", ports.plain_get, Floor("Python's `get`", clients.table_get), CONSTANT, 5000, "keys", gap_max=2),
+        Job("`put`", ports.plain_put, PYTHON_SWAP, CONSTANT, 5000, "keys", gap_max=2),
+        Job("`lock` and `leave`", ports.plain_lock, Floor("Python's lock", clients.table_lock), CONSTANT, 5000, "keys"),
+        Job("`hold` of a lock", partial(ports.plain_lock, only_holds=True), PYTHON_SWAP, CONSTANT, 5000, "keys"),
+        Job("a worker", ports.plain_work, PYTHON_WORKER, LINEAR, 50, "jobs", gap_max=2),
+        *(
+            Job(f"a worker that also sends `{verb}`", partial(ports.plain_work, verb=verb.encode()), PYTHON_WORKER,
+                LINEAR, 20, "jobs")
+            for verb in ("hold", "retry", "reject")
+        ),
     ]),
     "MQTT": (Setup(options={"mqtt": {}}), [
         _mosquitto("a lone message", ports.mqtt_fan_out, 5, "subscribers"),

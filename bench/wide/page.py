@@ -28,6 +28,12 @@ def goals(results: Results) -> Goals:
     return Goals(SCENARIO, *(goal(case, job["growth"]) for case, job in results.head["jobs"].items()))
 
 
+def gap_goals(results: Results) -> Goals:
+    """Returns the limits for the costs of jobs beside those of their peers."""
+    limits = ((case, job.get("gap_max")) for case, job in results.head["jobs"].items())
+    return Goals(SCENARIO, *(Goal(f"{case}, gap", case, LARGE, limit, FLOOR) for case, limit in limits if limit))
+
+
 def faults(results: Results) -> dict[str, bool]:
     """Returns the ways in which a run can depart from the method, and whether this run does."""
     return {

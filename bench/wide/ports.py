@@ -164,6 +164,64 @@ def plain_fetch(site: Site, count: int) -> None:
     check_readings(b"".join(values), count)
 
 
+def plain_range(site: Site, count: int) -> None:
+    options, values = (b"from=%d" % readings(count)[0][0], b"until=latest", b"max=1000"), []
+    topic = site.history(count).encode()
+    with site.measured():
+        cursor = _plain(site, b"consume", topic, *options)[0]
+        while cursor:
+            cursor, *frames = _plain(site, b"fetch", cursor)
+            values += frames[2::3]
+    check_readings(b"".join(values), count)
+
+
+def plain_get(site: Site, count: int) -> None:
+    request = b"get", clients.table_topic(site, count).encode(), b"0"
+    _plain(site, *request)
+    with site.measured(site.calls):
+        values = [_plain(site, *request)[1] for _ in range(site.calls)]
+    check_readings(b"".join(values), site.calls)
+
+
+def plain_put(site: Site, count: int) -> None:
+    table = clients.table_topic(site, count).encode()
+    ticket, revision = _plain(site, b"ticket", table)[0], _plain(site, b"get", table, b"0")[0]
+    with site.measured(site.calls):
+        for _ in range(site.calls):
+            ticket, revision = _plain(site, b"put", ticket, b"0", revision, VALUES[0])
+
+
+def plain_lock(site: Site, count: int, *, only_holds: bool = False) -> None:
+    ticket, numbers = _plain(site, b"ticket", clients.table_topic(site, count).encode())[0], set()
+    ticket, lock, _ = _plain(site, b"lock", ticket, b"door")
+    if only_holds:
+        with site.measured(site.calls):
+            for _ in range(site.calls):
+                (lock,) = _plain(site, b"hold", lock)
+    else:
+        with site.measured(site.calls):
+            for _ in range(site.calls):
+                _plain(site, b"leave", lock)
+                ticket, lock, number = _plain(site, b"lock", ticket, b"door")
+                numbers.add(number)
+        check_count(len(numbers), site.calls)
+    _plain(site, b"leave", lock)
+
+
+def plain_work(site: Site, count: int, *, verb: bytes = b"") -> None:
+    """Works until a queue is empty. With a `verb`, it sends that request once for each job."""
+    topic, values = site.new_history(count), []
+    site.admin.declare_queue(topic, topic, attempts=1)  # so that `retry` ends a job too
+    with site.measured():
+        cursor = _plain(site, b"consume", topic.encode(), b"queue=" + topic.encode(), b"until=empty")[0]
+        while cursor:
+            cursor, *job = _plain(site, b"fetch", cursor)
+            values += job[2:]
+            if job and verb:
+                (cursor,) = _plain(site, verb, cursor)
+    check_readings(b"".join(values), count)
+
+
 def kafka_produce(site: Site, count: int) -> None:
     topic, records = site.new_topic(), readings(count)
     producer = confluent_kafka.Producer({"bootstrap.servers": site.node.kafka, "log_level": 0})

@@ -43,6 +43,12 @@ def test_a_cost_must_not_grow_faster_than_its_job(run, capsys, growth, power, st
     assert ("missed" in capsys.readouterr().out) == bool(status)
 
 
+@pytest.mark.parametrize(("cost_s", "status"), [(2, 0), (2.1, 1)])
+def test_a_gap_must_not_exceed_its_limit(run, capsys, cost_s, status):
+    assert run(job("job", lambda _size: cost_s)._replace(gap_max=2)) == status
+    assert ("MISSED" in capsys.readouterr().out) == bool(status)
+
+
 def test_a_suspect_job_is_repeated_before_it_counts(run):
     disturbed = [1, 1, 5, 1, 5, 1, 5]  # the warm-up, and three runs of both sizes
     assert run(job("job", lambda _size: disturbed.pop(0) if disturbed else 1, page.CONSTANT)) == 0

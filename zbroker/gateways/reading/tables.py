@@ -123,11 +123,7 @@ class CachedTable:
     async def _exclusively(self) -> AsyncIterator[None]:
         self.requests += 1
         try:
-            try:
-                async with asyncio.timeout(self._client.timeout):
-                    await self._lock.acquire()
-            except TimeoutError:
-                raise NotReady(f"earlier requests for table {self.reader.topic.name!r} are not done yet") from None
+            await (self._lock.acquire() if self.requests == 1 else self._wait())  # a lone request needs no timer
             try:
                 yield
             finally:
@@ -135,3 +131,10 @@ class CachedTable:
                 self._memory.count(self)
         finally:
             self.requests -= 1
+
+    async def _wait(self) -> None:
+        try:
+            async with asyncio.timeout(self._client.timeout):
+                await self._lock.acquire()
+        except TimeoutError:
+            raise NotReady(f"earlier requests for table {self.reader.topic.name!r} are not done yet") from None
