@@ -1,117 +1,28 @@
 """The plain port of a node with keys."""
 
+# ruff: noqa: F811
+
 from __future__ import annotations
 
-import contextlib
 import itertools
 import random
 import subprocess
 import sys
-import time
 
 import pytest
 import zmq
+from gateways.plain.callers import KEYS, NAMES, admin, ann, attempts, connect, forged, node, topic  # noqa: F401
 from msgspec.structs import replace
 
 from zbroker import Producer
 from zbroker.client.admin.batch_client import BatchClient
-from zbroker.gateways.plain.tokens import COUNTER_MAX, Cursor, Ticket, format_token, parse_token
+from zbroker.gateways.plain.tokens import COUNTER_MAX, Cursor, Ticket, parse_token
 from zbroker.protocol import frames as wire
 from zbroker.protocol import messages
-from zbroker.shared.security.keys import cluster_key, read_key
+from zbroker.shared.security.keys import read_key
 from zbroker.testing.nodes import free_ports, running_node
 
 pytestmark = pytest.mark.processes
-NAMES = (f"t{number}" for number in itertools.count())
-KEYS = (b"d", b"a")
-"""They go to partitions 0 and 1 of two."""
-
-
-def attempts():
-    deadline = time.monotonic() + 60
-    while time.monotonic() < deadline:
-        yield
-    pytest.fail("waited in vain")
-
-
-class Caller:
-    """A client. With `chance`, it throws replies away and repeats their requests."""
-
-    def __init__(self, socket):
-        self.socket = socket
-        self.chance = None
-
-    def ask(self, *frames):
-        for _ in attempts():
-            self.socket.send_multipart([frame.encode() if isinstance(frame, str) else frame for frame in frames])
-            reply = self.socket.recv_multipart()
-            assert reply[:2] != [b"again", b"internal"]
-            if reply[0] != b"again" and not (self.chance and self.chance.random() < 0.4):
-                break
-        return reply
-
-    def token(self, *frames):
-        reply = self.ask(*frames)
-        assert reply[0] == b"ok", reply
-        return reply[1]
-
-    def read(self, cursor, count):
-        values = []
-        for _ in attempts():
-            status, cursor, *records = self.ask("fetch", cursor)
-            assert status == b"ok", records
-            values += records[2::3]
-            if len(values) >= count:
-                break
-        return cursor, values
-
-
-@pytest.fixture(scope="module")
-def node(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("plain")
-    key = cluster_key(folder / "cluster.key")
-    key.write()
-    with running_node(folder, key=key.path, plain=True, topics={"fsync": "never"}) as running:
-        yield running
-
-
-@pytest.fixture(scope="module")
-def admin(node):
-    with BatchClient(node.servers, key=node.key) as client:
-        client.add_user("ann", node.config.with_name("ann.key"), read="t*", write="t*", group="t*")
-        client.add_user("writer", node.config.with_name("writer.key"), write="t*")
-        client.add_user("gone", node.config.with_name("gone.key"), read="t*")
-        yield client
-
-
-@pytest.fixture
-def connect(node, admin):
-    def connect(user, address=node.plain, kind=zmq.REQ):
-        socket = stack.enter_context(context.socket(kind))
-        socket.linger = 0
-        socket.rcvtimeo = 60_000
-        if user:
-            key = read_key(node.config.with_name(f"{user}.key"))
-            key.connect(socket, key.cluster[0])
-        socket.connect(f"tcp://{address}")
-        return Caller(socket)
-
-    with zmq.Context() as context, contextlib.ExitStack() as stack:
-        yield connect
-
-
-@pytest.fixture
-def ann(connect):
-    return connect("ann")
-
-
-@pytest.fixture
-def topic(admin):
-    return admin.create_topic(next(NAMES), partitions=2).name
-
-
-def forged(text, kind, **fields):
-    return format_token(replace(parse_token(text, kind), **fields))
 
 
 def test_a_ticket_stores_once_and_only_its_own_records(connect, topic):
@@ -435,3 +346,84 @@ def test_the_short_form_says_once_that_it_leaves_out_further_parts(node, ann, to
         if len(headers) == 3:
             break
     assert headers == [b"unit=C", b"zmq.frame=%FF", b"zmq.frame=%FF"]
+
+
+def large_records(count):
+    """Returns the frames of records for partition 0, of which a batch of 64 KiB takes one."""
+    return [frame for number in range(count) for frame in (b"d", b'{"n":%d,"x":"%b"}' % (number, b"x" * 40_000))]
+
+
+def test_a_request_above_max_batch_is_stored_once_and_in_order(ann, admin, topic):
+    admin.alter_topic(topic, max_batch="64KiB")
+    records = large_records(8)
+    request = "produce", ann.token("ticket", topic), "a", "small", *records
+    _, ticket, *places = ann.ask(*request)
+    assert places == [b"1 0", *(b"0 %d" % offset for offset in range(8))]
+    _, same, *repeated = ann.ask(*request)
+    assert (same, repeated[:2], repeated[-5:]) == (ticket, [b"1 0", b"0 -1"], places[-5:])
+    stored = ann.drain(ann.token("consume", topic, "until=latest"))
+    stored.remove(b"small")
+    assert stored == records[1::2]
+    assert ann.ask(*request[:2], *records[:-2], "d", "x" * 40_000)[0] != b"ok"
+    assert b"with a ticket" in ann.ask("produce", topic, *records)[2]
+
+
+def test_another_port_completes_a_request_whose_port_has_died_between_pieces(ann, admin, topic):
+    admin.alter_topic(topic, max_batch="64KiB")
+    ticket, records = ann.token("ticket", topic), large_records(9)
+    ann.token("produce", ticket, *records[:14])
+    assert ann.ask("produce", ticket, *records)[-3:] == [b"0 6", b"0 7", b"0 8"]
+    assert ann.drain(ann.token("consume", topic, "until=latest")) == records[1::2]
+
+
+def test_a_refused_piece_refuses_only_the_later_records_of_its_partition(ann, admin, topic):
+    admin.alter_topic(topic, max_batch="64KiB")
+    admin.set_schema(topic, {"type": "object"})
+    records = large_records(4)
+    records[3] = b"x" * 40_000
+    request = "produce", ann.token("ticket", topic), *records, "a", "{}"
+    for _ in range(2):
+        reply = ann.ask(*request)
+        assert reply[::2] == [b"warning", b"invalid_record", b"1 2 3"]
+        assert reply[3].endswith(b"correct the record at index 1")
+    assert ann.ask("produce", reply[1], "d", "{}")[2:] == [b"0 1"]
+
+
+def fence(caller, cursor):
+    """Ends a member's session as its timeout would, and returns the cursor of the warning."""
+    member = parse_token(cursor, Cursor).member
+    caller.ask("leave", forged(cursor, Cursor, member=replace(member, uncommitted=set())))
+    status, cursor, code, _ = caller.ask("fetch", cursor)
+    assert (status, code) == (b"warning", b"member_fenced")
+    return cursor
+
+
+def test_a_fenced_member_keeps_its_progress_and_finds_its_pace(ann, topic):
+    values = [b"%d" % number for number in range(40)]
+    ann.token("produce", topic, *itertools.chain(*((b"d", value) for value in values)))
+    cursor, read = ann.read(ann.token("consume", topic, f"group={topic}", "max=8"), 8)
+    cursor, sizes = fence(ann, cursor), []
+    while len(read) < len(values):
+        cursor, more = ann.read(cursor, 1)
+        read += more
+        sizes.append(len(more))
+    assert (read, sizes) == (values, [2, 3, 4, 6, 8, 8, 1])
+
+
+def test_a_fenced_member_follows_the_offset_that_another_member_has_moved(ann, topic):
+    ann.token("produce", topic, *itertools.chain(*(("d", str(number)) for number in range(9))))
+    cursor = fence(ann, ann.read(ann.token("consume", topic, f"group={topic}", "max=2"), 2)[0])
+    ann.ask("leave", ann.read(ann.token("consume", topic, f"group={topic}", "max=5"), 5)[0])
+    assert ann.read(cursor, 1)[1] == [b"5"]
+
+
+def test_a_program_without_the_key_is_logged_once_with_its_address(connect, ann, node, topic):
+    def count_lines():
+        connect("")
+        ann.token("ticket", topic)
+        return node.said().count("a program at 127.0.0.1 connects to the plain port")
+
+    ann.token("ticket", topic)
+    assert "connects to the plain port" not in node.said()
+    assert any(count_lines() for _ in attempts())
+    assert [count_lines() for _ in range(5)] == [1] * 5

@@ -7,6 +7,7 @@ import base64
 import random
 import zlib
 from time import monotonic
+from unittest.mock import AsyncMock
 
 import pytest
 from msgspec.structs import replace
@@ -16,20 +17,40 @@ from zbroker import errors
 from zbroker.errors import NotEnoughReplicas
 from zbroker.gateways.plain import answers
 from zbroker.gateways.plain.appends import describe_wait
+from zbroker.gateways.plain.levels import ClusterLevel
 from zbroker.gateways.plain.pieces import Piece
 from zbroker.gateways.plain.reading import move_to_topic
 from zbroker.gateways.plain.replies import refusal
 from zbroker.gateways.plain.requests import envelope_length, parse_request
-from zbroker.gateways.plain.tokens import Cursor, Member, Ticket, format_token, parse_token
+from zbroker.gateways.plain.tokens import (
+    Cursor,
+    Lock,
+    Member,
+    Range,
+    Revision,
+    Ticket,
+    Worker,
+    format_token,
+    parse_token,
+)
 from zbroker.gateways.plain.writing import produce_reply
-from zbroker.protocol.messages import Ancestor, Partition, ProduceReply, Topic
+from zbroker.protocol.features import PLAIN_LEVEL
+from zbroker.protocol.messages import Ancestor, Partition, ProduceReply, StatusReply, Topic
 
 NOW = 1_800_000_000_000
 TICKET = Ticket("t", "a", "c", 2, 7, 3, False)
 CURSOR = Cursor("t", "a", 100, False, {0: (5, 9, 0, 1)}, Member("g", "n", 30, "m", [(4, 0)], 2, {0}), 6)
 SHORT = format_token(TICKET)
 LONG = format_token(replace(TICKET, is_long=True))
+RANGE = Cursor("t", "a", 100, False, {0: (5, 9, 0, 1)}, range=Range({0: 8}, 1, 2))
+WORKER = Worker("q", "t", "w", "n", False, True, 4, b"r")
+REVISION = Revision("a", zlib.crc32(b"k"), 7, 1, "v")
+LOCK = Lock("t", b"k", 30, "n", "x", 9)
+PUT = [b"put", SHORT, b"k", format_token(REVISION), b"v"]
+KEPT = 4
+"""So many of the first requests have one outcome, however often they are sent."""
 VALID = [
+    PUT,
     [b"produce", SHORT, b"k", b"v"],
     [b"produce", LONG, b"5 deleted", b"k", b"", b"a=%00&b"],
     [b"fetch", format_token(CURSOR)],
@@ -37,12 +58,27 @@ VALID = [
     [b"ticket", b"t", b"form=long"],
     [b"consume", b"t", b"group=g", b"max=5", b"from=earliest", b"timeout=9"],
     [b"leave", format_token(CURSOR)],
+    [b"consume", b"t", b"from=-1h", b"until=2027-01-01T00:00:00Z"],
+    [b"consume", b"t", b"queue=q", b"until=empty"],
+    [b"get", b"t", b"k"],
+    [b"lock", SHORT, b"k", b"ttl=5", b"name=n"],
+    [b"hold", format_token(LOCK)],
+    [b"retry", format_token(WORKER), b"delay=5", b"error=x"],
 ]
 
 
 def test_tokens_of_format_1_stay_readable():
     assert parse_token(b"ticket:1:xovnyZehdKFhoWMCBwPC", Ticket) == TICKET
     assert parse_token(b"cursor:1:twkOXJehdKFhZMKBAJQFCQABl6FnoW4eoW2RkgQAApEABg==", Cursor) == CURSOR
+    assert parse_token(b"worker:1:0SXsSpmhcaF0oXehbsLDBMQBcsI=", Worker) == WORKER
+    assert parse_token(b"revision:1:fdGfHJWhYc4IYlddBwGhdg==", Revision) == REVISION
+    assert parse_token(b"lock:1:frTCzJahdMQBax6hbqF4CQ==", Lock) == LOCK
+
+
+def test_only_a_range_has_a_format_that_older_ports_refuse():
+    assert format_token(CURSOR).startswith(b"cursor:1:")
+    assert format_token(RANGE).startswith(b"cursor:2:")
+    assert parse_token(b"cursor:2:Bed/15qhdKFhZMKBAJQFCQABwADCgJOBAAgBAg==", Cursor) == RANGE
 
 
 @pytest.mark.parametrize(
@@ -63,12 +99,54 @@ def test_tokens_of_format_1_stay_readable():
         ([b"consume", b"t", b"max=0"], "invalid_request", "from 1 to 10000"),
         ([b"consume", b"t", b"name=n"], "invalid_request", "add group="),
         ([b"consume", b"t", b"start=0"], "invalid_request", "from=, max="),
+        ([b"consume", b"t", b"from=1h"], "invalid_request", "-1h"),
+        ([b"consume", b"t", b"until=%d" % (NOW * 1000)], "invalid_request", "in the future"),
+        ([b"consume", b"t", b"until=latest", b"group=g"], "invalid_request", "leave out until= or group="),
+        ([b"consume", b"t", b"queue=q", b"max=5"], "invalid_request", "found max= with queue="),
+        ([b"consume", b"t", b"queue=q", b"until=latest"], "invalid_request", "until=empty"),
+        ([b"fetch", b"cursor:3:abcd"], "unsupported_version", "knows format 2"),
+        ([b"get", b"t"], "malformed", "`get`, TABLE, KEY"),
+        ([b"put", SHORT, b"k", b"v"], "malformed", "fourth frame is no revision"),
+        ([b"put", b"t", *PUT[2:]], "malformed", "second frame is no ticket"),
+        ([b"put", SHORT, b"other", *PUT[3:]], "invalid_request", "another key"),
+        ([b"lock", SHORT, b"k", b"ttl=0"], "invalid_request", "from 1 to 86400"),
+        ([b"lock", SHORT, bytes(70_000)], "too_large", "shorter key"),
+        ([b"hold", format_token(CURSOR)], "malformed", "no cursor of a queue and no lock"),
+        ([b"retry", format_token(CURSOR)], "malformed", "queue=NAME"),
+        ([b"retry", format_token(WORKER), b"delay=5s"], "invalid_request", "whole number"),
+        ([b"reject", format_token(WORKER), b"delay=5"], "invalid_request", "the options are error="),
+        ([b"reject", format_token(WORKER), b"error=a", b"error=b"], "invalid_request", "twice"),
     ],
 )
 def test_a_wrong_request_is_told_what_to_send(frames, code, advice):
     with pytest.raises(errors.ZBrokerError, match=advice) as caught:
         parse_request(frames, NOW)
     assert refusal(caught.value)[:2] == [b"error", code.encode()]
+
+
+def test_any_text_is_taken_as_the_error_of_a_job():
+    request = parse_request([b"reject", format_token(WORKER), b"error=a\n\xff" + b"x" * 5000], NOW)
+    assert request.error == "a\n\ufffd" + "x" * 997
+
+
+@pytest.mark.parametrize("index", range(len(VALID)))
+def test_only_requests_for_a_new_kind_of_token_wait_for_the_feature_level(index):
+    own = AsyncMock()
+    own.run.side_effect = lambda operation: operation.close() or StatusReply(cluster_feature_level=found)
+    level, request = ClusterLevel(own), parse_request(VALID[index], NOW)
+    found, reply = PLAIN_LEVEL - 1, []
+    try:
+        asyncio.run(level.check(request))
+    except errors.ZBrokerError as error:
+        reply = refusal(error)
+    if VALID[index][0] in (b"get", b"lock") or VALID[index][-1].startswith(b"until="):
+        assert (reply[0], reply[2].endswith(b"`zbroker cluster finish-upgrade`")) == (b"again", True)
+    else:
+        assert not own.run.called
+    found = PLAIN_LEVEL
+    for _ in range(3):
+        asyncio.run(level.check(request))
+    assert own.run.call_count == (2 if reply else 0)
 
 
 def mutated(frame, chance):
@@ -82,9 +160,10 @@ def test_any_frames_are_a_request_or_an_error(seed):
     for _ in range(3000):
         frames = list(chance.choice(VALID))
         at = chance.randrange(len(frames))
-        if b":1:" in frames[at] and chance.random() < 0.7:  # forged, with a right checksum
-            data = mutated(base64.b64decode(frames[at][9:])[4:], chance)
-            frames[at] = frames[at][:9] + base64.b64encode(zlib.crc32(data).to_bytes(4) + data)
+        kind, is_token, text = frames[at].partition(b":1:")
+        if is_token and chance.random() < 0.7:  # forged, with a right checksum
+            data = mutated(base64.b64decode(text)[4:], chance)
+            frames[at] = kind + is_token + base64.b64encode(zlib.crc32(data).to_bytes(4) + data)
         elif chance.random() < 0.7:
             frames[at] = mutated(frames[at], chance)
         else:
@@ -134,7 +213,7 @@ def test_slow_work_goes_on_and_only_its_own_repetition_gets_the_result(index):
 
     asyncio.run(run())
     assert [reply[:2] for reply in replies] == [[b"again", b"timed_out"], [b"ok", b"ann"], [b"ok", b"bob"]]
-    assert performed == ([b"ann", b"bob"] if index < 3 else [b"ann", b"ann", b"bob"])
+    assert performed == ([b"ann", b"bob"] if index < KEPT else [b"ann", b"ann", b"bob"])
 
 
 def test_one_user_cannot_fill_the_port():

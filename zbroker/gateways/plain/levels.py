@@ -1,0 +1,35 @@
+"""Holds back the requests that older ports and nodes do not know, until the cluster has none of those."""
+
+from __future__ import annotations
+
+from zbroker.client.admin.operations import ask
+from zbroker.errors import NotReady
+from zbroker.gateways.plain.client import UserClient
+from zbroker.gateways.plain.requests import Consume, Get, NewWorker, Request, TakeLock
+from zbroker.protocol.features import PLAIN_LEVEL
+from zbroker.protocol.messages import Status, StatusReply
+
+
+class ClusterLevel:
+    """The cluster's feature level, as far as it matters here. `own` has the port's key."""
+
+    def __init__(self, own: UserClient) -> None:
+        self._own = own
+        self._level = 0
+
+    async def check(self, request: Request) -> None:
+        """Raises `NotReady` if a request would give out a token that the cluster's level does not allow.
+
+        Requests with such a token need no check, since a level never falls.
+        """
+        if self._level >= PLAIN_LEVEL:
+            return
+        is_range = isinstance(request, Consume) and request.until is not None
+        if not (is_range or isinstance(request, Get | TakeLock | NewWorker)):
+            return
+        self._level = (await self._own.run(ask(Status(), StatusReply))).cluster_feature_level
+        if self._level < PLAIN_LEVEL:
+            raise NotReady(
+                f"ranges, tables, locks and queues need feature level {PLAIN_LEVEL} at the plain port, and the cluster "
+                f"is at {self._level}; upgrade all nodes, and run `zbroker cluster finish-upgrade`"
+            )
