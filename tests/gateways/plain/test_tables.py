@@ -192,9 +192,12 @@ def test_copies_in_use_exceed_only_a_bound_that_is_not_strict(node, table, pytho
     async def work(client):
         assert await CachedTable(client, table, TableMemory(1 << 20, is_strict=False)).get(b"e")
         memory = TableMemory(1 << 20, is_strict=True)
-        with pytest.raises(MessageTooLarge, match="more than the 1 MiB"):
-            await CachedTable(client, table, memory).get(b"e")
-        assert memory.used == 0
+        large, answers = CachedTable(client, table, memory), []
+        for _ in range(2):
+            with pytest.raises(MessageTooLarge, match="more than the 1 MiB"):
+                await large.get(b"e")
+            answers.append(large.reader.answers)
+        assert (memory.used, answers[1] - answers[0]) == (0, 1)  # the repetition has fetched nothing
         memory = TableMemory(5 << 20, is_strict=True)
         busy, other = (CachedTable(client, table, memory) for _ in range(2))
         await busy.get(b"e")

@@ -92,6 +92,7 @@ class Listener:
         server_socket.setblocking(False)
         sockets.set_paused(server_socket, paused=False)  # the previous process may have left it paused
         acceptor.attach(self._router, server_socket, REQUESTS, key)
+        self._strangers.on_bound()
         self._loop.add_reader(self._router.fileno(), self._wake)
         self._loop.add_reader(self.zap.socket.fileno(), self._admit)
         self._wake()

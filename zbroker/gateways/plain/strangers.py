@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import select
 from time import monotonic
 
 import zmq
@@ -12,6 +13,7 @@ from zbroker.core.broker.interfaces import ReportEvent
 from zbroker.node.limits.connection_limiter import inspect_connection
 from zbroker.node.listeners.connection_counter import ConnectionCounter
 
+FIRST_WAIT_S = 0.05
 REPORT_S = 3600.0
 ADDRESSES_MAX = 100
 """That are logged within `REPORT_S`."""
@@ -35,6 +37,11 @@ class Strangers:
         self._loop = asyncio.get_running_loop()
         self._loop.add_reader(self._counter.fileno(), self._counter.count)
         self._counter.count()  # the descriptor signals only what comes after a read
+
+    def on_bound(self) -> None:
+        """Looks up the connection for which a node has started the port. The event loop would come too late."""
+        select.select([self._counter.fileno()], [], [], FIRST_WAIT_S)
+        self._counter.count()
 
     def close(self) -> None:
         """Stops watching. Call it before the socket is closed."""

@@ -16,6 +16,8 @@ from zbroker.gateways.reading.client import Fetcher
 TABLES_BYTES_MAX = 256 << 20
 CACHED_S = 300.0
 """For how long a copy stays in memory after its last use."""
+REFUSED_S = 60.0
+"""For how long a table that is too large is not read again. The caller may have stopped waiting, and asks again."""
 
 
 class TableMemory:
@@ -54,12 +56,16 @@ class TableMemory:
             MessageTooLarge, Overloaded: there is no room, so the copy was emptied.
         """
         self.count(table)
-        if self.used <= self._limit or not self._is_strict:
+        if not self._is_strict:
             return
-        is_too_large = table.reader.copy.size > self._limit
+        now = time.monotonic()
+        if table.reader.copy.size > self._limit:
+            table.refused_until = now + REFUSED_S
+        if now >= table.refused_until and self.used <= self._limit:
+            return
         table.clear()
         limit = f"the {self._limit >> 20} MiB that this port has for tables"
-        if is_too_large:
+        if now < table.refused_until:
             raise MessageTooLarge(
                 f"table {table.reader.topic.name!r} takes more than {limit}; spread its keys over several tables, or "
                 "read it with `consume`"
@@ -73,11 +79,12 @@ class CachedTable:
     Attributes:
         requests: how many have their turn, or wait for it.
         used_at: monotonic, in seconds. The owner sets it, and calls `clear` before it drops the copy.
+        refused_until: on the same clock, until when the table counts as too large.
     """
 
     def __init__(self, client: Fetcher, name: str, memory: TableMemory) -> None:
         self.requests = 0
-        self.used_at = 0.0
+        self.used_at = self.refused_until = 0.0
         self.reader = TableReader(
             name, client.timeout, time.monotonic, disconnects=lambda: client.disconnects,
             before_fetch=lambda: memory.admit(self),
