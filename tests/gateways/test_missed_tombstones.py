@@ -4,7 +4,7 @@ import itertools
 
 import pytest
 import zmq
-from gateways.plain.test_port import Caller as PlainCaller
+from gateways.plain.callers import Caller as PlainCaller
 from gateways.web.callers import Caller
 from support.patience import PATIENCE
 

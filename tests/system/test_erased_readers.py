@@ -17,7 +17,7 @@ import pytest
 import zmq
 from gateways.kafka.kafka_clients import RawClient, batches_in, member, pythonic, values_in
 from gateways.mqtt.test_nodes import Device
-from gateways.plain.test_port import Caller as PlainCaller
+from gateways.plain.callers import Caller as PlainCaller
 from gateways.web.callers import Caller
 from operations.console.visitors import Visitor
 from support.javascript import installed_examples

@@ -7,7 +7,7 @@ import zmq
 from click.testing import CliRunner
 from gateways.kafka.kafka_clients import RawClient, values_in
 from gateways.mqtt.test_nodes import Device
-from gateways.plain.test_port import Caller as PlainCaller
+from gateways.plain.callers import Caller as PlainCaller
 from gateways.web.callers import Caller, basic
 from support.patience import PATIENCE
 from support.rawclient import use_key
