@@ -9,6 +9,7 @@ import random
 import pytest
 from gateways.plain.callers import admin, ann, attempts, connect, node, topic  # noqa: F401
 
+from zbroker import Producer
 from zbroker.testing.nodes import wait_for
 
 pytestmark = pytest.mark.processes
@@ -93,6 +94,18 @@ def test_each_job_runs_once_although_replies_are_lost(ann, topic, worker):
     ann.token("produce", topic, *(frame for value in values[1:] for frame in (b"d", value)))
     ann.chance = random.Random(0)
     assert sorted(ann.drain(worker("until=empty")), key=int) == values
+
+
+def test_the_short_form_says_once_that_it_leaves_out_a_jobs_further_parts(node, ann, topic, worker):
+    cursor = take(ann, worker())[0]
+    with Producer(node.servers, key=node.key) as producer:
+        producer.send(topic, b"2", b"d", headers={"zmq.frame": b"x"}).result(60)
+    for _ in attempts():
+        status, cursor, *rest = ann.ask("fetch", cursor)
+        if rest:
+            break
+    assert (status, rest[0]) == (b"warning", b"parts_omitted")
+    assert take(ann, cursor)[1:] == (1, b"2")
 
 
 def test_a_queue_is_declared_only_where_a_python_worker_would(connect, ann, admin, topic):
