@@ -7,6 +7,7 @@ import zlib
 import zmq
 
 socket = zmq.Context().socket(zmq.SUB)
+socket.tcp_keepalive, socket.tcp_keepalive_idle, socket.tcp_keepalive_intvl = 1, 5, 5  # notices a lost connection
 socket.subscribe(b"")
 for address in sys.argv[1:]:
     socket.connect(address)

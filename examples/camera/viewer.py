@@ -7,6 +7,7 @@ import numpy as np
 import zmq
 
 socket = zmq.Context().socket(zmq.SUB)
+socket.tcp_keepalive, socket.tcp_keepalive_idle, socket.tcp_keepalive_intvl = 1, 5, 5  # notices a lost connection
 socket.rcvhwm = 1  # before connect, or old frames queue up in this socket
 socket.connect("tcp://127.0.0.1:5558")
 socket.subscribe(b"")

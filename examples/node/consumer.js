@@ -69,21 +69,24 @@ class Reader {
   }
 }
 
-const SILENCE = 5000 // ms. Beacons come every 500 ms, so the connection is dead after this time without one
+const SILENCE = 5000 // ms. Each partition has a beacon every 500 ms, so its leader's connection is dead after this time
+// A node that leads no partition is silent anyway. If it drops the connection unheard, only TCP's probes notice that.
+const KEEP_ALIVE = { tcpKeepalive: 1, tcpKeepaliveIdle: 5, tcpKeepaliveInterval: 5 }
 
 async function subscribe (cluster, readers) {
   for (;;) {
     const places = cluster.nodes.map(node => placeOf(node, 1)) // any of them may become the leader
-    const socket = new Subscriber({ linger: 0, ipv6: places.some(place => place.startsWith('[')), ...keyOptions() })
+    const ipv6 = places.some(place => place.startsWith('['))
+    const socket = new Subscriber({ linger: 0, ipv6, ...KEEP_ALIVE, ...keyOptions() })
     for (const place of places) socket.connect(`tcp://${place}`)
     socket.subscribe(`${cluster.topic}/`)
-    let heard = Date.now()
-    const watch = setInterval(() => { if (Date.now() - heard > SILENCE) socket.close() }, 500)
+    const heard = readers.map(() => Date.now())
+    const watch = setInterval(() => { if (heard.some(at => Date.now() - at > SILENCE)) socket.close() }, 500)
     for await (const [, head, batch] of socket) {
-      heard = Date.now()
       const pushed = decode(head)
       if ((pushed.v ?? 1) !== 1) continue
       const partition = pushed.partition ?? 0
+      heard[partition] = Date.now()
       readers[partition] ??= new Reader(cluster, partition, 0, Infinity) // a new partition is read from its beginning
       readers[partition].onPush(pushed, batch).catch(stop)
     }
