@@ -128,6 +128,7 @@ class ZBrokerServers(Servers):
         self._cluster = ClusterProcesses(folder, deployment.nodes, **options)
         self.servers = self._cluster.servers
         self.addresses = [node.servers for node in self._cluster.nodes.values()]
+        self.plain_addresses = [node.plain for node in self._cluster.nodes.values()]
         self._wait = wait
         self._env = env
 
