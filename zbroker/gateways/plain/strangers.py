@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import select
 from time import monotonic
 
 import zmq
 
 from zbroker.base.log_limits import LogLimiter
+from zbroker.base.system.readiness import wait_until_ready
 from zbroker.core.broker.interfaces import ReportEvent
 from zbroker.node.limits.connection_limiter import inspect_connection
 from zbroker.node.listeners.connection_counter import ConnectionCounter
@@ -40,7 +40,7 @@ class Strangers:
 
     def on_bound(self) -> None:
         """Looks up the connection for which a node has started the port. The event loop would come too late."""
-        select.select([self._counter.fileno()], [], [], FIRST_WAIT_S)
+        wait_until_ready([self._counter], [], FIRST_WAIT_S)
         self._counter.count()
 
     def close(self) -> None:
