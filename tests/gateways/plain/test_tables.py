@@ -8,13 +8,16 @@ import asyncio
 import random
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from gateways.plain.callers import NAMES, admin, ann, attempts, connect, forged, node  # noqa: F401
 
 from zbroker import KeyValueTable
-from zbroker.errors import MessageTooLarge, Overloaded, WaitTimedOut
-from zbroker.gateways.plain.tokens import COUNTER_MAX, Ticket
+from zbroker.errors import Forbidden, MessageTooLarge, Overloaded, WaitTimedOut
+from zbroker.gateways.plain import writing
+from zbroker.gateways.plain.requests import Put
+from zbroker.gateways.plain.tokens import COUNTER_MAX, Revision, Ticket
 from zbroker.gateways.reading.client import FetchingClient
 from zbroker.gateways.reading.tables import CachedTable, TableMemory
 from zbroker.shared.security.keys import read_key
@@ -61,6 +64,32 @@ def test_a_repeated_put_has_its_first_outcome(ann, table, python):
     assert (ann.ask(*winner), ann.ask(*loser)) == replies
     assert python.get("k") is None
     assert ann.ask(*winner[:-1], "other")[:2] == [b"error", b"conflict"]
+
+
+def test_a_repeated_put_is_stored_although_its_record_is_gone(ann, admin, table, python):
+    ticket = ann.token("ticket", table)
+    request = "put", ticket, "k", ann.token("get", table, "k"), "1"
+    reply = ann.ask(*request)
+    python.put("k", "2")
+    admin.delete_records(table, 0, 1)
+    assert ann.ask(*request) == reply
+    assert ann.ask("put", ticket, "k", ann.token("get", table, "k"), "3")[:2] == [b"error", b"conflict"]
+    assert len(ann.ask("put", reply[1], "k", reply[2], "3")) == 2
+    assert python.get("k").value == b"2"
+
+
+def test_a_put_whose_outcome_is_unknown_ends_the_loop(monkeypatch):
+    async def refuse(*_):
+        return {0: Forbidden("no right", outcome_unknown=True)}
+
+    async def put():
+        client = Mock(cluster_id="c", topic=AsyncMock(return_value=Mock(topic_id="i", partitions=[0])))
+        request = Put(Ticket("t", "i", "c", 1, 7, 0, False), Revision("i", 0, 0, -1, ""), (None, b"k", b"v", ()))
+        await writing.Writing(client).produce(client, request)
+
+    monkeypatch.setattr(writing, "append_with_retries", refuse)
+    with pytest.raises(Forbidden):
+        asyncio.run(put())
 
 
 def test_a_shared_counter_is_exact_although_replies_are_lost(connect, table, python):
