@@ -108,6 +108,18 @@ def test_the_number_rises_after_compaction_though_the_leaders_clock_is_behind():
     assert second.lease.fencing_number == first.lease.fencing_number + 1
 
 
+def test_a_late_copy_of_a_holders_request_lowers_no_number():
+    cluster, _ = one_node()
+    first, second = Program(cluster), Program(cluster)
+    first.lease.fencing_number = 2**60  # as from a leader whose clock was far ahead
+    assert first.acquire()
+    given, first.lease.fencing_number = first.lease.fencing_number, 5
+    assert first.renew()
+    assert first.release()
+    assert second.acquire()
+    assert second.lease.fencing_number > given
+
+
 def test_in_a_recreated_topic_the_number_rises_and_the_old_holder_has_lost():
     cluster, admin = one_node()
     old, new = Program(cluster, 1e9), Program(cluster, -1e9)

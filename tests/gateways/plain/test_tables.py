@@ -159,7 +159,7 @@ def test_a_put_above_the_rate_waits_and_is_stored_once(connect, node, admin, tab
 def test_python_shares_a_lock(ann, table, python):
     ticket = ann.token("ticket", table)
     with python.lock("door") as theirs:
-        assert ann.ask("lock", ticket, "door") == [b"ok", ticket]
+        assert len(ann.ask("lock", ticket, "door")) == 2
     ann.ask("lock", ticket, "door", "name=ann")  # its reply is lost
     _, _, lock, number = ann.ask("lock", ticket, "door", "name=ann")
     assert int(number) > theirs.fencing_number
@@ -169,6 +169,15 @@ def test_python_shares_a_lock(ann, table, python):
     assert ann.ask("leave", lock) == ann.ask("leave", lock) == [b"ok"]
     with python.lock("door", timeout=0) as theirs:
         assert theirs.fencing_number > int(number)
+
+
+def test_a_late_copy_of_an_earlier_try_does_not_shorten_a_lock(ann, table, python):
+    first = ann.token("ticket", table)
+    with python.lock("door"):
+        _, second = ann.ask("lock", first, "door", "ttl=600")
+    assert second != first  # or a port would answer both tries with one result
+    assert len(ann.ask("lock", first, "door", "ttl=600")) == len(ann.ask("lock", second, "door", "ttl=600")) == 4
+    assert len(ann.ask("lock", first, "door", "ttl=1")) == 2
 
 
 @pytest.mark.parametrize("counter", [0, COUNTER_MAX])
