@@ -46,6 +46,14 @@ def test_a_job_is_held_retried_and_rejected(ann, admin, topic, worker):
     assert [job.error for job in admin.jobs(topic)] == ["no\nimage"]
 
 
+def test_the_cursor_of_a_failed_job_does_not_finish_it(ann, admin, topic, worker):
+    cursor = take(ann, worker())[0]
+    ann.token("retry", cursor, "delay=3600")
+    assert ann.ask("leave", cursor)[:2] == [b"error", b"invalid_request"]
+    ann.token("fetch", ann.token("fetch", cursor))
+    assert len(admin.jobs(topic, "delayed")) == 1
+
+
 def test_a_retry_has_its_delay(ann, admin, topic, worker):
     ann.token("retry", take(ann, worker())[0], "delay=3600")
     assert len(admin.jobs(topic, "delayed")) == 1
