@@ -1,12 +1,16 @@
 """Requests above `max_batch`, without a node."""
 
+import asyncio
 import random
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from zbroker.errors import Conflict, InvalidRecord, OutOfOrderSequence
+from zbroker.errors import Conflict, InvalidRecord, MessageTooLarge, OutOfOrderSequence
+from zbroker.gateways.plain import writing
 from zbroker.gateways.plain.pieces import FORGOTTEN, Progress, cut, encode_rows
 from zbroker.gateways.plain.requests import Produce
+from zbroker.gateways.plain.tokens import Ticket
 from zbroker.protocol.messages import ProduceReply
 
 NOW = 1_800_000_000_000
@@ -30,6 +34,22 @@ def test_records_that_just_fit_stay_together():
     size = len(encode_rows(rows, NOW))
     assert cut(rows, size) == [1000]
     assert len(cut(rows, size - 1)) > 1
+
+
+@pytest.mark.parametrize(("has_level", "count"), [(False, 3), (True, 1)])
+def test_no_piece_is_sent_while_an_older_port_may_get_the_repetition(monkeypatch, has_level, count):
+    topic = Mock(topic_id="i", partitions=[Mock(partition=0, leader="n1")], settings={"max_batch": "2KiB"})
+    client = Mock(cluster_id="c", topic=AsyncMock(return_value=topic))
+    request = Produce("t", Ticket("t", "i", "c", 1, 7, 0, False), [(None, None, bytes(1500), ())] * 3, 4500)
+    append = AsyncMock(return_value=MessageTooLarge())
+    monkeypatch.setattr(writing, "append", append)
+
+    async def produce():
+        await writing.Writing(client, Mock(is_reached=AsyncMock(return_value=has_level))).produce(client, request)
+
+    with pytest.raises(MessageTooLarge):
+        asyncio.run(produce())
+    assert len(append.call_args.args[3]) == count
 
 
 def outcomes(*replies):

@@ -85,7 +85,7 @@ def test_a_put_whose_outcome_is_unknown_ends_the_loop(monkeypatch):
     async def put():
         client = Mock(cluster_id="c", topic=AsyncMock(return_value=Mock(topic_id="i", partitions=[0])))
         request = Put(Ticket("t", "i", "c", 1, 7, 0, False), Revision("i", 0, 0, -1, ""), (None, b"k", b"v", ()))
-        await writing.Writing(client).produce(client, request)
+        await writing.Writing(client, Mock()).produce(client, request)
 
     monkeypatch.setattr(writing, "append_with_retries", refuse)
     with pytest.raises(Forbidden):

@@ -17,18 +17,20 @@ class ClusterLevel:
         self._own = own
         self._level = 0
 
+    async def is_reached(self) -> bool:
+        """Returns whether all ports know the new requests, and pieces."""
+        if self._level < PLAIN_LEVEL:
+            found = (await self._own.run(ask(Status(), StatusReply))).cluster_feature_level
+            self._level = max(self._level, found)
+        return self._level >= PLAIN_LEVEL
+
     async def check(self, request: Request) -> None:
         """Raises `NotReady` if a request would give out a token that the cluster's level does not allow.
 
         Requests with such a token need no check, since a level never falls.
         """
-        if self._level >= PLAIN_LEVEL:
-            return
         is_range = isinstance(request, Consume) and request.until is not None
-        if not (is_range or isinstance(request, Get | TakeLock | NewWorker)):
-            return
-        self._level = (await self._own.run(ask(Status(), StatusReply))).cluster_feature_level
-        if self._level < PLAIN_LEVEL:
+        if (is_range or isinstance(request, Get | TakeLock | NewWorker)) and not await self.is_reached():
             raise NotReady(
                 f"ranges, tables, locks and queues need feature level {PLAIN_LEVEL} at the plain port, and the cluster "
                 f"is at {self._level}; upgrade all nodes, and run `zbroker cluster finish-upgrade`"
