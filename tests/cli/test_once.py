@@ -192,6 +192,20 @@ def test_another_path_of_a_loaded_file_is_refused(admin, topic):
     topic.load("3\n", name="a.csv")
 
 
+@pytest.mark.parametrize("has_group", [True, False])
+def test_another_path_of_a_loaded_file_is_refused_after_a_restore(admin, topic, tmp_path, monkeypatch, has_group):
+    topic.load("1\n", name="./a.csv")
+    if not has_group:
+        monkeypatch.setattr(backup_job, "_add_offsets", lambda *_: None)
+    backup(admin.address, tmp_path, [topic.name])
+    admin.delete_topic(topic.name)
+    restore(admin.address, tmp_path, [topic.name])
+    assert "use --once ./a.csv" in topic.load("1\n", name="/data/a.csv", status=1)
+    topic.load("1\n2\n", name="./a.csv")
+    topic.load("3\n", name="b.csv")
+    assert topic.values() == [1, 2, 3]
+
+
 def test_a_recreated_topic_starts_afresh(admin, topic):
     topic.load("1\n2\n")
     admin.delete_topic(topic.name)

@@ -133,15 +133,18 @@ def label(name: str, row: int) -> tuple[str, bytes]:
     return LABEL, f"{name}:{row}".encode()
 
 
-def find_last_run(name: str, newest_first: Iterable[Record], lowest_offset: int) -> LastRun | None:
-    """Returns an input's last rows among a partition's records."""
+def find_last_run(name: str, newest_first: Iterable[Record], lowest_offset: int, others: set[bytes]) -> LastRun | None:
+    """Returns an input's last rows among a partition's records. Adds the names of inputs that it passes to `others`."""
     run = None
     wanted = name.encode()
     for record in newest_first:
         if record.offset < lowest_offset:
             break
         found = read_label(dict(record.headers).get(LABEL)) if record.headers else None
-        if found is None or found[0] != wanted:
+        if found is None:
+            continue
+        if found[0] != wanted:
+            others.add(found[0])
             continue
         run = run or LastRun(found[1], 0, record.offset)
         if run.first != found[1]:
@@ -158,6 +161,8 @@ class Checkpoints:
         self.group = group_of(topic, name)
         self.topic = find_topic(client, topic)
         self._client = client
+        self._labelled: set[bytes] = set()
+        """The other inputs whose labels were seen. A restore may have brought back their rows without their groups."""
 
     def partition_for(self, key: bytes | None, count: int | None = None) -> int:
         """Returns a row's partition. Rows without a key share one, which keeps their order."""
@@ -181,7 +186,10 @@ class Checkpoints:
             count = len(ancestors[-1].end_offsets) or count  # partitions may have been added since
         if checkpoint.topic_id and sum(offsets.values()) >= checkpoint.offsets_sum:
             return Start(checkpoint, checkpoint.rows, self._last_runs(offsets, checkpoint), count)
-        return Start(checkpoint, 0, self._last_runs({}, checkpoint), count, has_expired)
+        runs = self._last_runs({}, checkpoint)
+        if not (runs or has_expired or offsets):
+            self._refuse_other_spelling()
+        return Start(checkpoint, 0, runs, count, has_expired)
 
     def commit(self, checkpoint: Checkpoint, transaction: Transaction) -> None:
         """Adds a checkpoint to a transaction, all of whose records are acknowledged."""
@@ -215,8 +223,9 @@ class Checkpoints:
         """Raises if a new name looks like another path of a loaded file, whose rows it would store again."""
         prefix = group_of(self.topic.name, "")
         names = [group.name.removeprefix(prefix) for group in self._client.groups() if group.name.startswith(prefix)]
-        for other in names:
-            if may_be_same_file(self.name, other) and self._client.committed(prefix + other):
+        labelled = {name.decode(errors="replace") for name in self._labelled}
+        for other in sorted({*names, *labelled}):
+            if may_be_same_file(self.name, other) and (other in labelled or self._client.committed(prefix + other)):
                 raise InvalidRequest(
                     f"{self.name!r} looks like another path of {other!r}, which is already loaded. If it is the same "
                     f"file, use --once {quote_word(other)}; if not, give a name that ends differently"
@@ -236,7 +245,7 @@ class Checkpoints:
         writers, erased = {checkpoint.writer}, set()
         for partition, end in self._client.offsets(self.topic.name, isolation="committed").items():
             history, lowest = PartitionHistory(self._client, self.topic, partition), lowest_offsets.get(partition, 0)
-            if run := find_last_run(self.name, history.records_before(end), lowest):
+            if run := find_last_run(self.name, history.records_before(end), lowest, self._labelled):
                 runs[partition] = run
                 writers.add(history.writer_at(run.offset))
             erased |= {writer for writer, offset in history.last_erased.items() if offset >= lowest}
