@@ -14,10 +14,11 @@ from zbroker.formats import columns
 from zbroker.formats.cells import Kind, data_kind_of, find_rulers
 from zbroker.formats.columns import Column, unprotected
 from zbroker.formats.csv_layout import INDEX, SAMPLE_LINES, Layout, find_layout, skip
+from zbroker.formats.csv_sample import read_rows
 from zbroker.formats.key_templates import empty_field
 from zbroker.formats.row_keys import whole_keys
 from zbroker.formats.row_times import TimeReader
-from zbroker.formats.rows import BadInput, Note, ReadOptions, Rows, find_field, folded, shown
+from zbroker.formats.rows import BadInput, Note, ReadOptions, Rows, find_field, shown
 from zbroker.shared.schemas.fields import ColumnType, schema_fields
 
 if TYPE_CHECKING:
@@ -74,6 +75,8 @@ class CsvReader:
         self._columns: list[Column] = []
         self._key: list[int] = []
         self._time: list[int] = []
+        self._follows_gap = False
+        """Whether an empty line lies between the last row with several cells and the next line."""
         self._fields = schema_fields(options.schema)
         self._never_null = frozenset(name for name, field in self._fields.items() if not field.takes_null)
         csv.field_size_limit(max(limit, csv.field_size_limit()))
@@ -192,6 +195,7 @@ class CsvReader:
         pending, first = "", 1
         skipped = 0
         open_reads = 0
+        self._follows_gap = False
         for text in chain(texts, [None]):
             if text is not None and self._layout is None and is_whole and len(pending + text) < SAMPLE_SIZE:
                 pending += text
@@ -208,9 +212,9 @@ class CsvReader:
                     is_end = text is None and not self._options.may_grow
                     is_overdue = not is_whole and not taken and open_reads >= OPEN_QUOTE_READS
                     if is_overdue and self._are_rows(lines[1:]):  # a stray quote would hold up a steady pipe for hours
-                        block, used = self._parse(lines[:1], 0, first, is_end=True)
+                        block, used = self._parse(lines[:1], 0, first, is_end=True, is_last=False)
                     else:
-                        block, used = self._parse(lines, taken, first, is_end=is_end)
+                        block, used = self._parse(lines, taken, first, is_end=is_end, is_last=text is None)
                     doubts = self._layout.doubts
                     block.problems.update((line, doubts[line]) for line in doubts if line in block.lines)
                     yield block
@@ -270,6 +274,8 @@ class CsvReader:
         holds = {at: _HOLDS[declared] for at, declared in types.items() if declared in _HOLDS}
         holds |= {places[name]: float for name in options.number_fields}
         holds |= {places[name]: str for name in options.text_fields}
+        named_places = [at for at, name in enumerate(layout.header.cells) if name]
+        layout.second_headers.keep_as_text([named_places[at] for at, kind in holds.items() if kind is str])
         self._layout = layout
         self._columns = [Column(name, holds.get(at), options.decimal, self._note) for at, name in enumerate(names)]
         if len(options.column_types) == len(names):
@@ -281,8 +287,13 @@ class CsvReader:
             for note in layout.notes:
                 self._note(note)
 
-    def _parse(self, lines: list[str], start: int, first: int, *, is_end: bool) -> tuple[Block, int]:
-        """A block from `lines[start]` on, and how many lines it took. `first` is the number of `lines[0]`."""
+    def _parse(self, lines: list[str], start: int, first: int, *, is_end: bool, is_last: bool) -> tuple[Block, int]:
+        """A block from `lines[start]` on, and how many lines it took. `first` is the number of `lines[0]`.
+
+        Args:
+            is_end: whether an open quote stays open.
+            is_last: whether this reading gets no further lines.
+        """
         assert self._layout is not None
         part = lines[start : start + BLOCK_ROWS]
         if block := self._regular(part, first + start):
@@ -293,10 +304,19 @@ class CsvReader:
         while at < start + len(part):
             reader = self._reader(lines[index] for index in range(at, len(lines)))
             try:
-                cells = self._fitted(next(reader), first + at, is_whole=lines[at + reader.line_num - 1].endswith("\n"))
-                if cells:
+                cells = [cell.strip() for cell in next(reader)]
+                if self._is_like_header(cells, first + at):
+                    if at > start:
+                        break  # the rows above it are good
+                    below = self._next_row(lines, at + reader.line_num)
+                    self._layout.second_headers.refuse(first + at, cells, below)
+                    if not (below or is_last):
+                        break  # only the next row can tell
+                filled = len(cells) - cells.count("")
+                self._follows_gap = not filled or (filled == 1 < len(self._columns) and self._follows_gap)
+                if fitted := self._fitted(cells, is_whole=lines[at + reader.line_num - 1].endswith("\n")):
                     numbers.append(first + at)
-                    rows.append(cells)
+                    rows.append(fitted)
             except csv.Error as error:
                 if "end of data" in str(error) and not is_end:
                     break
@@ -309,6 +329,18 @@ class CsvReader:
                 problems[first + at] = str(problem)
             at += reader.line_num
         return Block(numbers, [[row[at] for row in rows] for at in self._places], problems), at - start
+
+    def _is_like_header(self, cells: list[str], line: int) -> bool:
+        assert self._layout is not None
+        if line in self._layout.doubts:  # the first header itself is in question
+            return False
+        return self._layout.second_headers.is_like_header(cells, follows_gap=self._follows_gap)
+
+    def _next_row(self, lines: list[str], start: int) -> list[str]:
+        """Returns the cells of the first line from `lines[start]` on that has any."""
+        assert self._layout is not None
+        rows = (row for at in range(start, len(lines)) for row in read_rows([lines[at]], self._layout.delimiter, 1))
+        return next((row.cells for row in rows), [])
 
     def _reader(self, lines: Iterable[str]) -> Reader:
         assert self._layout is not None
@@ -348,6 +380,8 @@ class CsvReader:
         cells = self._split(lines)
         if cells is None or len(cells) <= places[-1] or 8 * max(map(len, lines)) > self._limit:
             return None
+        if self._follows_gap or self._layout.second_headers.may_be_among(cells):
+            return None
         unnamed = set(range(len(cells))).difference(places)
         if any(any(cells[at]) for at in unnamed):
             return None
@@ -358,18 +392,15 @@ class CsvReader:
             return None
         return Block(range(first, first + len(lines)), cells, {})
 
-    def _fitted(self, cells: list[str], line: int, *, is_whole: bool) -> list[str] | None:
+    def _fitted(self, cells: list[str], *, is_whole: bool) -> list[str] | None:
         """A cell for each column of the header. None for an empty row, and for the header of a joined file."""
         assert self._layout is not None
         names, delimiter = self._layout.header.cells, self._layout.delimiter
-        cells, width = [cell.strip() for cell in cells], self._places[-1] + 1
+        width = self._places[-1] + 1
         if not any(cells):
             return None
-        if cells[width - 1 : width] and cells[width - 1] in names and width > 1:
-            if [cells[0] or (INDEX if names[0] else ""), *cells[1:width]] == names[:width]:
-                return None
-            if {*map(folded, cells), ""} == {*map(folded, names), ""}:
-                raise BadInput(line, "a second header has the columns in another order; load each file by itself")
+        if width > 1 and [cells[0] or (INDEX if names[0] else ""), *cells[1:width]] == names[:width]:
+            return None
         for at, cell in enumerate(cells):
             if cell and (at >= width or not names[at]):
                 advice = (

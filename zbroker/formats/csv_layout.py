@@ -19,7 +19,8 @@ from zbroker.formats.csv_doubts import (
     refuse_spaces,
     rows_in_doubt,
 )
-from zbroker.formats.csv_sample import Row, filled, is_data, is_time, is_value, read_rows, recurs
+from zbroker.formats.csv_headers import SecondHeaders
+from zbroker.formats.csv_sample import NO_READING, Row, filled, is_data, is_time, is_value, read_rows, recurs
 from zbroker.formats.rows import BadInput, ReadOptions, folded, shown
 
 DELIMITERS = "\t;|,"
@@ -32,8 +33,6 @@ _STATED = re.compile(r'"?sep=(.)"?[\t;,]*\n?', re.IGNORECASE)
 _TOA5 = re.compile(r'"?TOA5"?[,;\t]')
 """The first cell of a Campbell Scientific logger's file. Names follow in the next row, and then units and methods."""
 _TOA5_DATA = re.compile(r'"?[-0-9]')
-_NO_READING = re.compile(r"err(or)?|fail(ed)?|fault|off(line)?|timeout|none|na|#.*|\W+", re.IGNORECASE)
-"""What stands in the place of a first reading, and could be taken for a column's name."""
 _JSON = re.compile(r'\s*(\[\s*)?\{\s*"')
 
 
@@ -47,6 +46,7 @@ class Layout(NamedTuple):
         doubts: the lines below the header that seem to be no data, each with the question to the user.
         advice: by line, what is added to the problem of a row that may have units.
         is_provisional: whether the first row of data may be still to come.
+        second_headers: recognises the header of another table further down.
     """
 
     delimiter: str
@@ -56,6 +56,7 @@ class Layout(NamedTuple):
     doubts: dict[int, str]
     advice: dict[int, str]
     is_provisional: bool
+    second_headers: SecondHeaders
 
 
 def find_layout(lines: Sequence[str], options: ReadOptions) -> Layout | None:
@@ -103,7 +104,9 @@ def find_layout(lines: Sequence[str], options: ReadOptions) -> Layout | None:
         notes = _notes_on_guesses(header, body, options)
     notes += note_time_of_day(header, body, options)
     advice = {} if doubts else advice_on_units(body, skip_rows)
-    return Layout(delimiter, header, notes, skip_rows, doubts, advice, _may_precede_table(header, body, options))
+    is_provisional = _may_precede_table(header, body, options)
+    second_headers = SecondHeaders(header, read_rows(lines, delimiter, 1), start)
+    return Layout(delimiter, header, notes, skip_rows, doubts, advice, is_provisional, second_headers)
 
 
 def _for_toa5(lines: list[str], options: ReadOptions) -> ReadOptions:
@@ -276,7 +279,7 @@ def _with_unnamed_column(rows: list[Row], full: Row) -> Row:
     at = rows.index(full)
     if at == 0 or is_data(full):
         return full
-    has_failed_reading = any(cell.isalpha() and _NO_READING.fullmatch(cell) for cell in full.cells)
+    has_failed_reading = any(cell.isalpha() and NO_READING.fullmatch(cell) for cell in full.cells)
     lacks_one_name = len(filled(rows[at - 1])) == len(full.cells) - 1 > 1
     if is_above_values(full, rows[at + 1 :]) and not (has_failed_reading and lacks_one_name):
         return full
@@ -300,7 +303,7 @@ def _after_empty_row(rows: list[Row], wide: list[Row], usual: set[int]) -> Row |
     for gap, row, after in zip(gaps, rows[1:], rows[2:], strict=False):
         if gap <= usual_gap or is_data(row) or not filled(row) >= usual or not is_data(after):
             continue
-        if any(map(_NO_READING.fullmatch, row.cells)) and not all(map(is_value, after.cells)):
+        if any(map(NO_READING.fullmatch, row.cells)) and not all(map(is_value, after.cells)):
             continue
         if not _is_table([each for each in wide if each.line < row.line]) and not recurs(row, rows):
             return row

@@ -9,6 +9,9 @@ from typing import NamedTuple
 
 from zbroker.formats.cells import NUMBERS, Kind, kind_of
 
+NO_READING = re.compile(r"err(or)?|fail(ed)?|fault|off(line)?|timeout|none|na|#.*|\W+", re.IGNORECASE)
+"""What stands in the place of a reading, and could be taken for a column's name."""
+
 _DATE = re.compile(r"\d{1,4}[-/.]\d\d?[-/.]\d{1,4}\b|\d\d?:\d\d")
 _LABEL = re.compile(r"[1-9][0-9]*[-.]")
 """A rare spelling of a number that is also a column's name, such as `1.` or `18-`."""
