@@ -15,6 +15,7 @@ import pytest
 
 from zbroker.backup import backup_folder, backup_job, partition_copier
 from zbroker.backup.backup_job import BackupJob
+from zbroker.backup.losses import join_copies
 from zbroker.backup.manifest import OUTSIDE_CUT, Manifest, SavedTopic
 from zbroker.backup.partition_copier import BackupReport
 from zbroker.backup.topic_choice import choose_topics
@@ -122,6 +123,10 @@ def manifest(saved: Path) -> Manifest:
     return found
 
 
+def old_folders(saved: Path) -> list[str]:
+    return [old.copy.folder for copy in manifest(saved).copies() for old in copy.earlier]
+
+
 def values(saved: Path, partition: int = 0) -> list[bytes]:
     """What is saved of a partition, batch by batch."""
     with backup_folder.BackupFolder(saved, create=False) as opened:
@@ -142,7 +147,7 @@ def test_another_history_takes_the_place_of_the_old_one_which_stays_aside(cluste
     report = run(cluster, saved)
     assert "has other records in t/0 than the backup" in report.notes[0]
     assert values(saved) == [batch(offset, 2) for offset in range(7)]
-    old = manifest(saved).replaced
+    old = old_folders(saved)
     assert [path for path in files(saved) if os.path.dirname(path) in old] != []
 
 
@@ -161,10 +166,10 @@ def test_pruning_removes_an_old_copy_together_with_its_deleted_topic(cluster: Cl
     cluster.errors[0, 5] = [Diverged(epoch=1, end=3)]
     cluster.epoch = 2
     run(cluster, saved)
-    assert len(manifest(saved).replaced) == 1
+    assert len(old_folders(saved)) == 1
     cluster.topics = []
     run(cluster, saved, prune=True)
-    assert manifest(saved).replaced == []
+    assert old_folders(saved) == []
     assert list(files(saved)) == []
 
 
@@ -203,10 +208,10 @@ def test_an_old_copy_stays_until_the_new_one_is_whole(cluster: Cluster, saved: P
     with pytest.raises(BackupError):
         run(cluster, saved)
     assert values(saved) == [batch(offset) for offset in range(5)]
-    assert manifest(saved).replaced == []
+    assert old_folders(saved) == []
     run(cluster, saved)
     assert values(saved) == [batch(offset, 2) for offset in range(5)]
-    assert len(manifest(saved).replaced) == 1
+    assert len(old_folders(saved)) == 1
 
 
 @pytest.mark.parametrize(("grace", "anew"), [("1d", False), ("0s", True)])
@@ -217,7 +222,7 @@ def test_keys_that_were_deleted_meanwhile_do_not_come_back(saved: Path, grace: s
     cluster.end, cluster.tombstones = 9, 8
     cluster.reads.clear()
     assert run(cluster, saved).notes == []
-    assert [offset for _, offset, _ in cluster.reads] == [5, *range(0 if anew else 6, 9)]
+    assert [offset for _, offset, _ in cluster.reads] == [4, 5, *range(0 if anew else 6, 9)]
     assert values(saved) == [batch(offset) for offset in range(9)]
     assert len(list(files(saved))) == 1
 
@@ -258,7 +263,7 @@ def test_records_that_were_deleted_up_to_the_middle_of_a_batch_are_no_other_hist
     several = encode_batch([(0, b"k", b"v", ())] * 3, base_timestamp=1, max_timestamp=1)
     stamp(several, base_offset=6, append_time=1, run_time=1, leader_epoch=1)
 
-    def read(topic: Topic, partition: int, offset: int, epoch: int, *, size: int, packs: bool):
+    def read(topic: Topic, partition: int, offset: int, epoch: int = -1, *, size: int, packs: bool = False):
         if offset != 7:
             return Cluster.read(cluster, topic, partition, offset, epoch, size=size)
         return fetched(several, 9, cluster)
@@ -310,7 +315,7 @@ def test_no_position_points_behind_what_is_saved(cluster: Cluster, saved: Path) 
 
 @pytest.mark.parametrize("ends", [True, False])
 def test_no_position_of_an_earlier_run_points_behind_a_shorter_log(ends: bool, saved: Path) -> None:
-    """The group would pass over what is written there after a restore."""
+    """A restore brings the lost records back, so the group goes on among them."""
     cluster = Cluster(partitions=2)
     cluster.committed_offset = 4
     run(cluster, saved)
@@ -318,7 +323,7 @@ def test_no_position_of_an_earlier_run_points_behind_a_shorter_log(ends: bool, s
     cluster.epoch, cluster.end = 2, 2
     first_done = threading.Event()
 
-    def read(topic: Topic, partition: int, *place: int, size: int, packs: bool):
+    def read(topic: Topic, partition: int, *place: int, size: int, packs: bool = False):
         if partition == 1:
             assert first_done.wait(20)
             raise ServersUnreachable("no answer") if ends else BackupError("the disk is full")
@@ -337,7 +342,11 @@ def test_no_position_of_an_earlier_run_points_behind_a_shorter_log(ends: bool, s
         )
         with contextlib.nullcontext() if ends else pytest.raises(BackupError):
             made.run([], prune=False)
-    assert manifest(saved).groups["g"][0].offset == 2
+    with backup_folder.BackupFolder(saved, create=False) as opened:
+        known = opened.load()
+        assert known is not None
+        list(join_copies(opened, known, known.topics[0], [], removed=False))
+    assert (known.groups["g"][0].offset, known.topics[0].partitions[0].end_offset) == (4, 7)
 
 
 def test_one_at_a_time_also_where_there_are_no_locks(
@@ -468,6 +477,7 @@ def test_files_that_are_missing_or_cut_short_are_told_and_what_is_new_is_saved(
         os.truncate(file, len(whole) - 1)
         told = f"{file} is cut short: it has {len(whole) - 1} of {len(whole)} bytes"
     cluster.end += more
+    cluster.start = 5  # so the file cannot be saved again
     for new in (more, 0):
         report = run(cluster, saved)
         assert (report.damaged, report.problems, report.new_records) == ([told], [], new)

@@ -17,6 +17,7 @@ from zbroker.backup import (
     backup_folder,
     backup_job,
     erased_files,
+    file_checks,
     manifest,
     old_versions,
     partition_copier,
@@ -318,7 +319,8 @@ def test_a_restore_does_not_resume_behind_records_that_were_erased_since(saved, 
             restore(target.servers, saved.folder)
 
 
-def test_a_damaged_file_is_named_and_not_rewritten(saved):
+def test_a_damaged_file_is_named_and_not_rewritten(saved, monkeypatch):
+    monkeypatch.setattr(file_checks, "CHECKED_BYTES", 0)
     damaged = saved.files_with_name()[0]
     intact = damaged.read_bytes()
     damaged.write_bytes(intact[:-1] + b"?")
@@ -327,8 +329,8 @@ def test_a_damaged_file_is_named_and_not_rewritten(saved):
     assert "is damaged" in problem
     assert "erased records may stay in it" in problem
     (damaged,) = saved.files_with_name()
-    damaged.write_bytes(intact)
-    assert (saved.back_up().problems, saved.files_with_name()) == ([], [])
+    assert damaged.read_bytes() == intact[:-1] + b"?"
+    assert (saved.back_up().problems, saved.files_with_name()) == ([], []), "the next run saves it again"
 
 
 def test_bytes_that_an_interrupted_backup_has_left_are_removed(saved):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import shutil
 
 import pytest
-from backup.test_changed_cluster import Cluster, batch, fetched, manifest, run, values
+from backup.test_changed_cluster import Cluster, batch, fetched, manifest, old_folders, run, values
 from click.testing import CliRunner
 
 from zbroker import Consumer, Producer
@@ -75,7 +75,7 @@ def test_a_hole_is_reported_until_all_of_it_is_saved(tmp_path, first, cleanup, i
     assert list(describe_holes(manifest(tmp_path).topics)) == []
     cluster.reads.clear()
     run(cluster, tmp_path)
-    assert [offset for _, offset, _ in cluster.reads] == [10]
+    assert [offset for _, offset, _ in cluster.reads] == [9, 10]
 
 
 def test_a_restore_names_the_hole_of_an_earlier_release(tmp_path):
@@ -124,8 +124,8 @@ def test_a_hole_gets_no_records_of_another_history(tmp_path):
     cluster.errors[0, 8] = [Diverged("another history")]
     run(cluster, tmp_path)
     assert values(tmp_path) == [batch(offset, 2) for offset in range(8)]
-    (replaced,) = manifest(tmp_path).replaced
-    assert len(list((tmp_path / replaced).iterdir())) == 2
+    (old,) = old_folders(tmp_path)
+    assert len(list((tmp_path / old).iterdir())) == 2
 
 
 def test_a_compacted_copy_stays_if_its_successor_has_another_hole(tmp_path):
@@ -133,8 +133,9 @@ def test_a_compacted_copy_stays_if_its_successor_has_another_hole(tmp_path):
     run(cluster, tmp_path)
     cluster.damaged = {5}
     (note,) = run(cluster, tmp_path).notes
-    (replaced,) = manifest(tmp_path).replaced
-    assert f"the old copy stays in {replaced}" in note
+    (old,) = old_folders(tmp_path)
+    assert f"the old copy stays in {old}" in note
+    assert run(cluster, tmp_path).problems == []
 
 
 def test_all_commands_fail_until_the_hole_is_filled(tmp_path, monkeypatch):

@@ -3,6 +3,8 @@
 `backup_job`       `backup`: which topics and offsets to save
 `partition_copier` saves one partition, or adds what is new
 `holes`            the offsets that a copy lacks, because the cluster could not read them
+`losses`           notes what a loss of saved records needs; `histories` says where they go; `joined_copies` reads them
+`file_checks`      verifies the saved files in turn, and saves damaged ones again
 `compacted_copies` prunes what compaction has removed
 `erased_files`     removes erased records from the saved files; `old_versions` finds those of a view
 `cut`              reads offsets and ends while commits are paused; `cut_restore` aborts what was open then

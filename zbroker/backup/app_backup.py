@@ -47,6 +47,9 @@ ROUNDS_MAX = 10
 
 
 class _Copier(PartitionCopier):
+    def _keep_old_copy(self, _topic: messages.Topic, _saved: SavedTopic, _old: SavedPartition, _cause: str) -> None:
+        """Keeps nothing, since two histories of an app's state cannot be joined."""
+
     def _on_removed(self, _topic: messages.Topic, copy: SavedPartition, gap: LogGap) -> None:
         copy.start_offset = copy.log_start = gap.offsets.stop  # the app has processed these
 

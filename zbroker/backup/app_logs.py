@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator
 import msgspec
 
 from zbroker.backup.backup_folder import BackupFolder
+from zbroker.backup.joined_copies import read_batches
 from zbroker.backup.manifest import SavedPartition
 from zbroker.errors import AppFailed, InvalidApp, InvalidRecord
 from zbroker.protocol.batch import (
@@ -55,7 +56,7 @@ def is_commit_log(topic: str) -> bool:
 
 def saved_batches(folder: BackupFolder, copy: SavedPartition, start: int) -> Iterator[Batch]:
     """A copy's batches with records from an offset on."""
-    for piece, following in folder.batches(copy, start, READ_BYTES):
+    for piece, following in read_batches(folder, copy, start, READ_BYTES):
         if following > start:
             yield from (Batch(piece, at, header) for at, header in iter_batches(piece) if header.next_offset > start)
 

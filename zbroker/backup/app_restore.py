@@ -32,13 +32,15 @@ from zbroker.backup.app_logs import (
     saved_writers,
 )
 from zbroker.backup.backup_folder import BackupFolder
+from zbroker.backup.histories import place_position
+from zbroker.backup.joined_copies import JoinedCopy, read_batches
 from zbroker.backup.manifest import Manifest, SavedPartition, SavedTopic
 from zbroker.base.text import command_line, format_count
 from zbroker.errors import InvalidApp
 from zbroker.protocol.batch import iter_batches, read_header
 from zbroker.shared.topics import TopicIdPartition
 from zbroker.streams.task.commit_log import FORMER_IDENTITY, IDENTITY, OPEN, OUTPUT, PROGRESS, TABLE_IDS
-from zbroker.streams.task.progress import EarlierTopic, OutputProgress, Progress, StateFormat
+from zbroker.streams.task.progress import EarlierTopic, OutputProgress, Position, Progress, StateFormat
 from zbroker.streams.worker.registry import PipelineEntry
 
 
@@ -119,7 +121,8 @@ class AppRestore:
         begun = list(filter(None, tasks.values()))
         for task in begun:
             for position in task.progress.positions.values():
-                self._is_restored(position.topic, position.topic_id)
+                if self._is_restored(position.topic, position.topic_id):
+                    self._follow_loss(position)
         written = {(one.topic, one.topic_id) for task in begun for one in task.progress.outputs.values()}
         ahead = {
             (topic_id, copy.partition): self._compare(topic_id, copy, begun)
@@ -134,6 +137,12 @@ class AppRestore:
         self._tasks |= tasks
         for place, batches in ahead.items():
             self._ahead[place] |= batches
+
+    def _follow_loss(self, position: Position) -> None:
+        """Moves a position with its records, if a restore puts lost records before them."""
+        copies = self._chosen[position.topic_id].partitions[position.partition :]
+        if copies and isinstance(copies[0], JoinedCopy):
+            position.offset = place_position(copies[0].histories, position.offset, position.epoch)
 
     def _is_restored(self, name: str, topic_id: str) -> bool:
         """False for a topic that the cluster had deleted: the app deals with that as it would have there."""
@@ -206,7 +215,7 @@ class AppRestore:
             yield from pack(self._commit_log(copy, self._tasks[place], ids, table_id), time)
         else:
             ahead = self._ahead.get(place)
-            for piece, following in self._folder.batches(copy, copy.start_offset, size):
+            for piece, following in read_batches(self._folder, copy, copy.start_offset, size):
                 if not ahead or following <= min(ahead):
                     yield piece, following
                 elif kept := [(at, header) for at, header in iter_batches(piece) if header.base_offset not in ahead]:

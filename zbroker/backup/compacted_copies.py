@@ -61,7 +61,7 @@ class CompactedCopies:
     def prune(self, topic: messages.Topic, saved: SavedTopic, number: int) -> None:
         """Replaces a partition's copy if it has a record that compaction has removed."""
         folder, old = self._folder, saved.partitions[number]
-        new = SavedPartition(number, next_folder(old.folder), cut=old.cut, holes=[])
+        new = old.successor(next_folder(*old.folders))
         stay = f"replaced and deleted records of {topic.name}/{number} stay in the backup"
         folder.make_readable()
         try:

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
-from operator import itemgetter
 
 from zbroker.backup.app_logs import app_of
 from zbroker.backup.manifest import OUTSIDE_CUT, SavedPartition, SavedTopic
@@ -20,12 +18,6 @@ def takes_part_in_cuts(topic: str) -> bool:
     return not app_of(topic) and topic != STATE_TOPIC
 
 
-def is_omitted(copy: SavedPartition, offset: int) -> bool:
-    """Returns whether the record at an offset belongs to a transaction that was open at the cut."""
-    after = bisect_right(copy.omitted, offset, key=itemgetter(0))
-    return after > 0 and offset < copy.omitted[after - 1][1]
-
-
 def abort_open(copy: SavedPartition, pieces: Iterable[tuple[memoryview, int]]) -> Iterator[tuple[memoryview, int]]:
     """Yields a partition's pieces with a blank for each omitted batch, as readers get them after an abort."""
     for piece, following in pieces:
@@ -33,7 +25,7 @@ def abort_open(copy: SavedPartition, pieces: Iterable[tuple[memoryview, int]]) -
             yield piece, following
             continue
         batches = (
-            blank(header) if is_omitted(copy, header.base_offset) else piece[at : at + header.size]
+            blank(header) if copy.omits(header.base_offset) else piece[at : at + header.size]
             for at, header in iter_batches(piece)
         )
         yield memoryview(b"".join(batches)), following
@@ -43,7 +35,7 @@ def note_cuts(topics: list[SavedTopic]) -> Iterator[str]:
     """Yields the notes about omitted transactions, and about topics that were not saved at the same cut."""
     names: dict[int, list[str]] = defaultdict(list)
     for topic in topics:
-        if count := sum(end - first for copy in topic.partitions for first, end in copy.omitted):
+        if count := sum(end - first for copy in topic.partitions for first, end in copy.copies[-1].omitted):
             records = format_count(count, "record")
             yield f"topic {topic.name} is restored without {records} of transactions that were open during the backup"
         if takes_part_in_cuts(topic.name):

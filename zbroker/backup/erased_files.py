@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from zbroker.backup.backup_folder import FILE_SIZE, BackupFolder
 from zbroker.backup.holes import compacts
 from zbroker.backup.manifest import Manifest, SavedFile, SavedPartition, SavedTopic
-from zbroker.backup.old_versions import find_old_versions
+from zbroker.backup.old_versions import OldVersions, find_old_versions
 from zbroker.backup.partition_copier import CHUNK, forced_end, next_folder
 from zbroker.client.admin import erase_operations
 from zbroker.client.admin.batch_client import BatchClient
@@ -92,6 +92,18 @@ def erase_in_files(folder: BackupFolder, manifest: Manifest) -> list[str]:
     return list(dict.fromkeys(eraser.problems))
 
 
+def delete_in_old_copies(folder: BackupFolder, manifest: Manifest) -> list[str]:
+    """Removes from old copies the keys that were deleted since, whose tombstones will expire. As `erase_in_files`."""
+    eraser = _Eraser(folder, manifest)
+    for topic in (one for one in manifest.topics if compacts(one.settings)):
+        for copy in (one for one in topic.partitions if one.earlier):
+            old, end = copy.earlier[-1], min([copy.end_offset, *(first for first, _ in copy.omitted)])
+            if eraser.remove_from_old_copies(copy, old.deleted_to, end, only_tombstones=True):
+                old.deleted_to = end
+    eraser.save()
+    return eraser.problems
+
+
 class _Eraser:
     def __init__(self, folder: BackupFolder, manifest: Manifest) -> None:
         self.problems: list[str] = []
@@ -125,7 +137,9 @@ class _Eraser:
         # A replaced copy has lost records of earlier epochs, whose offsets may lie beyond an erasure's end.
         earlier = [replace(one, ends=tuple((MAX_INT64, epoch - 1) for _, epoch in one.ends)) for one in erasures]
         for number, copy in enumerate(topic.partitions if erasures else ()):
-            topic.partitions[number] = self._erase_in_copy(copy, rules_for(erasures, number))
+            for old in copy.earlier:
+                old.copy = self._erase_in_copy(old.copy, rules_for(old.seen.reaching(erasures), number), copy)
+            topic.partitions[number] = self._erase_in_copy(copy, rules_for(erasures, number), copy)
             if self._unsaved_bytes >= FILE_SIZE:
                 self.save()
             for name in self._manifest.replaced:
@@ -136,21 +150,40 @@ class _Eraser:
     def _remove_old_versions(self, topic: SavedTopic) -> None:
         for number in range(len(topic.partitions)):
             start, end = 0, forced_end(_after_applied(topic), number)
+            if topic.partitions[number].earlier:
+                self.remove_from_old_copies(topic.partitions[number], start, end, only_tombstones=False)
             while start < end:
                 self.save()  # new files can be read only then
+                copy = topic.partitions[number]
                 try:
-                    rule, start = find_old_versions(self._folder, topic.partitions[number], start, end)
+                    newest, start = find_old_versions(self._folder, copy, start, end)
                 except BackupError as error:
-                    self._report_damage(topic.partitions[number], error)
+                    self._report_damage(copy, error)
                     break
-                topic.partitions[number] = self._erase_in_copy(topic.partitions[number], [rule])
+                topic.partitions[number] = self._erase_in_copy(copy, [OldVersions(newest)], copy)
 
-    def _erase_in_copy(self, copy: SavedPartition, rules: Sequence[Rule]) -> SavedPartition:
-        """Returns the copy, or its successor if it has erased records."""
+    def remove_from_old_copies(self, copy: SavedPartition, start: int, end: int, *, only_tombstones: bool) -> bool:
+        """Removes the keys of a copy's records between two offsets from its old copies. Returns whether it could."""
+        problems_before = len(self.problems)
+        # The old copies may have newer versions of the records that they share with this copy.
+        start = max(start, copy.earlier[-1].parted_at)
+        while start < end:
+            self.save()
+            try:
+                newest, start = find_old_versions(self._folder, copy, start, end, only_tombstones=only_tombstones)
+            except BackupError as error:
+                self._report_damage(copy, error)
+                break
+            for old in copy.earlier if newest else ():
+                old.copy = self._erase_in_copy(old.copy, [OldVersions(dict.fromkeys(newest, MAX_INT64))], copy)
+        return len(self.problems) == problems_before
+
+    def _erase_in_copy(self, copy: SavedPartition, rules: Sequence[Rule], present: SavedPartition) -> SavedPartition:
+        """Returns a copy, or its successor if it has erased records. `present` is its partition's newest copy."""
         changing = {file.name for file in copy.files if self._must_change(copy, file, rules)}
         if not changing:
             return copy
-        new = replace(copy, folder=next_folder(copy.folder), files=[])
+        new = replace(copy, folder=next_folder(*present.folders), files=[])
         self._folder.remove(new.folder)
         for file in copy.files:
             if file.name not in changing:
@@ -185,6 +218,7 @@ class _Eraser:
             for piece, _ in self._folder.read(copy, file, CHUNK):
                 must_change = must_change or _has_erased(piece, rules)
         except BackupError as error:
+            file.is_damaged = self._has_changes = True  # so that the next run saves it again
             self._report_damage(copy, error)
             return False
         return must_change

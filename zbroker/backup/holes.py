@@ -52,6 +52,11 @@ def holes_of(copy: SavedPartition, *, is_compacted: bool) -> list[Hole]:
     return uncovered(uncovered(lacking, [removed]), ((file.base_offset, file.end_offset) for file in copy.files))
 
 
+def unsaved_holes(copy: SavedPartition, *, is_compacted: bool) -> list[Hole]:
+    """Returns a copy's holes, without the offsets that an old copy has."""
+    return uncovered(holes_of(copy, is_compacted=is_compacted), copy.earlier[-1].covers if copy.earlier else ())
+
+
 def describe_holes(topics: Iterable[SavedTopic]) -> Iterator[str]:
     """Yields a sentence for each hole in some topics."""
     for topic in topics:

@@ -85,5 +85,12 @@ def erase_in_jobs(manifest: Manifest) -> None:
             if ancestor.deleted:  # it had its last record before the restore, and so before the erasure
                 everything = ((MAX_INT64, MAX_INT64),) * len(ancestor.partitions)
                 erasures[ancestor.topic_id] += [replace(one, ends=everything) for one in topic.erasures if one.ends]
+    for topic in (one for one in manifest.topics if erasures[one.topic_id]):
+        for copy in topic.partitions:
+            notes = [(old.seen, old.seen.reaching(erasures[topic.topic_id])) for old in copy.earlier]
+            notes += [(copy.last_seen, erasures[topic.topic_id])] if copy.last_seen else []
+            for seen, reaching in notes:
+                for reader in seen.readers.values():
+                    reader.jobs = reader.jobs and without_erased(reader.jobs, reaching)
     for queue in manifest.queues:
         queue.topics = [without_erased(saved, erasures.get(saved.topic_id, ())) for saved in queue.topics]

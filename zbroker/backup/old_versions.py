@@ -43,29 +43,35 @@ class OldVersions(Rule):
         return key in self._newest
 
 
-def find_old_versions(folder: BackupFolder, copy: SavedPartition, start: int, end: int) -> tuple[OldVersions, int]:
-    """Returns what the records between two offsets replace, and the offset up to which they were read.
+def find_old_versions(
+    folder: BackupFolder, copy: SavedPartition, start: int, end: int, *, only_tombstones: bool = False
+) -> tuple[dict[bytes, int], int]:
+    """Returns the newest offset of each key between two offsets, and the offset up to which they were read.
 
     Raises:
         BackupError: a file is damaged.
     """
     newest: dict[bytes, int] = {}
-    for offset, key in _keys(folder, copy, start):
+    for offset, key, is_tombstone in _keys(folder, copy, start):
         if offset >= end:
             break
+        if only_tombstones and not is_tombstone:
+            continue
         if len(newest) >= KEYS_AT_ONCE and key not in newest:
-            return OldVersions(newest), offset
+            return newest, offset
         newest[key] = offset
-    return OldVersions(newest), end
+    return newest, end
 
 
-def _keys(folder: BackupFolder, copy: SavedPartition, start: int) -> Iterator[tuple[int, bytes]]:
-    """Yields the offset and the key of each record that a restore would send."""
+def _keys(folder: BackupFolder, copy: SavedPartition, start: int) -> Iterator[tuple[int, bytes, bool]]:
+    """Yields the offset and the key of each record that a restore would send, and whether it is a tombstone."""
     for piece, _ in folder.batches(copy, start, CHUNK):
         for batch in single_batches(piece, iter_batches(piece)):
             base = batch.header.base_offset
-            if batch.header.is_control or any(first <= base < end for first, end in copy.omitted):
+            if batch.header.is_control or copy.omits(base):
                 continue
             with contextlib.suppress(InvalidRecord, UnsupportedAttribute):
                 offsets, rows = batch.records(start)
-                yield from ((at, row.key) for at, row in zip(offsets, rows, strict=True) if row.key is not None)
+                for at, row in zip(offsets, rows, strict=True):
+                    if row.key is not None:
+                        yield at, row.key, row.value is None

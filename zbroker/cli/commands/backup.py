@@ -50,8 +50,9 @@ def backup(
     includes the users. Later runs are incremental. After an interruption, everything saved so far can be restored, and
     the next run continues. With --prune, the command asks first on a terminal.
 
-    The exit status is 1 if something could not be saved, or if files in DIR are missing or truncated. To check the
-    contents of the files, use `zbroker restore DIR --dry-run`.
+    Each run verifies a share of the files in DIR, and saves a damaged file again while the cluster has its records. The
+    exit status is 1 if something could not be saved, or a file stays damaged. `zbroker restore DIR --dry-run` verifies
+    all files.
     """
     from zbroker.backup import backup as save
 
@@ -95,8 +96,8 @@ def _print_backup(folder: Path, report: BackupReport) -> None:
         print_error(sentence)
     if report.damaged:
         print_error(
-            f"{folder} is damaged; put these files back from a copy, or back up to a new folder while the cluster has "
-            "the records"
+            f"{folder} is damaged; put these files back from a copy, or back up to a new folder, which gets only "
+            "what the cluster still has"
         )
 
 
