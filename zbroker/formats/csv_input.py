@@ -5,7 +5,7 @@ from __future__ import annotations
 import csv
 import io
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import chain
+from itertools import chain, islice
 from operator import itemgetter
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -13,6 +13,7 @@ from zbroker.base.text import quote_word
 from zbroker.formats import columns
 from zbroker.formats.cells import Kind, data_kind_of, find_rulers
 from zbroker.formats.columns import Column, unprotected
+from zbroker.formats.csv_headers import ROWS_BELOW
 from zbroker.formats.csv_layout import INDEX, SAMPLE_LINES, Layout, find_layout, skip
 from zbroker.formats.csv_sample import read_rows
 from zbroker.formats.key_templates import empty_field
@@ -305,13 +306,12 @@ class CsvReader:
             reader = self._reader(lines[index] for index in range(at, len(lines)))
             try:
                 cells = [cell.strip() for cell in next(reader)]
-                if self._is_like_header(cells, first + at):
+                if self._layout.second_headers.is_like_header(cells, follows_gap=self._follows_gap):
                     if at > start:
                         break  # the rows above it are good
-                    below = self._next_row(lines, at + reader.line_num)
-                    self._layout.second_headers.refuse(first + at, cells, below)
-                    if not (below or is_last):
-                        break  # only the next row can tell
+                    below = self._next_rows(lines, at + reader.line_num)
+                    if not self._layout.second_headers.refuse(first + at, cells, below) and not is_last:
+                        break  # only the next rows can tell
                 filled = len(cells) - cells.count("")
                 self._follows_gap = not filled or (filled == 1 < len(self._columns) and self._follows_gap)
                 if fitted := self._fitted(cells, is_whole=lines[at + reader.line_num - 1].endswith("\n")):
@@ -330,17 +330,11 @@ class CsvReader:
             at += reader.line_num
         return Block(numbers, [[row[at] for row in rows] for at in self._places], problems), at - start
 
-    def _is_like_header(self, cells: list[str], line: int) -> bool:
-        assert self._layout is not None
-        if line in self._layout.doubts:  # the first header itself is in question
-            return False
-        return self._layout.second_headers.is_like_header(cells, follows_gap=self._follows_gap)
-
-    def _next_row(self, lines: list[str], start: int) -> list[str]:
-        """Returns the cells of the first line from `lines[start]` on that has any."""
+    def _next_rows(self, lines: list[str], start: int) -> list[list[str]]:
+        """Returns the cells of the first lines from `lines[start]` on that have any."""
         assert self._layout is not None
         rows = (row for at in range(start, len(lines)) for row in read_rows([lines[at]], self._layout.delimiter, 1))
-        return next((row.cells for row in rows), [])
+        return [row.cells for row in islice(rows, ROWS_BELOW)]
 
     def _reader(self, lines: Iterable[str]) -> Reader:
         assert self._layout is not None

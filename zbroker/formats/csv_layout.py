@@ -105,7 +105,7 @@ def find_layout(lines: Sequence[str], options: ReadOptions) -> Layout | None:
     notes += note_time_of_day(header, body, options)
     advice = {} if doubts else advice_on_units(body, skip_rows)
     is_provisional = _may_precede_table(header, body, options)
-    second_headers = SecondHeaders(header, read_rows(lines, delimiter, 1), start)
+    second_headers = SecondHeaders(header, read_rows(lines, delimiter, 1), start, doubts)
     return Layout(delimiter, header, notes, skip_rows, doubts, advice, is_provisional, second_headers)
 
 
