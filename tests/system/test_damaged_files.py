@@ -181,7 +181,9 @@ def test_damage_that_no_replica_can_mend_is_a_finding_until_it_is_deleted():
     (finding,) = site.findings("records_damaged")
     assert "folder was lost" not in finding.sentence
     assert finding.unhealthy
-    assert finding.command == f"zbroker topic delete-records t --partition 0 --before {behind}"
+    assert not finding.command
+    assert "Restore them first" in finding.sentence
+    assert f"`zbroker topic delete-records t --partition 0 --before {behind}`" in finding.sentence
     site.delete_before(behind)
     site.cluster.run_until(lambda: not site.findings("records_damaged"), 5, "the finding ends")
 
