@@ -46,6 +46,7 @@ def fetched(chunk, next_offset, cluster):
     reply = FetchReply(
         next_offset=next_offset, last_fetched_epoch=cluster.epoch, leader_epoch=cluster.epoch,
         high_watermark=cluster.end, log_start_offset=cluster.start, tombstones_removed_below=cluster.tombstones,
+        removed_until=1 if cluster.start else None,
     )  # fmt: skip
     return reply, single_batches(chunk, iter_batches(chunk))
 

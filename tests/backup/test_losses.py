@@ -40,7 +40,7 @@ class Log(Cluster):
 
     def __init__(self, letters="", **settings):
         super().__init__(**settings)
-        self.log, self.clock, self.committed_epoch = [], 0, -1
+        self.log, self.clock, self.committed_epoch, self.skipped = [], 0, -1, 0
         self.write(letters)
 
     def write(self, letters, **producer):
@@ -55,6 +55,10 @@ class Log(Cluster):
         self.log[kept:] = [None] * unreadable
         self.epoch += new_epoch
         self.write(then)
+
+    def skip(self, end):
+        """Begins the log behind lost records, as a new replica does."""
+        self.start = self.skipped = end
 
     def compact(self, *offsets):
         for offset in offsets:
@@ -74,7 +78,8 @@ class Log(Cluster):
         log = self.log
         if not self.start <= offset <= len(log):
             raise OffsetOutOfRange(start=self.start, end=len(log))
-        if epoch >= 0 and log[offset - 1] != b"" and (not log[offset - 1] or _epoch(log[offset - 1]) != epoch):
+        is_checked = epoch >= 0 and offset > self.start
+        if is_checked and log[offset - 1] != b"" and (not log[offset - 1] or _epoch(log[offset - 1]) != epoch):
             raise Diverged("another history")
         if log[offset : offset + 1] == [None]:
             following = next((at for at in range(offset, len(log)) if log[at] is not None), len(log))
@@ -90,7 +95,7 @@ class Log(Cluster):
         reply = FetchReply(
             next_offset=min(at + 1, len(log)), last_fetched_epoch=_epoch(chunk) if chunk else epoch,
             leader_epoch=self.epoch, high_watermark=len(log), log_start_offset=self.start,
-            tombstones_removed_below=self.tombstones,
+            tombstones_removed_below=self.tombstones, removed_until=1 if self.start > self.skipped else None,
         )  # fmt: skip
         return reply, single_batches(chunk, iter_batches(chunk))
 
@@ -152,6 +157,28 @@ def test_lost_records_keep_their_offsets_and_later_ones_follow(
     log.write("q")
     run(log, tmp_path)
     assert restored(tmp_path).records == expected + "q"
+
+
+@pytest.mark.parametrize("is_noticed", [False, True])
+@pytest.mark.parametrize(("kept", "skipped"), [(0, 1), (0, 5), (0, 7), (5, 3)])
+def test_lost_records_that_the_log_skips_are_not_deleted(log, tmp_path, kept, skipped, is_noticed):
+    log.committed_offset = 1
+    run(log, tmp_path)
+    log.lose(kept, "x", unreadable=0 if kept else skipped)
+    if is_noticed:
+        run(log, tmp_path)
+    log.skip(skipped)
+    log.committed_offset = len(log.log)
+    expected = "abcde..x" if skipped == 7 else "abcdex"
+    for _ in range(2):
+        assert run(log, tmp_path, prune=True).problems == []
+        found = restored(tmp_path)
+        assert (found.records, found.group) == (expected, 1)
+    log.write("y")
+    log.start = len(log.log) - 1
+    run(log, tmp_path)
+    found = restored(tmp_path)
+    assert (found.records.replace(".", ""), "--removed restores them" in str(found.notes)) == ("y", True)
 
 
 def test_lost_records_that_no_run_has_saved_are_a_hole(log, tmp_path):
@@ -410,7 +437,7 @@ def test_a_queue_keeps_the_unfinished_jobs_of_both_histories(log, tmp_path, monk
 # A real node ---
 
 
-@pytest.mark.parametrize("loss", ["folder", "image"])
+@pytest.mark.parametrize("loss", ["folder", "folder, then deletion", "image"])
 def test_all_sales_come_back_after_a_node_has_lost_some(tmp_path, loss):
     def sell(*numbers):
         with Producer(node.servers) as producer:
@@ -448,6 +475,8 @@ def test_all_sales_come_back_after_a_node_has_lost_some(tmp_path, loss):
         sell(1000)
         with Admin(node.servers, PATIENCE) as admin:
             admin.reset_group("report", "latest", ["sales"])
+            if loss == "folder, then deletion":  # which ends the finding
+                admin.delete_records("sales", partition=0, before=admin.offsets("sales")[0] - 1)
             assert backup(node.servers, saved, prune=True).problems == []
             admin.delete_topic("sales")
         report = restore(node.servers, saved, ["sales"])

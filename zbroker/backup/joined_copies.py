@@ -60,7 +60,8 @@ def compare(folder: BackupFolder, copy: SavedPartition, *, is_compacted: bool) -
     """Returns the histories of a partition, the oldest first. Damaged files count as empty."""
     histories: list[History] = []
     for one in copy.copies:
-        history = History(one, holes_of(one, is_compacted=is_compacted))
+        skipped = [(0, one.lost_below)] if one.lost_below else []
+        history = History(one, skipped + holes_of(one, is_compacted=is_compacted))
         if histories:
             _find_parting(folder, history, histories)
         histories.append(history)
@@ -121,8 +122,9 @@ def join(histories: list[History], rules: Sequence[Sequence[Rule]], *, is_compac
     """Returns the copy that a restore reads. With `removed`, it also has the records that the cluster had deleted."""
     last = histories[-1].copy
     counted = histories[:1] if removed else histories
+    starts = (one.place_behind(one.copy.start_offset) for one in counted if one.copy.start_offset > one.copy.lost_below)
     return JoinedCopy(
-        last.partition, last.folder, max(one.place_behind(one.copy.start_offset) for one in counted), histories[-1].end,
+        last.partition, last.folder, max(starts, default=0), histories[-1].end,
         behind=last.behind, cut=OUTSIDE_CUT if last.cut else 0, holes=find_holes(histories),
         histories=histories, rules=rules, is_compacted=is_compacted,
     )  # fmt: skip

@@ -125,6 +125,7 @@ def join_copies(
         number, name = copy.partition, f"{topic.name}/{copy.partition}"
         if not removed and has_outlived_old_copies(copy, copy.start_offset):
             histories = [History(replace(copy, earlier=[]), [])]
+            yield _describe_left_out(name)
         else:
             for old in () if removed else copy.earlier:
                 old.copy.start_offset = max(old.copy.start_offset, old.copy.log_start)
@@ -133,6 +134,8 @@ def join_copies(
             rules = [rules_for(each, number) for each in erasures]
             topic.partitions[number] = join(histories, rules, is_compacted=is_compacted, removed=removed)
             yield _describe_join(name, histories[-1])
+            if topic.partitions[number].start_offset > histories[0].copy.start_offset:
+                yield _describe_left_out(name)
         for reader in readers[topic.topic_id, number].values():
             reader.jobs = reader.jobs and without_erased(reader.jobs, topic.erasures)
         if back := _move_readers(manifest, topic, number, histories, readers[topic.topic_id, number]):
@@ -140,6 +143,13 @@ def join_copies(
                 f"in {name}, these go back to lost records that they may not have read, and so repeat later ones: "
                 f"{join_names(back)}"
             )
+
+
+def _describe_left_out(name: str) -> str:
+    return (
+        f"since its loss of records in {name}, the cluster has deleted records there. Saved records before them are "
+        "left out, also lost ones; --removed restores them"
+    )
 
 
 def _describe_join(name: str, last: History) -> str:
