@@ -24,10 +24,15 @@ termination.UNWIND_SECONDS = float(sys.argv[2])
 def new(kind=zbroker.Producer, **options):
     return kind(sys.argv[1], linger_ms=60_000, **options)
 
+def linger(producer):
+    producer.send("t", b"first").result()  # a producer's first record does not linger
+    producer.send("t", b"a")
+
 def stopped():
     os.kill(os.getpid(), signal.SIGTERM)
     time.sleep(600)
 """
+SENT = [b"first", b"a"]
 
 
 def run(program, servers, unwind=600):
@@ -50,17 +55,17 @@ def nobody():
 ENDING = {
     "with": """
         with new() as producer:
-            producer.send("t", b"a")
+            linger(producer)
             stopped()
         """,
     "never closed": """
         producer = new()
-        producer.send("t", b"a")
+        linger(producer)
         stopped()
         """,
     "sends in a thread": """
         producer = new()
-        thread = threading.Thread(target=producer.send, args=("t", b"a"))
+        thread = threading.Thread(target=linger, args=(producer,))
         thread.start()
         thread.join()
         stopped()
@@ -68,6 +73,7 @@ ENDING = {
     "asyncio": """
         async def main():
             async with new(zbroker.AsyncProducer) as producer:
+                await producer.send_and_wait("t", b"first")
                 await producer.send("t", b"a")
                 asyncio.get_running_loop().call_soon(os.kill, os.getpid(), signal.SIGTERM)
                 await asyncio.sleep(600)
@@ -79,7 +85,7 @@ ENDING = {
                 stopped()
             finally:
                 signal.raise_signal(signal.SIGTERM)
-                producer.send("t", b"a")
+                linger(producer)
         """,
 }
 
@@ -87,13 +93,13 @@ ENDING = {
 @pytest.mark.parametrize("program", ENDING.values(), ids=ENDING)
 def test_the_last_record_is_sent_and_the_process_ends_by_the_signal(broker, program):
     assert run(program, broker.server) == (-signal.SIGTERM, "hook\n", "")
-    assert broker.values("t", 0) == [b"a"]
+    assert broker.values("t", 0) == SENT
 
 
 GOING_ON = {
     "swallowed": """
         producer = new()
-        producer.send("t", b"a")
+        linger(producer)
         print("sent")
         while True:
             try:
@@ -103,7 +109,7 @@ GOING_ON = {
         """,
     "thread": """
         producer = new()
-        producer.send("t", b"a")
+        linger(producer)
         print("sent")
         threading.Thread(target=time.sleep, args=(600,)).start()
         stopped()
@@ -115,17 +121,71 @@ GOING_ON = {
 def test_a_program_that_goes_on_is_ended_after_its_records_are_sent(broker, program):
     program = f"termination.FINISH_SECONDS = termination.HANDLER_SECONDS = 600\n{textwrap.dedent(program)}"
     assert run(program, broker.server, unwind=0.1) == (-signal.SIGTERM, "sent\n", "")
-    assert broker.values("t", 0) == [b"a"]
+    assert broker.values("t", 0) == SENT
 
 
 def test_the_steps_end_within_ten_seconds():
     assert base_client.EXIT_TIMEOUT < termination.UNWIND_SECONDS
-    assert termination.UNWIND_SECONDS + termination.FINISH_SECONDS + termination.HANDLER_SECONDS < 10
+    steps = termination.FINISH_SECONDS + termination.HANDLER_SECONDS + termination.ALARM_SECONDS
+    assert termination.UNWIND_SECONDS + steps < 10
+
+
+def test_files_that_the_program_has_left_open_are_written(broker, tmp_path):
+    program = f"""
+        producer = new()
+        log = open({str(tmp_path / "log")!r}, "w")
+        log.write("reading")
+        stopped()
+        """
+    assert run(program, broker.server) == (-signal.SIGTERM, "hook\n", "")
+    assert (tmp_path / "log").read_text() == "reading"
+
+
+def test_a_hang_in_the_interpreters_last_steps_is_ended(broker):
+    program = """
+        class Hangs:
+            def __del__(self, sleep=time.sleep, shorten=signal.setitimer, timer=signal.ITIMER_REAL):
+                if shorten(timer, 0.01)[0]:
+                    sleep(600)
+        producer, hangs = new(), Hangs()
+        stopped()
+        """
+    assert run(program, broker.server)[0] == -signal.SIGALRM
+
+
+def test_a_program_that_goes_on_leaves_no_daemon_child(broker):
+    """The child shares the pipes, so `run` returns only when it has ended."""
+    program = """
+        termination.FINISH_SECONDS = termination.HANDLER_SECONDS = 600
+        producer = new()
+        multiprocessing.get_context("fork").Process(target=time.sleep, args=(600,), daemon=True).start()
+        try:
+            stopped()
+        finally:
+            time.sleep(600)
+        """
+    assert run(program, broker.server, unwind=0.1) == (-signal.SIGTERM, "", "")
+
+
+@pytest.mark.parametrize("before", ["pass", "new()"])
+def test_the_handler_of_a_native_library_stays(broker, before):
+    program = f"""
+        import faulthandler
+        {before}
+        faulthandler.register(signal.SIGTERM, all_threads=False)
+        with new() as producer:
+            linger(producer)
+            signal.raise_signal(signal.SIGTERM)
+        """
+    status, _, errors = run(program, broker.server)
+    assert status == 0
+    assert "most recent call first" in errors
 
 
 def test_unsent_records_are_counted(nobody):
     program = f"termination.HANDLER_SECONDS = 600\n{textwrap.dedent(GOING_ON['swallowed'])}"
-    status, _, errors = run(program.replace('send("t", b"a")', 'send_many("t", [b"a"] * 7)'), nobody, unwind=0.1)
+    program = program.replace("linger(producer)", 'producer.send_many("t", [b"a"] * 7)')
+    status, _, errors = run(program, nobody, unwind=0.1)
     assert status == -signal.SIGTERM
     assert "7 records" in errors
 
@@ -138,7 +198,7 @@ def test_a_programs_own_handler_stays(broker, when):
         {first}
         with new() as producer:
             {second}
-            producer.send("t", b"a")
+            linger(producer)
             signal.raise_signal(signal.SIGTERM)
         """
     assert run(program, broker.server) == (0, "mine\nhook\n", "")
@@ -148,7 +208,7 @@ def test_a_program_whose_ctrl_c_kills_keeps_the_default_action(broker):
     program = """
         with new() as producer:
             signal.signal(signal.SIGINT, signal.SIG_DFL)
-            producer.send("t", b"a")
+            linger(producer)
             print(signal.getsignal(signal.SIGTERM) is signal.SIG_DFL)
         """
     assert run(program, broker.server) == (0, "True\nhook\n", "")
@@ -171,7 +231,7 @@ def test_a_child_that_is_terminated_at_once_ends(broker):
 def test_a_child_that_sends_gets_a_handler_of_its_own(broker):
     program = """
         def work():
-            producer.send("t", b"a")
+            linger(producer)
             stopped()
         with new() as producer:
             child = multiprocessing.get_context("fork").Process(target=work)
@@ -180,7 +240,7 @@ def test_a_child_that_sends_gets_a_handler_of_its_own(broker):
         print(child.exitcode)
         """
     assert run(program, broker.server) == (0, "-15\nhook\n", "")
-    assert broker.values("t", 0) == [b"a"]
+    assert broker.values("t", 0) == SENT
 
 
 CHILD = """

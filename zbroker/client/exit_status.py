@@ -1,8 +1,9 @@
 """Sets how a process ends: not with 0 if it has lost records without being told, and by SIGTERM if that has ended it.
 
-An exit hook cannot set the status, and ending the process there would skip the other hooks. So the hook replaces the
-two last steps that a process can take. Python flushes the standard streams at its very end, and exits with 120 if that
-fails, as `sys.exit` documents. A child that `multiprocessing` has forked calls `os._exit` instead.
+An exit hook cannot set the status, and ending the process there would skip the other hooks and lose what the program's
+files still buffer. So the hook changes the last steps of the process. Python exits with 120 if it cannot flush a
+standard stream at its end, as `sys.exit` documents. It clears `sys` after the program's modules, whose files are closed
+by then. A child that `multiprocessing` has forked calls `os._exit` instead.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ import contextlib
 import os
 import signal
 import sys
+from collections.abc import Callable
 from typing import Any, NoReturn, TextIO
 
 LOSS_STATUS = 120
@@ -23,8 +25,8 @@ is_terminated = False
 _exit = os._exit
 
 
-class _LastFlush:
-    """A stream that works as before, except that the interpreter's last flush sets the status after it has written."""
+class _FailsLastFlush:
+    """A stream that works as before, except that the interpreter's last flush fails after it has written."""
 
     def __init__(self, stream: TextIO) -> None:
         self._stream = stream
@@ -33,13 +35,16 @@ class _LastFlush:
         return getattr(self._stream, name)
 
     def flush(self) -> None:
-        try:
-            self._stream.flush()
-        finally:
-            if sys.is_finalizing() and is_terminated:
-                end_by_sigterm()
-        if sys.is_finalizing() and losses:
+        self._stream.flush()
+        if sys.is_finalizing():
             raise OSError("records were not delivered")
+
+
+class _SignalsWhenCleared:
+    """Ends the process by SIGTERM when the interpreter clears `sys`. Python has removed its signal handlers by then."""
+
+    def __del__(self, send: Callable[[int], None] = signal.raise_signal, number: int = signal.SIGTERM) -> None:
+        send(number)
 
 
 def _exit_child(status: int) -> NoReturn:
@@ -58,7 +63,11 @@ def end_by_sigterm() -> NoReturn:
 
 def set_at_end() -> None:
     """Has the process end as the module says. An exception that ends the program keeps its status. For an exit hook."""
-    if is_terminated or (losses and not hasattr(sys, "last_value")):
+    if is_terminated:
+        os._exit = _exit_child
+        if not hasattr(sys, "zbroker_end"):
+            vars(sys)["zbroker_end"] = _SignalsWhenCleared()
+    elif losses and not hasattr(sys, "last_value"):
         os._exit = _exit_child
         if sys.stderr is not None:
-            sys.stderr = _LastFlush(sys.stderr)
+            sys.stderr = _FailsLastFlush(sys.stderr)

@@ -24,3 +24,21 @@ def signal_main_thread(number: int) -> None:
         signal.raise_signal(number)
     else:
         signal.pthread_kill(threading.main_thread().ident or 0, number)
+
+
+def has_default_action(number: int) -> bool:
+    """Returns whether nothing has taken a signal. `signal.getsignal` misses a native library's handler, as of ROS."""
+    if signal.getsignal(number) is not signal.SIG_DFL:
+        return False
+    try:
+        import ctypes  # a small build of Python may lack it
+
+        return ctypes.PYFUNCTYPE(ctypes.c_void_p, ctypes.c_int)(("PyOS_getsig", ctypes.pythonapi))(number) is None
+    except (ImportError, AttributeError):
+        return True
+
+
+def end_process_after(seconds: float) -> None:
+    """Has the system send SIGALRM later. That also ends a process in which Python runs no thread any more."""
+    if sys.platform != "win32":
+        signal.setitimer(signal.ITIMER_REAL, seconds)
