@@ -348,3 +348,13 @@ def test_a_view_keeps_the_zone_of_its_first_start(site, first):
     assert run_in(first, DAILY) == [{"day": "2026-03-03", "n": 1}]
     site.send({"n": 2}, at=1772481600000)
     assert run_in("America/New_York", f"{DAILY} -- edited") == [{"day": "2026-03-03", "n": 3}]
+
+
+def test_the_group_of_a_view_cannot_be_reset(site):
+    site.create()
+    site.send({"n": 1}, at=TODAY - DAY)
+    site.refresh(DAILY, each="day")
+    before = site.admin.describe_group(site.v).offsets
+    said = CommandLine()(f"group reset {site.v} --to earliest --yes", status=1)
+    assert f"`zbroker group delete {site.v}`" in said
+    assert site.admin.describe_group(site.v).offsets == before

@@ -312,9 +312,10 @@ def test_a_views_commits_are_not_logged_as_changes_but_a_reset_is(tmp_path):
         node.start(PATIENCE)
         admin.create_topic("t", retention="forever")
         CommandLine()(f"view run v 'select count(*) from t' --until-end --servers {node.servers} --key {node.key}")
-        admin.reset_group("v", "earliest", ["t"])
         admin.delete_group("v")
-        wait_until(lambda: "delete_group" in node.said())
+        admin.reset_group("v", "earliest", ["t"])
+        admin.delete_topic("t")
+        wait_until(lambda: "delete_topic" in node.said())
         assert node.said().count("commit_offsets") == 1
 
 

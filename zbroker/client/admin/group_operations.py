@@ -47,6 +47,7 @@ from zbroker.errors import (
 )
 from zbroker.protocol import messages
 from zbroker.protocol.added_partitions import first_added_of, parse_mark
+from zbroker.protocol.view_notes import is_final_rows_note, is_view_note
 from zbroker.shared.lag import lag_and_deleted
 from zbroker.shared.security.rights import forbidden
 from zbroker.shared.topics import GROUPS_TOPIC
@@ -119,7 +120,7 @@ def group_description(
 
 async def reset_group(name: str, to: ResetTarget, topics: TopicsOrPartitions, dry_run: bool) -> list[OffsetChange]:
     """See `Admin.reset_group`."""
-    offsets = await _offsets_without_members(name, missing_ok=topics is not None, refuses_apps=True)
+    offsets = await _offsets_without_members(name, missing_ok=topics is not None, is_reset=True)
     committed = _by_partition(offsets)
     partitions = await _select_partitions(offsets, topics, to)
     targets = await _target_offsets(partitions, to, committed)
@@ -180,7 +181,7 @@ def _added_partitions(
 
 
 async def _offsets_without_members(
-    name: str, *, missing_ok: bool, refuses_apps: bool = False
+    name: str, *, missing_ok: bool, is_reset: bool = False
 ) -> list[messages.GroupOffset]:
     """Returns a group's committed offsets. Raises `GroupNotEmpty` if it has members."""
     try:
@@ -189,10 +190,15 @@ async def _offsets_without_members(
         if missing_ok:
             return []
         raise
-    if refuses_apps and any(one.metadata in APP_NOTES for one in reply.offsets):
+    if is_reset and any(one.metadata in APP_NOTES for one in reply.offsets):
         raise InvalidRequest(
             f"group {name!r} belongs to a stream app, which keeps its positions itself and would not notice; "
             f"`{command_line('app reset', name)}` makes the app begin again"
+        )
+    if is_reset and any(is_view_note(one.metadata) or is_final_rows_note(one.metadata) for one in reply.offsets):
+        raise InvalidRequest(
+            f"group {name!r} belongs to a view, which would lose its SQL and its final rows, and would stop; to "
+            f"compute all rows again from the records that are left, run `{command_line('group delete', name)}`"
         )
     if reply.members:
         who = ", ".join(
