@@ -82,7 +82,7 @@ class Events(msgspec.Struct):
         times: event times, in ms since the epoch.
         watermarks: the highest event time that each event's input partition had reached with the event. It decides
             whether the event is late, so that the decision does not depend on how fast the input is read. None: no
-            event is behind an earlier one.
+            event is behind an earlier one. `END_OF_TIME`: the event is from the future, and has moved no clock.
         unchanged: whether the values are still those of `Origin.value`, so that these bytes can be sent on.
         isolated: whether each event is all that its origin has caused so far. If it fails, nothing has to be undone.
         headers: only for the sink, if they differ from those of the origins (`task.row_headers`).
@@ -132,6 +132,10 @@ class Events(msgspec.Struct):
         """Returns the events whose origins pass a test."""
         indexes = [index for index, origin in enumerate(self.origins) if test(origin)]
         return self if len(indexes) == len(self) else self.take(indexes)
+
+    def is_future(self, index: int) -> bool:
+        """Returns whether an event's time was more than `future` ahead of the broker's clock at its arrival."""
+        return self.watermarks is not None and self.watermarks[index] == END_OF_TIME
 
     def origin_to_store(self, index: int, packed: bytes) -> Origin:
         """Returns the origin of an event that is to wait in the state, with its packed value and its watermark."""

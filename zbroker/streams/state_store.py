@@ -247,10 +247,14 @@ class TimeIndex:
         self.earliest = self.split(following[0])[0] if following else END_OF_TIME
         return due[:limit]
 
-    def heads_after(self, time: int, length: int) -> list[bytes]:
-        """Returns in order how the keys after a time begin, up to `length` bytes of the rest. Some may be deleted."""
+    def heads_between(self, time: int, until: int, length: int) -> list[bytes]:
+        """Returns in order how the keys after one time and up to another begin. Some may be deleted.
+
+        Args:
+            length: how many bytes of the rest a head has.
+        """
         store = self._store
-        low, high = self._prefix + time_bytes(time + 1), self._prefix + b"\xff"
+        low, high = self._prefix + time_bytes(time + 1), self._prefix + time_bytes(until + 1)
         size = len(low) + length
         heads = {key[:size] for key in store.values if low <= key < high}
         while first := store.committed_keys(low, high, 1):  # one look for each head, whatever the number of its keys

@@ -255,6 +255,11 @@ class Pipeline(msgspec.Struct, eq=False):
         return [planned.source for stage in self.stages for planned in stage.inputs if planned.source is not None]
 
     @property
+    def steps(self) -> list[Step]:
+        """The steps of all stages."""
+        return [planned.step for stage in self.stages for planned in stage.steps]
+
+    @property
     def outputs(self) -> set[str]:
         """The application's topics that the pipeline writes."""
         return {topic for stage in self.stages for topic in stage.outputs if not is_app_topic(topic)}

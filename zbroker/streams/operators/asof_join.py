@@ -17,6 +17,7 @@ key in the store               value
 `l` …                          `Rows` by serial: `Origin.result` and origin of each left record
 `c` …                          `Rows` by `Origin.result`: the versions that may be corrected
 `P` …                          the `PairedRecords`, which are the join's history
+`F` …                          the `FutureWindows`, for the waiting left records
 `h`                            as in `row_history`
 ============================== ===============================================================
 
@@ -32,11 +33,12 @@ from zbroker.streams.codec import new_packer, unpack
 from zbroker.streams.events import END_OF_TIME, NO_TIME, Events, Origin, apply, decode_origin
 from zbroker.streams.operators.base import Context, KeyedOperator, Links, StepPlan, require_keys
 from zbroker.streams.operators.corrections import Rows, append_withdrawal
+from zbroker.streams.operators.future import BEYOND_FUTURE, FutureWindows
 from zbroker.streams.operators.history import BEYOND_HISTORY
 from zbroker.streams.operators.join import LEFT, Pair
 from zbroker.streams.operators.key_clocks import is_unset
 from zbroker.streams.operators.paired_records import LeftRecord, PairedRecords
-from zbroker.streams.operators.row_history import note_history
+from zbroker.streams.operators.row_history import ENTRY_BYTES, note_history
 from zbroker.streams.state_store import Series, TimeIndex
 
 _PACKED_NONE = new_packer()(None)
@@ -69,6 +71,7 @@ class AsOfJoin(KeyedOperator):
         self._paired_keys = TimeIndex(self.store, prefix + b"y")
         self._has_history = self.plan.rule == "history"
         self._paired = PairedRecords(self.store, prefix + b"P", self.plan.budget)
+        self._future = FutureWindows(context, prefix)
         self._unindexed = b""
         if self._ttl is not None and self.plan.lacks_expiry_index:
             self._unindexed = self.store.get(prefix + b"w")
@@ -91,23 +94,25 @@ class AsOfJoin(KeyedOperator):
         if self.plan.follows_window and self.plan.has_early_results:
             self.context.warn(_TIMES_ARE_OLD)
         packed = apply(new_packer(), events.values, events.origins)
-        if side == LEFT:
-            self.context.report_late(events.take(self._hold(events, packed)), self._late)
-            return
-        for why, late in self._keep(events, packed).items():
+        refused = self._hold(events, packed) if side == LEFT else self._keep(events, packed)
+        for why, late in refused.items():
             self.context.report_late(events.take(late), self._late, why)
 
-    def _hold(self, events: Events, packed: list[bytes]) -> list[int]:
-        """Stores left records. Returns those that are from the future, or older than the versions that are kept."""
-        serials, late = self._serial_numbers(len(events)), []
+    def _hold(self, events: Events, packed: list[bytes]) -> dict[str | None, list[int]]:
+        """Stores left records. Returns by the cause those that are older than the kept versions, or find no room."""
+        serials = self._serial_numbers(len(events))
+        late: dict[str | None, list[int]] = {}
         for index, (key, time, watermark) in enumerate(
             zip(events.keys, events.times, self._watermarks(events), strict=True)
         ):
-            if watermark == END_OF_TIME or (
-                self._ttl is not None and self._expiry_of(time) + self.lateness <= watermark
-            ):
-                late.append(index)
+            if self._ttl is not None and self._expiry_of(time) + self.lateness <= watermark:
+                late.setdefault(None, []).append(index)
                 continue
+            if events.is_future(index):
+                arrival, size = events.origins[index].append_time, ENTRY_BYTES + len(key) + len(packed[index])
+                if not self._future.admit(key, [time], arrival, serials[index], size):
+                    late.setdefault(BEYOND_FUTURE, []).append(index)
+                    continue
             origin = events.origin_to_store(index, packed[index])
             if self.lateness:
                 origin = msgspec.structs.replace(origin, result=serials[index] + self.plan.place)
@@ -122,10 +127,10 @@ class AsOfJoin(KeyedOperator):
         """The watermark from which `ttl` makes left records of a time late."""
         return time + (self._ttl or 0) + self.grace + 1
 
-    def _keep(self, events: Events, packed: list[bytes]) -> dict[str, list[int]]:
+    def _keep(self, events: Events, packed: list[bytes]) -> dict[str | None, list[int]]:
         """Stores versions. Returns by the cause those that final results lack; they count for all later results."""
         store = self.store
-        late: dict[str, list[int]] = {}
+        late: dict[str | None, list[int]] = {}
         self._tally.on_right(events.keys[0], self.watermark)
         forgotten = store.get(self.prefix + b"f") or NO_TIME
         store.load(self.prefix + b"e" + key for key in events.keys)
@@ -218,6 +223,7 @@ class AsOfJoin(KeyedOperator):
         done += self._clean_up(limit - done)
         for rows in (self._lefts, self._named_versions):
             done += len(rows.expire(self.watermark - self.lateness, limit - done))
+        done += self._future.release(self.watermark, limit - done)
         done += self._index_former_keys(limit - done)
         return done + self._forget_keys(limit - done)
 

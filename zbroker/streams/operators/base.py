@@ -7,6 +7,7 @@ A stage is a tree of operators, with the inputs as its leaves. In each transacti
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from itertools import repeat
 from typing import Any, Final, Literal, NamedTuple, Protocol
 
 import msgspec
@@ -200,8 +201,12 @@ class WindowPace(Protocol):
     def last_times(self) -> dict[bytes, int]:
         """Returns the time of each key's last record in this transaction."""
 
-    def closing_early(self, index: TimeIndex, reached: int, lag: int, limit: int) -> list[bytes]:
-        """Returns the keys of an index whose windows emit although they close after `reached`."""
+    def closing_early(self, index: TimeIndex, reached: int, lag: int, reach: int, limit: int) -> list[bytes]:
+        """Returns the keys of an index whose windows emit although they close after `reached`.
+
+        Args:
+            reach: the most ms from a record's time to the closing of its windows.
+        """
 
 
 class Links(NamedTuple):
@@ -225,13 +230,14 @@ class Operator:
         prefix: the beginning of this operator's keys in the store.
         emit: passes events to the next operator.
         watermark: the event time up to which the operator's input is complete.
+        input_watermark: the same, without the time that the operator has skipped at the end of the input.
         index: the operator's work that waits for the watermark, if it has such work.
         is_input_idle: whether no event comes here until the task gets further input, which is idle.
         is_waiting: whether an earlier operator has left work that is due.
     """
 
     is_input_idle = is_waiting = False
-    watermark = NO_TIME
+    watermark = input_watermark = NO_TIME
     index: TimeIndex | None = None
 
     def __init__(self, plan: StepPlan) -> None:
@@ -448,12 +454,13 @@ class KeyedOperator(Operator):
         own = self.watermark
         if events.watermarks is None:
             return [own] * len(events)
-        return [watermark if watermark > own else own for watermark in events.watermarks]
+        return [watermark if own < watermark < END_OF_TIME else own for watermark in events.watermarks]
 
     def _moments(self, events: Events) -> list[int]:
         """For each event, how far event time has got with it. For one from the future, that is the broker's time."""
-        rows = zip(events.times, self._watermarks(events), events.origins, strict=True)
-        return [origin.append_time if mark == END_OF_TIME else max(time, mark) for time, mark, origin in rows]
+        own = self.watermark
+        rows = zip(events.times, events.watermarks or repeat(own), events.origins, strict=False)
+        return [origin.append_time if mark == END_OF_TIME else max(time, mark, own) for time, mark, origin in rows]
 
     def _serial_numbers(self, count: int) -> list[bytes]:
         """Growing numbers of 8 bytes that tell stored records with the same time apart."""

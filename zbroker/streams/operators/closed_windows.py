@@ -59,13 +59,13 @@ class ClosedWindows:
             self._store.put(self._prefix + b"t" + window, kept)
             self._store.insert(self._prefix + b"R" + window, True)
 
-    def close(self, windows: list[bytes], accumulators: Iterable[Accumulators | Exception]) -> None:
-        """Stores windows. A window that has failed or cannot be stored is gone."""
+    def close(self, windows: list[bytes], accumulators: Iterable[Accumulators | Exception | None]) -> None:
+        """Stores windows. A window without accumulators, or whose accumulators cannot be stored, is gone."""
         pack = new_packer()
         entries = {}
         for window, kept in zip(windows, accumulators, strict=True):
             try:
-                entries[_entry_name(window)] = b"" if isinstance(kept, Exception) else pack(kept)
+                entries[_entry_name(window)] = b"" if kept is None or isinstance(kept, Exception) else pack(kept)
             except (SerializationError, ValueError):
                 entries[_entry_name(window)] = b""
         self.history.update(entries)

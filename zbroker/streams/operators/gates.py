@@ -11,7 +11,7 @@ from zbroker.streams.operators.key_clocks import UNSET_CLOCK_MAX, is_unset
 
 
 class Gate:
-    """Refuses only impossible times: those beyond `future`, and those of a clock that was never set.
+    """Refuses only the times of a clock that was never set.
 
     Attributes:
         why: the cause for which the gate refuses other records, if that is not the watermark.
@@ -25,13 +25,10 @@ class Gate:
         Args:
             earliest: the earliest time of the events.
         """
-        if earliest >= UNSET_CLOCK_MAX and END_OF_TIME not in (events.watermarks or ()):
+        if earliest >= UNSET_CLOCK_MAX:
             return None
         rows = zip(events.times, events.watermarks or repeat(NO_TIME), strict=False)
-        return [
-            END_OF_TIME if mark == END_OF_TIME or is_unset(time, max(mark, watermark)) else NO_TIME
-            for time, mark in rows
-        ]
+        return [END_OF_TIME if is_unset(time, max(mark, watermark)) else NO_TIME for time, mark in rows]
 
     def clean_up(self, _limit: int, /) -> int:
         """Deletes up to so many rows that are not needed. Returns their number."""
@@ -48,7 +45,7 @@ class SharedGate(Gate):
         lateness = self._lateness
         if events.watermarks is None:
             return None if watermark - lateness <= earliest else [watermark - lateness] * len(events)
-        return [(mark if mark > watermark else watermark) - lateness for mark in events.watermarks]
+        return [(mark if watermark < mark < END_OF_TIME else watermark) - lateness for mark in events.watermarks]
 
 
 STEP_MAX = HOUR
@@ -108,7 +105,7 @@ class KeyGate(Gate):
         rows = self.rows(events.keys)
         plain_step, merge_wait = self._plain_step, self._merge_wait
         for index, (row, time) in enumerate(zip(map(rows.__getitem__, events.keys), events.times, strict=True)):
-            if limits[index] == END_OF_TIME:
+            if limits[index] == END_OF_TIME or events.is_future(index):
                 continue
             passed = self._settled(row, events.origins[index].append_time) if merge_wait else row[CLOCK]
             step = time - row[CLOCK]

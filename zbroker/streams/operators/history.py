@@ -76,6 +76,7 @@ class History:
 
     Attributes:
         horizon: the highest limit of any key. No later entry has been dropped.
+        extra: bytes beyond the budget, for entries that have a budget of their own (`future`).
     """
 
     def __init__(
@@ -84,6 +85,7 @@ class History:
         self._store = store
         self._prefix = prefix
         self._budget = budget
+        self.extra = 0
         self._recent = Blocks(store, prefix + b"r", weigh)
         self._edges = Blocks(store, prefix + b"e")
         self.horizon: int
@@ -157,7 +159,7 @@ class History:
 
     def is_full(self, until: int) -> bool:
         """Returns whether `discard` has work."""
-        is_too_large = self._recent.size > self._budget.size and self._recent.count > self._budget.entries
+        is_too_large = self._recent.size > self._budget.size + self.extra and self._recent.count > self._budget.entries
         return (is_too_large and self._earliest <= until) or self._keys > self._budget.keys
 
     def discard(self, until: int, most: int) -> tuple[int, list[Entry]]:
@@ -177,7 +179,7 @@ class History:
     def _take_earliest(self, until: int, most: int) -> list[Entry]:
         """Removes the earliest entries from the budget, and returns them."""
         recent = self._recent
-        surplus = recent.size - self._budget.size + self._budget.size // SPARE_SHARE
+        surplus = recent.size - self.extra - self._budget.size + self._budget.size // SPARE_SHARE
         border = time_bytes(until + 1)
         taken: list[Entry] = []
         for block in recent.blocks_from(b""):

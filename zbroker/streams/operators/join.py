@@ -29,7 +29,9 @@ from zbroker.streams.codec import new_packer, unpack
 from zbroker.streams.events import END_OF_TIME, NO_TIME, Events, Origin, apply
 from zbroker.streams.operators.base import Context, Links, StepPlan, require_keys
 from zbroker.streams.operators.corrections import append_withdrawal
-from zbroker.streams.operators.row_history import Entry, RowHistoryOperator, is_impossible
+from zbroker.streams.operators.future import BEYOND_FUTURE
+from zbroker.streams.operators.key_clocks import is_unset
+from zbroker.streams.operators.row_history import ENTRY_BYTES, Entry, RowHistoryOperator
 from zbroker.streams.state_store import time_at, time_bytes
 
 LEFT, RIGHT = 0, 1
@@ -111,11 +113,17 @@ class StreamJoin(RowHistoryOperator):
             serials = list(map(_marked, serials, events.origins))
         results = Events()
         late: dict[int, None] = {}
+        too_many = []
         for index, (key, time, origin) in enumerate(zip(events.keys, events.times, events.origins, strict=True)):
             is_behind = time + ahead + grace + self.lateness < watermarks[index]
             if is_behind and not self._history_takes(key, side, time, watermarks[index]):
                 late[index] = None
                 continue
+            if events.is_future(index):
+                size = ENTRY_BYTES + 2 * (len(self._group(side, key)) + 16) + len(packed[index])
+                if not self._future.admit(key, [time], origin.append_time, serials[index], size):
+                    too_many.append(index)
+                    continue
             matches = self._find(self._group(1 - side, key), time - back, time + ahead)
             if matches:
                 self._tally.has_matched = True
@@ -142,11 +150,12 @@ class StreamJoin(RowHistoryOperator):
                 place = [origin.topic, origin.partition, origin.offset, [list(header) for header in origin.headers]]
                 self.store.insert(self._unmatched_key(own), place)
         self.context.report_late(events.take(list(late)), self._late, self._why_late)
+        self.context.report_late(events.take(too_many), self._late, BEYOND_FUTURE)
         self.emit(results)
 
     def _history_takes(self, key: bytes, side: int, time: int, watermark: int) -> bool:
         """Returns whether the join still has all matches of a record that the watermark has passed."""
-        if not self.has_history or is_impossible(time, watermark):
+        if not self.has_history or is_unset(time, watermark):
             return False
         first_expiry = time - self._window.reach(side)[0] + self._lifetime
         if first_expiry > self._totals.horizon:

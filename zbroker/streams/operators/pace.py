@@ -67,9 +67,9 @@ class Pace:
         self._unread.clear()
         self._last_times.clear()
 
-    def closing_early(self, index: TimeIndex, reached: int, lag: int, limit: int) -> list[bytes]:
+    def closing_early(self, index: TimeIndex, reached: int, lag: int, reach: int, limit: int) -> list[bytes]:
         """Returns up to `limit` keys of an index, in order, whose windows emit although they close after `reached`."""
-        found = self.uploads.closing_early(index, reached, lag, limit) if self.uploads.ended else []
+        found = self.uploads.closing_early(index, reached, lag, reach, limit) if self.uploads.ended else []
         if index.earliest <= self.watermark - lag and len(found) < limit:
             found += self._passed_by_keys(index, reached, lag)[: limit - len(found)]
         return sorted(set(found))
@@ -80,7 +80,7 @@ class Pace:
         if not passed:
             return []
         candidates = []
-        for window in index.heads_after(reached, 8):
+        for window in index.heads_between(reached, max(passed.values()), 8):
             closes = index.split(window)[0]
             candidates += [window + key for key, time in passed.items() if time >= closes]
         self._store.load(candidates)

@@ -11,6 +11,7 @@ key in the store   value
 `x` time, rest     the size of a row within the budget; True if it was stored without a history
 `w` time, rest     the size of a row of an edge
 `h`                `_Totals`
+`F` …              the `FutureWindows`
 ================== ================================================================================
 """
 
@@ -21,8 +22,8 @@ import msgspec
 from zbroker.streams.events import END_OF_TIME, NO_TIME
 from zbroker.streams.operators.base import Context, KeyedOperator, Links
 from zbroker.streams.operators.blocks import ROW_BYTES
+from zbroker.streams.operators.future import FutureWindows
 from zbroker.streams.operators.history import BEYOND_HISTORY, SPARE_SHARE
-from zbroker.streams.operators.key_clocks import is_unset
 from zbroker.streams.state_store import StateStore, TimeIndex, time_bytes
 
 EDGES_BYTES = 32 << 20
@@ -66,11 +67,6 @@ def note_history(store: StateStore, prefix: bytes, *, has_history: bool) -> None
     store.put(prefix + b"h", list(msgspec.structs.astuple(_Totals(floor=NO_TIME))) if has_history else None)
 
 
-def is_impossible(time: int, watermark: int) -> bool:
-    """Returns whether an event is from the future or from an unset clock, given its entry of `Events.watermarks`."""
-    return watermark == END_OF_TIME or is_unset(time, watermark)
-
-
 class RowHistoryOperator(KeyedOperator):
     """An operator whose expired rows stay within a budget.
 
@@ -82,6 +78,7 @@ class RowHistoryOperator(KeyedOperator):
         super().open(context, prefix, links)
         self.has_history = self.plan.rule == "history"
         self._edges = TimeIndex(self.store, prefix + b"w")
+        self._future = FutureWindows(context, prefix)
         self._totals = _stored_totals(self.store, prefix)
         if not self.has_history:
             self._totals.floor = None
@@ -130,8 +127,13 @@ class RowHistoryOperator(KeyedOperator):
         return min(self.expiry.earliest, self._edges.earliest) + self.lateness <= self.watermark
 
     @property
+    def _room(self) -> int:
+        """The bytes for rows. Those from the future must not push out other rows."""
+        return self.context.history + self._future.size
+
+    @property
     def _is_over_budget(self) -> bool:
-        return self._totals.size > self.context.history and self.expiry.earliest <= self.watermark
+        return self._totals.size > self._room and self.expiry.earliest <= self.watermark
 
     def _clean_up(self, limit: int) -> int:
         totals = self._totals
@@ -141,6 +143,7 @@ class RowHistoryOperator(KeyedOperator):
         else:
             done = self._drop_expired(self._edges, limit)
             done += self._drop_expired(self.expiry, limit - done)
+        done += self._future.release(self.watermark, limit - done)
         is_needed = self.has_history or totals.size or totals.edges_size
         self.store.put(self.prefix + b"h", list(msgspec.structs.astuple(totals)) if is_needed else None)
         return done
@@ -163,7 +166,7 @@ class RowHistoryOperator(KeyedOperator):
         if limit <= 0 or not self._is_over_budget:
             return 0
         totals = self._totals
-        leaving = self._take_surplus(self.expiry, totals.size, self.context.history, limit)
+        leaving = self._take_surplus(self.expiry, totals.size, self._room, limit)
         if not leaving:
             return 0
         entries = list(map(self.expiry.split, leaving))

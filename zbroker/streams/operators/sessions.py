@@ -35,7 +35,9 @@ from zbroker.streams.operators.aggregation import Window, WindowAggregation
 from zbroker.streams.operators.base import Context, KeyedOperator, Links, StepPlan
 from zbroker.streams.operators.blocks import ROW_BYTES
 from zbroker.streams.operators.columns import Accumulators
-from zbroker.streams.operators.row_history import Entry, RowHistoryOperator, is_impossible
+from zbroker.streams.operators.future import BEYOND_FUTURE
+from zbroker.streams.operators.key_clocks import is_unset
+from zbroker.streams.operators.row_history import Entry, RowHistoryOperator
 from zbroker.streams.state_store import LocalStore, Series, StateStore
 from zbroker.streams.windows import SessionWindows
 
@@ -77,7 +79,7 @@ class SessionAggregation(RowHistoryOperator, WindowAggregation):
 
     def process(self, events: Events, _side: int) -> None:
         self._load(events)
-        late = []
+        late, too_many = [], []
         columns = [column.items for column in self.aggregates.columns(events, self.context.warn_for_pipeline)]
         rows = zip(events.keys, events.times, self._watermarks(events), *columns, strict=True)
         last_closed = self._totals.latest - self._lifetime if self.has_history else NO_TIME
@@ -94,6 +96,10 @@ class SessionAggregation(RowHistoryOperator, WindowAggregation):
             if time < passed and self._is_late(key, time, watermark, absorbed, near):
                 late.append(index)
                 continue
+            is_new_ahead = not absorbed and events.is_future(index)
+            if is_new_ahead and not self._future.admit(key, [time], events.origins[index].append_time):
+                too_many.append(index)
+                continue
             kept = self._combine([session[2] for session in absorbed], items, events.origins[index])
             session = [min(time, absorbed[0][0]), max(end, absorbed[-1][1]), kept] if absorbed else [time, end, kept]
             for former in absorbed:
@@ -103,6 +109,7 @@ class SessionAggregation(RowHistoryOperator, WindowAggregation):
                 self._reopen(key, closed)
             self._replace(key, newest, still_open, session)
         self.context.report_late(events.take(late), self._late, self._why_late)
+        self.context.report_late(events.take(too_many), self._late, BEYOND_FUTURE)
 
     def _closed_between(self, key: bytes, start: int, end: int) -> list[Session]:
         """Returns a key's closed sessions that overlap the time of one gap."""
@@ -115,7 +122,7 @@ class SessionAggregation(RowHistoryOperator, WindowAggregation):
 
     def _is_late(self, key: bytes, time: int, watermark: int, absorbed: list[Session], near: list[Session]) -> bool:
         """Returns whether to refuse a record that the watermark has passed. `near` has the open sessions around it."""
-        if is_impossible(time, watermark):
+        if is_unset(time, watermark):
             return True
         if absorbed and absorbed[0][0] <= time:
             return False

@@ -14,6 +14,7 @@ key in the store               value
 `K`                            True: closed windows are kept
 `M` …                          the log of the `members`
 `G` …                          the clocks of a `KeyGate`
+`F` …                          the `FutureWindows`
 ============================== ==================================================================================
 
 A transaction may take several of these steps. Only the shared clock without a lateness keeps no closed windows.
@@ -34,8 +35,10 @@ gone     a record                                     same     the record is lat
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from itertools import groupby, repeat
+from operator import itemgetter
 from typing import Any, NamedTuple
 
 from zbroker.streams.aggregates import Aggregate
@@ -46,6 +49,7 @@ from zbroker.streams.operators.base import FLUSH, Context, Links, StepPlan, requ
 from zbroker.streams.operators.closed_windows import ClosedWindows
 from zbroker.streams.operators.columns import Accumulators
 from zbroker.streams.operators.former_members import FormerMembers
+from zbroker.streams.operators.future import BEYOND_FUTURE, FutureWindows
 from zbroker.streams.operators.gates import Gate, KeyGate, SharedGate
 from zbroker.streams.operators.history import BEYOND_HISTORY, Entry, key_of
 from zbroker.streams.operators.members import Group, is_empty, split_by_names
@@ -102,6 +106,8 @@ class TimeWindowAggregation(WindowAggregation):
         self._waiting = WaitingWindows(context, prefix, patience)
         self.members = self._open_members(self._late)
         self.closed = ClosedWindows(self.store, prefix, self.plan.budget, self._weigh_sets if self._set_slots else None)
+        self._future = FutureWindows(context, prefix)
+        self.closed.history.extra = self._future.size
         self._has_shared_clock = self.plan.rule == "shared"
         self._pace = None if self._has_shared_clock else links.pace
         self.gate = SharedGate(self.lateness) if self._has_shared_clock else Gate()
@@ -128,6 +134,8 @@ class TimeWindowAggregation(WindowAggregation):
                 self._take_members(named)
             if not events.values:
                 return
+        if END_OF_TIME in (events.watermarks or ()) and not (events := self._admit_future(events)):
+            return
         kinds = set(map(type, events.values))
         if Partial not in kinds or len(kinds) == 1:
             self._process(events, are_partial=Partial in kinds)
@@ -135,13 +143,27 @@ class TimeWindowAggregation(WindowAggregation):
         for are_partial, indexes in groupby(range(len(events)), lambda index: type(events.values[index]) is Partial):
             self._process(events.take(list(indexes)), are_partial=are_partial)
 
+    def _admit_future(self, events: Events) -> Events:
+        """Returns the events without those from the future whose windows exceed their budget, which are late."""
+        admitted, late = [], []
+        counted: set[tuple[bytes, int]] = set()
+        for index, (key, time, origin) in enumerate(zip(events.keys, events.times, events.origins, strict=True)):
+            if events.is_future(index) and (key, (pane := self._windows.pane(time)).start) not in counted:
+                if not self._future.admit(key, pane.starts, origin.append_time):
+                    late.append(index)
+                    continue
+                counted.add((key, pane.start))
+            admitted.append(index)
+        self._report_late(events, late, BEYOND_FUTURE)
+        return events.take(admitted) if late else events
+
     def _process(self, events: Events, *, are_partial: bool) -> None:
         times = sorted(events.times)  # faster than `min` and `max`, since most times are in order
         self._watch(events, times)
         limits = self.gate.limits(events, times[0], self.watermark, self.plan.lag)
         keys, indexes, panes, refused, gone = self._route(events, times, limits, fills_panes=self._fills_panes)
         self._report_late(events, refused, self.gate.why)
-        self._report_late(events, gone, BEYOND_HISTORY)
+        self._report_late(events, gone, None if self._stays_closed else BEYOND_HISTORY)
         if not keys:
             return
         if refused or gone or len(keys) > len(events):
@@ -306,7 +328,7 @@ class TimeWindowAggregation(WindowAggregation):
         due = super()._take_due(until, limit)
         if self._pace is not None and not self._changes and until != FLUSH:
             room = 0 if self.is_waiting else limit - len(due)
-            due += self._pace.closing_early(self.index, self.watermark, self.plan.lag, room)
+            due += self._pace.closing_early(self.index, self.watermark, self.plan.lag, reach_of(self._windows), room)
         self._closing = due
         return due
 
@@ -359,19 +381,42 @@ class TimeWindowAggregation(WindowAggregation):
     def _close(self, windows: list[Window]) -> None:
         if not windows:
             return
-        # With the shared clock, a window that the end of the input has closed stays closed in the next run.
+        accumulators: list[Accumulators | Exception | None] = [window[3] for window in windows]
         if self._has_shared_clock and not (self.plan.follows_window and self.lateness):
-            self.watermark = max(self.watermark, windows[-1][2] + self.grace)
+            self._keep_closed(windows, accumulators)
         if self._panes.exist:
             self._panes.delete_behind(windows)
         if self.closed.are_kept:
             self.store.values.update(dict.fromkeys(self._marks(self._closing, self.closed.history.latest).values()))
             at = len(self.prefix) + 1
-            self.closed.close([stored[at:] for stored in self._closing], [window[3] for window in windows])
+            self.closed.close([stored[at:] for stored in self._closing], accumulators)
         elif self._set_slots:
             for *_, kept in windows:
                 assert not isinstance(kept, Exception)  # sets have no panes
                 self.drop(kept)
+
+    @property
+    def _stays_closed(self) -> bool:
+        """Whether no window gives a second result."""
+        return self._has_shared_clock and not self.lateness
+
+    def _keep_closed(self, windows: list[Window], accumulators: list[Accumulators | Exception | None]) -> None:
+        """Keeps the windows that the end of the input has closed from opening in the next run of the shared clock.
+
+        The watermark passes those that have begun. It would also close other keys' windows if it passed those that only
+        a fast clock has reached. So these are stored without their `accumulators`, as gone.
+        """
+        passed = bisect_right(windows, self.watermark - self.grace, key=itemgetter(2))
+        begun = bisect_right(windows, self.input_watermark + self.plan.lag, passed, key=itemgetter(1))
+        if begun < len(windows) and self._stays_closed:
+            if not self.closed.are_kept:
+                self.closed.keep_after(self.watermark)
+            for number in range(begun, len(windows)):
+                if self._set_slots and isinstance(kept := accumulators[number], list):
+                    self.drop(kept)
+                accumulators[number] = None
+        if begun:
+            self.watermark = max(self.watermark, windows[begun - 1][2] + self.grace)
 
     # Making room ---
 
@@ -382,6 +427,8 @@ class TimeWindowAggregation(WindowAggregation):
 
     def _clean_up(self, limit: int) -> int:
         done = self.members.discard(self.final_until, limit, self.edit_groups)
+        done += self._future.release(self.watermark, limit - done)
+        self.closed.history.extra = self._future.size
         looked_at, dropped = self.closed.history.discard(self.watermark - self.lateness, limit - done)
         self.closed.history.save()
         for _, packed in dropped:
@@ -410,7 +457,7 @@ class TimeWindowAggregation(WindowAggregation):
         if key is None:
             scheduled = self.store.committed_keys(prefix + b"t", prefix + b"u", -1)
         else:
-            heads = TimeIndex(self.store, prefix + b"t").heads_after(NO_TIME, 8)
+            heads = TimeIndex(self.store, prefix + b"t").heads_between(NO_TIME, END_OF_TIME, 8)
             scheduled = [head + key for head in heads if self.store.get(head + key) is not None]
         former = FormerMembers(self.store, prefix, self.aggregates)
         found: dict[bytes, list[Any]] = {}

@@ -164,18 +164,21 @@ class Uploads:
             return None
         return max(0, max(ends, default=0) - self._timing.listened)
 
-    def closing_early(self, index: TimeIndex, watermark: int, lag: int, limit: int) -> list[bytes]:
+    def closing_early(self, index: TimeIndex, watermark: int, lag: int, reach: int, limit: int) -> list[bytes]:
         """Returns up to `limit` open windows of `ended` that are over, and plans a wake for those that remain.
 
         Args:
             index: an operator's windows, by closing time, start and key.
             watermark: the operator's watermark, which closes the windows up to that time.
             lag: the operator's `lag`.
+            reach: the most ms from a record's time to the closing of its windows.
         """
         present = self._timing.read_until - lag
         keys = self.ended
         found: list[bytes] = []
-        for window in index.heads_after(watermark, len(time_bytes(0))):
+        # There may be very many windows beyond `future`, and none of them is from an upload.
+        until = self._timing.read_until + self._timing.future + reach
+        for window in index.heads_between(watermark, until, len(time_bytes(0))):
             self._store.load(window + key for key in keys)
             owners = [key for key in keys if self._store.values[window + key] is not None]
             wait = max(0, index.split(window)[0] - present)

@@ -40,7 +40,7 @@ class LateRecords:
         worst = wrong_clock = None
         for index, (time, mark) in enumerate(zip(events.times, marks, strict=True)):
             lateness = max(time, mark, watermark) - time
-            if fault := _clock_fault(time, mark, watermark):
+            if fault := _clock_fault(time, mark, watermark, why):
                 wrong_clock = index, fault
             elif lateness > self._lateness:
                 self._lateness = lateness
@@ -83,16 +83,16 @@ def _describe_dropped(events: Events, index: int, watermark: int, why: str | Non
     """Returns the name of a dropped record, and the cause."""
     time = events.times[index]
     mark = events.watermarks[index] if events.watermarks else NO_TIME
-    if fault := _clock_fault(time, mark, watermark):
+    if fault := _clock_fault(time, mark, watermark, why):
         return f"{_name(events, index)} {fault}; check the clock of its producer"
     cause = _why_late(time, max(time, mark), watermark, why)
     return f"{_name(events, index)} {cause}{_fast_clock(max(mark, watermark), events.origins[index])}"
 
 
-def _clock_fault(time: int, mark: int, watermark: int) -> str:
+def _clock_fault(time: int, mark: int, watermark: int, why: str | None) -> str:
     """Returns what is wrong with a late record's own clock, or empty text. `mark` is from `Events.watermarks`."""
     if mark == END_OF_TIME:
-        return "is too far in the future"
+        return "is too far in the future" + (f", and {why}" if why else "")
     if time < UNSET_CLOCK_MAX < max(mark, watermark) - time:
         return "is from a clock that was never set"
     return ""

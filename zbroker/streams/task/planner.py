@@ -32,6 +32,7 @@ class StagePlan(msgspec.Struct, frozen=True):
         rules, window_clocks: for `Progress.window_rules` and `Progress.window_clocks`.
         is_capped: whether the steps get the capped clock as their watermark.
         has_pace: whether the keys' own records may decide when windows emit (`operators.pace`).
+        has_timers: whether any stage of the pipeline has a timer or an alarm.
         counts_updates: whether the state began before format 6, with updates as records that it cannot take back.
     """
 
@@ -41,6 +42,7 @@ class StagePlan(msgspec.Struct, frozen=True):
     window_clocks: tuple[tuple[str, Clock], ...]
     is_capped: bool
     has_pace: bool
+    has_timers: bool
     counts_updates: bool
     warnings: tuple[str, ...]
 
@@ -126,8 +128,9 @@ def plan_stage(
         routes=routes_plan if _needs_routes(stage) else None,
         rules=time_rules,
         window_clocks=window_rules.clocks(stage, time_rules),
-        is_capped=window_rules.closes_by_capped_clock(stage, settings, rules),
+        is_capped=window_rules.closes_by_capped_clock(stage.pipeline, settings),
         has_pace=has_one_stage and any(rule != "shared" for rule in time_rules.values()),
+        has_timers=any(step.has_timers or step.is_alarm for step in stage.pipeline.steps),
         counts_updates=counts_updates,
         warnings=tuple(warnings),
     )

@@ -46,7 +46,7 @@ from zbroker.streams.task.rejected_keys import Unretried
 from zbroker.streams.task.scheduler import Host
 from zbroker.streams.task.sink import Sink
 from zbroker.streams.task.table_rows import TableReader
-from zbroker.streams.task.watermarks import Marker, Watermarks, spare_backfill
+from zbroker.streams.task.watermarks import Marker, Watermarks, cap_marks, spare_backfill
 from zbroker.streams.topology import SINK, Stage, StageInput
 
 TRANSACTION_SECONDS = 0.2
@@ -430,6 +430,8 @@ class Processor:
         if events.values and has_clock and self.watermarks.on_events(source.name, events):
             source.active_at = self._host.clock()
             spare_backfill(events, source.backfill_end)
+            if self.plan.is_capped:
+                cap_marks(events)
         return events
 
     def _pass_failed(self, source: Input, origin: Origin, *, decoded: bool) -> int:
@@ -467,6 +469,8 @@ class Processor:
                 else:
                     self.idle_at[name] = self._idle_marker_at[name] = -inf
         self._note_backfill()
+        if self.watermarks.follow_fast_clocks(has_timers=self.plan.has_timers):
+            progress.rest = None  # its promise has the former time
         ended = self._ended()
         flush = self._settings.until_end and len(ended) == len(progress.clocks)
         progress.watermark = max(progress.watermark, self.watermarks.least(ended))

@@ -136,6 +136,7 @@ class InputClock(msgspec.Struct, array_like=True):
         gained: ms that an earlier silence has added to `highest`.
         rested: seconds since a sender's last marker for which it is known to have had no input.
         present: the broker's time up to which the partition is read; `NO_TIME` if that is not known.
+        ahead_since: the arrival of the partition's first record from the future, if the task has had no other since.
     """
 
     highest: int = NO_TIME
@@ -147,6 +148,7 @@ class InputClock(msgspec.Struct, array_like=True):
     gained: int = 0
     rested: float = 0.0
     present: int = NO_TIME
+    ahead_since: int = NO_TIME
 
 
 class PartitionEnd(NamedTuple):

@@ -7,6 +7,7 @@ the clocks, and never falls.
 event                                            the clock
 ================================================ ==================================================================
 a record                                         moves up to the record's time, unless that is far in the future
+only records from the future, for `future`       moves up to the present, as a right clock would have done at once
 the leader confirms that nothing new is there    counts the silence; after `idle` it goes on at the wall clock's pace
 the same while idle                              also moves up to the newest time that the task knew before it asked
 a sender's marker                                moves up to the sender's watermark
@@ -45,10 +46,18 @@ class Marker(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 def spare_backfill(events: Events, end: int) -> None:
-    """Keeps newer records in a partition from making those before an offset late. Those from the future stay late."""
+    """Keeps newer records in a partition from making those before an offset late."""
     if events.watermarks and events.origins[0].offset < end:
         rows = zip(events.watermarks, events.origins, strict=True)
         events.watermarks = [NO_TIME if origin.offset < end and mark != END_OF_TIME else mark for mark, origin in rows]
+
+
+def cap_marks(events: Events) -> None:
+    """Keeps a fast clock from making later records late, by lowering their watermarks to the times of their arrival."""
+    marks, origins = events.watermarks, events.origins
+    if marks and max(marks) > origins[0].append_time:
+        rows = zip(marks, origins, strict=True)
+        events.watermarks = [mark if mark == END_OF_TIME else min(mark, origin.append_time) for mark, origin in rows]
 
 
 class Watermarks:
@@ -58,6 +67,7 @@ class Watermarks:
         self.clocks = clocks
         self.backfilling: Collection[str] = ()
         self._settings = settings
+        self._may_be_ahead = any(clock.ahead_since != NO_TIME for clock in clocks.values())
 
     def on_events(self, name: str, events: Events) -> bool:
         """Moves a partition's clock, and fills in `events.watermarks`. False if all events are from the future."""
@@ -76,10 +86,38 @@ class Watermarks:
                         highest = time
                     events.watermarks.append(highest)
             if min(events.watermarks) == END_OF_TIME:
+                present = max(clock.present, origins[-1].append_time)
+                since = appended if clock.ahead_since == NO_TIME else clock.ahead_since
+                self.clocks[name] = msgspec.structs.replace(clock, present=present, ahead_since=since)
+                self._may_be_ahead = True
                 return False
+        if self._may_be_ahead:
+            for other in self.clocks.values():
+                other.ahead_since = NO_TIME
         gained = self._own_time(clock) - highest if highest == clock.highest else 0
         self.clocks[name] = InputClock(highest, gained=gained, present=origins[-1].append_time)
         return True
+
+    def follow_fast_clocks(self, *, has_timers: bool) -> bool:
+        """Moves the clocks that only records from the future have reached, lest they stand still for good.
+
+        The wait spares a slow clock beside a fast clock. Timers cannot wait that long for their first time.
+
+        Returns:
+            Whether a clock has moved.
+        """
+        if not self._may_be_ahead:
+            return False
+        wait = self._settings.idle if has_timers and self.newest() == NO_TIME else self._settings.future
+        has_moved = False
+        for clock in self.clocks.values():
+            if NO_TIME < clock.ahead_since <= clock.present - wait * 1000:
+                clock.ahead_since = NO_TIME
+                present = clock.present - int(self._settings.tick * 1000)
+                if self._own_time(clock) < present:
+                    clock.highest, clock.gained = present, -self._settled(clock.silence) if clock.idle else 0
+                    has_moved = True
+        return has_moved
 
     def on_silence(self, name: str, seconds: float, newest: int, present: int) -> None:
         """Notes that a partition has had no record for so much longer.

@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterator, Mapping
 from zbroker.streams.lineage import has_windows, lateness_of, later_steps, nodes_of
 from zbroker.streams.operators.base import Clock, Rule
 from zbroker.streams.task.progress import TaskSettings
-from zbroker.streams.topology import PlannedStep, Repartition, Stage, Step
+from zbroker.streams.topology import Pipeline, PlannedStep, Repartition, Stage, Step
 
 LATE_ADDED = (
     "its windows go on taking records that are out of order, as they did before the app had late=; write "
@@ -143,21 +143,14 @@ def can_take_back(stage: Stage, index: int) -> bool:
     return not stage.pipeline.is_read_by_app and (is_replaced or bool(stage.pipeline.table))
 
 
-def closes_by_capped_clock(stage: Stage, settings: TaskSettings, rules: Mapping[bytes, Rule]) -> bool:
-    """Returns whether a stage's steps, and the next stage, get the capped clock as their watermark.
+def closes_by_capped_clock(pipeline: Pipeline, settings: TaskSettings) -> bool:
+    """Returns whether a pipeline's steps get the capped clock as their watermark, so that no window closes early.
 
-    Timers, `ttl=` and windows with the shared clock need the watermark itself.
+    Timers and `ttl=` that get the records themselves need the watermark itself.
     """
-    for other in stage.pipeline.stages:
-        chosen = rules if other is stage else choose(other, settings, {}, lambda _: None)
-        if any(planned.step.is_time_window and chosen[planned.prefix] == "shared" for planned in other.steps):
-            return False
-        for step in (planned.step for planned in other.steps):
-            if step.is_alarm and has_windows(step):
-                continue
-            if step.timed and not (step.is_window or step.is_join or step.takes_withdrawals):
-                return False
-    return True
+    return settings.clock != "shared" and not any(
+        step.timed and not (has_windows(step) or step.is_join or step.takes_withdrawals) for step in pipeline.steps
+    )
 
 
 def clocks(stage: Stage, rules: Mapping[bytes, Rule]) -> tuple[tuple[str, Clock], ...]:

@@ -1,0 +1,104 @@
+"""The budget for windows that lie beyond `future`. Event time may not reach them for years, so nothing else bounds them.
+
+While the budget is full, the keys with the most such windows get no further window. A key has *the most* if the budget
+would still be full with all larger counts cut down to its own. So a broken clock cannot keep another key out. Nothing
+that was counted is dropped again, at the price that the total may exceed the budget, by about the logarithm of the
+number of keys.
+
+A join counts its records here, by their sizes.
+
+========================== ===========================================================================
+key in the store           value
+========================== ===========================================================================
+`x` time, name's length,   the weight of a window, which counts until its time is no longer far ahead
+name, key
+`k` key                    the sum of the key's weights
+`n`                        each such sum, with the number of keys that have it
+========================== ===========================================================================
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+
+from zbroker.streams.operators.base import Context
+from zbroker.streams.state_store import TimeIndex
+
+WINDOW_BYTES = 320
+"""What an open window or a row costs in the store, with its entry here."""
+WINDOWS_MIN = 100
+"""So many fit even into a tiny `history`."""
+RELEASES_MAX = 1000
+"""The most entries that one record removes to make room for itself. They have to fit into its commit."""
+BEYOND_FUTURE = "its key has the most windows that far ahead, whose budget is full; App(history=…) sets that budget"
+
+
+class FutureWindows:
+    """The windows of one step in one task that records from the future have opened."""
+
+    def __init__(self, context: Context, prefix: bytes) -> None:
+        self._store = context.store
+        self._prefix = prefix + b"F"
+        self._future = context.timing.future
+        self._room = max(WINDOWS_MIN, context.history // WINDOW_BYTES)
+        self._index = TimeIndex(self._store, self._prefix + b"x")
+        self._keys_by_sum = Counter[int](dict(self._store.get(self._prefix + b"n") or ()))
+        self._total = sum(own * keys for own, keys in self._keys_by_sum.items())
+
+    @property
+    def size(self) -> int:
+        """The bytes that count here. The end of the input moves such windows into a history, which grows by as much."""
+        return self._total * WINDOW_BYTES
+
+    def admit(self, key: bytes, times: Iterable[int], arrival: int, name: bytes = b"", size: int = 0) -> bool:
+        """Counts all of a record's new windows, or none. Returns False if the record is late.
+
+        Args:
+            times: where its windows begin.
+            arrival: the broker's time of the record. Unlike the watermark, it is the same in a replay.
+            name, size: for a row that differs from its key's other rows of that time, and may be large.
+        """
+        near = arrival + self._future
+        rest = b"%c%b%b" % (len(name), name, key)
+        entries = [self._index.key(time, rest) for time in times if time > near]
+        self._store.load(entries)
+        new = [entry for entry in entries if self._store.values[entry] is None]
+        if not new:
+            return True
+        weight = max(1, -(-size // WINDOW_BYTES))
+        if not self._fits(key, weight * len(new)):
+            self.release(near, RELEASES_MAX)
+            if not self._fits(key, weight * len(new)):
+                return False
+        self._store.values.update(dict.fromkeys(new, weight))
+        self._add(key, weight * len(new))
+        return True
+
+    def _fits(self, key: bytes, weight: int) -> bool:
+        if self._total + weight <= self._room:
+            return True
+        wanted = self._sum_of(key) + weight
+        return weight + sum(min(own, wanted) * keys for own, keys in self._keys_by_sum.items()) <= self._room
+
+    def _sum_of(self, key: bytes) -> int:
+        return self._store.get(self._prefix + b"k" + key) or 0
+
+    def _add(self, key: bytes, weight: int) -> None:
+        former = self._sum_of(key)
+        self._store.put(self._prefix + b"k" + key, former + weight or None)
+        self._total += weight
+        for own, change in (former, -1), (former + weight, 1):
+            self._keys_by_sum[own] += change
+            if not own or not self._keys_by_sum[own]:
+                del self._keys_by_sum[own]
+        self._store.put(self._prefix + b"n", list(map(list, self._keys_by_sum.items())) or None)
+
+    def release(self, until: int, limit: int) -> int:
+        """Stops counting up to `limit` windows that begin by a time. Returns their number."""
+        due = self._index.take_due(until, limit) if limit > 0 else []
+        for entry in due:
+            rest = self._index.split(entry)[1]
+            self._add(rest[1 + rest[0] :], -self._store.values[entry])
+            self._store.values[entry] = None
+        return len(due)
