@@ -61,10 +61,11 @@ def reportable(error: str) -> str:
 def _since(before: PartOutcomes, total: PartOutcomes) -> PartOutcomes:
     malformed = total.malformed - before.malformed
     raised = total.raised - before.raised
-    error = reportable(total.error)
+    is_flaw = not (total.malformed or total.raised)
+    error = reportable(total.error) if malformed or raised or is_flaw else ""
     return PartOutcomes(
         name=total.name, taken=total.taken - before.taken, malformed=malformed, raised=raised,
-        retried=total.retried - before.retried, is_typed=total.is_typed, error=error if malformed or raised else "",
+        retried=total.retried - before.retried, is_typed=total.is_typed, error=error,
         rejected_key=total.rejected_key, keys=total.keys and _keys_since(before.keys or KeyOutcomes(), total.keys),
     )  # fmt: skip
 

@@ -159,6 +159,7 @@ class _Count:
         self._is_bridge = is_bridge
         self.heard_at = now
         self.keys = keys
+        self.flaw = ""
         self._error = ""
         self._all = _Failures()
         self._others = _Failures()
@@ -171,6 +172,7 @@ class _Count:
 
     def add(self, part: PartOutcomes, now: int) -> None:
         self.heard_at = now
+        self.flaw = "" if part.malformed or part.raised or self._is_bridge else part.error
         if (part.retried and now >= self._retry_ends_at) or now >= self._failed_at + QUIET_MS:
             self._begin_again(now)
         if part.retried:
@@ -312,6 +314,11 @@ class FailingParts:
 
     def _has_room(self, topic: str) -> bool:
         return len(self._counts) < PARTS_MAX and sum(key.topic == topic for key in self._counts) < TOPIC_PARTS_MAX
+
+    def flaws(self) -> dict[str, str]:
+        """Returns a pipeline and its flaw for each app whose workers report one. Call it after `failing`."""
+        found = sorted((key.app, key.name, count.flaw) for key, count in self._counts.items() if count.flaw)
+        return {app: f"pipeline {name}: {flaw}" for app, name, flaw in found}
 
     def failing(self, now: int) -> list[FailingPart]:
         """Returns the parts that fail, and forgets those that no longer report. Call it regularly."""

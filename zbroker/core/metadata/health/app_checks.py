@@ -54,6 +54,12 @@ def _rejected_key(part: FailingPart) -> Problem:
     )
 
 
+def app_may_be_wrong(facts: NodeFacts) -> Iterator[Problem]:
+    """Yields the apps with a pipeline that runs only because it has state."""
+    for app, flaw in islice(facts.app_flaws.items(), NAMED_MAX):
+        yield Problem(app, f"the app {app} goes on, but may give wrong results. The cause is in its {flaw}")
+
+
 def bridge_failing(facts: NodeFacts) -> Iterator[Problem]:
     """Yields the bridges that have failed beside others, that set records aside, or that leave a view's rows out."""
     failed = facts.failed_bridges
