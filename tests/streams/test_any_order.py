@@ -46,6 +46,7 @@ def test_rows_equal_sql_in_any_order(seed):
 
 
 @pytest.mark.parametrize("seed", range(120))
+@pytest.mark.usefixtures("flaws_ignored")
 def test_a_table_equals_sql_in_any_order(seed):
     rng = random.Random(seed)
     program, records = TableProgram(rng), random_records(rng, count=80, minutes=50)
@@ -55,6 +56,7 @@ def test_a_table_equals_sql_in_any_order(seed):
 
 
 @pytest.mark.parametrize("seed", range(120))
+@pytest.mark.usefixtures("flaws_ignored")
 def test_a_join_equals_sql_whenever_the_tables_keys_arrive(seed):
     rng = random.Random(seed)
     program, records = TableProgram(rng), random_records(rng, count=80, minutes=50)
@@ -73,6 +75,7 @@ def test_a_join_equals_sql_whenever_the_tables_keys_arrive(seed):
 
 
 @pytest.mark.parametrize("seed", range(120))
+@pytest.mark.usefixtures("flaws_ignored")
 def test_results_of_a_compacted_topics_rows_equal_sql_over_its_present_rows(seed):
     rng = random.Random(seed)
     program = TableProgram(rng, of_rows=True)

@@ -40,13 +40,13 @@ def test_a_cell_that_runs_again_replaces_its_pipeline(run_cell, cell):
         assert (values(test), values(test, "copy")) == ([3], [1])
 
 
-def test_a_cell_replaces_its_pipeline_under_another_name_and_its_warnings(run_cell):
+def test_a_cell_replaces_its_pipeline_under_another_name_and_its_flaw(run_cell):
     code = "from zbroker.streams import count, tumbling\nminutes = app.stream('in').window(tumbling('1m'), {})\n"
     code += "minutes.aggregate(n=count()).filter(bool).to({!r})"
     app = run_cell(code.format("allowed_lateness='1h'", "out"), "one")
-    with app.simulate() as test:
-        assert test.warnings
-    run_cell(code.format("", "results"), "one")
+    with pytest.raises(InvalidApp, match="would give wrong results"):
+        app.simulate()
+    run_cell(code.format("late='late'", "results"), "one")
     assert [pipeline.name for pipeline in app.pipelines()] == ["results"]
     with app.simulate() as test:
         assert test.warnings == []

@@ -113,8 +113,7 @@ def check(name, seed, monkeypatch):
         check_results(results, run.readings, old, new, range(settled, unsettled), late, report)
         if new.has_copy:
             assert sorted(record.value["id"] for record in test.read("copy")) == list(range(len(run.readings))), report
-        # The app cannot know that the filter behind the window lets every correction pass.
-        warnings = [line for line in test.warnings if "a filter or flat_map gets the corrections" not in line]
+        warnings = test.warnings
         if new.late:
             warnings = [line for line in warnings if "as they did before the app had late=" not in line]
         assert [line for line in warnings if not (late and "late records" in line)] == [], report
@@ -151,6 +150,7 @@ def check_results(results, readings, old, new, either, late, report):
 @pytest.mark.slow
 @pytest.mark.parametrize("name", EDITS)
 @pytest.mark.parametrize("seeds", [range(2), pytest.param(range(2, 40), marks=pytest.mark.soak)], ids=["few", "many"])
+@pytest.mark.usefixtures("flaws_ignored")
 def test_an_edited_app_gives_the_results_of_plain_python_or_is_refused(seeds, name, monkeypatch):
     for seed in seeds:
         check(name, seed, monkeypatch)

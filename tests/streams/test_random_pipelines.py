@@ -85,6 +85,7 @@ def finished(kind, seed, shape, live, monkeypatch):
 @pytest.mark.parametrize("live", [True, False], ids=["live", "backlog"])
 @pytest.mark.parametrize("seeds", [range(16), pytest.param(range(16, 1000), marks=SOAK)], ids=["few", "many"])
 @pytest.mark.long_cases("few-live-ttl", "few-live-lateness", "few-live-any")
+@pytest.mark.usefixtures("flaws_ignored")
 def test_a_random_pipeline_gives_the_rows_of_plain_python(seeds, shape, live, monkeypatch):
     for seed in seeds:
         with finished(Pipeline, seed, shape, live, monkeypatch) as (pipeline, test, report):
@@ -98,6 +99,7 @@ def test_a_random_pipeline_gives_the_rows_of_plain_python(seeds, shape, live, mo
 @pytest.mark.parametrize("live", [True, False], ids=["live", "backlog"])
 @pytest.mark.parametrize("seeds", [range(3), pytest.param(range(3, 250), marks=SOAK)], ids=["few", "many"])
 @pytest.mark.long_cases("few-live-*")
+@pytest.mark.usefixtures("flaws_ignored")
 def test_each_step_of_a_random_chain_gives_the_rows_of_plain_python(seeds, shape, live, monkeypatch):
     for seed in seeds:
         with finished(Chain, seed, shape, live, monkeypatch) as (chain, test, report):

@@ -18,6 +18,7 @@ from zbroker.errors import InvalidApp, UnknownTopic, ZBrokerError
 from zbroker.protocol import messages
 from zbroker.streams.admin import AppAdmin
 from zbroker.streams.emptying import Output
+from zbroker.streams.task import flaws
 from zbroker.streams.task.edits import WAY_TO_KEEP
 from zbroker.streams.task.partition import partitions_of
 from zbroker.streams.task.progress import InputOffset
@@ -55,6 +56,8 @@ class FreshStart:
         self._registry: dict[str, PipelineEntry] = {}
         self._internal: list[str] = []
         self._topics = check_topics(host, pipelines)
+        for pipeline in pipelines:
+            flaws.refuse(pipeline)  # without its state, it could not start again
         with contextlib.suppress(UnknownTopic):  # the app has never run
             self._registry = read_registry(host, self._app)
             self._internal = admin._topics_of_stopped(self._app)

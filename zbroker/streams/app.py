@@ -30,6 +30,7 @@ from zbroker.streams.operators.batches import Batches, FrameFormat, load_library
 from zbroker.streams.simulation import AppSimulation
 from zbroker.streams.state_view import StateReader, StateView
 from zbroker.streams.stream import Builder, Stream, Table
+from zbroker.streams.task import flaws
 from zbroker.streams.task.progress import TaskSettings
 from zbroker.streams.topology import Pipeline, Source, Step, check_app_name
 from zbroker.streams.values import decoder, encoding_of
@@ -83,7 +84,8 @@ class App:
         late: a topic for late records. Late records are counted and logged even without this topic. Set `history` too,
             or the topic also gets the records that arrive out of order: `docs/reference/windows.md` has the rules.
         idle: if a partition has no new record for this long, event time advances without waiting for the partition.
-        future: a record is treated as late if its time is ahead of the broker's clock by more than this duration.
+        future: a record whose time is further ahead of the broker's clock does not move event time. It still counts in
+            the window of its timestamp.
 
         tasks: the number of tasks that process the records after a `.key()`. The number is fixed when the app first
             starts. Defaults to the number of input partitions, up to 8. A join with a table uses the table's number of
@@ -262,7 +264,8 @@ class App:
 
         def decorate(function: F) -> F:
             results = (stream if key is None else stream.key(key)).process(function, on_timer=on_timer, ttl=ttl)
-            self._builder.finish(self._builder.use(results), name or Function(function).name, to, serializer, on_error)
+            root = self._builder.use(results)
+            self._builder.finish(root, name or Function(function).name, to, serializer, on_error, is_function=True)
             return function
 
         return decorate
@@ -301,14 +304,17 @@ class App:
             if checked.is_async:
                 raise InvalidApp(f"{checked.name} is async, and @app.batches takes plain functions")
             step = Step((source,), partial(Batches, checked, library, key), functions=(function,))
-            self._builder.finish(step, name or checked.name, to, serializer, on_error)
+            self._builder.finish(step, name or checked.name, to, serializer, on_error, is_function=True)
             return function
 
         return decorate
 
     def pipelines(self) -> list[Pipeline]:
         """Returns the app's pipelines. Raises `InvalidApp` if a stream has no output."""
-        return self._builder.check()
+        pipelines = self._builder.check()
+        for pipeline in pipelines:
+            pipeline.flaw = flaws.first_flaw(pipeline, self.task_settings)
+        return pipelines
 
     # Running ---
 
@@ -393,10 +399,14 @@ class App:
         Args:
             partitions: how many partitions the app's topics have: one number for all topics, or a dict of numbers by
                 topic.
+
+        Raises:
+            InvalidApp: a worker would refuse to start the program.
         """
-        test = AppSimulation(self.pipelines(), self.task_settings, partitions, self.settings.tasks)
-        test.warnings.extend(self._builder.warnings)
-        return test
+        pipelines = self.pipelines()
+        for pipeline in pipelines:
+            flaws.refuse(pipeline)
+        return AppSimulation(pipelines, self.task_settings, partitions, self.settings.tasks)
 
     def state(self, name: str) -> StateView:
         """Returns a view of all workers' committed state, by key: `app.state("third_fault")["press-1"]`.

@@ -1,11 +1,10 @@
-"""What a step has to know of the steps before it, and the warnings about chains that cannot be made correct."""
+"""What a step has to know of the steps before it and behind it."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 
 from zbroker.errors import InvalidApp
-from zbroker.streams.aggregates import Aggregate
 from zbroker.streams.operators.process import ProcessFunction
 from zbroker.streams.operators.running import RunningAggregation
 from zbroker.streams.topology import (
@@ -20,13 +19,13 @@ from zbroker.streams.topology import (
     Step,
     has_updates,
 )
-from zbroker.streams.windows import Windows, describe_windows, reach_of, splits
+from zbroker.streams.windows import reach_of
 
 USE_VIEW = "keep an SQL query up to date as a view, with `zbroker view run`"
-_WAIT = "have the first window wait for late records with grace= in place of allowed_lateness="
 
 
-def _inputs(node: Node) -> tuple[Node, ...]:
+def inputs_of(node: Node) -> tuple[Node, ...]:
+    """Returns the nodes whose records a node gets."""
     if isinstance(node, Source):
         return ()
     return (node.input,) if isinstance(node, Repartition) else node.inputs
@@ -35,19 +34,19 @@ def _inputs(node: Node) -> tuple[Node, ...]:
 def nodes_of(node: Node) -> Iterator[Node]:
     """Yields a node, and all nodes that lead to it."""
     yield node
-    for earlier in _inputs(node):
+    for earlier in inputs_of(node):
         yield from nodes_of(earlier)
 
 
 def reach_before(*nodes: Node) -> int:
     """Returns the most ms from a record's time to the closing of the last window that it reaches in some streams."""
     own = [reach_of(node.windows) if isinstance(node, Step) and node.windows else 0 for node in nodes]
-    return max((reach + reach_before(*_inputs(node)) for node, reach in zip(nodes, own, strict=True)), default=0)
+    return max((reach + reach_before(*inputs_of(node)) for node, reach in zip(nodes, own, strict=True)), default=0)
 
 
 def has_windows(*nodes: Node) -> bool:
     """Returns whether a window is among the steps that lead to some streams."""
-    return any((isinstance(node, Step) and node.is_window) or has_windows(*_inputs(node)) for node in nodes)
+    return any((isinstance(node, Step) and node.is_window) or has_windows(*inputs_of(node)) for node in nodes)
 
 
 def has_open_pairs(*nodes: Node) -> bool:
@@ -66,7 +65,7 @@ def has_new_state(pipeline: Pipeline) -> bool:
         (isinstance(step.operator, RunningAggregation | ProcessFunction) and step.operator.ttl is not None)
         or (step.aggregates.has_last and has_updates(step.inputs[0]))
         or (step.takes_withdrawals and has_open_pairs(*step.inputs))
-        for step in (planned.step for stage in pipeline.stages for planned in stage.steps)
+        for step in pipeline.steps
     )
 
 
@@ -78,7 +77,7 @@ def lateness_of(*nodes: Node) -> int:
 def _lateness(node: Node) -> int:
     if isinstance(node, Step) and node.is_window:  # a session corrects no result
         return max(node.allowed_lateness or 0, lateness_of(*node.inputs)) if node.is_time_window else 0
-    return lateness_of(*_inputs(node))
+    return lateness_of(*inputs_of(node))
 
 
 def own_lateness(step: Step) -> int:
@@ -177,57 +176,7 @@ def has_corrections(node: Node) -> bool:
         return bool(_lateness(node))
     if isinstance(node, Step) and node.call and node.updates is False:
         return False
-    return any(map(has_corrections, _inputs(node)))
-
-
-def _drops_corrections(node: Node) -> bool:
-    """Returns whether a correction may be filtered out behind the last aggregate."""
-    if not has_corrections(node) or (isinstance(node, Step) and (node.is_window or node.is_running)):
-        return False
-    return (isinstance(node, Step) and node.drops) or any(map(_drops_corrections, _inputs(node)))
-
-
-def output_cautions(root: Node, topic: str | None) -> Iterator[str]:
-    """Yields the warnings about what a pipeline writes."""
-    if topic is not None and _drops_corrections(root):
-        yield (
-            f"a filter or flat_map gets the corrections of allowed_lateness=, and topic {topic} keeps a result whose "
-            f"correction does not pass; write the results with .to_table(), or {_WAIT}"
-        )
-
-
-def correction_cautions(node: Node, step: str, way_out: str) -> Iterator[str]:
-    """Yields the warning for a step that cannot take a result back, if it gets corrections."""
-    if has_corrections(node):
-        yield (
-            f"{step} gets the corrections of allowed_lateness=, and treats each as a separate record, so a replay may "
-            f"differ; {way_out}, or {_WAIT}"
-        )
-
-
-def nesting_cautions(node: Node, windows: Windows) -> Iterator[str]:
-    """Yields the warning for windows whose boundaries lie inside the windows that they aggregate."""
-    if not isinstance(node, Step) or not node.is_window:
-        # The other side of a join only adds values to the records.
-        is_join = isinstance(node, Step) and bool(node.state)
-        for earlier in _inputs(node)[: 1 if is_join else None]:
-            yield from nesting_cautions(earlier, windows)
-    elif node.final_windows is not None and splits(windows, node.final_windows):
-        yield (
-            f"{describe_windows(windows)} begins or ends inside the earlier {describe_windows(node.final_windows)}, "
-            "whose whole result counts where it ends; give the earlier window the same tz= and offset=, and a size "
-            "that divides the later window"
-        )
-
-
-def join_cautions(node: Node, topics: Collection[str]) -> Iterator[str]:
-    """Yields the warning for an input of a join by times, if its results replace each other."""
-    if has_updates(node, topics):
-        yield (
-            "a join gets results that replace each other (of an aggregate without a window, of .changes(), or through "
-            "a topic), and pairs each of them, so a replay may differ; join the results of windows without a topic "
-            "in between, or write them to a compacted topic and join it as a table"
-        )
+    return any(map(has_corrections, inputs_of(node)))
 
 
 def origins_of(node: Node) -> Iterator[Source | Step]:
@@ -236,7 +185,7 @@ def origins_of(node: Node) -> Iterator[Source | Step]:
         yield node
         return
     is_join = isinstance(node, Step) and node.is_join
-    for earlier in _inputs(node)[: 1 if is_join else None]:
+    for earlier in inputs_of(node)[: 1 if is_join else None]:
         yield from origins_of(earlier)
 
 
@@ -249,18 +198,16 @@ def has_key_parts(node: Node) -> bool:
     """Returns whether a stream's keys are from `.key()` with several fields."""
     if isinstance(node, Step) and node.selects_key:
         return node.has_key_parts
-    return any(map(has_key_parts, _inputs(node)))
+    return any(map(has_key_parts, inputs_of(node)))
 
 
-def update_cautions(
-    step: Step, aggregates: dict[str, Aggregate], topics: Collection[str], tables: Collection[str]
-) -> Iterator[str]:
-    """Yields the warning for an aggregate that cannot tell the rows of updates. Raises `InvalidApp` for a wrong sum.
+def counted_updates(step: Step, topics: Collection[str] = (), tables: Collection[str] = ()) -> Iterator[str]:
+    """Yields the flaw of an aggregate that cannot tell the rows of updates. Raises `InvalidApp` for a wrong sum.
 
     Args:
         topics: the topics that get updates. `tables`: the topics that `.to_table()` writes.
     """
-    doubtful = {name: one for name, one in aggregates.items() if one.of_updates != "right"}
+    doubtful = {name: one for name, one in step.aggregates.by_name.items() if one.of_updates != "right"}
     for origin in origins_of(step.inputs[0]) if doubtful else ():
         if not has_updates(origin, topics) or not (advice := _way_to_rows(origin, step, tables)):
             continue
@@ -269,7 +216,7 @@ def update_cautions(
             f"{name}={doubtful[name].description} gets results that replace each other, and treats each as a separate "
             "record"
         )
-        if step.aggregates.add_up and has_updates(origin):  # a topic may have other writers
+        if step.aggregates.add_up and has_updates(origin):  # no pipeline with state has ever had this flaw
             raise InvalidApp(f"aggregate: {sentence}, so 1, 2, 3 would add up to 6; {advice}")
         yield f"{sentence}; how many there are depends on the commits, so a replay may differ; {advice}"
 
@@ -281,14 +228,6 @@ def hides_rows(stage: Stage, target: int) -> bool:
         if not step.state.startswith("State["):
             return functions_passed > 0 and step.aggregates.need_rows
     return False
-
-
-def has_hidden_updates(stage: Stage) -> bool:
-    """Returns whether a stage gives its pipeline's own updates to a function that `hides_rows`."""
-    return any(
-        planned.step.keeps_records and has_updates(planned.step.inputs[0]) and hides_rows(stage, index)
-        for index, planned in enumerate(stage.steps)
-    )
 
 
 def _way_to_rows(origin: Source | Step, step: Step, tables: Collection[str]) -> str:

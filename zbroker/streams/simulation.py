@@ -37,7 +37,7 @@ from zbroker.streams.task.task_manager import TaskManager
 from zbroker.streams.topology import Pipeline, Stage, is_app_topic
 from zbroker.streams.windows import Duration, milliseconds
 from zbroker.streams.worker.host import JobRunner, log
-from zbroker.streams.worker.registry import PipelineEntry, internal_topics, started
+from zbroker.streams.worker.registry import PipelineEntry, check_flaw, internal_topics, started
 from zbroker.streams.worker.sqlite_store import SqliteStore
 
 START = 1_767_225_600_000
@@ -296,6 +296,9 @@ class AppSimulation:
         for pipeline in self.pipelines:
             if (known := self._registry.get(pipeline.name)) is not None:
                 self._check_edit(pipeline, known)
+            entry = self._registry.get(pipeline.name)
+            if entry is None or started(entry, pipeline) != entry:
+                check_flaw(pipeline, entry, self.host.call)
         tables = table_topics(self.pipelines)
         for name in sorted({name for pipeline in self.pipelines for name in pipeline.topics} - self._used):
             self._used.add(name)

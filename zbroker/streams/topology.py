@@ -243,11 +243,22 @@ class Pipeline(msgspec.Struct, eq=False):
     is_read_by_app: bool = False
     """Whether a pipeline of the same app reads the output as a stream, and cannot take a row back."""
     updated_topics: Collection[str] = ()
-    """The topics to which the same app writes updates. It has warned of their readers before it runs."""
+    """The topics to which the same app writes updates."""
+    tables: Collection[str] = ()
+    """The topics that the same app writes with `.to_table()`."""
     table: bytes = b""
     """The kind of table that `.to_table()` writes (`formats.row_versions`); empty for any other end."""
     is_temporary: bool = False
     """Whether the chain ends with `.print()`, and so begins again at each start."""
+    is_function: bool = False
+    """Whether the chain ends in a function under `@app.each` or `@app.batches`."""
+    flaw: str = ""
+    """Why the pipeline may not begin (`task.flaws`). `App.pipelines` sets it."""
+
+    @property
+    def must_be_right(self) -> bool:
+        """Whether a flaw is a reason to refuse the pipeline. Alarms and functions act on events, even in doubt."""
+        return not (self.is_function or self.is_temporary or any(step.is_alarm for step in self.steps))
 
     @property
     def sources(self) -> list[Source]:

@@ -184,6 +184,7 @@ def test_updates_are_not_added_up_where_they_cannot_replace_each_other(advice, a
         WITHOUT_ROWS[advice](App("app").stream("in"))(newest=last("n"), sum=aggregate)
 
 
+@pytest.mark.usefixtures("flaws_ignored")
 def test_what_may_be_right_over_updates_runs():
     def growth(row, before: State[int]):
         yield row["n"] - (before.value or 0)
@@ -197,16 +198,6 @@ def test_what_may_be_right_over_updates_runs():
     for key in "aab":
         test.send("in", 1, key)
     assert (values(test)[-1], values(test, "most")[-1]) == ({"n": 3}, {"n": 2})
-    assert ["unless the function yields differences" in line for line in test.warnings] == [True]
-
-
-def test_a_total_of_totals_through_a_topic_is_warned_of():
-    app = App("app")
-    app.stream("in").aggregate(n=count()).to("counts")
-    app.stream("counts").key(lambda _: "all").aggregate(n=total("n")).to("out")
-    test = app.simulate()
-    test.send("in", 1, "k")
-    assert "n=total(n) gets results that replace" in test.warnings[0]
 
 
 def test_a_new_member_of_a_large_set_costs_a_few_bytes():
@@ -248,11 +239,10 @@ def test_text_among_numbers_is_left_out_in_hopping_windows():
     assert ([result["peak"] for result in values(test)], values(test, "bad")) == ([1, 2, 2], [])
 
 
-def test_totals_through_topics_are_warned_of_in_any_order_of_the_pipelines():
+def test_totals_through_topics_are_refused_in_any_order_of_the_pipelines():
     app = App("app")
     app.stream("copy").aggregate(sum=total("n")).to("out")
     app.stream("counts").to("copy")
     app.stream("in").aggregate(n=count()).to("counts")
-    test = app.simulate()
-    test.send("in", 1, "k")
-    assert ["sum=total(n) gets results that replace each other" in line for line in test.warnings] == [True]
+    with pytest.raises(InvalidApp, match=r"sum=total\(n\) gets results that replace each other"):
+        app.simulate()

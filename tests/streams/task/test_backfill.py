@@ -227,9 +227,7 @@ def test_a_record_from_the_future_closes_no_window_in_a_backfill():
         send_at(test, 36_500 * DAY, 5, run=False)
         test.backfill()
         assert values(test) == []
-        assert times(test) == [36_500 * DAY]
-        assert "too far in the future" in test.warnings[0]
-        assert "--backfill" not in test.warnings[0]
+        assert (times(test), test.warnings) == ([], [])
 
 
 def test_a_record_from_1970_is_blamed_on_its_clock_and_no_reset_is_advised():

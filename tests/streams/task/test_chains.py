@@ -9,13 +9,10 @@ from zbroker.errors import InvalidTimestamp
 from zbroker.streams import (
     App,
     Record,
-    State,
-    Timer,
     count,
     distinct,
     fold,
     last,
-    session,
     total,
     tumbling,
 )
@@ -203,46 +200,6 @@ def test_a_corrected_result_that_fails_is_set_aside_alone():
     assert (results(test), values(test, "bad")) == ([("all", 0, 2)], [{"two": 1}])
 
 
-def with_state(minute, seen: State[int]):
-    yield minute
-
-
-def with_timer(minute, timer: Timer):
-    yield minute
-
-
-CANNOT_BE_CORRECT = {
-    "a session window": lambda minutes: minutes.window(session("5m")).aggregate(n=total("n")),
-    "an aggregate with ttl=": lambda minutes: minutes.aggregate(n=total("n"), ttl="1d"),
-    "the function with_state": lambda minutes: minutes.process(with_state),
-    "the function with_timer": lambda minutes: minutes.process(with_timer, on_timer=lambda: None),
-    "a filter or flat_map": lambda minutes: hourly(minutes).filter(lambda hour: hour["n"] < 3),
-}
-
-
-@pytest.mark.parametrize("step", CANNOT_BE_CORRECT)
-def test_a_chain_that_cannot_be_correct_warns_when_it_is_built(step, caplog):
-    app = App("app")
-    CANNOT_BE_CORRECT[step](minutes_of(app, lateness="0")).to("final")
-    assert caplog.messages == []
-    minutes = minutes_of(app).join(app.stream("other"), how="asof").map(lambda pair: pair.left)
-    CANNOT_BE_CORRECT[step](minutes).to("out")
-    (warning,) = caplog.messages
-    assert warning.startswith(f"app app: {step} gets the corrections")
-    assert "with grace= in place of allowed_lateness=" in warning
-    assert app.simulate().warnings == [warning]
-
-
-def test_corrections_through_a_topic_and_joins_of_running_totals_are_warned_of():
-    app = App("app")
-    hourly(app.stream("minutes")).to("out")
-    minutes_of(app).to("minutes")
-    app.stream("in").aggregate(n=count()).join(app.stream("other"), within="1m").to("pairs")
-    through_topic, joined = app.simulate().warnings[-2:]
-    assert "without a topic in between" in through_topic
-    assert "a join gets results that replace each other" in joined
-
-
 def test_an_as_of_join_with_ttl_forgets_keys_of_the_left_side():
     app = App("app", late="late")
     app.stream("in", str).join(app.stream("right", str), how="asof", ttl="1m").map(list).to("out")
@@ -284,23 +241,6 @@ def test_an_as_of_join_with_ttl_forgets_keys_that_a_table_has_deleted():
     test.advance("1m")
     assert values(test) == [["a", "a"], ["b", None]]
     assert times(test) == [5]
-
-
-@pytest.mark.parametrize(
-    ("earlier", "later", "warns"),
-    [
-        (tumbling("1h"), tumbling("1d", tz="Asia/Kolkata"), True),
-        (tumbling("1d"), tumbling("1mo", tz="Europe/London"), True),
-        (tumbling("7d"), tumbling("1mo"), True),
-        (tumbling("1h"), tumbling("1d", tz="Europe/Berlin"), False),
-        (tumbling("1h", tz="Asia/Kolkata"), tumbling("1mo", tz="Asia/Kolkata"), False),
-        (session("1m"), tumbling("1d"), False),
-    ],
-)
-def test_windows_that_do_not_nest_get_a_warning(earlier, later, warns):
-    app = App("chain")
-    app.stream("in").window(earlier).aggregate(n=count()).key("n").window(later).aggregate(n=total("n")).to("out")
-    assert bool(app.simulate().warnings) == warns
 
 
 def test_a_boolean_is_no_event_time():

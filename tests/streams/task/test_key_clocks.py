@@ -175,14 +175,14 @@ def test_the_shared_clock_does_not_run_on_from_a_fast_timestamp(clock, late, rek
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("time", [5, START + 1000 * 365 * 24 * HOUR], ids=["1970", "future"])
-def test_a_record_from_a_clock_that_is_far_off_is_late_and_moves_no_clock(time):
+@pytest.mark.parametrize(("time", "late"), [(5, 1), (START + 1000 * 365 * 24 * HOUR, 0)], ids=["1970", "future"])
+def test_a_record_from_a_clock_that_is_far_off_moves_no_clock(time, late):
     test = counting().simulate()
     live(test, 2)
     test.send("in", "van", "van", timestamp=time)
     send_at(test, 0, key="van")
     test.advance("10s")
-    assert (newest(test, "van"), late_count(test)) == ({0: 1}, 1)
+    assert (newest(test, "van"), late_count(test)) == ({0: 1}, late)
 
 
 @pytest.mark.parametrize(("windows", "expected"), [(MINUTES, {0: 2}), (hopping("2m", "1m"), {-MINUTE: 2, 0: 2})])

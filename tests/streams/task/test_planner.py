@@ -49,7 +49,7 @@ STEPS = {
 LATE = {"late": "late"}
 WARNINGS = {"late added": "had late=", "history ended": "no longer take", "reset": "app reset"}
 SHOWN = [
-    "rule", "timer_clock", "held_back", "delay", "lag", "lateness", "table", "replaces_updates", "gets_rows",
+    "rule", "timer_clock", "held_back", "delay", "lag", "lateness", "table", "replaces_updates",
     "refuses_repeats", "keeps_float_keys", "has_early_results", "lacks_expiry_index",
 ]  # fmt: skip
 
@@ -131,7 +131,7 @@ PLANS = [
     ("total ttl", {}, "- | -"),
     ("total state", {}, "- | refuses_repeats"),
     ("total lookup", {}, "- | -"),
-    ("total lookup table", {}, "table=v replaces_updates | gets_rows"),
+    ("total lookup table", {}, "table=v replaces_updates | -"),
     ("window changes window", {}, "history replaces_updates | history"),
     # Earlier formats
     ("total greatest", {"first_format": 5}, "- | - | reset"),

@@ -28,6 +28,7 @@ def correct_a_result(test):
     test.send("in", {}, key="a", timestamp=300)
 
 
+@pytest.mark.usefixtures("flaws_ignored")
 def test_a_correction_is_a_version_of_its_row_also_after_a_restart_and_behind_map_and_filter():
     app = App("rows")
     counts(app).filter(lambda result: True).map(lambda result: result["n"]).to("out")
@@ -93,6 +94,7 @@ def test_changes_are_marked_as_updates_and_are_no_rows():
 
 
 @pytest.mark.parametrize("step", OTHER_STEPS.values(), ids=OTHER_STEPS)
+@pytest.mark.usefixtures("flaws_ignored")
 def test_other_steps_give_no_rows(step):
     app = App("rows")
     step(counts(app)).to("out")
@@ -138,14 +140,3 @@ def test_a_result_that_fails_in_a_later_step_is_set_aside():
         correct_a_result(test)
         assert [record.value["n"] for record in test.read("out")] == [1, 1, 2]
         assert len(test.read("failed")) == 1
-
-
-@pytest.mark.parametrize(("limit", "is_outdated"), [(0, False), (1, True), (2, False)])
-def test_an_app_warns_when_a_filter_drops_the_correction_of_a_written_result(limit, is_outdated):
-    app = App("rows")
-    app.stream("in").window(tumbling("1s")).aggregate(n=count()).filter(lambda row: row["n"] <= limit).to("out")
-    with app.simulate() as test:
-        for time in (100, 5000, 300):
-            test.send("in", {}, key="a", timestamp=time)
-        test.advance("10s")
-        assert ["topic out keeps the earlier result" in line for line in test.warnings] == [True] * is_outdated

@@ -85,6 +85,7 @@ def test_each_keys_records_come_once_and_in_order_despite_crashes(seed, monkeypa
         assert committed(test).counts.state_keys <= len(sent) + 1
 
 
+@pytest.mark.usefixtures("flaws_ignored")
 def test_only_a_rows_newest_version_waits_and_a_withdrawn_row_does_not():
     app = App("app")
     totals = app.stream("in").aggregate(n=count()).filter(lambda row: row["n"] < 3)
@@ -111,6 +112,7 @@ def test_a_windows_result_that_has_waited_is_still_replaced_by_its_correction(wi
         assert ([row.value["n"] for row in test.rows("out")], test.warnings) == ([3], [])
 
 
+@pytest.mark.usefixtures("flaws_ignored")
 def test_a_waiting_session_that_a_filter_drops_leaves_no_earlier_row():
     sessions = make_app(
         lambda stream: stream.window(session("30s")).aggregate(n=count()),

@@ -219,15 +219,7 @@ def test_updates_that_another_app_has_written_with_to_are_warned_of(headers):
     test.send("in", 1, "a")
     test.crash()
     test.send("in", 2, "a", headers=headers)
-    assert ["counted updates in topic in as separate records" in line for line in test.warnings] == [True]
-
-
-def test_a_window_over_the_table_of_another_app_is_warned_of():
-    app = App("app")
-    changes(app).to("out")
-    test = app.simulate()
-    test.send("in", 2, "a", headers={"zbroker.table": b"keys", "zbroker.row": b"1"})
-    assert ["treats each as a separate record" in line for line in test.warnings] == [True]
+    assert ["counts the updates in topic in as separate records" in line for line in test.warnings] == [True]
 
 
 def test_an_update_that_is_set_aside_withdraws_its_row():

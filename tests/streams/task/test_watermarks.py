@@ -16,7 +16,7 @@ CENTURY = 100 * 365 * 86_400_000
 def test_a_device_with_its_clock_in_the_next_century_neither_closes_windows_nor_keeps_them_open(rekey: bool) -> None:
     test = window_counter(SECONDS, rekey=rekey).simulate()
     send_at(test, 0, CENTURY, 1)
-    assert (counts(test), times(test)) == ([], [CENTURY])
+    assert (counts(test), times(test)) == ([], [])
     for _ in range(30):
         send_at(test, CENTURY)
         test.advance("250ms")

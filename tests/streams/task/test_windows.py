@@ -66,9 +66,7 @@ def test_sessions_take_no_lateness():
 
 
 @pytest.mark.parametrize("rekey", [False, True])
-@pytest.mark.parametrize(
-    ("pause", "moments", "cause"), [("1m", (1,), "idle="), ("0", (9000, 1), "grace="), ("0", (10**13,), "future")]
-)
+@pytest.mark.parametrize(("pause", "moments", "cause"), [("1m", (1,), "idle="), ("0", (9000, 1), "grace=")])
 def test_the_warning_names_the_cause_of_a_late_record(pause, moments, cause, rekey):
     test = counting(tumbling("1s"), rekey=rekey, clock="shared").simulate()
     send_at(test, 0)

@@ -109,6 +109,9 @@ class Context(Protocol):
     def warn_for_pipeline(self, sentence: str) -> None:
         """Logs a sentence, unless any of the pipeline's tasks in this worker has done so before."""
 
+    def report_flaw(self, sentence: str) -> None:
+        """Logs why the pipeline's results may be wrong, as `warn_for_pipeline` does, and has it shown as a finding."""
+
     def report_late(self, events: Events, topic: str | None, why: str | None = None) -> None:
         """Counts late events, and writes them to a topic if one is set."""
 
@@ -149,7 +152,6 @@ class StepPlan(msgspec.Struct, frozen=True, kw_only=True):
         replaces_updates: whether a later step or the table takes each update in place of the previous update.
         table: empty unless its results are the table's rows, or totals for a later aggregate. It changes whenever
             these are all needed again (`edits.table_version`).
-        gets_rows: whether it joins a table with updates that replace each other later on.
         reads_compacted: whether it is an alarm whose values all come from compacted topics, under their own keys.
         feeds_alarm: whether it is a window whose results reach an alarm.
         keeps_former_last: state from before 0.27, in which `last` has a value that belongs to no row.
@@ -181,7 +183,6 @@ class StepPlan(msgspec.Struct, frozen=True, kw_only=True):
     names_results: bool = False
     replaces_updates: bool = False
     table: str = ""
-    gets_rows: bool = False
     reads_compacted: bool = False
     feeds_alarm: bool = False
     keeps_former_last: bool = False

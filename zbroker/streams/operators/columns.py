@@ -41,6 +41,7 @@ class Aggregates:
     """
 
     def __init__(self, aggregates: dict[str, Aggregate]) -> None:
+        self.by_name = aggregates
         self.all = list(aggregates.values())
         self.take_updates = any(one.of_updates == "right" for one in self.all)
         self.has_last = any(one.of_updates == "right" and not one.is_fold for one in self.all)

@@ -12,7 +12,7 @@ without state      passes it on; so does a join with a table
 an aggregate       removes the result from its `Members`, and gives its own result again
 a join of streams  removes the result, and withdraws its pairs, which have names of their own
 `.to_table()`      writes it, unless the correction follows (`task.table_rows`)
-any other          drops it. The app has warned of such a chain (`lineage`)
+any other          drops it. Such a chain is a flaw (`task.flaws`)
 ================== ==============================================================================================
 
 A running total has no fixed time, and can change however old it is. So its results, the *updates*, have only a row's

@@ -1,4 +1,4 @@
-"""The budget for windows that lie beyond `future`. Event time may not reach them for years, so nothing else bounds them.
+"""The budget for windows that lie beyond `future`. Event time may not reach them for years.
 
 While the budget is full, the keys with the most such windows get no further window. A key has *the most* if the budget
 would still be full with all larger counts cut down to its own. So a broken clock cannot keep another key out. Nothing

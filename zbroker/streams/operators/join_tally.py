@@ -1,4 +1,4 @@
-"""What a join remembers, so that a worker can tell if the join never matches, or has rows that are outdated."""
+"""What a join remembers, so that a worker can tell if the join never matches."""
 
 from __future__ import annotations
 
@@ -21,7 +21,6 @@ class JoinTally(msgspec.Struct, array_like=True):
         left_key: the beginning of a left record's key.
         right_key: the same of a right record; None while there has been none.
         needs_right: whether it is a fault if the right side is empty, as it is for an inner join with a table.
-        has_rows: whether it has paired rows that change with a table. `lacked_key`: whether such a row got None.
     """
 
     has_matched: bool = False
@@ -30,8 +29,6 @@ class JoinTally(msgspec.Struct, array_like=True):
     left_key: bytes = b""
     right_key: bytes | None = None
     needs_right: bool = False
-    has_rows: bool = False
-    lacked_key: bool = False
 
     def on_left(self, key: bytes, count: int = 1, final_at: int = NO_TIME) -> None:
         """Counts left records that have no match so far. `key` is that of one of them."""

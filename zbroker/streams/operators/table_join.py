@@ -34,10 +34,6 @@ LOST = (
     "App(history=…) or had values that state cannot hold; to join them too, compute the results again with "
     "`zbroker app run FILE --afresh`"
 )
-OUTDATED = (
-    "the table {table} has changed, and rows that were joined with it keep the earlier value until their own next "
-    "update; to follow both sides, write the join in SQL, and keep it up to date as a view with `zbroker view run`"
-)
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(tuple[int, int, Origin]).decode
@@ -91,20 +87,12 @@ class TableJoin(KeyedOperator):
         return list(compress(indexes, self._encoded(events.take(indexes))))
 
     def _emit_pairs(self, events: Events, rows: list[bytes | None]) -> None:
-        # The plan does not know of updates that come from another app's table.
-        if rows and (self.plan.gets_rows or events.origins[0].is_update):
-            self._tally.has_rows = True
-            self._tally.lacked_key |= None in rows
         rights = apply(self._show, rows, events.origins)
         self.emit(events.with_values(list(map(Pair, events.values, rights))))
 
     def _update_table(self, events: Events, keys: list[bytes]) -> None:
         values = self.store.values
         newest = dict(zip(keys, (origin.value for origin in events.origins), strict=True))
-        if self.plan.gets_rows or self._tally.has_rows:
-            replaced = (values[stored] for stored, value in newest.items() if value != values[stored])
-            if any(self._tally.lacked_key if value is None else self._tally.has_matched for value in replaced):
-                self.context.warn_for_pipeline(OUTDATED.format(table=self._topic))
         values.update(newest)
         present = []
         for key, stored in zip(events.keys, keys, strict=True):

@@ -14,6 +14,7 @@ A record's way: `input` fetches and decodes it. `processor` takes it into a tran
 | between stages and pipelines | `routes`, `purge`, `placement`, `table_writers` |
 | results as rows | `row_headers`, `table_rows` |
 | records that fail | `causes`, `failed_records`, `rejected_keys`, `retries` |
+| programs that cannot be right | `flaws` |
 | warnings | `lateness`, `late_keys`, `unmatched_joins` |
 | restores | `restored_inputs`, `processed_inputs` |
 """

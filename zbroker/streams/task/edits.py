@@ -212,6 +212,11 @@ async def _can_be_read_again(scheduler: Scheduler, position: Position, starts: O
     return first <= carry_offsets(starts, [topic]).get(topic.topic_id, {}).get(position.partition, 0)
 
 
+def is_edited(pipeline: Pipeline, former: Mapping[str, Outline]) -> bool:
+    """Returns whether a pipeline's steps or functions are known to have changed."""
+    return bool(_changed_stages(pipeline, former))
+
+
 def _changed_stages(pipeline: Pipeline, former: Mapping[str, Outline]) -> set[str]:
     """Returns the names of the stages that are known to have changed."""
     return {name for name, outline in outlines(pipeline).items() if outline.differs_from(former.get(name, outline))}

@@ -13,6 +13,7 @@ from zbroker.streams import lineage
 from zbroker.streams.operators.base import Clock, Rule, StepPlan
 from zbroker.streams.operators.history import Budget
 from zbroker.streams.task import routes, update_rules, window_rules
+from zbroker.streams.task.flaws import flaws_of
 from zbroker.streams.task.grace import added_grace
 from zbroker.streams.task.progress import HISTORY, Progress, TaskSettings
 from zbroker.streams.task.row_headers import step_name
@@ -34,6 +35,7 @@ class StagePlan(msgspec.Struct, frozen=True):
         has_pace: whether the keys' own records may decide when windows emit (`operators.pace`).
         has_timers: whether any stage of the pipeline has a timer or an alarm.
         counts_updates: whether the state began before format 6, with updates as records that it cannot take back.
+        flaws: why the stage's results may be wrong (`flaws`).
     """
 
     steps: tuple[StepPlan, ...]
@@ -45,6 +47,7 @@ class StagePlan(msgspec.Struct, frozen=True):
     has_timers: bool
     counts_updates: bool
     warnings: tuple[str, ...]
+    flaws: tuple[str, ...]
 
 
 def plan_stage(
@@ -58,6 +61,7 @@ def plan_stage(
     """
     warnings: list[str] = []
     rules = window_rules.choose(stage, settings, former, warnings.append)
+    flaws = list(flaws_of(stage, rules))
     time_rules = {planned.prefix: rules[planned.prefix] for planned in stage.steps if planned.step.is_time_window}
     added = added_grace(stage, progress.fingerprint) or {}
     counts_updates = progress.first_format < 6
@@ -83,7 +87,7 @@ def plan_stage(
         held_back = added.get(planned.prefix, 0)
         lead = int(follows_window and step.is_join and step.timed)  # the end of a window counts as the ms before it
         replaces_updates = update_rules.replaces_updates(
-            stage, planned, counts_updates, warnings.append, keeps_former_last=progress.began_before_0_27
+            stage, planned, counts_updates, flaws.append, keeps_former_last=progress.began_before_0_27
         )
         repeats_rows = replaces_updates and update_rules.repeats_rows(stage, planned)
         plan = StepPlan(
@@ -108,7 +112,6 @@ def plan_stage(
             names_results=any(one.keeps_records for one in later),
             replaces_updates=replaces_updates,
             table=table_version if repeats_rows or update_rules.writes_table(stage, planned) else "",
-            gets_rows=step.is_join and step.keeps_rows and update_rules.passes_rows(stage, planned),
             reads_compacted=step.is_alarm and lineage.has_only_topics(step.inputs[0], compacted),
             feeds_alarm=step.is_window and any(one.is_alarm for one in later),
             keeps_former_last=progress.began_before_0_27 and step.is_running and step.aggregates.take_updates,
@@ -133,6 +136,7 @@ def plan_stage(
         has_timers=any(step.has_timers or step.is_alarm for step in stage.pipeline.steps),
         counts_updates=counts_updates,
         warnings=tuple(warnings),
+        flaws=tuple(flaws),
     )
 
 

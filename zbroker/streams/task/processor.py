@@ -151,6 +151,8 @@ class Processor:
         )  # fmt: skip
         for sentence in self.plan.warnings:
             self.warn(sentence)
+        for sentence in self.plan.flaws:
+            self.report_flaw(sentence)
         for source in self._streams:
             reader = TableReader(
                 stage, source.planned, source.name, self, progress, counts_updates=self.plan.counts_updates,
@@ -612,6 +614,11 @@ class Processor:
     def warn_for_pipeline(self, sentence: str) -> None:
         if self._outcomes.warnings.admits(sentence):
             self._host.warn(f"pipeline {self._stage.pipeline.name}: {sentence}")
+
+    def report_flaw(self, sentence: str) -> None:
+        self.warn_for_pipeline(sentence)
+        if self._stage.pipeline.must_be_right:
+            self._outcomes.flaw = self._outcomes.flaw or sentence
 
     def admit(self, origin: Origin, value: Any) -> bool:
         self._last_origin = origin

@@ -245,6 +245,7 @@ class Outcomes(msgspec.Struct):
     raised: int = 0
     retried: int = 0
     error: str = ""
+    flaw: str = ""
     keys: RejectedKeys = msgspec.field(default_factory=RejectedKeys)
     unretried: UnretriedKeys = msgspec.field(default_factory=UnretriedKeys)
     tally: KeyTally = msgspec.field(default_factory=KeyTally)
@@ -296,6 +297,7 @@ class Progress(msgspec.Struct):
         read_as_records, read_as_rows: the topics of which an aggregate has taken plain records, and rows of a table.
         absent: the positions in partitions that a restored input lacks. A newer backup may bring these back.
         may_count_versions: whether an aggregate may take a compacted topic's records, as in tasks from before 0.26.
+        stops_at_flaws: whether the task stops if its first records show a flaw, as tasks do that began with 0.29.
     """
 
     fingerprint: str = ""
@@ -337,6 +339,7 @@ class Progress(msgspec.Struct):
     read_as_rows: tuple[str, ...] = ()
     absent: dict[str, Position] = {}
     may_count_versions: bool = True
+    stops_at_flaws: bool = False
 
     @property
     def began_before_0_27(self) -> bool:

@@ -12,8 +12,7 @@ The header is added at the sink. An event's `Origin` has to stay as it is, becau
 
 from __future__ import annotations
 
-from collections import Counter, OrderedDict
-from collections.abc import Callable
+from collections import Counter
 from functools import partial
 from operator import attrgetter, itemgetter
 from typing import NamedTuple
@@ -34,7 +33,7 @@ from zbroker.formats.row_versions import (
     without_row,
 )
 from zbroker.streams.events import Bounds, Events, Origin
-from zbroker.streams.lineage import has_corrections, last_steps, later_steps
+from zbroker.streams.lineage import last_steps
 from zbroker.streams.operators.base import Emit
 from zbroker.streams.operators.row_ids import digest, key_name, window_name
 from zbroker.streams.topology import SINK, PlannedStep, Stage, has_updates
@@ -42,16 +41,6 @@ from zbroker.streams.topology import SINK, PlannedStep, Stage, has_updates
 UPDATE = ((UPDATE_HEADER, b""),)
 REPLACED_MAX = 100
 """The most rows that one record names, so that it fits into a batch. A session with more is written repeatedly."""
-STALE_ROW = (
-    "a session has grown, and its new result was filtered out or has failed, so topic {topic} keeps the earlier "
-    "result; write the sessions with .to_table()"
-)
-STALE_RESULT = (
-    "a late record has corrected a window's result, and the correction was filtered out or has failed, so topic "
-    "{topic} keeps the earlier result; to have that result withdrawn, write the results with .to_table()"
-)
-WRITTEN_MAX = 10_000
-"""So many results that have passed a filter are remembered, in memory, for that warning."""
 
 
 class _Session(NamedTuple):
@@ -65,18 +54,14 @@ class _Session(NamedTuple):
 class RowHeaders:
     """Sets `Events.headers` for a stage's output."""
 
-    def __init__(self, stage: Stage, warn: Callable[[str], None], sink: Emit) -> None:
+    def __init__(self, stage: Stage, sink: Emit) -> None:
         self._stage = stage
-        self._warn = warn
         self._sink = sink
         self._origins: list[Origin] = []
         self._headers: list[Headers] = []
         """The origins and the headers of the results that a window is emitting."""
         self._unwritten: dict[int, _Session] = {}
         """The results of a session window that have not come to the sink yet, by the ids of their origins."""
-        self._written: OrderedDict[Headers, None] = OrderedDict()
-        self._dropped: set[Headers] = set()
-        """The results that a window is emitting into a filter, as long as they have not come to the sink."""
         self._writes_updates = not stage.repartitions and any(map(has_updates, last_steps(stage)))
         reads = Counter(source.topic for source in stage.pipeline.sources)
         self._passed_topics = {one.topic for one in stage.inputs if reads[one.topic] == 1 and self._keeps(one.target)}
@@ -91,22 +76,7 @@ class RowHeaders:
     def emitter(self, planned: PlannedStep, emit: Emit) -> Emit:
         """Returns the function with which a step emits. With `.changes()`, each change is a record of its own."""
         is_row = planned.step.is_window and not planned.step.updates and self._keeps(planned.target)
-        later = [one.step for _, one in later_steps(self._stage, planned.target)]
-        # A result that waits in a join with a table is not dropped, and `lineage` has warned of `allowed_lateness`.
-        is_watched = planned.step.is_time_window and not any(step.is_join for step in later)
-        if is_row and is_watched and any(step.drops for step in later) and not has_corrections(planned.step):
-            emit = partial(self._emit_filtered, emit)
         return partial(self._emit_results, step_name(self._stage, planned.prefix), emit) if is_row else emit
-
-    def _emit_filtered(self, emit: Emit, events: Events) -> None:
-        """Emits results, and warns if a filter drops the correction of a result that is in the topic."""
-        self._dropped = dropped = set(self._headers)
-        emit(events)
-        if not self._written.keys().isdisjoint(dropped):
-            self._warn(STALE_RESULT.format(topic=self._stage.output))
-        self._written.update((headers, None) for headers in self._headers if headers not in dropped)
-        while len(self._written) > WRITTEN_MAX:
-            self._written.popitem(last=False)
 
     def _emit_results(self, step: bytes, emit: Emit, events: Events) -> None:
         if events.values and not events.origins[0].withdraws:
@@ -114,8 +84,6 @@ class RowHeaders:
             self._unwritten = _sessions(step, events)
         try:
             emit(events)
-            if any(session.replaces for session in self._unwritten.values()):
-                self._warn(STALE_ROW.format(topic=self._stage.output))
         finally:
             self._origins, self._headers, self._unwritten = [], [], {}
 
@@ -125,7 +93,6 @@ class RowHeaders:
             events = self._replace_predecessors(events)
         elif self._origins:
             events = msgspec.structs.replace(events, headers=self._headers_of(events.origins))
-            self._dropped.difference_update(events.headers or ())
         elif self._writes_updates:
             headers = [(one.headers or UPDATE) if one.offset < 0 else self._passed_on(one) for one in events.origins]
             events = msgspec.structs.replace(events, headers=headers)

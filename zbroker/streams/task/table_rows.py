@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import takewhile
 
 import msgspec
 
@@ -19,17 +20,26 @@ from zbroker.formats.row_versions import (
     row_in,
 )
 from zbroker.streams.events import Events, Origin
-from zbroker.streams.lineage import USE_VIEW, can_read_rows, clears_alarm, hides_rows, is_aggregated, taker_of
+from zbroker.streams.lineage import (
+    USE_VIEW,
+    can_read_rows,
+    clears_alarm,
+    hides_rows,
+    is_aggregated,
+    later_steps,
+    taker_of,
+)
 from zbroker.streams.operators.base import Context
 from zbroker.streams.operators.row_ids import total_name
 from zbroker.streams.task.clock_names import parse_clock_name
+from zbroker.streams.task.flaws import HIDDEN_ROWS, JOINED_ROWS, joined_table, refusal
 from zbroker.streams.task.progress import NEWEST_FORMAT, Progress, failure
 from zbroker.streams.task.row_headers import REPLACED_MAX, step_name
 from zbroker.streams.task.update_rules import former_rule
 from zbroker.streams.topology import Stage, StageInput
 
 PLAIN_UPDATES = (
-    "an aggregate has counted updates in topic {topic} as separate records, as it must those from .to(); write the "
+    "an aggregate counts the updates in topic {topic} as separate records, as it must those from .to(); write the "
     "totals to a new topic with .to_table(), read that topic, and reset this pipeline"
 )
 NO_ROWS = (
@@ -40,10 +50,6 @@ COMPACTED = (
     "topic {topic} is compacted, and an aggregate over app.stream() counts replaced versions and misses deletions; to "
     'use only present rows, aggregate app.table("{topic}").rows() without a window and run with --afresh, or '
 ) + USE_VIEW
-HIDDEN_ROWS = (
-    "a function with State gets rows that replace each other, and the aggregate behind it treats each result as a "
-    f"separate record, so a row may count twice; unless the function yields differences, use map, or {USE_VIEW}"
-)
 
 
 class TableWriter:
@@ -130,11 +136,15 @@ class TableReader:
         self._has_last = taker is not None and taker.aggregates.has_last
         self._counts_versions = is_compacted and is_aggregated(stage, planned)
         self._hides_rows = taker is not None and hides_rows(stage, planned.target)
+        before_taker = takewhile(
+            lambda step: step is not taker, (one.step for _, one in later_steps(stage, planned.target))
+        )
+        self._joined_table = next(filter(None, map(joined_table, before_taker)), "")
         self._clears_alarms = is_compacted and clears_alarm(stage, planned)
         self.is_needed = self._needs_rows or self._counts_versions or self._hides_rows or self._clears_alarms
 
     def convert(self, records: Events) -> Events:
-        """Returns a batch's records, with those of a table as updates. Warns of updates that count as records."""
+        """Returns a batch's records, with those of a table as updates. Reports the flaws that they show."""
         topic, progress = self._topic, self._progress
         if self._clears_alarms:
             return _with_deletions(records, self._name)
@@ -144,28 +154,39 @@ class TableReader:
         if self._counts_versions and not are_results and any(origin.value for origin in records.origins):
             if not progress.may_count_versions:
                 raise failure(COMPACTED.format(topic=topic))
-            self._context.warn_for_pipeline(COMPACTED.format(topic=topic))
+            self._context.report_flaw(COMPACTED.format(topic=topic))
         if self._hides_rows and are_results:
-            self._context.warn_for_pipeline(HIDDEN_ROWS)
+            self._on_flaw(HIDDEN_ROWS)
         if not self._needs_rows:
             return records
         are_deletions = topic in progress.read_as_rows and all(origin.value is None for origin in records.origins)
         are_rows = self._all_rows or TABLE_HEADER in names or are_deletions
         if are_rows and self._takes_rows and not self._counts_updates:
             if topic in progress.read_as_records and self._may_warn:
-                self._context.warn(PLAIN_UPDATES.format(topic=topic))
+                self._context.report_flaw(PLAIN_UPDATES.format(topic=topic))
+            if self._joined_table and not self._all_rows:  # `flaws` has seen `.rows()`
+                self._on_flaw(JOINED_ROWS.format(table=self._joined_table))
             if topic not in progress.read_as_rows:
                 progress.read_as_rows += (topic,)
             if self._has_last:  # only the records show that this is `last` over updates
                 progress.format = NEWEST_FORMAT
             return _as_updates(records, self._name, all_rows=self._all_rows)
+        pipeline = self._stage.pipeline
+        is_planned = topic in pipeline.updated_topics or topic in pipeline.tables  # `flaws` has seen the writer
+        if TABLE_HEADER in names and self._takes_rows:
+            self._context.report_flaw(former_rule(self._stage))
+        elif are_results and self._may_warn and not is_planned:
+            self._on_flaw((PLAIN_UPDATES if self._takes_rows else NO_ROWS).format(topic=topic))
         if topic not in progress.read_as_records:
             progress.read_as_records += (topic,)
-        if TABLE_HEADER in names and self._takes_rows:
-            self._context.warn(former_rule(self._stage))
-        elif are_results and self._may_warn and topic not in self._stage.pipeline.updated_topics:
-            self._context.warn((PLAIN_UPDATES if self._takes_rows else NO_ROWS).format(topic=topic))
         return records
+
+    def _on_flaw(self, flaw: str) -> None:
+        """Stops a task that has yet to process its first record. Any other task goes on, with a finding."""
+        progress, pipeline = self._progress, self._stage.pipeline
+        if progress.stops_at_flaws and progress.counts.processed == progress.from_tables and pipeline.must_be_right:
+            raise failure(refusal(pipeline, flaw))
+        self._context.report_flaw(flaw)
 
 
 def may_have_rows(records: Events) -> bool:

@@ -289,7 +289,7 @@ class Task:
 
     def _stored_progress(self) -> Progress:
         progress = self._log.get(PROGRESS, Progress) or Progress(
-            self.stage.fingerprint, first_format=NEWEST_FORMAT, may_count_versions=False
+            self.stage.fingerprint, first_format=NEWEST_FORMAT, may_count_versions=False, stops_at_flaws=True
         )
         # Earlier versions would misread what this one stores.
         progress.format = max(progress.format, NEWEST_FORMAT if has_new_state(self.stage.pipeline) else FORMAT)

@@ -8,7 +8,6 @@ from math import inf
 
 from zbroker.base.log_limits import USUAL_GAP_S, Trouble
 from zbroker.errors import AppFailed
-from zbroker.streams.lineage import has_hidden_updates
 from zbroker.streams.operators.base import Halt
 from zbroker.streams.task.commit_log import read_progress
 from zbroker.streams.task.edits import table_version
@@ -16,7 +15,6 @@ from zbroker.streams.task.partition import RemotePartition, describe, end_offset
 from zbroker.streams.task.processed_inputs import ProcessedInputs
 from zbroker.streams.task.progress import Goal, Offsets, Outcomes, Progress, TaskSettings
 from zbroker.streams.task.scheduler import Host, Scheduler
-from zbroker.streams.task.table_rows import HIDDEN_ROWS
 from zbroker.streams.task.task import WARN_INTERVAL, Task, goal_of
 from zbroker.streams.task.unmatched_joins import JoinWatch
 from zbroker.streams.topology import Pipeline, Stage
@@ -66,8 +64,6 @@ class TaskManager:
         for watch in self._join_watches:
             self._scheduler.spawn(watch.run(settings.commit_interval))
         for reader in pipelines:
-            if any(map(has_hidden_updates, reader.stages)) and self.outcomes[reader.name].warnings.admits(HIDDEN_ROWS):
-                host.warn(f"pipeline {reader.name}: {HIDDEN_ROWS}")
             for writer in pipelines:
                 streams = {source.topic for source in reader.sources if not source.is_table}
                 if writer is not reader and streams & writer.outputs and any(stage.timed for stage in reader.stages):

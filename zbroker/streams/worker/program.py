@@ -16,7 +16,7 @@ def program_digest(pipelines: list[Pipeline]) -> str:
 
     Of installed packages, only the modules with the pipelines' functions count.
     """
-    steps = [planned.step for pipeline in pipelines for stage in pipeline.stages for planned in stage.steps]
+    steps = [step for pipeline in pipelines for step in pipeline.steps]
     homes = {getattr(function, "__module__", None) for step in steps for function in step.functions}
     digest = blake2b(digest_size=16)
     for name, module in sorted(sys.modules.copy().items()):

@@ -41,6 +41,7 @@ from zbroker.protocol.batch import DECODE_ERRORS, PayloadRecord
 from zbroker.shared.topics import MIB, app_errors
 from zbroker.streams.lineage import has_new_state
 from zbroker.streams.tables import check_table, retention_warning, table_topics, topic_command
+from zbroker.streams.task import flaws
 from zbroker.streams.task.backfill import Ends, plan_backfill, present_ends
 from zbroker.streams.task.commit_log import encode_records
 from zbroker.streams.task.edits import (
@@ -49,6 +50,7 @@ from zbroker.streams.task.edits import (
     check_borders,
     check_state,
     edit_warning,
+    is_edited,
     is_unused,
     outlines,
 )
@@ -92,6 +94,7 @@ class PipelineEntry(msgspec.Struct):
         is_emptying: whether `--afresh` has passed its checks, and has not finished.
         table_id: the id of the topic that `.to_table()` has written since the latest start.
         first_table_id: that topic's oldest id, if it was restored. Every later restore remembers this id.
+        has_flaw: whether the program of the latest start had a flaw (`task.flaws`). None before version 0.29.0.
     """
 
     owner: str
@@ -107,6 +110,7 @@ class PipelineEntry(msgspec.Struct):
     is_emptying: bool = False
     table_id: str = ""
     first_table_id: str = ""
+    has_flaw: bool | None = None
 
     @property
     def table_ids(self) -> tuple[str, str]:
@@ -124,7 +128,22 @@ def started(entry: PipelineEntry, pipeline: Pipeline) -> PipelineEntry:
         outlines=outlines(pipeline),
         is_temporary=pipeline.is_temporary,
         is_emptying=False,
+        has_flaw=bool(pipeline.flaw),
     )
+
+
+def check_flaw(pipeline: Pipeline, entry: PipelineEntry | None, call: Callable[..., Any]) -> None:
+    """Raises `InvalidApp` for a pipeline with a flaw, unless it has state and is unchanged. `call` is the host's."""
+    if not pipeline.flaw:
+        return
+    if (
+        entry is None
+        or entry.is_discarded
+        or call(partial(is_unused, pipeline.app, pipeline.name, entry.stages, entry.starts))
+    ):
+        flaws.refuse(pipeline)
+    elif entry.has_flaw is False or is_edited(pipeline, entry.outlines):  # outlines lack options that make a flaw
+        flaws.refuse(pipeline, is_edited=True)
 
 
 def commit_logs(app: str, entries: Iterable[PipelineEntry]) -> list[str]:
@@ -390,17 +409,20 @@ def check_program(
 
     Raises:
         UnknownTopic: an input or output is missing.
-        InvalidApp: an internal topic is missing, or the stored state or a table's topic is that of another program.
+        InvalidApp: an internal topic is missing, or the stored state or a table's topic is that of another program,
+            or a pipeline has a flaw.
     """
     app = pipelines[0].app
     topics = check_topics(host, pipelines)
     if internal_topic(app, REGISTRY) not in topics and _is_first_start(host, app):
+        _check_flaws(host, pipelines, {})
         _check_new_tables(host, pipelines, topics, {})
         return None
     known = read_registry(host, app)
     while True:
         try:
             entries = _check_entries(host, pipelines, known, start, is_trial=is_trial)
+            _check_flaws(host, pipelines, entries)
             _check_new_tables(host, pipelines, topics, known)
         except (InvalidApp, *TOPIC_GONE):
             # Another worker of this program may have passed the check meanwhile, and have begun its work.
@@ -409,6 +431,11 @@ def check_program(
                 raise
         else:
             return entries
+
+
+def _check_flaws(host: ClusterHost, pipelines: list[Pipeline], known: Mapping[str, PipelineEntry]) -> None:
+    for pipeline in pipelines:
+        check_flaw(pipeline, known.get(pipeline.name), host.call)
 
 
 def _check_new_tables(

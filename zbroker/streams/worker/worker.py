@@ -26,12 +26,12 @@ from zbroker.protocol.messages import PartOutcomes
 from zbroker.shared.lag import BY_HAND_NOTE
 from zbroker.streams.task.progress import Outcomes, TaskSettings
 from zbroker.streams.task.task_manager import TaskManager
-from zbroker.streams.topology import Pipeline
+from zbroker.streams.topology import Pipeline, internal_topic
 from zbroker.streams.worker.host import ClusterHost, log
 from zbroker.streams.worker.lag_reporter import LagReporter
 from zbroker.streams.worker.membership import Membership
 from zbroker.streams.worker.program import program_digest
-from zbroker.streams.worker.registry import check_program, plan_backfills, provide_error_topic, register
+from zbroker.streams.worker.registry import REGISTRY, check_program, plan_backfills, provide_error_topic, register
 from zbroker.streams.worker.stuck import StuckWatch
 
 FULL_COLLECTION_THRESHOLD = 100
@@ -74,8 +74,17 @@ def register_app(pipelines: list[Pipeline], settings: WorkerSettings) -> None:
 
 
 def totals(pipelines: list[Pipeline], manager: TaskManager, malformed_to: str | None = None) -> Totals:
-    """Returns the counts of the pipelines that set records aside. Any other pipeline stops at its first failure."""
-    return {
+    """Returns the counts of the pipelines that set records aside, and the flaws of those that run with a flaw.
+
+    Any other pipeline stops at its first failure. A flaw concerns no topic for errors, so it is told of the registry.
+    """
+    registry = internal_topic(pipelines[0].app, REGISTRY)
+    flaws = {
+        (registry, name): PartOutcomes(name=name, error=counts.flaw)
+        for name, counts in manager.outcomes.items()
+        if counts.flaw
+    }
+    return flaws | {
         (topic, pipeline.name): _report(pipeline, manager.outcomes[pipeline.name])
         for pipeline in pipelines
         if (topic := pipeline.on_error or malformed_to)
@@ -132,9 +141,8 @@ class Worker:
             if not (is_service or task_settings.until_end):
                 self._lag_reporter.note = BY_HAND_NOTE
             count = partial(totals, pipelines, self._manager, task_settings.malformed_to)
-            if count():
-                reports = OutcomeReports(self._app, program_digest(pipelines))
-                resources.enter_context(reporting_outcomes(client, reports, count))
+            reports = OutcomeReports(self._app, program_digest(pipelines))
+            resources.enter_context(reporting_outcomes(client, reports, count))
             if settings.http is not None:
                 from zbroker.streams.worker.metrics import serve_metrics
 
