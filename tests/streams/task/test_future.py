@@ -7,6 +7,7 @@ import pytest
 from streams.apps import late_count, values
 
 from zbroker import Record
+from zbroker.protocol.timestamps import TIMESTAMP_MAX
 from zbroker.shared.topics import DAY, HOUR
 from zbroker.streams import App, State, Timer, count, distinct, hopping, session, total, tumbling
 from zbroker.streams.operators.future import WINDOWS_MIN
@@ -194,6 +195,16 @@ def test_only_the_key_with_the_most_windows_ahead_has_late_records(program, rest
         assert Counter(one.key for one in test.read("late")) == {"broken": 8}
         assert Counter(one.key for one in test.read("out")) == {"broken": WINDOWS_MIN + 1, "berlin": 20, "tokyo": 3}
         assert "is too far in the future, and its key has the most windows" in test.warnings[0]
+
+
+@pytest.mark.parametrize("program", ["tumbling", "session"])
+def test_a_window_that_would_end_after_the_last_timestamp_does_not_stop_the_app(program):
+    app = App("app")
+    BOUNDED[program](app).to("out")
+    with app.simulate() as test:
+        send(test, "broken", TIMESTAMP_MAX - test.now)
+        test.finish()
+        assert (values(test), late_count(test)) == ([], 1)
 
 
 def test_many_keys_cannot_fill_the_disk_with_windows_ahead():

@@ -72,6 +72,7 @@ class AsOfJoin(KeyedOperator):
         self._has_history = self.plan.rule == "history"
         self._paired = PairedRecords(self.store, prefix + b"P", self.plan.budget)
         self._future = FutureWindows(context, prefix)
+        self._paired.history.extra = self._future.size
         self._unindexed = b""
         if self._ttl is not None and self.plan.lacks_expiry_index:
             self._unindexed = self.store.get(prefix + b"w")
@@ -218,6 +219,7 @@ class AsOfJoin(KeyedOperator):
         self.store.values.update(dict.fromkeys(due))
         self._give_pairs(waiting)
         done = len(outdated) + len(due)
+        self._paired.history.extra = self._future.size
         done += self._paired.save(limit - done)
         note_history(self.store, self.prefix, has_history=self._has_history)
         done += self._clean_up(limit - done)

@@ -20,8 +20,10 @@ name, key
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Sequence
 
+from zbroker.protocol.timestamps import TIMESTAMP_MAX
+from zbroker.shared.topics import DAY
 from zbroker.streams.operators.base import Context
 from zbroker.streams.state_store import TimeIndex
 
@@ -31,6 +33,8 @@ WINDOWS_MIN = 100
 """So many fit even into a tiny `history`."""
 RELEASES_MAX = 1000
 """The most entries that one record removes to make room for itself. They have to fit into its commit."""
+TIME_MAX = TIMESTAMP_MAX - 100 * 365 * DAY
+"""A later window, past the year 5038, might end at a time that its result cannot have, which would stop the app."""
 BEYOND_FUTURE = "its key has the most windows that far ahead, whose budget is full; App(history=…) sets that budget"
 
 
@@ -51,14 +55,16 @@ class FutureWindows:
         """The bytes that count here. The end of the input moves such windows into a history, which grows by as much."""
         return self._total * WINDOW_BYTES
 
-    def admit(self, key: bytes, times: Iterable[int], arrival: int, name: bytes = b"", size: int = 0) -> bool:
+    def admit(self, key: bytes, times: Sequence[int], arrival: int, name: bytes = b"", size: int = 0) -> bool:
         """Counts all of a record's new windows, or none. Returns False if the record is late.
 
         Args:
-            times: where its windows begin.
+            times: where its windows begin, in order.
             arrival: the broker's time of the record. Unlike the watermark, it is the same in a replay.
             name, size: for a row that differs from its key's other rows of that time, and may be large.
         """
+        if times[-1] > TIME_MAX:
+            return False
         near = arrival + self._future
         rest = b"%c%b%b" % (len(name), name, key)
         entries = [self._index.key(time, rest) for time in times if time > near]

@@ -9,6 +9,7 @@ from zbroker.base.units import format_duration
 from zbroker.protocol.timestamps import CLOCK_DIFFERENCE_MAX_MS, TIMESTAMP_MAX
 from zbroker.shared.topics import DAY, HOUR
 from zbroker.streams.events import END_OF_TIME, NO_TIME, Events, Origin
+from zbroker.streams.operators.future import TIME_MAX
 from zbroker.streams.operators.key_clocks import UNSET_CLOCK_MAX
 from zbroker.streams.task.late_keys import LateKeys, show_key
 
@@ -92,7 +93,7 @@ def _describe_dropped(events: Events, index: int, watermark: int, why: str | Non
 def _clock_fault(time: int, mark: int, watermark: int, why: str | None) -> str:
     """Returns what is wrong with a late record's own clock, or empty text. `mark` is from `Events.watermarks`."""
     if mark == END_OF_TIME:
-        return "is too far in the future" + (f", and {why}" if why else "")
+        return "is too far in the future" + (f", and {why}" if why and time <= TIME_MAX else "")
     if time < UNSET_CLOCK_MAX < max(mark, watermark) - time:
         return "is from a clock that was never set"
     return ""
