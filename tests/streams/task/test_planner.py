@@ -159,7 +159,7 @@ def plan(stage, settings, progress, former):
     """Returns the fields of each step's plan, and the warnings."""
     rules = {planned.prefix: former for planned in stage.steps if former}
     made = plan_stage(stage, 0, settings, progress, rules, keys_kept=100_000, table_version="v")
-    return list(map(msgspec.structs.asdict, made.steps)), made.warnings
+    return list(map(msgspec.structs.asdict, made.steps)), made.warnings + made.flaws
 
 
 def describe(program, former=None, first_format=FORMAT, first_grace="5ms", **options):
