@@ -10,8 +10,8 @@ says how the new result replaces the old result.
 | map, filter, key, data frames | `stateless`, `batches` | `null_keys` |
 | any aggregate | `aggregation`, `combine` | `distinct_sets`, `row_ids`, `members`, `former_members`, `result_log` |
 | running totals | `running` | `present_rows` |
-| windows | `time_windows`, `sessions` | `panes`, `pace`, `uploads`, `blocks`, `row_history` |
-| joins | `join`, `asof_join`, `table_join` | `row_history`, `paired_records`, `key_queues`, `join_tally` |
+| windows | `time_windows`, `sessions` | `panes`, `pace`, `uploads`, `blocks`, `row_history`, `future` |
+| joins | `join`, `asof_join`, `table_join` | `row_history`, `paired_records`, `key_queues`, `join_tally`, `future` |
 | functions with state | `process` | `key_timers`, `key_clocks` |
 | alarms | `alarm_operators` | `alarm`, `alarm_backlogs`, `alarm_spans`, `key_timers` |
 | `ttl=` | | `lifetimes`, `waiting_room` |
