@@ -296,9 +296,7 @@ class AppSimulation:
         for pipeline in self.pipelines:
             if (known := self._registry.get(pipeline.name)) is not None:
                 self._check_edit(pipeline, known)
-            entry = self._registry.get(pipeline.name)
-            if entry is None or started(entry, pipeline) != entry:
-                check_flaw(pipeline, entry, self.host.call)
+            check_flaw(pipeline, self._registry.get(pipeline.name))
         tables = table_topics(self.pipelines)
         for name in sorted({name for pipeline in self.pipelines for name in pipeline.topics} - self._used):
             self._used.add(name)

@@ -126,11 +126,12 @@ def findings(test):
     return [part.error for part in totals(test.pipelines, test.manager).values()]
 
 
-def with_state_of_an_earlier_version(app, monkeypatch):
+def with_state_of_an_earlier_version(app, monkeypatch, *, has_records=True):
     with monkeypatch.context() as patch:
         patch.setattr(flaws, "refuse", lambda *_, **__: None)
         test = app.simulate()
-        test.send("in", {"n": 1}, "a")
+        if has_records:
+            test.send("in", {"n": 1}, "a")
         for topic in {"names", "other"} & test.broker.logs.keys():
             test.send(topic, 1, "a")
         test.finish()
@@ -158,6 +159,13 @@ def test_a_new_pipeline_is_refused_with_a_way_out_and_one_with_state_goes_on_wit
         assert finding in str(refusal.value)
         assert len(finding) <= 400
         assert f"pipeline out: {finding}" in test.warnings
+
+
+def test_an_upgrade_does_not_stop_a_pipeline_that_still_waits_for_its_first_record(monkeypatch):
+    build, _ = FLAWED["window, filter"]
+    with with_state_of_an_earlier_version(program(build), monkeypatch, has_records=False) as test:
+        start(test, program(build))
+        assert len(findings(test)) == 1
 
 
 @pytest.mark.parametrize("name", [name for name, (_, way_out) in FLAWED.items() if way_out == TO_TABLE])

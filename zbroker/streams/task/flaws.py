@@ -3,8 +3,8 @@
 =================================================== ==========================================
 a pipeline with a flaw that                         is
 =================================================== ==========================================
-is new, edited, or has processed no record          refused
-has state, and is unchanged                         run, with a warning and a finding
+is new, reset or edited                             refused
+has run before, and is unchanged                    run, with a warning and a finding
 has an alarm, or ends in a function or in `.print`  run, with a warning: it is about events
 =================================================== ==========================================
 
