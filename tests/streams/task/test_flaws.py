@@ -228,6 +228,17 @@ def test_alarms_functions_and_printed_chains_only_warn(end):
         assert findings(test) == []
 
 
+@pytest.mark.parametrize("is_table", [False, True])
+def test_alarms_that_updates_have_raised_may_be_counted(is_table):
+    app = App("app")
+    through(app, running(app), is_table=is_table).alarm("n", above=1).to("alarms")
+    app.stream("alarms").aggregate(n=count()).to_table("out")
+    with app.simulate() as test:
+        for _ in range(3):
+            test.send("in", 1, "a")
+        assert ([row.value for row in test.rows("out")], findings(test)) == ([{"n": 1}], [])
+
+
 OF_ANOTHER_APP = {
     "window": (lambda app: hours(app), OF_A_TABLE, "treats each as a separate record"),
     "updates": (running, {"zbroker.update": b""}, "counts the updates in topic in"),

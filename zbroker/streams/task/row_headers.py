@@ -33,10 +33,10 @@ from zbroker.formats.row_versions import (
     without_row,
 )
 from zbroker.streams.events import Bounds, Events, Origin
-from zbroker.streams.lineage import last_steps
+from zbroker.streams.lineage import last_steps, origins_of
 from zbroker.streams.operators.base import Emit
 from zbroker.streams.operators.row_ids import digest, key_name, window_name
-from zbroker.streams.topology import SINK, PlannedStep, Stage, has_updates
+from zbroker.streams.topology import SINK, PlannedStep, Stage, Step, has_updates
 
 UPDATE = ((UPDATE_HEADER, b""),)
 REPLACED_MAX = 100
@@ -63,6 +63,8 @@ class RowHeaders:
         self._unwritten: dict[int, _Session] = {}
         """The results of a session window that have not come to the sink yet, by the ids of their origins."""
         self._writes_updates = not stage.repartitions and any(map(has_updates, last_steps(stage)))
+        makers = [one for step in last_steps(stage) for one in origins_of(step)]
+        self._writes_alarms = bool(makers) and all(isinstance(one, Step) and one.is_alarm for one in makers)
         reads = Counter(source.topic for source in stage.pipeline.sources)
         self._passed_topics = {one.topic for one in stage.inputs if reads[one.topic] == 1 and self._keeps(one.target)}
         """The inputs whose rows stay rows. A topic that is read twice can give two records for one."""
@@ -137,6 +139,8 @@ class RowHeaders:
 
     def _passed_on(self, origin: Origin) -> Headers:
         """Returns the headers of an input record's result. A row gets a new id, since other apps may pass it on too."""
+        if self._writes_alarms:  # an alarm is an event, even if an update has raised it
+            return without_row(origin.headers)
         row = row_in(origin.headers)
         if row is None or origin.offset < 0:  # the latter has its headers from `attach`
             return origin.headers
