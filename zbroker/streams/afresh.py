@@ -57,7 +57,7 @@ class FreshStart:
         self._internal: list[str] = []
         self._topics = check_topics(host, pipelines)
         for pipeline in pipelines:
-            flaws.refuse(pipeline)  # without its state, it could not start again
+            flaws.refuse(pipeline, self._topics)  # without its state, it could not start again
         with contextlib.suppress(UnknownTopic):  # the app has never run
             self._registry = read_registry(host, self._app)
             self._internal = admin._topics_of_stopped(self._app)

@@ -405,7 +405,7 @@ class App:
         """
         pipelines = self.pipelines()
         for pipeline in pipelines:
-            flaws.refuse(pipeline)
+            flaws.refuse(pipeline, {})
         return AppSimulation(pipelines, self.task_settings, partitions, self.settings.tasks)
 
     def state(self, name: str) -> StateView:

@@ -296,7 +296,7 @@ class AppSimulation:
         for pipeline in self.pipelines:
             if (known := self._registry.get(pipeline.name)) is not None:
                 self._check_edit(pipeline, known)
-            check_flaw(pipeline, self._registry.get(pipeline.name))
+            check_flaw(pipeline, self._registry.get(pipeline.name), self.broker.topics)
         tables = table_topics(self.pipelines)
         for name in sorted({name for pipeline in self.pipelines for name in pipeline.topics} - self._used):
             self._used.add(name)

@@ -188,6 +188,24 @@ def test_a_table_behind_a_filter_loses_the_row_that_an_upload_outdates():
         assert [(row.key, row.value["mean"]) for row in test.rows("out")] == [("seven", -1)]
 
 
+@pytest.mark.parametrize("updates", [running, lambda app: app.table("in").rows()], ids=["totals", "rows"])
+def test_a_filter_between_updates_and_a_topic_is_a_flaw_if_the_topic_is_compacted(updates):
+    def build(app):
+        return updates(app).filter(is_small).map(dict)
+
+    with program(build).simulate() as test:
+        test.send("in", {"n": 1}, "a")
+        assert findings(test) == []
+        test.broker.alter_topic("out", cleanup="compact")
+        start(test, program(build))
+        assert TO_TABLE in findings(test)[0]
+        with pytest.raises(AppFailed, match=r"topic out is compacted.* from before the edit can go on"):
+            start(test, program(lambda app: updates(app).filter(lambda row: row["n"] < 3)))
+        start(test, program(build, "to_table"))
+        test.send("in", {"n": 2}, "a")
+        assert (test.rows("out"), findings(test)) == ([], [])
+
+
 @pytest.mark.parametrize("name", SOUND)
 def test_a_sound_program_starts(name):
     with program(SOUND[name]).simulate() as test:

@@ -14,8 +14,11 @@ Only its records show that another app's topic has updates, so `table_rows` find
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from itertools import takewhile
 
 from zbroker.errors import InvalidApp
+from zbroker.formats.row_versions import KEYS
+from zbroker.protocol import messages
 from zbroker.streams import lineage
 from zbroker.streams.lineage import USE_VIEW, has_corrections, later_steps
 from zbroker.streams.operators.base import Rule
@@ -42,6 +45,7 @@ _JOINED_UPDATES = (
     "topic), and pairs each of them, so a replay may differ; join the final results of windows without a topic in "
     f"between, or {USE_VIEW}"
 )
+_TO_TABLE = 'write .to_table("{topic}") in place of .to("{topic}"), which withdraws such a result'
 _WAIT = "have the first window wait for late records with grace= in place of allowed_lateness="
 
 
@@ -53,11 +57,29 @@ def first_flaw(pipeline: Pipeline, settings: TaskSettings) -> str:
     return ""
 
 
-def refuse(pipeline: Pipeline, *, is_edited: bool = False) -> None:
+def of_output(pipeline: Pipeline, topics: Mapping[str, messages.Topic]) -> str:
+    """Returns the flaw of a filter between a key's updates and a compacted topic, or empty text.
+
+    Any other topic shows each update as a record of its own, so it has no row that could be outdated.
+    """
+    topic = topics.get(pipeline.output or "")
+    if topic is None or topic.settings["cleanup"] == "delete" or pipeline.table or not pipeline.must_be_right:
+        return ""
+    stage = pipeline.stages[-1]
+    steps = takewhile(lambda step: not step.is_running, (planned.step for planned in stage.steps))
+    if _table_kind(stage) != KEYS or not any(step.drops for step in steps):
+        return ""
+    return (
+        f"topic {topic.name} is compacted, and keeps a key's earlier value if an update does not pass the filter; "
+        + _TO_TABLE.format(topic=topic.name)
+    )
+
+
+def refuse(pipeline: Pipeline, topics: Mapping[str, messages.Topic], *, is_edited: bool = False) -> None:
     """Raises `InvalidApp` if a pipeline that is about to begin, or to go on after an edit, has a flaw."""
-    if pipeline.flaw:
+    if flaw := pipeline.flaw or of_output(pipeline, topics):
         kept = ". Its state is unchanged, and the program from before the edit can go on" if is_edited else ""
-        raise InvalidApp(refusal(pipeline, pipeline.flaw) + kept)
+        raise InvalidApp(refusal(pipeline, flaw) + kept)
 
 
 def refusal(pipeline: Pipeline, flaw: str) -> str:
@@ -147,12 +169,16 @@ def _drops_allowed_corrections(node: Node) -> bool:
 def _outdated_result(stage: Stage) -> str:
     """Returns the flaw of a pipeline that `_filters_corrections`."""
     topic = stage.pipeline.output
-    way_out = f'write .to_table("{topic}") in place of .to("{topic}"), which withdraws such a result'
-    try:
-        table_kind(lineage.last_steps(stage)[0])
-    except InvalidApp:
-        way_out = f"{_WAIT}, or {USE_VIEW}"
+    way_out = _TO_TABLE.format(topic=topic) if _table_kind(stage) else f"{_WAIT}, or {USE_VIEW}"
     return (
         f"a later record can correct a window's result, and topic {topic} keeps the earlier result if the correction "
         f"does not pass the filter or flat_map; {way_out}"
     )
+
+
+def _table_kind(stage: Stage) -> bytes:
+    """Returns the kind of table that a last stage's results could form; empty if they are no rows."""
+    try:
+        return table_kind(stage.steps[0].step) if stage.steps else b""
+    except InvalidApp:
+        return b""

@@ -31,6 +31,7 @@ from zbroker.streams.task.clock_names import input_name, parse_clock_name, sende
 from zbroker.streams.task.commit_log import DELETED, PROGRESS, SKIP, TABLE_IDS, CommitLog, TaskMigrated
 from zbroker.streams.task.deferred import Deferred
 from zbroker.streams.task.edits import describe_change, table_version
+from zbroker.streams.task.flaws import of_output
 from zbroker.streams.task.grace import added_grace
 from zbroker.streams.task.input import Input
 from zbroker.streams.task.listening import listen
@@ -344,6 +345,8 @@ class Task:
             tasks=len(self._log.partition.topic.partitions),
             table_version=table_version(self.stage.pipeline, topics, self._log.get(TABLE_IDS, dict[str, str])),
         )  # fmt: skip
+        if flaw := of_output(self.stage.pipeline, outputs):
+            self.processor.report_flaw(flaw)
         progress.window_clocks = self.processor.plan.window_clocks
         progress.window_rules = self.processor.plan.rules
         if progress.stopped or not progress.counts.failed:

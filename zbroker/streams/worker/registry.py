@@ -132,15 +132,15 @@ def started(entry: PipelineEntry, pipeline: Pipeline) -> PipelineEntry:
     )
 
 
-def check_flaw(pipeline: Pipeline, entry: PipelineEntry | None) -> None:
+def check_flaw(pipeline: Pipeline, entry: PipelineEntry | None, topics: Mapping[str, messages.Topic]) -> None:
     """Raises `InvalidApp` for a pipeline with a flaw, unless it has run before and is unchanged.
 
     It need not have processed a record, or an upgrade would stop an app for a pipeline whose input is rare.
     """
     if entry is None or entry.is_discarded:
-        flaws.refuse(pipeline)
-    elif entry.has_flaw is False or is_edited(pipeline, entry.outlines):  # outlines lack options that make a flaw
-        flaws.refuse(pipeline, is_edited=True)
+        flaws.refuse(pipeline, topics)
+    elif is_edited(pipeline, entry.outlines) or (pipeline.flaw and entry.has_flaw is False):  # outlines lack options
+        flaws.refuse(pipeline, topics, is_edited=True)
 
 
 def commit_logs(app: str, entries: Iterable[PipelineEntry]) -> list[str]:
@@ -412,14 +412,14 @@ def check_program(
     app = pipelines[0].app
     topics = check_topics(host, pipelines)
     if internal_topic(app, REGISTRY) not in topics and _is_first_start(host, app):
-        _check_flaws(pipelines, {})
+        _check_flaws(pipelines, topics, {})
         _check_new_tables(host, pipelines, topics, {})
         return None
     known = read_registry(host, app)
     while True:
         try:
             entries = _check_entries(host, pipelines, known, start, is_trial=is_trial)
-            _check_flaws(pipelines, entries)
+            _check_flaws(pipelines, topics, entries)
             _check_new_tables(host, pipelines, topics, known)
         except (InvalidApp, *TOPIC_GONE):
             # Another worker of this program may have passed the check meanwhile, and have begun its work.
@@ -430,9 +430,11 @@ def check_program(
             return entries
 
 
-def _check_flaws(pipelines: list[Pipeline], known: Mapping[str, PipelineEntry]) -> None:
+def _check_flaws(
+    pipelines: list[Pipeline], topics: Mapping[str, messages.Topic], known: Mapping[str, PipelineEntry]
+) -> None:
     for pipeline in pipelines:
-        check_flaw(pipeline, known.get(pipeline.name))
+        check_flaw(pipeline, known.get(pipeline.name), topics)
 
 
 def _check_new_tables(
