@@ -177,6 +177,39 @@ def pass_on(value, _timer: Timer):
     yield value
 
 
+def with_state(value, _state: State[int]):
+    yield value
+
+
+def timer(stream):
+    return stream.process(pass_on, on_timer=lambda: None)
+
+
+AROUND_TIMERS = {
+    "timer": lambda app: TENS(timer(app.stream("in")), {}),
+    "timer, key": lambda app: TENS(timer(app.stream("in")).key(), {}),
+    "key, timer": lambda app: TENS(timer(app.stream("in").key()), {}),
+    "ttl": lambda app: TENS(app.stream("in").process(with_state, ttl="1d"), {}),
+    "key, ttl": lambda app: TENS(app.stream("in").key().process(with_state, ttl="1d"), {}),
+    "join, timer": lambda app: timer(app.stream("in").join(app.stream("in"), within="0s").map(lambda _: {"n": 1})),
+}
+
+
+@pytest.mark.parametrize("program", AROUND_TIMERS)
+def test_a_clock_that_is_a_little_fast_makes_no_record_late_in_a_pipeline_with_timers(program):
+    app = App("app", late="late")
+    AROUND_TIMERS[program](app).to("out")
+    with app.simulate() as test:
+        for key, lead in ("right", 0), ("fast", 30 * MINUTE), ("right", 0), ("right", 0):
+            send(test, key, lead)
+            test.advance("10s")
+        test.finish()
+        counts = Counter()
+        for one in test.read("out"):
+            counts[one.key] += one.value["n"]
+        assert (counts, test.read("late")) == ({"right": 3, "fast": 1}, [])
+
+
 @pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize("program", BOUNDED)
 def test_only_the_key_with_the_most_windows_ahead_has_late_records(program, restarts):

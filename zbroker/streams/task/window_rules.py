@@ -146,11 +146,10 @@ def can_take_back(stage: Stage, index: int) -> bool:
 def closes_by_capped_clock(pipeline: Pipeline, settings: TaskSettings) -> bool:
     """Returns whether a pipeline's steps get the capped clock as their watermark, so that no window closes early.
 
-    Timers and `ttl=` that get the records themselves need the watermark itself.
+    That holds for its timers too: a fast clock's records then wait a little, and no other key's records are late.
     """
-    return settings.clock != "shared" and not any(
-        step.timed and not (has_windows(step) or step.is_join or step.takes_withdrawals) for step in pipeline.steps
-    )
+    has_windows_or_joins = any(step.is_window or (step.is_join and step.timed) for step in pipeline.steps)
+    return settings.clock != "shared" and has_windows_or_joins
 
 
 def clocks(stage: Stage, rules: Mapping[bytes, Rule]) -> tuple[tuple[str, Clock], ...]:
