@@ -312,6 +312,7 @@ class App:
     def pipelines(self) -> list[Pipeline]:
         """Returns the app's pipelines. Raises `InvalidApp` if a stream has no output."""
         pipelines = self._builder.check()
+        self._builder.find_updated_topics(partial(flaws.writes_versions, settings=self.task_settings))
         for pipeline in pipelines:
             pipeline.flaw = flaws.first_flaw(pipeline, self.task_settings)
         return pipelines

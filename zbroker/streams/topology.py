@@ -242,8 +242,10 @@ class Pipeline(msgspec.Struct, eq=False):
     """`"json"` or `"msgpack"`, if `serialize` writes that encoding."""
     is_read_by_app: bool = False
     """Whether a pipeline of the same app reads the output as a stream, and cannot take a row back."""
+    written_topics: Collection[str] = ()
+    """The topics to which the same app writes results."""
     updated_topics: Collection[str] = ()
-    """The topics to which the same app writes updates."""
+    """Those of them that get updates, or versions of a window's result."""
     tables: Collection[str] = ()
     """The topics that the same app writes with `.to_table()`."""
     table: bytes = b""

@@ -1,4 +1,4 @@
-"""A program that cannot correct its results is refused, unless its pipeline has state, or is about events."""
+"""A program that cannot correct its results is refused, unless its pipeline has run before, or is about events."""
 
 import pytest
 
@@ -78,6 +78,8 @@ FLAWED = {
         WAIT,
     ),
     "lateness, topic, window": (lambda app: days(through(app, corrected(app))), "without a topic in between"),
+    "window, topic, window": (lambda app: days(through(app, hours(app))), "without a topic in between"),
+    "window, topic, total": (lambda app: through(app, hours(app)).aggregate(n=total("n")), "with .to_table()"),
     "table of windows, window": (lambda app: days(through(app, hours(app), is_table=True)), "without a topic in"),
     "totals, topic, total": (lambda app: through(app, running(app)).aggregate(n=total("n")), "with .to_table()"),
     "totals, window": (
@@ -108,6 +110,8 @@ SOUND = {
     "window, lookup, count": lambda app: hours(app).join(app.table("names")).aggregate(n=count()),
     "lookup, count": lambda app: app.stream("in").join(app.table("names")).aggregate(n=count()),
     "totals, table, total": lambda app: through(app, running(app), is_table=True).aggregate(n=total("n")),
+    "window, table, total": lambda app: through(app, hours(app), is_table=True).aggregate(n=total("n")),
+    "shared clock, topic, window": lambda app: days(through(app, hours(app, late="late"))),
     "totals, function, total": lambda app: running(app).process(lambda row: row).aggregate(n=total("n")),
     "totals, state": lambda app: running(app).process(with_state),
     "hours in Berlin's days": nested(tumbling("1h"), tumbling("1d", tz="Europe/Berlin")),
@@ -209,6 +213,10 @@ def test_a_filter_between_updates_and_a_topic_is_a_flaw_if_the_topic_is_compacte
 @pytest.mark.parametrize("name", SOUND)
 def test_a_sound_program_starts(name):
     with program(SOUND[name]).simulate() as test:
+        test.send("in", {"n": 1}, "a")
+        for topic in {"names"} & test.broker.logs.keys():
+            test.send(topic, 1, "a")
+        test.finish()
         test.run()
         assert [line for line in test.warnings if "uses event time" not in line] == findings(test) == []
 
@@ -257,8 +265,16 @@ def test_alarms_that_updates_have_raised_may_be_counted(is_table):
         assert ([row.value for row in test.rows("out")], findings(test)) == ([{"n": 1}], [])
 
 
+def test_rows_that_were_set_aside_may_be_counted():
+    with program(hours).simulate() as test:
+        test.send("in", 1, "a", headers=OF_A_TABLE | {"zbroker.error": b"no"})
+        test.finish()
+        assert ([row.value["n"] for row in test.rows("out")], test.warnings) == ([1], [])
+
+
 OF_ANOTHER_APP = {
     "window": (lambda app: hours(app), OF_A_TABLE, "treats each as a separate record"),
+    "versions": (hours, {"zbroker.row": b"1"}, "treats each as a separate record"),
     "updates": (running, {"zbroker.update": b""}, "counts the updates in topic in"),
     "state": (lambda app: app.stream("in").process(with_state).aggregate(n=count()), OF_A_TABLE, "use map"),
     "lookup": (

@@ -52,7 +52,7 @@ _WAIT = "have the first window wait for late records with grace= in place of all
 def first_flaw(pipeline: Pipeline, settings: TaskSettings) -> str:
     """Returns why a pipeline may not begin; empty if it may."""
     for stage in pipeline.stages if pipeline.must_be_right else ():
-        for flaw in flaws_of(stage, window_rules.choose(stage, settings, {}, lambda _: None)):
+        for flaw in flaws_of(stage, _first_rules(stage, settings)):
             return flaw
     return ""
 
@@ -149,13 +149,29 @@ def _split_windows(node: Node, windows: Windows) -> Iterator[str]:
         )
 
 
-def _filters_corrections(stage: Stage, rules: Mapping[bytes, Rule]) -> bool:
-    """Returns whether a pipeline's last stage may drop the correction of a result that it has written."""
+def writes_versions(pipeline: Pipeline, settings: TaskSettings) -> bool:
+    """Returns whether a pipeline's topic may get several versions of a window's result."""
+    stage = pipeline.stages[-1]
+    return any(True for _ in _paths_of_versions(stage, _first_rules(stage, settings)))
+
+
+def _first_rules(stage: Stage, settings: TaskSettings) -> dict[bytes, Rule]:
+    return window_rules.choose(stage, settings, {}, lambda _: None)
+
+
+def _paths_of_versions(stage: Stage, rules: Mapping[bytes, Rule]) -> Iterator[list[Step]]:
+    """Yields the steps behind each window of a last stage whose corrections reach the topic as versions of rows."""
     for planned in stage.steps:
         if planned.step.final_windows is not None and rules[planned.prefix] != "shared":
             later = [one.step for _, one in later_steps(stage, planned.target)]
-            if all(step.keeps_rows for step in later) and any(step.drops for step in later):
-                return True
+            if all(step.keeps_rows for step in later):
+                yield later
+
+
+def _filters_corrections(stage: Stage, rules: Mapping[bytes, Rule]) -> bool:
+    """Returns whether a pipeline's last stage may drop the correction of a result that it has written."""
+    if any(step.drops for path in _paths_of_versions(stage, rules) for step in path):
+        return True
     return any(map(_drops_allowed_corrections, lineage.last_steps(stage)))
 
 

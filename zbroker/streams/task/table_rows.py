@@ -10,6 +10,7 @@ import msgspec
 from zbroker.client.records import Headers
 from zbroker.formats.decimals import decimal_headers
 from zbroker.formats.row_versions import (
+    FAILED_HEADER,
     KEYS,
     ROW_HEADER,
     TABLE_HEADER,
@@ -40,12 +41,12 @@ from zbroker.streams.topology import Stage, StageInput
 
 PLAIN_UPDATES = (
     "an aggregate counts the updates in topic {topic} as separate records, as it must those from .to(); write the "
-    "totals to a new topic with .to_table(), read that topic, and reset this pipeline"
+    "results to a new topic with .to_table(), read that topic, and reset this pipeline"
 )
 NO_ROWS = (
     "topic {topic} has results that replace each other, and a window or an aggregate with ttl= treats each as a "
-    "separate record; read a table with an aggregate that has neither, or add the window to the writing stream"
-)
+    "separate record; read a table with an aggregate that has neither, add the window to the writing stream, or "
+) + USE_VIEW
 COMPACTED = (
     "topic {topic} is compacted, and an aggregate over app.stream() counts replaced versions and misses deletions; to "
     'use only present rows, aggregate app.table("{topic}").rows() without a window and run with --afresh, or '
@@ -173,9 +174,10 @@ class TableReader:
             return _as_updates(records, self._name, all_rows=self._all_rows)
         pipeline = self._stage.pipeline
         is_planned = topic in pipeline.updated_topics or topic in pipeline.tables  # `flaws` has seen the writer
+        may_be_corrected = ROW_HEADER in names and topic not in pipeline.written_topics
         if TABLE_HEADER in names and self._takes_rows:
             self._context.report_flaw(former_rule(self._stage))
-        elif are_results and self._may_warn and not is_planned:
+        elif (are_results or may_be_corrected) and self._may_warn and not is_planned:
             self._on_flaw((PLAIN_UPDATES if self._takes_rows else NO_ROWS).format(topic=topic))
         if topic not in progress.read_as_records:
             progress.read_as_records += (topic,)
@@ -195,7 +197,9 @@ def may_have_rows(records: Events) -> bool:
 
 
 def _header_names(records: Events) -> set[str]:
-    return {name for origin in records.origins if origin.headers for name, _ in origin.headers}
+    """Returns the names of the records' headers. A record that was set aside keeps its headers, and is no result."""
+    named = (dict(origin.headers) for origin in records.origins if origin.headers)
+    return {name for headers in named if FAILED_HEADER not in headers for name in headers}
 
 
 def _with_deletions(records: Events, reader: bytes) -> Events:

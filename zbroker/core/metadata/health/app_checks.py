@@ -55,7 +55,7 @@ def _rejected_key(part: FailingPart) -> Problem:
 
 
 def app_may_be_wrong(facts: NodeFacts) -> Iterator[Problem]:
-    """Yields the apps with a pipeline that runs only because it has state."""
+    """Yields the apps with a pipeline that runs only because it has run before."""
     for app, flaw in islice(facts.app_flaws.items(), NAMED_MAX):
         yield Problem(app, f"the app {app} goes on, but may give wrong results. The cause is in its {flaw}")
 
