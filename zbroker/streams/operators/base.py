@@ -7,6 +7,7 @@ A stage is a tree of operators, with the inputs as its leaves. In each transacti
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from itertools import repeat
 from typing import Any, Final, Literal, NamedTuple, Protocol
 
 import msgspec
@@ -108,6 +109,9 @@ class Context(Protocol):
     def warn_for_pipeline(self, sentence: str) -> None:
         """Logs a sentence, unless any of the pipeline's tasks in this worker has done so before."""
 
+    def report_flaw(self, sentence: str) -> None:
+        """Logs why the pipeline's results may be wrong, as `warn_for_pipeline` does, and has it shown as a finding."""
+
     def report_late(self, events: Events, topic: str | None, why: str | None = None) -> None:
         """Counts late events, and writes them to a topic if one is set."""
 
@@ -148,7 +152,6 @@ class StepPlan(msgspec.Struct, frozen=True, kw_only=True):
         replaces_updates: whether a later step or the table takes each update in place of the previous update.
         table: empty unless its results are the table's rows, or totals for a later aggregate. It changes whenever
             these are all needed again (`edits.table_version`).
-        gets_rows: whether it joins a table with updates that replace each other later on.
         reads_compacted: whether it is an alarm whose values all come from compacted topics, under their own keys.
         feeds_alarm: whether it is a window whose results reach an alarm.
         keeps_former_last: state from before 0.27, in which `last` has a value that belongs to no row.
@@ -180,7 +183,6 @@ class StepPlan(msgspec.Struct, frozen=True, kw_only=True):
     names_results: bool = False
     replaces_updates: bool = False
     table: str = ""
-    gets_rows: bool = False
     reads_compacted: bool = False
     feeds_alarm: bool = False
     keeps_former_last: bool = False
@@ -200,8 +202,12 @@ class WindowPace(Protocol):
     def last_times(self) -> dict[bytes, int]:
         """Returns the time of each key's last record in this transaction."""
 
-    def closing_early(self, index: TimeIndex, reached: int, lag: int, limit: int) -> list[bytes]:
-        """Returns the keys of an index whose windows emit although they close after `reached`."""
+    def closing_early(self, index: TimeIndex, reached: int, lag: int, reach: int, limit: int) -> list[bytes]:
+        """Returns the keys of an index whose windows emit although they close after `reached`.
+
+        Args:
+            reach: the most ms from a record's time to the closing of its windows.
+        """
 
 
 class Links(NamedTuple):
@@ -225,13 +231,14 @@ class Operator:
         prefix: the beginning of this operator's keys in the store.
         emit: passes events to the next operator.
         watermark: the event time up to which the operator's input is complete.
+        input_watermark: the same, without the time that the operator has skipped at the end of the input.
         index: the operator's work that waits for the watermark, if it has such work.
         is_input_idle: whether no event comes here until the task gets further input, which is idle.
         is_waiting: whether an earlier operator has left work that is due.
     """
 
     is_input_idle = is_waiting = False
-    watermark = NO_TIME
+    watermark = input_watermark = NO_TIME
     index: TimeIndex | None = None
 
     def __init__(self, plan: StepPlan) -> None:
@@ -448,12 +455,13 @@ class KeyedOperator(Operator):
         own = self.watermark
         if events.watermarks is None:
             return [own] * len(events)
-        return [watermark if watermark > own else own for watermark in events.watermarks]
+        return [watermark if own < watermark < END_OF_TIME else own for watermark in events.watermarks]
 
     def _moments(self, events: Events) -> list[int]:
         """For each event, how far event time has got with it. For one from the future, that is the broker's time."""
-        rows = zip(events.times, self._watermarks(events), events.origins, strict=True)
-        return [origin.append_time if mark == END_OF_TIME else max(time, mark) for time, mark, origin in rows]
+        own = self.watermark
+        rows = zip(events.times, events.watermarks or repeat(own), events.origins, strict=False)
+        return [origin.append_time if mark == END_OF_TIME else max(time, mark, own) for time, mark, origin in rows]
 
     def _serial_numbers(self, count: int) -> list[bytes]:
         """Growing numbers of 8 bytes that tell stored records with the same time apart."""

@@ -46,7 +46,7 @@ from zbroker.streams.task.rejected_keys import Unretried
 from zbroker.streams.task.scheduler import Host
 from zbroker.streams.task.sink import Sink
 from zbroker.streams.task.table_rows import TableReader
-from zbroker.streams.task.watermarks import Marker, Watermarks, spare_backfill
+from zbroker.streams.task.watermarks import Marker, Watermarks, cap_marks, spare_backfill
 from zbroker.streams.topology import SINK, Stage, StageInput
 
 TRANSACTION_SECONDS = 0.2
@@ -151,6 +151,8 @@ class Processor:
         )  # fmt: skip
         for sentence in self.plan.warnings:
             self.warn(sentence)
+        for sentence in self.plan.flaws:
+            self.report_flaw(sentence)
         for source in self._streams:
             reader = TableReader(
                 stage, source.planned, source.name, self, progress, counts_updates=self.plan.counts_updates,
@@ -430,6 +432,8 @@ class Processor:
         if events.values and has_clock and self.watermarks.on_events(source.name, events):
             source.active_at = self._host.clock()
             spare_backfill(events, source.backfill_end)
+            if self.plan.is_capped:
+                cap_marks(events)
         return events
 
     def _pass_failed(self, source: Input, origin: Origin, *, decoded: bool) -> int:
@@ -467,6 +471,8 @@ class Processor:
                 else:
                     self.idle_at[name] = self._idle_marker_at[name] = -inf
         self._note_backfill()
+        if self.watermarks.follow_fast_clocks(has_timers=self.plan.has_timers):
+            progress.rest = None  # its promise has the former time
         ended = self._ended()
         flush = self._settings.until_end and len(ended) == len(progress.clocks)
         progress.watermark = max(progress.watermark, self.watermarks.least(ended))
@@ -608,6 +614,11 @@ class Processor:
     def warn_for_pipeline(self, sentence: str) -> None:
         if self._outcomes.warnings.admits(sentence):
             self._host.warn(f"pipeline {self._stage.pipeline.name}: {sentence}")
+
+    def report_flaw(self, sentence: str) -> None:
+        self.warn_for_pipeline(sentence)
+        if self._stage.pipeline.must_be_right:
+            self._outcomes.flaw = self._outcomes.flaw or sentence
 
     def admit(self, origin: Origin, value: Any) -> bool:
         self._last_origin = origin

@@ -136,6 +136,7 @@ class InputClock(msgspec.Struct, array_like=True):
         gained: ms that an earlier silence has added to `highest`.
         rested: seconds since a sender's last marker for which it is known to have had no input.
         present: the broker's time up to which the partition is read; `NO_TIME` if that is not known.
+        ahead_since: the arrival of the partition's first record from the future, if the task has had no other since.
     """
 
     highest: int = NO_TIME
@@ -147,6 +148,7 @@ class InputClock(msgspec.Struct, array_like=True):
     gained: int = 0
     rested: float = 0.0
     present: int = NO_TIME
+    ahead_since: int = NO_TIME
 
 
 class PartitionEnd(NamedTuple):
@@ -243,6 +245,7 @@ class Outcomes(msgspec.Struct):
     raised: int = 0
     retried: int = 0
     error: str = ""
+    flaw: str = ""
     keys: RejectedKeys = msgspec.field(default_factory=RejectedKeys)
     unretried: UnretriedKeys = msgspec.field(default_factory=UnretriedKeys)
     tally: KeyTally = msgspec.field(default_factory=KeyTally)
@@ -294,6 +297,7 @@ class Progress(msgspec.Struct):
         read_as_records, read_as_rows: the topics of which an aggregate has taken plain records, and rows of a table.
         absent: the positions in partitions that a restored input lacks. A newer backup may bring these back.
         may_count_versions: whether an aggregate may take a compacted topic's records, as in tasks from before 0.26.
+        stops_at_flaws: whether the task stops if its first records show a flaw, as tasks do that began with 0.29.
     """
 
     fingerprint: str = ""
@@ -335,6 +339,7 @@ class Progress(msgspec.Struct):
     read_as_rows: tuple[str, ...] = ()
     absent: dict[str, Position] = {}
     may_count_versions: bool = True
+    stops_at_flaws: bool = False
 
     @property
     def began_before_0_27(self) -> bool:
