@@ -3,50 +3,59 @@
 //
 //   apt install php-cli php-zmq
 //   php client.php write|read HOST:PORT[,HOST:PORT...] TOPIC [group=G name=N]
+//
+// If the cluster has keys, set ZBROKER_KEY to the path of a key file.
 
 class Client
 {
-    private ?ZMQSocket $socket = null;
-    private int $turn = 0;
+    private array $nodes;
 
-    public function __construct(private array $servers, private string $keyFile) {}
+    public function __construct(array $servers, private string $keyFile)
+    {
+        $this->nodes = array_map($this->connect(...), $servers);
+    }
 
-    /** Repeats a request until a node answers. Returns the ticket or cursor, followed by the results. */
+    /** Repeats a request until a node answers. Returns the token, followed by the results. */
     public function ask(string ...$request): array
     {
-        for (;; $this->turn++) {
-            $server = $this->servers[$this->turn % count($this->servers)];
-            $this->socket ??= $this->connect($server);
-            $reply = $this->socket->sendMulti($request)->recvMulti() ?: ['again', '', 'no answer'];
-            switch ($reply[0]) {
-                case 'ok':
-                    return array_slice($reply, 1);
-                case 'warning':
-                    error_log($reply[3]);
-                    return [$reply[1]];
-                case 'error':
-                    throw new RuntimeException($reply[2]);
+        for (;; $this->nodes[] = array_shift($this->nodes)) {
+            [$server, $socket, $createdAt] = $this->nodes[0];
+            $isSent = $socket->sendMulti($request, ZMQ::MODE_DONTWAIT); // false if the socket is not connected
+            for ($i = 0, $reply = false; $isSent && !$reply && $i < 150; $i++) { // a reply, a hang-up, or 3 s
+                $reply = $socket->recvMulti();
+                if (!($socket->getSockOpt(ZMQ::SOCKOPT_EVENTS) & ZMQ::POLL_OUT)) break;
             }
-            error_log("$server: $reply[2]; trying again");
-            $this->socket = null;
+            if ($reply) {
+                if ($reply[0] === 'ok') return array_slice($reply, 1);
+                if ($reply[0] === 'error') throw new RuntimeException($reply[2]);
+                error_log("$server " . $reply[$reply[0] === 'warning' ? 3 : 2]);
+                if ($reply[0] === 'warning') return [$reply[1]];
+            } elseif ($isSent || hrtime(true) > $createdAt + 3e9) { // a socket with an old key never connects
+                error_log("$server does not answer; if it is up, check ZBROKER_KEY and see its log");
+                $this->nodes[0] = $this->connect($server);
+                if ($isSent) continue;
+            }
             usleep(100_000);
         }
     }
 
-    private function connect(string $server): ZMQSocket
+    /** Returns a node's address, a socket that is writable only while it is connected, and the time of its creation. */
+    private function connect(string $server): array
     {
         $socket = new ZMQSocket(new ZMQContext(), ZMQ::SOCKET_REQ);
         $socket->setSockOpt(ZMQ::SOCKOPT_LINGER, 0);
-        $socket->setSockOpt(ZMQ::SOCKOPT_RCVTIMEO, 3000);
+        $socket->setSockOpt(ZMQ::SOCKOPT_IMMEDIATE, 1);
+        $socket->setSockOpt(ZMQ::SOCKOPT_REQ_RELAXED, 1);
+        $socket->setSockOpt(ZMQ::SOCKOPT_RCVTIMEO, 20);
         if ($this->keyFile) {
             preg_match_all('/^(\w+): (.*)/m', file_get_contents($this->keyFile), $fields);
             $key = array_combine($fields[1], array_map('json_decode', $fields[2]));
-            $round = intdiv($this->turn, count($this->servers)); // a key rotation adds a cluster key
-            $socket->setSockOpt(ZMQ::SOCKOPT_CURVE_SERVERKEY, $key['cluster'][$round % count($key['cluster'])]);
+            shuffle($key['cluster']); // during a rotation, any may be the right one
+            $socket->setSockOpt(ZMQ::SOCKOPT_CURVE_SERVERKEY, $key['cluster'][0]);
             $socket->setSockOpt(ZMQ::SOCKOPT_CURVE_PUBLICKEY, $key['public']);
             $socket->setSockOpt(ZMQ::SOCKOPT_CURVE_SECRETKEY, $key['secret']);
         }
-        return $socket->connect("tcp://$server");
+        return [$server, $socket->connect("tcp://$server"), hrtime(true)];
     }
 }
 
@@ -65,7 +74,7 @@ if ($mode === 'write') {
     }
 } else {
     [$cursor] = $client->ask('consume', $topic, ...array_slice($argv, 4));
-    while (true) {
+    while ($cursor !== '') {
         $reply = $client->ask('fetch', $cursor); // commits the previous records
         $cursor = array_shift($reply);
         foreach (array_chunk($reply, 3) as [, $key, $value]) {

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import shlex
+import shutil
 import subprocess
+import sys
 from pathlib import Path
 from typing import NamedTuple
 
+import psutil
 from support.patience import PATIENCE
 from support.tools import missing, need
 
@@ -32,14 +36,27 @@ LANGUAGES = {
     "java": Language("mvn -q dependency:copy-dependencies", "java -cp target/dependency/* Client.java"),
     "go": Language("go build -o client-go client.go", "./client-go", has_curve=False),
     "rust": Language("cargo build --target-dir target", "target/debug/client", has_curve=False),
+    "python": Language(f"{sys.executable} -c 'import zmq'", f"{sys.executable} client.py"),
 }
 
 
-def prepare(language, folder):
-    program, *arguments = shlex.split(LANGUAGES[language].prepare)
+def copy_examples(folder):
+    return shutil.copytree(EXAMPLES, folder, ignore=shutil.ignore_patterns("target", "node_modules"))
+
+
+def prepare(language, folder, languages=LANGUAGES):
+    program, *arguments = shlex.split(languages[language].prepare)
     done = subprocess.run([need(program), *arguments], cwd=folder, capture_output=True, text=True)
     if done.returncode:
         missing(f"the example in {language} cannot be prepared: {done.stdout}{done.stderr}")
+
+
+def signal_with_children(pid, number):
+    """Signals a node and its plain port, as a fault of their machine would."""
+    node = psutil.Process(pid)
+    for process in (node, *node.children()):
+        with contextlib.suppress(psutil.NoSuchProcess):
+            process.send_signal(number)
 
 
 class Example:
