@@ -47,13 +47,15 @@ WORKER = Worker("q", "t", "w", "n", False, True, 4, b"r")
 REVISION = Revision("a", zlib.crc32(b"k"), 7, 1, "v")
 LOCK = Lock("t", b"k", 30, "n", "x", 9)
 PUT = [b"put", SHORT, b"k", format_token(REVISION), b"v"]
-KEPT = 4
+KEPT = 6
 """So many of the first requests have one outcome, however often they are sent."""
 VALID = [
     PUT,
     [b"produce", SHORT, b"k", b"v"],
     [b"produce", LONG, b"5 deleted", b"k", b"", b"a=%00&b"],
     [b"fetch", format_token(CURSOR)],
+    [b"lock", SHORT, b"k", b"ttl=500", b"name=n"],
+    [b"hold", format_token(LOCK)],
     [b"produce", b"t", b"", b"v"],
     [b"ticket", b"t", b"form=long"],
     [b"consume", b"t", b"group=g", b"max=5", b"from=earliest", b"timeout=9"],
@@ -61,8 +63,6 @@ VALID = [
     [b"consume", b"t", b"from=-1h", b"until=2027-01-01T00:00:00Z"],
     [b"consume", b"t", b"queue=q", b"until=empty"],
     [b"get", b"t", b"k"],
-    [b"lock", SHORT, b"k", b"ttl=5", b"name=n"],
-    [b"hold", format_token(LOCK)],
     [b"retry", format_token(WORKER), b"delay=5", b"error=x"],
 ]
 
@@ -214,6 +214,26 @@ def test_slow_work_goes_on_and_only_its_own_repetition_gets_the_result(index):
     asyncio.run(run())
     assert [reply[:2] for reply in replies] == [[b"again", b"timed_out"], [b"ok", b"ann"], [b"ok", b"bob"]]
     assert performed == ([b"ann", b"bob"] if index < KEPT else [b"ann", b"ann", b"bob"])
+
+
+@pytest.mark.parametrize(("later_s", "runs"), [(2.5, 1), (2.8, 2)])
+def test_no_repetition_is_told_of_a_lock_that_may_have_expired(monkeypatch, later_s, runs):
+    performed = []
+
+    async def perform(_user, request):
+        performed.append(request)
+        return [b"ok"]
+
+    async def run():
+        port = answers.Answers(perform)
+        for now in (0, later_s):
+            monkeypatch.setattr(answers, "monotonic", lambda now=now: now)
+            port.on_request(b"ann", [b"lock", SHORT, b"k", b"ttl=3"], lambda _: None)
+            port.on_tick(now + 2)
+            await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()})
+
+    asyncio.run(run())
+    assert len(performed) == runs
 
 
 def test_one_user_cannot_fill_the_port():

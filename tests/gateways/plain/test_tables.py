@@ -165,7 +165,10 @@ def test_python_shares_a_lock(ann, table, python):
     assert int(number) > theirs.fencing_number
     with pytest.raises(WaitTimedOut, match="held by 'ann'"):
         python.lock("door", timeout=0)
-    assert ann.ask("hold", lock) == [b"ok", lock]
+    status, renewed = ann.ask("hold", lock)
+    assert status == b"ok"
+    assert renewed != lock  # or a port would answer the next `hold` with the result of this one
+    assert ann.ask("hold", renewed)[0] == b"ok"
     assert ann.ask("leave", lock) == ann.ask("leave", lock) == [b"ok"]
     with python.lock("door", timeout=0) as theirs:
         assert theirs.fencing_number > int(number)
