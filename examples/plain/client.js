@@ -1,6 +1,6 @@
 // A client of the plain port, which changes to another node by itself. See docs/guides/plain.md.
 //
-//   npm install
+//   npm install    (beside the package.json of this folder)
 //
 // SERVERS is HOST:PORT[,HOST:PORT...]. If the cluster has keys, set ZBROKER_KEY to the path of a key file.
 import { randomInt } from 'node:crypto'

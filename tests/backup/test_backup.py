@@ -376,7 +376,7 @@ def test_a_topic_that_was_deleted_comes_back_beside_the_others(source: NodeProce
     backup(source.servers, saved)
     before = records(source.servers, "sales")
     full = run(source, "restore", str(saved))
-    assert full.stderr.endswith("this cluster already has all topics of the backup\n")
+    assert "this cluster already has all topics of the backup, so name another cluster with --servers" in full.stderr
     with Admin(source.servers) as admin:
         admin.delete_topic("sales")
     if noted:

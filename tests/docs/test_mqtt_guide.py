@@ -14,7 +14,7 @@ import yaml
 from docs.pages import DOCS
 from docs.test_tutorial import Reader, matches, plant_block, steps
 from support.bridges import Mosquitto, stored
-from support.mqtt_devices import connected, publish, subscribe
+from support.mqtt_devices import connected, publish, publish_at_any, subscribe
 from support.patience import PATIENCE
 from support.tools import need
 
@@ -88,6 +88,23 @@ def test_the_copy_needs_no_bridge_with_mqtt_5_which_mosquitto_1_6_lacks():
 def test_only_periodic_readings_are_routed_to_the_watched_topic(routes, topic, keys):
     server = server_with(routes)
     assert {topic_for(server.routes, key) for key in keys.split()} == {topic}
+
+
+def test_one_users_forbidden_messages_are_delivered(reader, tmp_path):
+    reference = (DOCS / "reference/mqtt.md").read_text(encoding="utf-8")
+    [command] = re.findall(r"```sh\n(zbroker consume _mqtt.forbidden.*?)```", reference, re.DOTALL)
+    cluster_key(tmp_path / "cluster.key").write()
+    with running_node(tmp_path / "node", key=tmp_path / "cluster.key", mqtt={}) as node:
+        node.start_mqtt(PATIENCE)
+        reader.type(f"export ZBROKER_KEY={node.key}")
+        reader.type(f"export ZBROKER_SERVERS={node.servers}")
+        for user, message in (("meter1", ("lab/meter1/kwh", b"7")), ("meter2", ("valves/1", b"open"))):
+            reader.run(f"zbroker user add {user} --publish 'typo/#' && zbroker user password {user} > password")
+            publish_at_any([node.mqtt], (user, (tmp_path / "password").read_text().strip()), [message])
+        reader.run(command)
+        assert (
+            reader.run("zbroker consume mqtt --from earliest --until-end --format '%k %v\\n'") == "lab/meter1/kwh 7\n"
+        )
 
 
 def retained_at(address, login=()):

@@ -182,7 +182,7 @@ def test_damage_that_no_replica_can_mend_is_a_finding_until_it_is_deleted():
     assert "folder was lost" not in finding.sentence
     assert finding.unhealthy
     assert not finding.command
-    assert "Restore them first" in finding.sentence
+    assert "Restore them before you delete them" in finding.sentence
     assert f"`zbroker topic delete-records t --partition 0 --before {behind}`" in finding.sentence
     site.delete_before(behind)
     site.cluster.run_until(lambda: not site.findings("records_damaged"), 5, "the finding ends")

@@ -115,7 +115,10 @@ def advise_adding(call: RestoreCall, missing: Sequence[str], unwritten: Sequence
     """
     wanted = sorted({*missing, *unwritten})
     if not wanted:
-        return "name another cluster with --servers: this cluster already has all topics of the backup"
+        return (
+            "this cluster already has all topics of the backup, so name another cluster with --servers. To get a "
+            "topic's lost records back, follow docs/guides/damaged-records.md"
+        )
     advice = f"restore only what is missing in the cluster ({join_names(wanted)}) with `{call.again(topics=wanted)}`"
     if not unwritten:
         return advice

@@ -76,7 +76,7 @@ def bridge_failing(facts: NodeFacts) -> Iterator[Problem]:
         yield Problem(
             name,
             f"the bridge {name} {what}. Correct the sender, or the sink's table or schema. Then run the bridge's "
-            "command once with --retry, which delivers those records",
+            "command once with --retry, which delivers those records; it may need an administrator's key",
             is_warning=bool(part.key),
         )
     for name, cause in islice(facts.bridge_warnings.items(), NAMED_MAX):
