@@ -150,3 +150,11 @@ def set_local_zone():
 
         yield change
     time.tzset()
+
+
+@pytest.fixture
+def flaws_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Lets a test begin programs that only a pipeline with earlier state may run, and without their warnings."""
+    monkeypatch.setattr("zbroker.streams.task.flaws.refuse", lambda *_, **__: None)
+    monkeypatch.setattr("zbroker.streams.task.table_rows.TableReader._on_flaw", lambda *_: None)
+    monkeypatch.setattr("zbroker.streams.task.processor.Processor.report_flaw", lambda *_: None)

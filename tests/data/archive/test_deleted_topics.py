@@ -7,7 +7,7 @@ import pytest
 from support.archives import Archive, data_files
 
 from zbroker.backup import backup, restore
-from zbroker.cli import archive_purge, terminal
+from zbroker.cli import terminal
 from zbroker.cli.root import cli
 from zbroker.data.archive.store import FolderStore
 from zbroker.testing.nodes import running_node
@@ -90,8 +90,7 @@ def test_a_purge_asks_and_looks_again(archive, topic, admin, servers, purge, tmp
     admin.delete_topic(topic)
     assert "create the new topic first" in purge(archive, "--yes")[2]
     admin.create_topic(topic)
-    for module in (terminal, archive_purge):
-        monkeypatch.setattr(module, "can_ask", lambda: True)
+    monkeypatch.setattr(terminal, "can_ask", lambda: True)
     for answer in (lambda *_, **__: False, restore_meanwhile):
         monkeypatch.setattr(click, "confirm", answer)
         status, _, said = purge(archive)

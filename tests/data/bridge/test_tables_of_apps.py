@@ -20,6 +20,7 @@ from zbroker.testing.nodes import ClusterProcesses, wait_for
 
 
 @pytest.mark.parametrize("seed", range(40))
+@pytest.mark.usefixtures("flaws_ignored")
 def test_readers_show_the_rows_of_a_random_program(seed, servers, admin, name, run, sqlite_url):
     rng = random.Random(seed)
     program = TableProgram(rng)

@@ -47,7 +47,7 @@ from zbroker.errors import (
 )
 from zbroker.protocol import messages
 from zbroker.protocol.added_partitions import first_added_of, parse_mark
-from zbroker.protocol.view_notes import is_final_rows_note, is_view_note
+from zbroker.protocol.view_notes import is_view_note
 from zbroker.shared.lag import lag_and_deleted
 from zbroker.shared.security.rights import forbidden
 from zbroker.shared.topics import GROUPS_TOPIC
@@ -120,9 +120,15 @@ def group_description(
 
 async def reset_group(name: str, to: ResetTarget, topics: TopicsOrPartitions, dry_run: bool) -> list[OffsetChange]:
     """See `Admin.reset_group`."""
-    offsets = await _offsets_without_members(name, missing_ok=topics is not None, is_reset=True)
+    offsets = await _offsets_without_members(name, missing_ok=topics is not None, refuses_apps=True)
     committed = _by_partition(offsets)
     partitions = await _select_partitions(offsets, topics, to)
+    # Only the inputs' offsets are refused, since an archive of the view may have named its group after the topic.
+    if any(is_view_note(one.metadata) and (one.topic, one.partition) in partitions for one in offsets):
+        raise InvalidRequest(
+            f"group {name!r} belongs to a view, which would lose its SQL and its final rows, and would stop; to "
+            f"compute all rows again from the records that are left, run `{command_line('group delete', name)}`"
+        )
     targets = await _target_offsets(partitions, to, committed)
     changes = [OffsetChange(*tp, committed.get(tp), targets[tp][0]) for tp in sorted(targets)]
     if targets and not dry_run:
@@ -181,7 +187,7 @@ def _added_partitions(
 
 
 async def _offsets_without_members(
-    name: str, *, missing_ok: bool, is_reset: bool = False
+    name: str, *, missing_ok: bool, refuses_apps: bool = False
 ) -> list[messages.GroupOffset]:
     """Returns a group's committed offsets. Raises `GroupNotEmpty` if it has members."""
     try:
@@ -190,15 +196,10 @@ async def _offsets_without_members(
         if missing_ok:
             return []
         raise
-    if is_reset and any(one.metadata in APP_NOTES for one in reply.offsets):
+    if refuses_apps and any(one.metadata in APP_NOTES for one in reply.offsets):
         raise InvalidRequest(
             f"group {name!r} belongs to a stream app, which keeps its positions itself and would not notice; "
             f"`{command_line('app reset', name)}` makes the app begin again"
-        )
-    if is_reset and any(is_view_note(one.metadata) or is_final_rows_note(one.metadata) for one in reply.offsets):
-        raise InvalidRequest(
-            f"group {name!r} belongs to a view, which would lose its SQL and its final rows, and would stop; to "
-            f"compute all rows again from the records that are left, run `{command_line('group delete', name)}`"
         )
     if reply.members:
         who = ", ".join(
