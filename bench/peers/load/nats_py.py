@@ -11,6 +11,7 @@ import contextlib
 import json
 import socket
 import time
+from collections.abc import Awaitable, Callable
 from typing import Any
 
 import nats
@@ -167,12 +168,12 @@ async def failover(args: LoadArgs) -> dict[str, Any]:
     return acked.result()
 
 
-async def counted(js: Any, topic: str) -> int:
-    """How many records a stream has; a cluster that has lost a server may take a while to say so."""
+async def answered(request: Callable[[], Awaitable[Any]]) -> Any:
+    """Returns a request's answer. A cluster that has lost a server may take a while to give it."""
     until = time.monotonic() + 60
     while True:
         try:
-            return int((await js.stream_info(topic)).state.messages)
+            return await request()
         except nats.errors.TimeoutError:
             if time.monotonic() > until:
                 raise
@@ -182,14 +183,14 @@ async def failover_read(args: LoadArgs) -> dict[str, Any]:
     """What of it is there."""
     link = await connect(args)
     js, found, over = link.jetstream(timeout=5), load.FailoverChecker(args), asyncio.Event()
-    count = await counted(js, args.topic)
+    count = (await answered(lambda: js.stream_info(args.topic))).state.messages
 
     async def take(message: Any) -> None:
         found.take((message.data,))
         if len(found.found) >= count:
             over.set()
 
-    await js.subscribe(f"{args.topic}.x", ordered_consumer=True, cb=take)
+    await answered(lambda: js.subscribe(f"{args.topic}.x", ordered_consumer=True, cb=take))
     await asyncio.wait_for(over.wait(), 60)
     return found.result()
 
