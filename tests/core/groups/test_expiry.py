@@ -7,6 +7,7 @@ from zbroker.core.groups import coordinator, expiry
 from zbroker.core.groups.topic_catalog import CatalogTopic, TopicCatalog
 from zbroker.data.views.definition import Definition, encode_note
 from zbroker.errors import Overloaded, UnknownGroup
+from zbroker.protocol.features import KEEP_LEVEL
 from zbroker.protocol.messages import CommitOffsets, DeleteGroup, DescribeGroup, FetchOffsets, GroupOffset
 
 DAY = 86_400_000
@@ -89,10 +90,10 @@ def test_a_group_whose_first_commit_is_not_stored_counts_as_a_reader_of_long_sta
     monkeypatch.setattr(coordinator, "SHARD_GROUPS_MAX", 2)
     harness = unused_group(a=None)
     harness.wall += 100 * DAY
-    harness.coordinator.stores_first_run_time = False
+    harness.coordinator.feature_level = KEEP_LEVEL - 1
     harness.coordinator.delete(0, DeleteGroup(group="g"))
     commit_as(harness, "old")
-    harness.coordinator.stores_first_run_time = True
+    harness.coordinator.feature_level = KEEP_LEVEL
     commit_as(harness, "old")
     harness.wall += 50 * DAY
     commit_as(harness, "try")

@@ -66,6 +66,11 @@ async def check(name: str, selection: Selection) -> messages.Topic:
     """Returns a topic, or raises the error with which its erasure would be refused. Changes nothing."""
     _, topic = await find_topic(name, "manage")
     if not is_made(topic, selection):
+        if selection.once is not None and selection.erasure("", ()).is_purge:
+            raise InvalidRequest(
+                "an erasure with an end, but with neither keys nor a start, only purges old records: tables, mirrors "
+                "and apps keep them, and would count a corrected load twice. Give the start too, with --from or since"
+            )
         await _validate(topic, selection)
         if selection.once is not None and (await _has_loaded(topic, selection.once, reads_labels=False)):
             return await _find_made(topic, selection)
@@ -97,15 +102,11 @@ async def erase(checked: messages.Topic, selection: Selection) -> list[SetAside]
         if await _has_loaded(topic, selection.once):
             return await erase((await _find_made(topic, selection)), selection)
     if any(doomed.values()):
-        producer = producer or (await ask(messages.InitProducerId(), messages.InitProducerIdReply))
-        await _write_tombstones(topic, doomed, producer, group)
-        # Tombstones have the keys too, and only compaction begins their grace. Without room for this, it comes later.
-        with contextlib.suppress(InvalidRequest):
-            await compact_topic(topic.name)
+        await delete_keys(topic, doomed, producer, group)
     for one in set_aside:  # after the tombstones, which the user may have no right to write
         if not one.obstacle:
-            await _commit_and_clean(one.topic, selection._replace(once=None).erasure(new_request_id(), one.ends))
-    await _commit_and_clean(topic, selection.erasure(new_request_id(), ends))
+            await commit_and_clean(one.topic, selection._replace(once=None).erasure(new_request_id(), one.ends))
+    await commit_and_clean(topic, selection.erasure(new_request_id(), ends))
     await send_all([AdminRequest(messages.Metadata(topics=[]), attempts=1, delay=ANNOUNCING_S)])  # for the delay alone
     return set_aside
 
@@ -123,7 +124,7 @@ async def commit(topic: messages.Topic, erasure: messages.Erasure) -> None:
     )
 
 
-async def _commit_and_clean(topic: messages.Topic, erasure: messages.Erasure) -> None:
+async def commit_and_clean(topic: messages.Topic, erasure: messages.Erasure) -> None:
     """Commits an erasure, and removes its records from this account's cache, where no query may ever run again."""
     try:
         await commit(topic, erasure)
@@ -145,6 +146,11 @@ async def compact_topic(name: str, erasure_id: str = "") -> None:
 
 async def _validate(topic: messages.Topic, selection: Selection) -> None:
     erasure = make_erasure(new_request_id(), [(0, -1)] * len(topic.partitions), *selection)
+    await validate(topic, erasure)
+
+
+async def validate(topic: messages.Topic, erasure: messages.Erasure) -> None:
+    """Raises the error with which an erasure would be refused."""
     request = messages.EraseRecords(name=topic.name, topic_id=topic.topic_id, erasure=erasure, validate_only=True)
     await ask(request, messages.EraseRecordsReply)
 
@@ -202,6 +208,20 @@ async def _take_ends(topic: messages.Topic, selection: Selection) -> tuple[Ends,
             keys = found.keys.get(number, ()) if found.is_complete else selection.keys
             doomed.setdefault(number, set()).update(key for key in keys if key is not None)
     return newest, doomed
+
+
+async def delete_keys(
+    topic: messages.Topic,
+    doomed: dict[int, set[bytes]],
+    producer: messages.InitProducerIdReply | None = None,
+    transaction: str = "",
+) -> None:
+    """Writes the tombstones of some keys of each partition, and has the topic compacted."""
+    producer = producer or (await ask(messages.InitProducerId(), messages.InitProducerIdReply))
+    await _write_tombstones(topic, doomed, producer, transaction)
+    # Tombstones have the keys too, and only compaction begins their grace. Without room for this, it comes later.
+    with contextlib.suppress(InvalidRequest):
+        await compact_topic(topic.name)
 
 
 async def _write_tombstones(

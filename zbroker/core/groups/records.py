@@ -15,7 +15,7 @@ import msgspec
 
 from zbroker.errors import UnsupportedVersion
 from zbroker.protocol.batch import DECODE_ERRORS, EncodedRecord, crc32c
-from zbroker.protocol.messages import ClassicGeneration
+from zbroker.protocol.messages import ClassicGeneration, Followed
 from zbroker.shared import topics
 
 TOPIC = topics.GROUPS_TOPIC
@@ -111,6 +111,7 @@ class OffsetValue(msgspec.Struct, frozen=True, omit_defaults=True):
         first_added: the topic's partition count at the group's first commit (`added_partitions`); 0 if not stored.
         waits_until: the records below it wait on purpose, as for an archive's next file.
         first_run_time: the `run_time` of the group's first commit in the partition; -1 if not stored.
+        followed: the last erasure that the reader's copy has applied, if it keeps a copy.
     """
 
     offset: int
@@ -125,6 +126,7 @@ class OffsetValue(msgspec.Struct, frozen=True, omit_defaults=True):
     first_added: int = 0
     waits_until: int = 0
     first_run_time: int = -1
+    followed: Followed | None = None
 
 
 class PendingValue(msgspec.Struct, frozen=True, omit_defaults=True):

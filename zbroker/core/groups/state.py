@@ -184,7 +184,10 @@ def member_size(value: MemberValue | None) -> int:
 
 
 def _offset_size(value: OffsetValue | None) -> int:
-    return 0 if value is None else ENTRY_BYTES + len(value.metadata)
+    if value is None:
+        return 0
+    copy_size = 0 if value.followed is None else ENTRY_BYTES + sum(map(len, msgspec.structs.astuple(value.followed)))
+    return ENTRY_BYTES + len(value.metadata) + copy_size
 
 
 def _pending_size(value: PendingValue | None) -> int:

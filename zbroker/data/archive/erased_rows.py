@@ -8,6 +8,7 @@ unclean election may have given offsets below its end to later records.
 from __future__ import annotations
 
 import re
+from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
@@ -33,18 +34,23 @@ class Hit(NamedTuple):
     Attributes:
         end: they lie below this offset.
         keys: their keys as bytes, or as text for the rows that lack the bytes. None: any key.
+        bounds: as in `Rule`.
     """
 
     mark: str
     end: int
     period: Period
     keys: frozenset[str | bytes] | None
+    bounds: tuple[int, ...] = ()
 
     def mask(self, rows: pa.Table) -> pa.ChunkedArray:
         """Returns which rows are erased."""
         times = rows["_timestamp"].cast(pa.int64())
         in_period = pc.and_(pc.greater_equal(times, self.period.since), pc.less(times, self.period.until))
         found = pc.and_(in_period, pc.less(rows["_offset"], self.end))
+        if self.bounds:
+            is_reached = [bisect_right(self.bounds, offset) % 2 == 1 for offset in rows["_offset"].to_pylist()]
+            found = pc.and_(found, pa.chunked_array([is_reached], pa.bool_()))
         if self.keys is None:
             return found
         texts, raw = _key_columns(rows)
@@ -121,7 +127,7 @@ class ErasedRows:
         for mark, erasure, rule, finished, ends in self._pending:
             if file.number > finished and file.first < (end := ends.get(file.generation, 0)):
                 period = Period.between(("time", erasure.since), ("time", erasure.until))
-                yield Hit(mark, end, period, frozenset() if erasure.keys else None), rule
+                yield Hit(mark, end, period, frozenset() if erasure.keys else None, rule.bounds), rule
 
     def _read(self, file: DataFile) -> Iterator[pa.Table]:
         with self._folder.reading(file.name) as source:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from math import inf
 
 from zbroker.client.admin import operations
@@ -10,7 +11,8 @@ from zbroker.client.base_client import BaseClient
 from zbroker.client.consumer.consumer import Consumer
 from zbroker.client.producer.producer import Producer
 from zbroker.client.records import TopicPartition
-from zbroker.protocol.messages import Produce
+from zbroker.protocol.erasures import last_erasure_id
+from zbroker.protocol.messages import Followed, Produce
 
 
 def cluster_id_of(admin: Admin) -> str:
@@ -29,6 +31,22 @@ def read_positions(consumer: Consumer) -> dict[TopicPartition, int]:
     `Consumer.position` says where a later consumer has to start, so it goes back at the end of a period.
     """
     return consumer._collector.positions()
+
+
+def known_erasures(consumer: Consumer) -> dict[str, str]:
+    """Returns the id of the last erasure that a consumer knows in each topic. That costs no request."""
+    views = list(consumer._fetcher.context.metadata.topics.values())
+    return {view.name: last_erasure_id(view.erasures) for view in views}
+
+
+def refresh_metadata(consumer: Consumer) -> None:
+    """Has a consumer request its metadata soon."""
+    consumer._connection.post(consumer._fetcher.context.metadata.request_refresh)
+
+
+def commit_with(member: Consumer, states: Mapping[TopicPartition, Followed]) -> None:
+    """Has a member's next commits say how far its copy has followed the erasures."""
+    member._group_for_commit()._coordinator.committer.followed = dict(states)
 
 
 def unread_partitions(consumer: Consumer) -> list[TopicPartition]:

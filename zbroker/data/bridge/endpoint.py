@@ -24,6 +24,7 @@ from zbroker.formats.values import escaped_text
 
 if TYPE_CHECKING:
     from zbroker.client.records import Record, TopicPartition
+    from zbroker.protocol.messages import Erasure, Topic
 
 T = TypeVar("T")
 
@@ -38,6 +39,14 @@ KEY_BYTES_SHOWN = 60
 
 class BridgeError(ZBrokerError):
     """The bridge cannot go on; the sentence says what to do."""
+
+
+class CannotFollow(BridgeError):
+    """The sink cannot be kept equal to its topic, so the bridge stops. The sentence names the way on."""
+
+
+class NotFollowed(Exception):
+    """The sink cannot apply an erasure now. The bridge goes on copying, tries again, and `cluster status` says why."""
 
 
 class Away(Exception):
@@ -318,3 +327,29 @@ class Sink(ABC):
     @abstractmethod
     def close(self) -> bool:
         """Frees everything by the job's deadline. False if records that were done with may not have left."""
+
+
+class CopySink(Sink):
+    """A sink that is kept equal to its topics; see `outbound.following`."""
+
+    keeps_positions = True
+    kind: str
+    """As in `zbroker.protocol.copies`."""
+
+    @abstractmethod
+    def follow(self, topic: Topic, noted: Mapping[int, str]) -> None:
+        """Removes what it has of the erased records in some partitions. It is called after each `starts`.
+
+        Args:
+            noted: by partition, the last applied erasure as the group has it.
+
+        Raises:
+            NotFollowed, CannotFollow: some erased records stay.
+        """
+
+    def follow_compaction(self, topic: Topic, partition: int, compaction: Erasure) -> None:
+        """Takes note that it has got all tombstones that a partition had when its topic was told to compact."""
+
+    def copy_id(self, topic: str) -> str:  # noqa: ARG002
+        """Returns `Followed.copy_id`, for a sink that relies on what the group has noted."""
+        return ""

@@ -4,11 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from msgspec.structs import replace
+
 from zbroker.core.metadata.controller.topic_lifecycle import find_topic
 from zbroker.core.metadata.records import MetadataRecord, RecordsErased
 from zbroker.core.metadata.state import ClusterState, TopicState
 from zbroker.errors import InvalidRequest, InvalidTopic
+from zbroker.protocol.batch import MAX_INT64
 from zbroker.protocol.erasures import DIGEST_BYTES, KEYS_MAX
+from zbroker.protocol.features import FOLLOW_LEVEL
 from zbroker.protocol.messages import CompactTopic, EraseRecords, Erasure
 from zbroker.shared import topics
 
@@ -33,13 +37,21 @@ def erase_records(state: ClusterState, request: EraseRecords) -> list[MetadataRe
         raise InvalidRequest(f"an erasure has at most {KEYS_MAX:,} keys; erase them in several steps")
     if any(len(digest) != DIGEST_BYTES for digest in erasure.keys):
         raise InvalidRequest(f"an erasure names each key by a digest of {DIGEST_BYTES} bytes")
-    if topic.settings.compacts and erasure.ends and (erasure.since is not None or erasure.until is not None):
+    if erasure.ranges and erasure.ends and not _has_valid_ranges(erasure):
+        raise InvalidRequest("an erasure with ranges has pairs of lengths and an end of 0 for each partition")
+    has_period = erasure.since != (0 if erasure.ranges else None) or erasure.until is not None
+    if topic.settings.compacts and erasure.ends and has_period:
         raise InvalidRequest(
             f"topic {topic.name!r} is compacted, so a period cannot be erased: an older value of a key would count "
             "again. Erase by keys alone"
         )
     records = _add(state, topic, erasure, share=1.0)
     return [] if request.validate_only else records
+
+
+def _has_valid_ranges(erasure: Erasure) -> bool:
+    are_pairs = all(lengths and len(lengths) % 2 == 0 and sum(lengths) <= MAX_INT64 for lengths in erasure.ranges)
+    return are_pairs and len(erasure.ranges) == len(erasure.ends) and not any(end for end, _ in erasure.ends)
 
 
 def compact_topic(state: ClusterState, request: CompactTopic) -> list[MetadataRecord]:
@@ -90,9 +102,14 @@ def _add(state: ClusterState, topic: TopicState, erasure: Erasure, *, share: flo
             f"the cluster has no room for more erasures; copy the records of topic {fullest.name!r}, which has the "
             "most, into a new topic, and delete it"
         )
+    if erasure.ends:  # a restore keeps what the erasure was
+        erasure = replace(erasure, reaches_copies=state.feature_level >= FOLLOW_LEVEL)
     return [RecordsErased(topic.topic_id, erasure)]
 
 
 def _size_of(erasures: Iterable[Erasure]) -> int:
     """Returns about how many bytes erasures take in a message."""
-    return sum(120 + (DIGEST_BYTES + 2) * len(each.keys) + 8 * len(each.ends) for each in erasures)
+    return sum(
+        120 + (DIGEST_BYTES + 2) * len(each.keys) + 8 * len(each.ends) + 3 * sum(map(len, each.ranges))
+        for each in erasures
+    )

@@ -1,4 +1,4 @@
-"""The check of erasures whose bytes should have left the disks by now. `checks` has its row."""
+"""The check of erasures that a replica or a copy has not finished. `checks` has its row."""
 
 from __future__ import annotations
 
@@ -9,9 +9,22 @@ from shlex import quote
 from zbroker.core.metadata.health.node_checks import NAMES_SHOWN, NodeFacts
 from zbroker.core.metadata.health.problem import Problem
 
+COPIES_SHOWN = 50
+"""Of one node's groups. Its findings have to fit into a handshake."""
+
 
 def erasure_pending(facts: NodeFacts) -> Iterator[Problem]:
-    """A replica makes no progress in removing erased records, or a group keeps the tombstones of erased keys."""
+    """A copy has not followed an erasure, a replica makes no progress, or a group keeps erased keys' tombstones."""
+    for topic, group, copy in facts.lagging_copies[:COPIES_SHOWN]:
+        advice = "It follows when it runs; if it is gone for good, delete its group"
+        yield Problem(
+            f"{topic} in {group}",
+            f"the {copy.kind} {copy.name} has not followed an erasure of {topic}"
+            + (f": {copy.obstacle}" if copy.obstacle else f". {advice}"),
+            "" if copy.obstacle else f"zbroker group describe {quote(group)}",
+        )
+    if (more := len(facts.lagging_copies) - COPIES_SHOWN) > 0:
+        yield Problem(f"copies on {facts.node}", f"{more:,} more copies have not followed an erasure")
     replicas = groupby(facts.overdue_erasures, lambda each: each[:2])
     for (topic, node), causes in islice(replicas, NAMES_SHOWN):
         yield Problem(

@@ -42,6 +42,11 @@ def source_label(record: Record) -> Label | None:
     return _parse(dict(record.headers).get(SOURCE_HEADER))
 
 
+def original_label(record: Record) -> Label | None:
+    """Returns the label of a copy's original, also if a retry has delivered the copy out of order."""
+    return source_label(record) or next(labels(record), None)
+
+
 def labels(record: Record) -> Iterator[Label]:
     """Yields the labels of all topics that a record has come through, the latest first."""
     for name, value in reversed(record.headers):

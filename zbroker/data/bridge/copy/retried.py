@@ -12,7 +12,7 @@ from zbroker.client.admin.admin import Admin
 from zbroker.client.admin.partition_history import PartitionHistory, find_topic
 from zbroker.client.lineage import Lineage
 from zbroker.client.records import Headers, Record
-from zbroker.data.bridge.copy.labels import SOURCE_HEADER, inherited_headers, label_prefix, source_label
+from zbroker.data.bridge.copy.labels import SOURCE_HEADER, VIA_HEADER, inherited_headers, label_prefix, source_label
 from zbroker.protocol import messages
 
 
@@ -42,9 +42,8 @@ class RetriedCopies:
         return is_missing
 
     def headers(self, original: Record) -> Headers:
-        """Returns the headers of a record's copy. Only the newest copy gets a label, or the bridge would go back."""
-        if original.offset < self._newest:
-            return inherited_headers(original)
-        self._newest = original.offset
+        """Returns the headers of a record's copy. Only the newest copy is a position, or the bridge would go back."""
+        name = VIA_HEADER if original.offset < self._newest else SOURCE_HEADER
+        self._newest = max(self._newest, original.offset)
         prefix = label_prefix(self._lineage.first_written_in(original.offset), self._partition)
-        return (*inherited_headers(original), (SOURCE_HEADER, b"%b%d" % (prefix, original.offset)))
+        return (*inherited_headers(original), (name, b"%b%d" % (prefix, original.offset)))

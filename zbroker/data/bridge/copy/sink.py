@@ -11,7 +11,7 @@ The bridge checks the records itself. If the leader refuses one all the same, th
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from itertools import compress, groupby
 from math import inf
@@ -31,10 +31,11 @@ from zbroker.client.records import Headers, Record, TopicPartition
 from zbroker.client.topic_patterns import matches
 from zbroker.data.bridge.client_links import Upload, disconnects
 from zbroker.data.bridge.copy.circles import CircleGuard, check_name_circle
+from zbroker.data.bridge.copy.erasing import compact_copies, erase_copies
 from zbroker.data.bridge.copy.labels import SOURCE_HEADER, inherited_headers, label_prefix
 from zbroker.data.bridge.copy.misfits import CopyMisfits
 from zbroker.data.bridge.copy.positions import CopyPosition
-from zbroker.data.bridge.endpoint import TICK_S, Away, BridgeError, BridgeRun, PositionsMoved, Sink
+from zbroker.data.bridge.endpoint import TICK_S, Away, BridgeError, BridgeRun, CopySink, PositionsMoved
 from zbroker.data.bridge.inbound.topic_writer import (
     describe_for_writing,
     open_producer,
@@ -57,6 +58,7 @@ from zbroker.errors import (
     is_schema_refusal,
 )
 from zbroker.protocol import messages
+from zbroker.protocol.copies import MIRROR
 
 COPIED_SETTINGS = ("cleanup", "max_batch")
 SINK_CHANGED = (OutOfOrderSequence, UnknownTopic)
@@ -74,10 +76,10 @@ class _Route(NamedTuple):
     guard: CircleGuard
 
 
-class TopicSink(Sink):
+class TopicSink(CopySink):
     """A record is done with once the sink's cluster has acknowledged it."""
 
-    keeps_positions = True
+    kind = MIRROR
 
     def __init__(self, job: BridgeRun, source: BatchClient) -> None:
         settings = job.settings
@@ -304,6 +306,20 @@ class TopicSink(Sink):
         self._unwritten.clear()
         self._uncommitted_ends.clear()
         raise PositionsMoved
+
+    # Erasures ---
+
+    def copy_id(self, topic: str) -> str:
+        return self._sink_of(topic).topic_id
+
+    def follow(self, topic: messages.Topic, noted: Mapping[int, str]) -> None:
+        erase_copies(self._job, self._source, self._admin, topic, self._sink_of(topic.name), noted)
+
+    def follow_compaction(self, topic: messages.Topic, partition: int, compaction: messages.Erasure) -> None:
+        compact_copies(self._job, self._admin, self._sink_of(topic.name), partition, compaction)
+
+    def _sink_of(self, source: str) -> messages.Topic:
+        return next(route.sink for (name, _), route in self._routes.items() if name == source)
 
     # Records ---
 

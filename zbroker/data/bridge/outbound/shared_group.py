@@ -45,6 +45,11 @@ def client_id_of(settings: BridgeSettings) -> str:
     return name.decode(errors="ignore")
 
 
+def describe_copy(settings: BridgeSettings) -> str:
+    """Returns the name of a bridge's table, mirror or archive in findings. It has no password."""
+    return client_id_of(settings).removeprefix(BRIDGE_READER_PREFIX).removeprefix("table ")
+
+
 def _destination(settings: BridgeSettings) -> str:
     place = _USER.sub("", str(settings.sink))
     if settings.sink.kind == "sql":

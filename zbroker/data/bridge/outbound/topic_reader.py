@@ -16,14 +16,15 @@ from time import monotonic
 from typing import Any
 
 from zbroker.base.text import format_count
-from zbroker.client.admin.admin import Admin
+from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.consumer.consumer import BUFFER_BYTES, Consumer, ResumableConsumer
 from zbroker.client.consumer.erasure_watch import ErasureWatch
 from zbroker.client.consumer.skipping import poll_skipping
 from zbroker.client.records import Record, TopicPartition
-from zbroker.data.bridge.client_links import disconnects, read_positions, unread_partitions
-from zbroker.data.bridge.endpoint import TICK_S, Away, BridgeError, BridgeRun, PositionsMoved, Sink, Stopped
+from zbroker.data.bridge.client_links import commit_with, disconnects, read_positions, unread_partitions
+from zbroker.data.bridge.endpoint import TICK_S, Away, BridgeError, BridgeRun, CopySink, PositionsMoved, Sink, Stopped
 from zbroker.data.bridge.outbound.delivered_positions import DeliveredPositions
+from zbroker.data.bridge.outbound.following import Following
 from zbroker.data.bridge.outbound.gathering import Gathering
 from zbroker.data.bridge.outbound.shared_group import client_id_of
 from zbroker.data.bridge.reasons import takes_nothing
@@ -41,7 +42,7 @@ from zbroker.errors import (
     TopicChanged,
     ZBrokerError,
 )
-from zbroker.protocol.messages import NO_TOPICS
+from zbroker.protocol.messages import NO_TOPICS, Followed
 from zbroker.protocol.unreadable import LogGap, describe_unreadable, find_gap
 
 POLL_RECORDS = 5000
@@ -153,11 +154,14 @@ class TopicReader:
         check_source: warns if the source is gone. A group takes a deleted topic's partitions away without a word.
     """
 
-    def __init__(self, job: BridgeRun, admin: Admin, sink: Sink, start: Any, check_source: Callable[[], None]) -> None:
+    def __init__(
+        self, job: BridgeRun, admin: BatchClient, sink: Sink, start: Any, check_source: Callable[[], None]
+    ) -> None:
         settings = job.settings
         self._job = job
         self._sink = sink
         self._delivered = None if sink.keeps_positions else DeliveredPositions(job, admin)
+        self._following = Following(job, admin, sink) if isinstance(sink, CopySink) else None
         self._offsets_before_poll: dict[TopicPartition, int] = {}
         self._read_partitions: set[TopicPartition] = set(start) if isinstance(start, dict) else set()
         self._compare_at = monotonic() + CHECK_AFTER_S  # a new consumer has no positions yet
@@ -175,7 +179,7 @@ class TopicReader:
         """Partitions whose leader may have come back from an old disk image, with the same leader epochs."""
         self._disconnects = 0
         self._erasures = ErasureWatch()
-        self._committed: dict[TopicPartition, int] = {}
+        self._committed: dict[TopicPartition, tuple[int, Followed | None]] = {}
         self._uncommitted: set[TopicPartition] = set()
         """New partitions. Without a commit, `latest` would mean a later record to the next bridge."""
         self._commit_at = 0.0
@@ -218,6 +222,7 @@ class TopicReader:
             self._write_gathered()
             with contextlib.suppress(Away):
                 self._settle()
+            self._finish_following()
             return self._consumer.assignment()
         except Exception:
             job.stop()  # what is queued gets the timeout; at the end of a topic it gets all the time that it needs
@@ -249,6 +254,8 @@ class TopicReader:
         elif self._job.settings.group is not None and monotonic() >= self._polled_at + PAUSE_AFTER_S:
             self._set_paused(True)
             self._poll(0)
+        if self._following is not None and (due := self._following.due(self._consumer) - self._unplaced):
+            self._place_again(sorted(due))
         if self._unplaced:
             self._place()
         if self._job.settings.group is not None:
@@ -261,6 +268,14 @@ class TopicReader:
             self._idle()
         if not self._backlog and monotonic() >= self._catch_up_at:
             self._notice_catching_up()
+
+    def _finish_following(self) -> None:
+        if self._following is None:
+            return
+        with contextlib.suppress(Away):  # the group then says that the copy has yet to follow
+            self._following.advance(self._done_positions())
+        if self._job.settings.has_end and self._following.obstacle:
+            self._job.unfinished = self._following.obstacle
 
     def _idle(self) -> None:
         with self._job.calling("sink"):
@@ -476,10 +491,15 @@ class TopicReader:
         self._unplace(partitions)
 
     def _place(self) -> None:
-        if self._delivered is None:
+        if self._following is not None:
+            if (topics := self._following.find_topics(self._consumer, self._unplaced)) is None:
+                self._job.stopping.wait(TICK_S)
+                return
             with self._job.calling("sink"):
                 starts = self._sink.starts(sorted(self._unplaced))
+            self._following.apply(topics, sorted(self._unplaced))
         else:
+            assert self._delivered is not None
             starts = self._delivered.starts(sorted(self._unplaced), read_positions(self._consumer))
             if starts:
                 self._sink.on_source_rewritten()
@@ -510,6 +530,8 @@ class TopicReader:
     def _on_lost(self, partitions: list[TopicPartition]) -> None:
         self._forget(partitions)
         self._check_at = monotonic() + CHECK_AFTER_S
+        if self._following is not None:
+            self._following.forget(partitions)
         for tp in partitions:
             self._unplaced.discard(tp)
             self._uncommitted.discard(tp)
@@ -535,20 +557,33 @@ class TopicReader:
         ahead = {} if self._replay is None else self._replay.merge.starts()
         return ahead | {TopicPartition(*tp): offset for tp, offset in starts.items()}
 
+    def _done_positions(self) -> dict[TopicPartition, int]:
+        """Returns how far the sink is done with each partition for which it has said where to go on."""
+        positions = self._consumer.position() | self._backlog_starts()
+        return {tp: offset for tp, offset in positions.items() if tp not in self._unplaced}
+
     def _commit_if_due(self) -> None:
         known = self._uncommitted and self._uncommitted & self._consumer.position().keys()
         if known or monotonic() >= self._commit_at:
             self._uncommitted -= known
+            if self._following is not None:
+                self._following.advance(self._done_positions())
             self._commit(COMMIT_INTERVAL_S)
             self._commit_at = monotonic() + COMMIT_INTERVAL_S
 
     def _commit(self, timeout: float) -> bool:
         """False if the group may not have the positions."""
-        positions = self._consumer.position() | self._backlog_starts()
-        news = {tp: at for tp, at in positions.items() if tp not in self._unplaced and self._committed.get(tp) != at}
+        positions = self._done_positions()
+        states = {} if self._following is None else self._following.states
+        if self._closing and self._following is not None:  # a sink that cannot follow leaves its partitions paused
+            held = self._following.held_offsets()
+            positions = {tp: self._committed.get(tp, (at,))[0] for tp, at in held.items()} | positions
+        news = {tp: (at, states.get(tp)) for tp, at in positions.items()}
+        news = {tp: one for tp, one in news.items() if self._committed.get(tp) != one}
         try:
             if news:
-                self._consumer.commit(news, timeout)
+                commit_with(self._consumer, states)
+                self._consumer.commit({tp: positions[tp] for tp in news}, timeout)
         except ZBrokerError as error:
             if not error.retriable and not isinstance(error, NotOwned | MemberFenced | Diverged):
                 raise

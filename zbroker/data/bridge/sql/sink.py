@@ -12,7 +12,7 @@ A view's row that does not fit stays in its own topic instead; see `zbroker.data
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache, lru_cache, partial
@@ -29,7 +29,7 @@ from zbroker.client.admin.partition_history import find_topic
 from zbroker.client.records import Record, TopicPartition
 from zbroker.client.topic_patterns import is_pattern
 from zbroker.data.bridge import reasons
-from zbroker.data.bridge.endpoint import TICK_S, Away, BridgeError, BridgeRun, PositionsMoved, Sink
+from zbroker.data.bridge.endpoint import TICK_S, Away, BridgeError, BridgeRun, CopySink, PositionsMoved
 from zbroker.data.bridge.outbound.newest import Ages
 from zbroker.data.bridge.set_aside.own_topic import use_own_topic
 from zbroker.data.bridge.sql.added import AddedColumns
@@ -61,7 +61,8 @@ from zbroker.errors import UnknownTopic, ZBrokerError
 from zbroker.formats.message_parts import USE_ARCHIVE, OmittedParts
 from zbroker.formats.row_versions import has_rows, is_removable, row_in
 from zbroker.formats.values import are_json
-from zbroker.protocol.messages import TopicSchema
+from zbroker.protocol.copies import TABLE
+from zbroker.protocol.messages import Topic, TopicSchema
 from zbroker.shared.schemas.fields import ColumnType, column_types, protobuf_types, schema_fields
 from zbroker.shared.schemas.foreign_values import ADVICE, JSON_NULL, NULL_ADVICE, looks_like, with_advice
 
@@ -113,10 +114,10 @@ class ErrorTopicIsSlow(Exception):
     """Rolls a transaction back, so that the bridge can wait for the topic for errors without holding locks."""
 
 
-class SqlSink(Sink):
+class SqlSink(CopySink):
     """A record is done with once its row is committed."""
 
-    keeps_positions = True
+    kind = TABLE
 
     def __init__(self, job: BridgeRun, admin: BatchClient, retried: Positions | None = None) -> None:
         """`retried` takes the place of the source's positions in a retry."""
@@ -206,6 +207,9 @@ class SqlSink(Sink):
             self._left_out.follow(partitions)
             self._retry_left_out()
         return starts
+
+    def follow(self, topic: Topic, noted: Mapping[int, str]) -> None:
+        pass
 
     def on_source_rewritten(self) -> None:
         self._table.ages.forget_tombstones()

@@ -1,0 +1,49 @@
+"""Finds the copies that have not followed their topic's erasures, from what their groups have committed."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from zbroker.core.groups.records import OffsetValue
+from zbroker.core.groups.state import Group
+from zbroker.core.groups.topic_catalog import TopicCatalog
+from zbroker.protocol.copies import VIEW, applied_by_view, pending_erasures
+from zbroker.protocol.messages import Erasure, Followed
+from zbroker.protocol.view_notes import is_view_note
+
+
+class LaggingCopy(NamedTuple):
+    """A copy that has yet to follow an erasure of a topic."""
+
+    topic: str
+    group: str
+    copy: Followed
+
+
+def find_lagging(
+    groups: Iterable[Group], catalog: TopicCatalog, erasures: Mapping[str, Sequence[Erasure]]
+) -> Iterator[LaggingCopy]:
+    """Yields each group's copy once for each topic, whether or not its reader runs.
+
+    Args:
+        erasures: by topic id; only the topics that have any.
+    """
+    for group in groups:
+        for topic_id, positions in group.offsets.items():
+            if topic_id not in catalog.by_id or catalog.by_id[topic_id].restoring:
+                continue
+            own = erasures.get(topic_id, ())
+            copies = {value.followed for value in positions.values() if value.followed is not None}
+            if own and group.name in catalog.by_name and _is_view_input(positions):
+                output = erasures.get(catalog.by_name[group.name].topic_id, ())
+                copies = {Followed(VIEW, group.name, applied_by_view(own, output))}
+            # A node's metadata may lack the newest erasure for a moment, so an unknown one is its reader's to report.
+            behind = [one for one in copies if one.obstacle or pending_erasures(one.kind, own, one.erasure)]
+            if behind:
+                copy = max(behind, key=lambda one: (one.obstacle, one.name, one.erasure))
+                yield LaggingCopy(catalog.by_id[topic_id].name, group.name, copy)
+
+
+def _is_view_input(positions: Mapping[int, OffsetValue]) -> bool:
+    return 0 in positions and is_view_note(positions[0].metadata)

@@ -1,0 +1,58 @@
+"""Decides which records of a mirror an erasure of its source reaches. Pure.
+
+A mirror may also have other sites' records and corrected records, with the same keys and times. Only the labels tell
+them apart, and the mirror's own archives, tables and views judge without labels. So the bridge finds the offsets of the
+erased copies, and the mirror gets an erasure that reaches no other record.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from itertools import pairwise
+
+from msgspec.structs import replace
+
+from zbroker.protocol.messages import Erasure
+
+
+class Reach:
+    """The offsets in one partition of a mirror at which an erasure's keys and times select only erased copies.
+
+    Attributes:
+        count: how many erased copies the partition has.
+        keys: their keys, each with whether its newest record is such a copy.
+    """
+
+    def __init__(self) -> None:
+        self.count = 0
+        self.keys: dict[bytes, bool] = {}
+        self._bounds = [0]
+        """Where the reached offsets begin, end, begin again, and so on."""
+
+    def add(self, offset: int, key: bytes | None, *, is_erased: bool) -> None:
+        """Takes the next record that has one of the erasure's keys and times."""
+        if is_erased != bool(len(self._bounds) % 2):
+            self._bounds.append(offset)
+        self.count += is_erased
+        if key is not None and (is_erased or key in self.keys):
+            self.keys[key] = is_erased
+
+    def bounds(self, first: int, end: int) -> list[int]:
+        """Returns where the reached offsets begin and end, given the first that may be reached, and the log's end."""
+        return [first, *self._bounds[1:], *([end] if len(self._bounds) % 2 else [])]
+
+
+def erasure_of_copies(erasure: Erasure, bounds: Mapping[int, Sequence[int]], epochs: Sequence[int]) -> Erasure:
+    """Returns an erasure as a mirror takes it.
+
+    Args:
+        bounds: from `Reach.bounds`, for the partitions that the source has.
+        epochs: the leader epoch of each partition of the mirror.
+    """
+    runs = [bounds.get(number, (0, 0)) for number in range(len(epochs))]
+    erasure = replace(erasure, made_in=None, reaches_copies=False, ranges=())
+    if all(len(one) == 2 and one[0] == 0 for one in runs):
+        return replace(erasure, ends=tuple((one[1], epoch) for one, epoch in zip(runs, epochs, strict=True)))
+    ranges = tuple(tuple(after - before for before, after in pairwise((0, *one))) for one in runs)
+    # Views of 0.28 take keys without a period for whole keys, and would delete final rows that count other sites.
+    return replace(erasure, ends=tuple((0, epoch) for epoch in epochs), ranges=ranges, since=erasure.since or 0)

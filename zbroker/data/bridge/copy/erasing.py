@@ -1,0 +1,210 @@
+"""Applies a source's erasures to its mirror: reads the mirror, and has its cluster erase the copies."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from functools import cache, partial
+
+from msgspec.structs import replace
+
+from zbroker.base.text import command_line, format_count
+from zbroker.client.admin import erase_operations
+from zbroker.client.admin.admin import run_operation
+from zbroker.client.admin.batch_client import BatchClient
+from zbroker.client.admin.partition_history import PartitionHistory
+from zbroker.client.admin.selected_records import Ends, list_ends
+from zbroker.client.batch_records import records_of
+from zbroker.client.lineage import Lineage
+from zbroker.client.periods import ALWAYS, Period
+from zbroker.client.records import Record
+from zbroker.data.bridge.copy.erased_copies import Reach, erasure_of_copies
+from zbroker.data.bridge.copy.labels import Label, original_label
+from zbroker.data.bridge.endpoint import BridgeRun, NotFollowed, PositionsMoved, Stopped
+from zbroker.data.bridge.outbound.resuming import find_open_topic
+from zbroker.errors import Forbidden, OffsetOutOfRange, ZBrokerError
+from zbroker.protocol.copies import MIRROR, concerns, erased_ends, pending_erasures
+from zbroker.protocol.erasures import Rule, make_erasure, short_digest
+from zbroker.protocol.messages import Erasure, Topic
+from zbroker.protocol.unreadable import find_gap
+
+FETCH_BYTES = 1 << 20
+NEW_MIRROR = "or copy the topic into a new topic with a new --group"
+
+
+def erase_copies(
+    job: BridgeRun,
+    source_client: BatchClient,
+    client: BatchClient,
+    source: Topic,
+    sink: Topic,
+    noted: Mapping[int, str],
+) -> None:
+    """Applies the erasures that some partitions have not noted. Raises `NotFollowed` if the mirror refuses one.
+
+    It looks at all partitions, also those of the group's other bridges, so that the mirror's views see one erasure.
+    Applying an erasure again removes nothing more.
+    """
+    if not (erasures := _unapplied(source, noted)):
+        return
+    present = find_open_topic(client, sink.name)
+    if present.topic_id != sink.topic_id:
+        raise PositionsMoved
+    try:
+        mirror = _Mirror(job, source_client, client, source, present)
+        for erasure, reaches in zip(erasures, mirror.search(erasures), strict=True):
+            mirror.erase(erasure, reaches)
+    except Forbidden as error:
+        grant = f"`zbroker user grant NAME --manage {sink.name}`"
+        raise NotFollowed(f"{error}; to let the bridge erase its copies, run {grant} on the sink's cluster") from None
+    except ZBrokerError as error:
+        if error.retriable:
+            raise
+        raise NotFollowed(f"{sink.name} keeps erased records, since {error}; solve that, {NEW_MIRROR}") from None
+
+
+def compact_copies(job: BridgeRun, client: BatchClient, sink: Topic, partition: int, compaction: Erasure) -> None:
+    """Has a compacted mirror compacted, so that what its source's tombstones have replaced leaves it too."""
+    if "compact" not in str(sink.settings["cleanup"]):
+        return
+    compaction_id = f"copies-{short_digest(f'{compaction.id}/{partition}'.encode())}"
+    try:
+        run_operation(client, lambda: erase_operations.compact_topic(sink.name, compaction_id))
+    except ZBrokerError as error:
+        if error.retriable:
+            raise
+        job.warn(f"earlier versions stay in {sink.name} until its next compaction, since {error}")
+
+
+def _unapplied(source: Topic, noted: Mapping[int, str]) -> list[Erasure]:
+    longest: Sequence[Erasure] = ()
+    for applied_id in set(noted.values()):
+        pending = pending_erasures(MIRROR, source.erasures, applied_id)
+        if pending is None:
+            pending = [one for one in source.erasures if concerns(MIRROR, one)]
+        longest = max(longest, pending, key=len)
+    return [one for one in longest if not one.is_compaction]
+
+
+class _Mirror:
+    """A sink, up to the ends that it has now."""
+
+    def __init__(
+        self, job: BridgeRun, source_client: BatchClient, client: BatchClient, source: Topic, sink: Topic
+    ) -> None:
+        self._job = job
+        self._client = client
+        self._source = source
+        self._sink = sink
+        self._ends: Ends = run_operation(client, lambda: list_ends(sink))
+        self._numbers = range(min(len(source.partitions), len(sink.partitions)))
+        self._history = cache(partial(PartitionHistory, source_client, source))
+        self._has_other_writers = False
+        self._oldest: dict[int, Label | None] = {}
+        """In the partitions that have lost old records: the label of the first record, if all before it were copies."""
+
+    def search(self, erasures: Sequence[Erasure]) -> list[dict[int, Reach]]:
+        """Returns what each erasure reaches in each partition."""
+        periods = [Period.between(("time", one.since), ("time", one.until)) for one in erasures]
+        period = Period(min(one.since for one in periods), max(one.until for one in periods))
+        if self._sink.settings.get("timestamps") == "append" and any(one != ALWAYS for one in periods):
+            way = command_line("topic alter", self._sink.name, set="timestamps=create")
+            raise NotFollowed(
+                f"the copies in {self._sink.name} have the time of their arrival, so an erased period cannot be found. "
+                f"Erase them there, and run `{way}`, {NEW_MIRROR}"
+            )
+        found: list[dict[int, Reach]] = [{} for _ in erasures]
+        for number in self._numbers:
+            for reaches, reach in zip(found, self._search_partition(number, erasures, period), strict=True):
+                reaches[number] = reach
+        return found
+
+    def _search_partition(self, number: int, erasures: Sequence[Erasure], period: Period) -> list[Reach]:
+        lineage = Lineage(self._source, number)
+        searches = [(Rule(one, number), one, erased_ends(one, self._source, number), Reach()) for one in erasures]
+
+        def own_label(record: Record) -> Label | None:
+            label = original_label(record)
+            is_own = label is not None and label.partition == number and label.topic_id in lineage.shared_ends
+            self._has_other_writers |= not is_own
+            return label if is_own else None
+
+        if self._ends[number].log_start_offset:
+            first = next(self._records(number, ALWAYS), None)
+            label = first and own_label(first)
+            # A sink that has had other records has used more offsets than the source.
+            self._oldest[number] = label if first and label and first.offset <= label.offset else None
+        for record in self._records(number, period):
+            label = own_label(record)
+            for rule, erasure, ends, reach in searches:
+                if rule.since <= record.timestamp < rule.until and rule.has_key(record.key):
+                    is_erased = label is not None and label.offset < ends.get(label.topic_id, 0)
+                    is_erased = is_erased and label is not None and self._has_gone(erasure, rule, label)
+                    reach.add(record.offset, record.key, is_erased=is_erased)
+        return [reach for *_, reach in searches]
+
+    def _has_gone(self, erasure: Erasure, rule: Rule, label: Label) -> bool:
+        """Returns False for an original below the erasure's end that the source has kept."""
+        if not rule.has_offset(label.offset):
+            return False
+        if erasure.made_in is not None or self._source.partitions[label.partition].leader_epoch <= rule.epoch:
+            return True
+        # After an unclean election, later records get offsets below the end.
+        history = self._history(label.partition)
+        is_in_log = history.lineage.first_written_in(label.offset) == label.topic_id
+        return not (is_in_log and isinstance(history.record_at(label.offset), Record))
+
+    def _records(self, number: int, period: Period) -> Iterator[Record]:
+        offset, end = self._ends[number].log_start_offset, self._ends[number].offset
+        while offset < end:
+            if self._job.stopping.is_set():
+                raise Stopped
+            try:
+                reply, batches = self._client.read(self._sink, number, offset, size=FETCH_BYTES, period=period)
+            except OffsetOutOfRange as error:
+                if (gap := find_gap(error, offset)) is None:
+                    raise PositionsMoved from None
+                offset = gap.offsets.stop
+                continue
+            if reply.next_offset <= offset:
+                raise NotFollowed(f"an open transaction in {self._sink.name} hides copies that may be erased")
+            for batch in batches:
+                yield from (one for one in records_of(batch, self._sink.name, number, offset) if one.offset < end)
+            offset = reply.next_offset
+            self._job.note_call_progress()
+
+    def erase(self, erasure: Erasure, reaches: Mapping[int, Reach]) -> None:
+        """Commits an erasure of the mirror, unless it would reach nothing."""
+        firsts = {number: self._first_reached(erasure, number) for number in reaches}
+        reaches_expired = any(firsts[number] < self._ends[number].log_start_offset for number in reaches)
+        count = sum(reach.count for reach in reaches.values())
+        is_known = any(one.id == erasure.id or (one.once and one.once == erasure.once) for one in self._sink.erasures)
+        if not count and (is_known or not reaches_expired):
+            return
+        bounds = {number: one.bounds(firsts[number], self._ends[number].offset) for number, one in reaches.items()}
+        own = erasure_of_copies(erasure, bounds, [end.leader_epoch for end in self._ends])
+        if is_known:  # copies have arrived since, or another site has chosen the same --once
+            own = self._rename(own, reaches)
+        if "compact" in str(self._sink.settings["cleanup"]) and "compact" not in str(self._source.settings["cleanup"]):
+            run_operation(self._client, lambda: erase_operations.validate(self._sink, own))
+            newest = {number: set(filter(one.keys.get, one.keys)) for number, one in reaches.items()}
+            run_operation(self._client, lambda: erase_operations.delete_keys(self._sink, newest))
+        run_operation(self._client, lambda: erase_operations.commit_and_clean(self._sink, own))
+        if count:
+            self._job.say(f"erased {format_count(count, 'record')} in {self._sink.name}, as in {self._source.name}")
+
+    def _first_reached(self, erasure: Erasure, number: int) -> int:
+        """Returns 0 if the records that the log has lost were all older copies, which its archive has to lose too."""
+        label = self._oldest.get(number)
+        if label is None or self._has_other_writers or erasure.ranges:
+            return self._ends[number].log_start_offset
+        is_older = label.offset <= erased_ends(erasure, self._source, number).get(label.topic_id, -1)
+        return 0 if is_older else self._ends[number].log_start_offset
+
+    def _rename(self, erasure: Erasure, reaches: Mapping[int, Reach]) -> Erasure:
+        """Returns an erasure under an id of its own. The id salts the keys' digests, so these are made again."""
+        keys = {key for reach in reaches.values() for key in reach.keys} if erasure.keys else ()
+        name = short_digest(repr((erasure.id, erasure.ends, erasure.ranges)).encode())
+        new = make_erasure(
+            f"copies-{name}", erasure.ends, keys, erasure.since, erasure.until, name if erasure.once else None
+        )
+        return replace(new, ranges=erasure.ranges)

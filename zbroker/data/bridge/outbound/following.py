@@ -1,0 +1,162 @@
+"""Has a sink that is a copy follow its topics' erasures, and tells the group how far it has got.
+
+The order keeps an erased record from arriving behind its erasure. The reader settles what is in flight, and drops what
+it has read ahead. The sink then applies the erasure, and only then does the reader go on.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from math import inf
+from time import monotonic
+
+from msgspec.structs import replace
+
+from zbroker.client.admin.batch_client import BatchClient
+from zbroker.client.consumer.consumer import Consumer
+from zbroker.client.outcomes import reportable
+from zbroker.client.records import TopicPartition
+from zbroker.data.bridge.client_links import known_erasures, refresh_metadata
+from zbroker.data.bridge.endpoint import BridgeRun, CannotFollow, CopySink, NotFollowed
+from zbroker.data.bridge.outbound.resuming import find_open_topic
+from zbroker.data.bridge.outbound.shared_group import describe_copy
+from zbroker.errors import UnknownGroup
+from zbroker.protocol import messages
+from zbroker.protocol.copies import pending_erasures
+from zbroker.protocol.erasures import Rule, last_erasure_id
+
+WARNING_S = 3600.0
+RETRY_S = 10.0
+"""The least time between two attempts of a sink that could not follow."""
+RETRY_FACTOR = 20
+"""An attempt may read the whole sink, and must leave most of the time for copying."""
+
+
+@dataclass
+class _Partition:
+    """One of the bridge's partitions.
+
+    Attributes:
+        topic: as it was when the reader last dropped what it had read ahead.
+        offset: the group's, when the bridge got the partition; -1 without any.
+        awaits_tombstones: the sink has applied all erasures, and has yet to get the records before a compaction.
+    """
+
+    topic: messages.Topic
+    state: messages.Followed
+    offset: int
+    awaits_tombstones: bool = False
+
+
+class Following:
+    """What the copy has applied in each of the bridge's partitions."""
+
+    def __init__(self, job: BridgeRun, admin: BatchClient, sink: CopySink) -> None:
+        self._job = job
+        self._admin = admin
+        self._sink = sink
+        self._partitions: dict[TopicPartition, _Partition] = {}
+        self._retry_at = inf
+
+    @property
+    def states(self) -> dict[TopicPartition, messages.Followed]:
+        """What the group's offsets are to say."""
+        return {tp: one.state for tp, one in self._partitions.items()}
+
+    @property
+    def obstacle(self) -> str:
+        """Why the copy has not followed an erasure; empty if nothing keeps it from that."""
+        return max((one.state.obstacle for one in self._partitions.values()), default="")
+
+    def held_offsets(self) -> dict[TopicPartition, int]:
+        """Returns an offset with which to commit each obstacle, for a bridge that stops before it has read anything."""
+        return {tp: max(one.offset, 0) for tp, one in self._partitions.items() if one.state.obstacle}
+
+    def due(self, consumer: Consumer) -> set[TopicPartition]:
+        """Returns the partitions to place again: they have a new erasure, or it is time for another attempt."""
+        last = known_erasures(consumer)
+        is_retry = monotonic() >= self._retry_at
+        if is_retry:
+            self._retry_at = inf
+        return {
+            tp
+            for tp, one in self._partitions.items()
+            if last.get(tp.topic) not in (None, last_erasure_id(one.topic.erasures))
+            or (is_retry and one.state.obstacle)
+        }
+
+    def find_topics(self, consumer: Consumer, partitions: Iterable[TopicPartition]) -> dict[str, messages.Topic] | None:
+        """Returns the topics of paused partitions, or None until the consumer knows the same erasures.
+
+        A consumer that lacks one could still get its records from a leader that lacks it too.
+        """
+        known = known_erasures(consumer)
+        topics = {name: find_open_topic(self._admin, name) for name in sorted({tp.topic for tp in partitions})}
+        if any(known.get(name, "") != last_erasure_id(topic.erasures) for name, topic in topics.items()):
+            refresh_metadata(consumer)
+            return None
+        return topics
+
+    def apply(self, topics: Mapping[str, messages.Topic], partitions: Sequence[TopicPartition]) -> None:
+        """Has the sink apply the erasures in paused partitions, once it has said where they go on."""
+        known = {tp: one.topic.topic_id for tp, one in self._partitions.items()}
+        self._add(topics, [tp for tp in partitions if known.get(tp) != topics[tp.topic].topic_id])
+        for name, topic in topics.items():
+            self._apply(topic, {tp.partition: self._partitions[tp] for tp in partitions if tp.topic == name})
+
+    def advance(self, positions: Mapping[TopicPartition, int]) -> None:
+        """Notes the erasures as followed where the sink has got the tombstones that came with them."""
+        for tp, one in self._partitions.items():
+            if not (one.awaits_tombstones and tp in positions):
+                continue
+            pending = pending_erasures(one.state.kind, one.topic.erasures, one.state.erasure) or ()
+            last = next((erasure for erasure in reversed(pending) if erasure.is_compaction), None)
+            if last is not None:
+                if positions[tp] < Rule(last, tp.partition).end:
+                    continue
+                self._sink.follow_compaction(one.topic, tp.partition, last)
+            one.state = replace(one.state, erasure=last_erasure_id(one.topic.erasures))
+            one.awaits_tombstones = False
+
+    def forget(self, partitions: Iterable[TopicPartition]) -> None:
+        """Forgets partitions that the bridge no longer has."""
+        for tp in partitions:
+            self._partitions.pop(tp, None)
+
+    def _add(self, topics: Mapping[str, messages.Topic], partitions: Sequence[TopicPartition]) -> None:
+        stored: dict[tuple[str, int], messages.GroupOffset] = {}
+        if partitions:
+            with contextlib.suppress(UnknownGroup):
+                offsets = self._admin.committed(self._job.settings.group or "")
+                stored = {(one.topic_id, one.partition): one for one in offsets}
+        kind, name = self._sink.kind, describe_copy(self._job.settings)
+        for tp in partitions:
+            found = stored.get((topics[tp.topic].topic_id, tp.partition), messages.GroupOffset())
+            state = replace(found.followed or messages.Followed(kind), kind=kind, name=name)
+            self._partitions[tp] = _Partition(topics[tp.topic], state, found.offset)
+
+    def _apply(self, topic: messages.Topic, partitions: Mapping[int, _Partition]) -> None:
+        copy_id, began = self._sink.copy_id(topic.name), monotonic()
+        for one in partitions.values():
+            one.topic, one.awaits_tombstones = topic, False
+            if one.state.copy_id != copy_id:
+                one.state = replace(one.state, erasure="", copy_id=copy_id)
+        try:
+            with self._job.calling("sink"):
+                self._sink.follow(topic, {number: one.state.erasure for number, one in partitions.items()})
+        except (CannotFollow, NotFollowed) as error:
+            for one in partitions.values():
+                one.state = replace(one.state, obstacle=reportable(str(error)))
+            if isinstance(error, CannotFollow):
+                raise
+            self._job.warn_seldom(f"erasing {topic.name}", f"{error}; the bridge goes on copying", WARNING_S)
+            self._retry_at = monotonic() + max(RETRY_S, RETRY_FACTOR * (monotonic() - began))
+            return
+        for one in partitions.values():
+            # A new reader needs no old tombstones, and `cluster status` is not to name it while it catches up.
+            is_new = one.offset < 0 and not one.state.erasure
+            applied = last_erasure_id(topic.erasures) if is_new else one.state.erasure
+            one.state = replace(one.state, erasure=applied, obstacle="")
+            one.offset, one.awaits_tombstones = max(one.offset, 0), True
