@@ -19,7 +19,7 @@ def erased_below(erasures: Iterable[Erasure], partition: int) -> int:
     ends = [0]
     for erasure in erasures:
         if not erasure.is_compaction:
-            ends += [end for end, _ in erasure.ends[partition : partition + 1]]
+            ends += erasure.end_offsets[partition : partition + 1] if erasure.ends else ()
             ends += erasure.made_in.end_offsets[partition : partition + 1] if erasure.made_in else ()
     return max(ends)
 

@@ -15,7 +15,7 @@ from zbroker.client.admin.partition_history import PartitionHistory
 from zbroker.client.admin.selected_records import Ends, list_ends
 from zbroker.client.batch_records import records_of
 from zbroker.client.lineage import Lineage
-from zbroker.client.periods import ALWAYS, Period
+from zbroker.client.periods import ALWAYS, Period, stamps_records
 from zbroker.client.records import Record
 from zbroker.data.bridge.copy.erased_copies import Reach, erasure_of_copies
 from zbroker.data.bridge.copy.labels import Label, original_label
@@ -54,7 +54,7 @@ def erase_copies(
         for erasure, reaches in zip(erasures, mirror.search(erasures), strict=True):
             mirror.erase(erasure, reaches)
     except Forbidden as error:
-        grant = f"`zbroker user grant NAME --manage {sink.name}`"
+        grant = f"`zbroker user allow NAME --manage {sink.name}`"
         raise NotFollowed(f"{error}; to let the bridge erase its copies, run {grant} on the sink's cluster") from None
     except ZBrokerError as error:
         if error.retriable:
@@ -106,8 +106,8 @@ class _Mirror:
         """Returns what each erasure reaches in each partition."""
         periods = [Period.between(("time", one.since), ("time", one.until)) for one in erasures]
         period = Period(min(one.since for one in periods), max(one.until for one in periods))
-        if self._sink.settings.get("timestamps") == "append" and any(one != ALWAYS for one in periods):
-            way = command_line("topic alter", self._sink.name, set="timestamps=create")
+        if stamps_records(self._sink) and any(one != ALWAYS for one in periods):
+            way = command_line("topic alter", self._sink.name, set="timestamp=create")
             raise NotFollowed(
                 f"the copies in {self._sink.name} have the time of their arrival, so an erased period cannot be found. "
                 f"Erase them there, and run `{way}`, {NEW_MIRROR}"
