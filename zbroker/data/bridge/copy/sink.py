@@ -35,6 +35,7 @@ from zbroker.data.bridge.copy.erasing import compact_copies, erase_copies
 from zbroker.data.bridge.copy.labels import SOURCE_HEADER, inherited_headers, label_prefix
 from zbroker.data.bridge.copy.misfits import CopyMisfits
 from zbroker.data.bridge.copy.positions import CopyPosition
+from zbroker.data.bridge.copy.stale_keys import delete_stale_keys
 from zbroker.data.bridge.endpoint import TICK_S, Away, BridgeError, BridgeRun, CopySink, PositionsMoved
 from zbroker.data.bridge.inbound.topic_writer import (
     describe_for_writing,
@@ -212,6 +213,7 @@ class TopicSink(CopySink):
                     group_offset = max(group_offset or 0, self._copied[source_key])
                 if (offset := CopyPosition(self._job, source, sink, group_offset, sink_end).find()) is not None:
                     starts[tp] = offset
+                    delete_stale_keys(self._job, (self._source, self._admin), source, sink, offset)
                 self._routes[tp] = _Route(source_topic.topic_id, sink_topic, source.lineage, guard)
                 self._ends[tp] = sink.end
                 self._unwritten.add(tp)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 import sqlalchemy as sa
 from sqlalchemy import exc
@@ -55,3 +55,10 @@ class AddedColumns:
         table = self._table.full_name
         connection.execute(ADDED.delete().where(ADDED.c.table_name == table, ADDED.c.column_name.in_(names)))
         connection.execute(ADDED.insert(), [{"table_name": table, "column_name": name, "_key": key} for name in names])
+
+    def forget(self, connection: sa.Connection, is_erased: Callable[[str], bool]) -> None:
+        """Takes erased keys out of the list."""
+        if self._is_stored and (keys := sorted(filter(is_erased, set(self.read(connection).values())))):
+            connection.execute(
+                ADDED.delete().where(ADDED.c.table_name == self._table.full_name, ADDED.c["_key"].in_(keys))
+            )

@@ -4,13 +4,14 @@ A position only changes if it still has the value that this bridge has read. So 
 records, one commits and the other rolls back. That also settles a commit whose answer was lost.
 
 A table has a position for each topic in which its records were first written; see `zbroker.client.positions`. The
-column `fingerprint` names its own offset, since people change `next_offset` alone.
+column `fingerprint` names its own offset, since people change `next_offset` alone. It also names the last erasure that
+the table has applied. A missing table has no position: what is stored for it is deleted with the next position.
 """
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Literal
 
 import msgspec
@@ -19,13 +20,16 @@ from sqlalchemy import exc
 
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import PartitionHistory
-from zbroker.client.lineage import Lineage
+from zbroker.client.lineage import NO_END, Lineage
 from zbroker.client.positions import Position, furthest, position_after
 from zbroker.client.records import Record, TopicPartition
 from zbroker.data.bridge.endpoint import BridgeRun, PositionsMoved
 from zbroker.data.bridge.outbound.resuming import find_open_topic, resume
 from zbroker.data.bridge.set_aside.own_topic import own_topic
 from zbroker.data.bridge.sql.database import create_if_missing
+from zbroker.data.bridge.sql.row_origins import Origin
+from zbroker.protocol.copies import TABLE, pending_erasures
+from zbroker.protocol.erasures import last_erasure_id
 from zbroker.protocol.messages import Topic
 from zbroker.shared.topics import TopicIdPartition
 
@@ -40,14 +44,19 @@ POSITIONS = sa.Table(
     sa.Column("fingerprint", sa.Text),
 )
 ADD_FINGERPRINT = f"ALTER TABLE {POSITIONS.name} ADD COLUMN fingerprint TEXT"
-REFILL = f"to refill the table, stop the bridge, drop the table and delete its rows in {POSITIONS.name}"
+REFILL = "to refill the table, drop it"
+
+
+class _Applied(msgspec.Struct):
+    erasure: str = ""
 
 
 class Positions:
     """The positions of one table. The caller owns the transactions.
 
     Attributes:
-        exist: whether the database had any position for the table when `load` last looked.
+        applied: by partition, the id of the last erasure that the table has applied. Each position is written with it.
+        has_fingerprints: whether the database can store that.
         topics: by name, as `starts` has last found them.
     """
 
@@ -56,7 +65,7 @@ class Positions:
         self._admin = admin
         self._stored_name = ""
         """The table's name in `POSITIONS`: as the first bridge wrote it."""
-        self._has_fingerprints = False
+        self.has_fingerprints = False
         self._loaded: dict[TopicIdPartition, Position] = {}
         self._lineages: dict[tuple[str, int], Lineage] = {}
         self._stored: dict[tuple[str, int], dict[str, Position]] = {}
@@ -67,7 +76,12 @@ class Positions:
         """The positions that it has deleted."""
         self._topic_names: dict[str, str] = {}
         """Of the loaded positions, by topic id."""
-        self.exist = False
+        self._loaded_erasures: dict[TopicIdPartition, str] = {}
+        self._void: dict[TopicIdPartition, Position] = {}
+        """What is stored for a table that is missing."""
+        self._erased: tuple[TopicPartition, str] | None = None
+        """What the last `note_erasure` has written."""
+        self.applied: dict[tuple[str, int], str] = {}
         self.topics: dict[str, Topic] = {}
 
     def create(self, connection: sa.Connection) -> None:
@@ -91,20 +105,19 @@ class Positions:
                     f"notices a source that has lost records; its owner can run `{ADD_FINGERPRINT}`"
                 )
 
-    def load(self, connection: sa.Connection, table: str) -> None:
+    def load(self, connection: sa.Connection, table: str, *, exists: bool) -> None:
         """Reads the positions for `starts`, which asks the cluster and so belongs in no transaction."""
         create_if_missing(POSITIONS, connection)
-        self._has_fingerprints = _has_fingerprints(connection)
+        self.has_fingerprints = _has_fingerprints(connection)
         self._stored_name = _stored_name(connection, table)
         columns = POSITIONS.c
-        fingerprint = columns.fingerprint if self._has_fingerprints else sa.null()
+        fingerprint = columns.fingerprint if self.has_fingerprints else sa.null()
         query = sa.select(columns.topic_id, columns.partition_number, columns.next_offset, fingerprint, columns.topic)
         rows = connection.execute(query.where(columns.table_name == self._stored_name)).all()
-        self._topic_names = {row.topic_id: row.topic for row in rows}
-        self._loaded = {
-            (topic_id, number): _decode(topic_id, offset, text) for topic_id, number, offset, text, _ in rows
-        }
-        self.exist = bool(self._loaded)
+        found = {(topic_id, number): _decode(topic_id, offset, text) for topic_id, number, offset, text, _ in rows}
+        self._loaded, self._void = (found, {}) if exists else ({}, found)
+        self._topic_names = {row.topic_id: row.topic for row in rows if exists}
+        self._loaded_erasures = {(topic_id, number): _erasure_in(text) for topic_id, number, _, text, _ in rows}
 
     def lost_from(self, tp: TopicPartition, lineage: Lineage) -> int | None:
         """Returns the offset from which the table has records that a restore has lost.
@@ -117,11 +130,23 @@ class Positions:
 
     def remove(self, connection: sa.Connection, tp: TopicPartition) -> None:
         """Deletes a partition's loaded positions, or raises `PositionsMoved` if another bridge was faster."""
-        place = {"table_name": self._stored_name, "topic": tp.topic, "partition_number": tp.partition}
         for position in self._loaded_of(tp):
-            unchanged = POSITIONS.delete().filter_by(**place, topic_id=position.topic_id, next_offset=position.offset)
-            if connection.execute(unchanged).rowcount != 1:
-                raise PositionsMoved
+            self._delete(connection, position, tp.partition)
+
+    def _delete(self, connection: sa.Connection, position: Position, partition: int) -> None:
+        place = {"table_name": self._stored_name, "topic_id": position.topic_id, "partition_number": partition}
+        if connection.execute(POSITIONS.delete().filter_by(**place, next_offset=position.offset)).rowcount != 1:
+            raise PositionsMoved
+
+    @property
+    def are_void(self) -> bool:
+        """Whether positions are stored for a table that was missing."""
+        return bool(self._void)
+
+    def remove_void(self, connection: sa.Connection) -> None:
+        """Deletes the positions of a missing table, or raises `PositionsMoved` if another bridge was faster."""
+        for (_, partition), position in self._void.items():
+            self._delete(connection, position, partition)
 
     def forget(self, tp: TopicPartition) -> None:
         """Takes note that the transaction of `remove` is committed."""
@@ -147,6 +172,7 @@ class Positions:
             places = [(topic_id, tp.partition) for topic_id in lineage.shared_ends]
             stored = self._stored[tp] = {place[0]: self._loaded[place] for place in places if place in self._loaded}
             if stored:
+                self.applied[tp] = self._loaded_erasures[furthest(stored, lineage).topic_id, tp.partition]
                 history = PartitionHistory(self._admin, topics[tp.topic], tp.partition)
                 advice = f"; {REFILL}" if self._job.settings.upsert_key else ""
                 offset = resume(self._job, history, [furthest(stored, lineage)], advice)
@@ -184,7 +210,8 @@ class Positions:
         A position that is missing or cannot be read does not count, since the restore may still be under way.
         """
         columns = POSITIONS.c
-        query = sa.select(columns.topic_id, columns.partition_number, columns.next_offset)
+        fingerprint = columns.fingerprint if self.has_fingerprints else sa.null()
+        query = sa.select(columns.topic_id, columns.partition_number, columns.next_offset, fingerprint)
         try:
             with connection.begin_nested():
                 rows = connection.execute(query.where(columns.table_name == self._stored_name)).all()
@@ -193,7 +220,60 @@ class Positions:
                 raise
             return False
         known = {(one.topic_id, tp[1]): one.offset for tp, stored in self._stored.items() for one in stored.values()}
-        return any(offset < known.get((topic_id, number), 0) for topic_id, number, offset in rows)
+        if any(offset < known.get((topic_id, number), 0) for topic_id, number, offset, _ in rows):
+            return True
+        erasures = {(topic_id, number): _erasure_in(text) for topic_id, number, _, text in rows}
+        return self.has_fingerprints and any(self._lacks_erasure(tp, erasures) for tp in self._stored)
+
+    def _lacks_erasure(self, tp: tuple[str, int], erasures: Mapping[TopicIdPartition, str]) -> bool:
+        """Returns whether a position names an earlier erasure than this bridge has applied."""
+        if not self._stored[tp] or tp not in self.applied:
+            return False
+        place = furthest(self._stored[tp], self._lineages[tp]).topic_id, tp[1]
+        pending = pending_erasures(TABLE, self.topics[tp[0]].erasures, erasures.get(place, self.applied[tp])) or []
+        return len(pending) > len(pending_erasures(TABLE, self.topics[tp[0]].erasures, self.applied[tp]) or ())
+
+    def origins(self, tp: TopicPartition, erased_ends: Mapping[str, int], *, with_topic: bool) -> list[Origin]:
+        """Returns the topics that have written rows which look like a partition's, as far as positions show.
+
+        Args:
+            erased_ends: by topic id, where an erasure ends.
+        """
+        settings, shared_ends = self._job.settings, self._lineages[tp].shared_ends
+        firsts = dict(zip(shared_ends, (0, *shared_ends.values()), strict=False))
+        found = []
+        for (topic_id, number), position in self._loaded.items():
+            name = self._topic_names[topic_id]
+            is_alike = name == tp.topic or not (with_topic or name in (settings.errors_to, own_topic(settings)))
+            if number == tp.partition and is_alike:
+                first = firsts.get(topic_id, 0)
+                found.append(
+                    Origin(range(0 if first == NO_END else first, position.offset), erased_ends.get(topic_id, 0))
+                )
+        return found
+
+    def note_erasure(self, connection: sa.Connection, tp: TopicPartition, erasure_id: str, start: int | None) -> None:
+        """Writes an erasure into a partition's positions, or raises `PositionsMoved` if another bridge was faster.
+
+        Args:
+            start: the log's start, if the table is to get the partition's records again.
+        """
+        self._moved, self._overtaken, self._erased = {}, [], (tp, erasure_id)
+        stored = self._stored[tp]
+        if start is None:
+            for position in stored.values():
+                self._write(connection, tp, position, position, erasure_id)
+            return
+        offset = max(start, min(position.since for position in stored.values()))
+        for position in stored.values():
+            self._delete(connection, position, tp.partition)
+        self._write(connection, tp, None, Position(self._lineages[tp].first_written_in(offset), offset), erasure_id)
+
+    def statement_to_skip(self, topic: Topic) -> str:
+        """Returns the SQL with which a user says that the table has applied a topic's erasures."""
+        applied = msgspec.json.encode(_Applied(last_erasure_id(topic.erasures))).decode()
+        texts = ("'" + text.replace("'", "''") + "'" for text in (applied, self._stored_name, topic.name))
+        return "update {} set fingerprint = {} where table_name = {} and topic = {}".format(POSITIONS.name, *texts)
 
     def move(self, connection: sa.Connection, records: Sequence[Record]) -> None:
         """Moves the positions past the records, or raises `PositionsMoved` if another bridge was faster."""
@@ -201,11 +281,13 @@ class Positions:
         for record in records:
             topic_id = self._lineages[record.topic, record.partition].first_written_in(record.offset)
             runs.setdefault((record.topic, record.partition, topic_id), []).append(record)
-        self._moved = {}
+        self._moved, self._erased = {}, None
         for (topic, partition, topic_id), run in sorted(runs.items()):
             before = self._stored[topic, partition].get(topic_id)
             after = self._moved[topic, partition, topic_id] = position_after(run, topic_id, before)
-            self._write(connection, TopicPartition(topic, partition), before, after)
+            self._write(
+                connection, TopicPartition(topic, partition), before, after, self.applied.get((topic, partition), "")
+            )
         self._overtaken = [place for place in self._later_positions() if place not in self._moved]
         for _, partition, topic_id in self._overtaken:
             place = {"table_name": self._stored_name, "topic_id": topic_id, "partition_number": partition}
@@ -213,11 +295,10 @@ class Positions:
 
     def hold(self, connection: sa.Connection, records: Sequence[Record]) -> None:
         """Takes the place of `move` for records that are written again. Raises `PositionsMoved` as that does."""
-        self._moved = {}
-        self._overtaken = []
+        self._moved, self._overtaken, self._erased = {}, [], None
         for tp in sorted({TopicPartition(record.topic, record.partition) for record in records}):
             position = furthest(self._stored[tp], self._lineages[tp])
-            self._write(connection, tp, position, position)
+            self._write(connection, tp, position, position, self.applied.get(tp, ""))
 
     def _later_positions(self) -> Iterator[tuple[str, int, str]]:
         """Yields the positions in later topics than those just moved, which only `--on-diverged` leaves behind.
@@ -230,11 +311,14 @@ class Positions:
                 if later in self._stored[topic, partition]:
                     yield topic, partition, later
 
-    def _write(self, connection: sa.Connection, tp: TopicPartition, before: Position | None, after: Position) -> None:
+    def _write(
+        self, connection: sa.Connection, tp: TopicPartition, before: Position | None, after: Position, erasure_id: str
+    ) -> None:
         place = {"table_name": self._stored_name, "topic_id": after.topic_id, "partition_number": tp.partition}
         values: dict[str, object] = {"next_offset": after.offset}
-        if self._has_fingerprints:
-            values["fingerprint"] = msgspec.json.encode(after).decode()
+        if self.has_fingerprints:
+            fields = msgspec.structs.asdict(after) | ({"erasure": erasure_id} if erasure_id else {})
+            values["fingerprint"] = msgspec.json.encode(fields).decode()
         if before is None:
             try:
                 connection.execute(POSITIONS.insert().values(**place, **values, topic=tp.topic))
@@ -246,7 +330,10 @@ class Positions:
             raise PositionsMoved
 
     def committed(self) -> None:
-        """Takes note that the transaction of the last `move` is committed."""
+        """Takes note that the transaction of the last `move` or `note_erasure` is committed."""
+        self._void = {}
+        if self._erased is not None:
+            self.applied[self._erased[0]] = self._erased[1]
         for (topic, partition, topic_id), position in self._moved.items():
             self._stored[topic, partition][topic_id] = position
         for topic, partition, topic_id in self._overtaken:
@@ -263,6 +350,12 @@ def _decode(topic_id: str, offset: int, fingerprint: str | None) -> Position:
         if (position.topic_id, position.offset) == (topic_id, offset):
             return position
     return Position(topic_id, offset)
+
+
+def _erasure_in(fingerprint: str | None) -> str:
+    with contextlib.suppress(msgspec.MsgspecError):
+        return msgspec.json.decode(fingerprint or "", type=_Applied).erasure
+    return ""
 
 
 def _stored_name(connection: sa.Connection, written: str) -> str:

@@ -15,7 +15,7 @@ from typing import NamedTuple
 import sqlalchemy as sa
 from sqlalchemy import exc
 
-from zbroker.client.records import Record
+from zbroker.client.records import Record, TopicPartition
 from zbroker.data.bridge.endpoint import BridgeRun
 from zbroker.data.bridge.sql.database import create_if_missing, lacks_right
 from zbroker.data.bridge.sql.errors import TopicPartitionOffset
@@ -206,6 +206,26 @@ class Removals:
         """Returns the rows that did not fit, by their records. It needs no `prepare`, and creates no list."""
         condition = sa.and_(VERSIONS.c.table_name == self._table.full_name, VERSIONS.c.is_present.is_(None))
         return {place: row_id for row_id, place in self._find(connection, [condition]).items()}
+
+    def has_list(self, connection: sa.Connection) -> bool:
+        """Returns whether the bridge can read entries of its table in the list. It creates no list."""
+        if not sa.inspect(connection).has_table(VERSIONS_NAME):
+            return False
+        try:
+            with connection.begin_nested():
+                entry = VERSIONS.select().where(VERSIONS.c.table_name == self._table.full_name).limit(1)
+                return connection.execute(entry).first() is not None
+        except exc.DBAPIError as error:
+            if not lacks_right(error):
+                raise
+            return False
+
+    def forget_removed(self, connection: sa.Connection, tp: TopicPartition, end: int) -> None:
+        """Forgets the ids that records below an offset have removed, since an id may have an erased key."""
+        if self.has_list(connection):
+            place = {"table_name": self._table.full_name, "topic": tp.topic, "_partition": tp.partition}
+            is_removed = sa.and_(sa.not_(VERSIONS.c.is_present), VERSIONS.c["_offset"] < end)
+            connection.execute(VERSIONS.delete().filter_by(**place).where(is_removed))
 
     def _find(
         self, connection: sa.Connection, conditions: Iterable[sa.ColumnElement[bool]]

@@ -60,6 +60,7 @@ _ORIGIN_KINDS = {TIMESTAMP: ("time", "integer", "number"), PARTITION: ("integer"
 _NUMBER_KINDS = ("integer", "number", "float")
 _HOLDS = {"boolean": "true and false", "integer": "whole numbers of 64 bits"}
 _WORD = re.compile(rb"(\s*[-+]?[a-z]+\s*)\0*")
+_ESCAPE = re.compile(rb"\\x([89a-f][0-9a-f]|00)")
 _FRACTION = re.compile(r"[.,]([0-9]+)")
 
 
@@ -472,6 +473,11 @@ class Columns:
 def key_text(key: bytes | None) -> str | None:
     r"""Returns a key as text, with `\xNN` for the bytes that are not text."""
     return None if key is None else key.decode(errors="backslashreplace").replace("\0", r"\x00")
+
+
+def keys_of_text(text: str) -> set[bytes]:
+    """Returns the keys for which `key_text` may have returned a text."""
+    return {text.encode(), _ESCAPE.sub(lambda found: bytes.fromhex(found[1].decode()), text.encode())}
 
 
 def _convert(field: str, value: Any, kind: Kind) -> Any:

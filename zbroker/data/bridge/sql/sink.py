@@ -35,11 +35,12 @@ from zbroker.data.bridge.set_aside.own_topic import use_own_topic
 from zbroker.data.bridge.sql.added import AddedColumns
 from zbroker.data.bridge.sql.database import Database, Duplicate, Locked, Refused, Unsuitable, may_pass, reason_of
 from zbroker.data.bridge.sql.earlier_updates import EarlierUpdates
+from zbroker.data.bridge.sql.erased_rows import ErasedRows
 from zbroker.data.bridge.sql.errors import SqlMisfits, TopicPartitionOffset, describe, place_of
 from zbroker.data.bridge.sql.filled import FilledColumns
 from zbroker.data.bridge.sql.layout import rules_of
 from zbroker.data.bridge.sql.left_out import LeftOutRows, withdrawal_of
-from zbroker.data.bridge.sql.positions import POSITIONS, Positions
+from zbroker.data.bridge.sql.positions import Positions
 from zbroker.data.bridge.sql.removals import Removals
 from zbroker.data.bridge.sql.restored_views import RestoredViews
 from zbroker.data.bridge.sql.row_versions import RowVersions
@@ -62,7 +63,7 @@ from zbroker.formats.message_parts import USE_ARCHIVE, OmittedParts
 from zbroker.formats.row_versions import has_rows, is_removable, row_in
 from zbroker.formats.values import are_json
 from zbroker.protocol.copies import TABLE
-from zbroker.protocol.messages import Topic, TopicSchema
+from zbroker.protocol.messages import Erasure, Topic, TopicSchema
 from zbroker.shared.schemas.fields import ColumnType, column_types, protobuf_types, schema_fields
 from zbroker.shared.schemas.foreign_values import ADVICE, JSON_NULL, NULL_ADVICE, looks_like, with_advice
 
@@ -140,6 +141,11 @@ class SqlSink(CopySink):
         self._removals = Removals(job, self._table, is_retry=self._is_retry)
         self._earlier = EarlierUpdates(job, admin, self._database, self._table, self._positions, self._removals)
         self._left_out = LeftOutRows(job, admin, self._database, self._positions, self._removals)
+        self._erased_rows = ErasedRows(
+            job, admin, self._database, self._table, self._positions, self._removals, self._added
+        )
+        self._has_table = False
+        """Whether the table that the positions are for has existed."""
         self._writer = RowWriter(
             job, self._table, self._versions, self._removals, self._filled, is_retry=self._is_retry
         )
@@ -184,20 +190,16 @@ class SqlSink(CopySink):
             self._errors.forget_all()
         self._columns = None
         with self._database.transaction() as connection:
-            exists = self._table.find(connection)
-            self._positions.load(connection, self._table.name)
+            exists = self._has_table = self._table.find(connection)
+            self._positions.load(connection, self._table.name, exists=exists)
         if exists and self._database.dialect.name == "postgresql":
             with self._database.transaction(changes_table=True) as connection:
                 self._table.give_identity_if_own(connection)
         if self._key:
             with self._database.transaction(changes_table=True) as connection:
                 self._filled.prepare(connection)
-        if self._positions.exist and not exists:
-            self._job.warn_seldom(
-                "no table",
-                f"there is no table {self._table.name!r}, but a position for it, so it gets only later records; "
-                f"to get all, stop the bridge, drop the table and delete its rows in {POSITIONS.name}",
-            )
+        if self._positions.are_void:
+            self._job.say(f"there is no table {self._table.name!r}, so the bridge fills a new one")
         if not self._is_retry:
             self._restored_views.rewind(partitions)
         starts = self._positions.starts(partitions)
@@ -209,7 +211,10 @@ class SqlSink(CopySink):
         return starts
 
     def follow(self, topic: Topic, noted: Mapping[int, str]) -> None:
-        pass
+        self._erased_rows.follow(topic, noted)
+
+    def follow_compaction(self, topic: Topic, partition: int, compaction: Erasure) -> None:
+        self._erased_rows.follow_compaction(TopicPartition(topic.name, partition), compaction)
 
     def on_source_rewritten(self) -> None:
         self._table.ages.forget_tombstones()
@@ -223,7 +228,7 @@ class SqlSink(CopySink):
             return
         self._compare_at = monotonic() + COLUMNS_KEPT_S
         with suppress(Away, BridgeError), self._database.transaction() as connection:  # a write reports an outage
-            if self._positions.have_gone_back(connection):
+            if self._positions.have_gone_back(connection) or (self._has_table and not self._table.find(connection)):
                 raise PositionsMoved
 
     def write(self, records: Sequence[Record]) -> int:
@@ -295,6 +300,9 @@ class SqlSink(CopySink):
             self._prepare_updates()
         if self._table.name != name:  # it has been created under its folded name, which has positions of its own
             raise PositionsMoved
+        if (self._has_table and not self._table.exists) or (self._positions.are_void and self._table.exists):
+            raise PositionsMoved  # it has been dropped, or has come back
+        self._has_table = self._table.exists
         self._read_at = monotonic()
         self._columns = Columns(
             self._table.columns,
@@ -499,6 +507,10 @@ class SqlSink(CopySink):
         # It may have to ask the cluster for a schema, which must not happen while the table is locked.
         in_share = self._names_in_share(batch.rows[0]) if batch.added else []
         with self._database.transaction(written, changes_table=bool(batch.added)) as connection:
+            if self._positions.are_void:
+                if self._table.find(connection):
+                    raise PositionsMoved
+                self._positions.remove_void(connection)
             if batch.added:
                 self._change_table(connection, batch.rows[0], columns)
                 if in_share:
@@ -549,6 +561,7 @@ class SqlSink(CopySink):
     def _note_commit(self, batch: Batch) -> None:
         job = self._job
         self._positions.committed()
+        self._has_table |= bool(batch.added)
         self._left_out.committed(batch.rows)
         written = [row for row in batch.rows if not row.misfit]
         job.messages += len(written)

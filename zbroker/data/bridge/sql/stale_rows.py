@@ -16,13 +16,13 @@ from zbroker.base.text import format_count
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.records import Record, TopicPartition
 from zbroker.client.topic_patterns import is_pattern
-from zbroker.data.archive.log_reader import LogReader
-from zbroker.data.bridge.endpoint import BridgeRun
+from zbroker.data.bridge.endpoint import BridgeError, BridgeRun
+from zbroker.data.bridge.outbound.absent_keys import absent_keys, describe_missed
 from zbroker.data.bridge.sql.database import Database
-from zbroker.data.bridge.sql.positions import REFILL, Positions
+from zbroker.data.bridge.sql.positions import POSITIONS, REFILL, Positions
 from zbroker.data.bridge.sql.rows import KEY, OFFSET, PARTITION, TOPIC, key_text
 from zbroker.data.bridge.sql.table import KEYS_AT_ONCE, Table
-from zbroker.errors import NotReady, ZBrokerError
+from zbroker.errors import ZBrokerError
 
 CHECK_INTERVAL_S = 60.0
 WARNING_S = 3600.0
@@ -80,10 +80,8 @@ class StaleRows:
 
     def _delete_stale(self, tp: TopicPartition, offsets: range) -> None:
         """Deletes the rows from some offsets whose keys the partition lacks. Retention has not reached these."""
-        cause = f"compaction has removed tombstones of {tp.topic}/{tp.partition} that the bridge had not read"
-        if not self._positions.has_only(tp, with_topic=self._with_topic):
-            self._warn(tp, cause)  # nothing says which rows are this topic's
-            return
+        topic = self._positions.topics[tp.topic]
+        cause = describe_missed(topic, tp.partition)
         schema, _, name = self._table.name.rpartition(".")
         table = sa.table(name, *map(sa.column, (KEY, OFFSET, PARTITION, TOPIC)), schema=schema or None)
         rows = sa.and_(
@@ -94,31 +92,20 @@ class StaleRows:
         with self._database.transaction() as connection:
             if not self._table.find(connection):
                 return
-            if not self._table.is_marked(connection):
-                self._warn(tp, cause)  # a user's type, such as integer or uuid, has changed the keys' spelling
-                return
-            keys = set(connection.scalars(sa.select(table.c[KEY]).where(rows, table.c[KEY].is_not(None))))
-        if (stale := self._absent(tp, offsets.start, keys)) is None:
-            self._warn(tp, cause)
-        elif stale:
+            # A user's type, such as integer or uuid, may have changed the keys' spelling.
+            is_shown = self._table.is_marked(connection) and self._positions.has_only(tp, with_topic=self._with_topic)
+            keys = set(map(str, connection.scalars(sa.select(table.c[KEY]).where(rows, table.c[KEY].is_not(None)))))
+        absent = absent_keys(self._admin, topic, tp.partition, offsets.start, keys, key_text)
+        if absent is None or (absent and not is_shown):
+            raise BridgeError(
+                f"{cause}, and it cannot tell which rows of table {self._table.name!r} belong to deleted keys. To "
+                f"refill the table, drop it; or delete those rows, and the table's rows in {POSITIONS.name}"
+            )
+        if stale := sorted(absent):
             with self._database.transaction() as connection:
                 for at in range(0, len(stale), KEYS_AT_ONCE):
                     connection.execute(table.delete().where(rows, table.c[KEY].in_(stale[at : at + KEYS_AT_ONCE])))
             self._job.say(f"{cause}; deleted {format_count(len(stale), 'key')} from table {self._table.name!r}")
-
-    def _absent(self, tp: TopicPartition, start: int, keys: set[str]) -> list[str] | None:
-        """Reads a partition again, and returns those of some keys that it lacks; None if damage hides records."""
-        log = LogReader(self._admin, self._positions.topics[tp.topic], tp.partition, start, lambda _offsets: None)
-        end = start + 1
-        while keys and log.offset < end:
-            before = log.offset
-            for records in log.pieces(end):
-                keys.difference_update(key_text(record.key) for record in records)
-            if log.offset == before:
-                raise NotReady(f"{tp.topic}/{tp.partition} cannot be read from offset {before} yet")
-            # Compaction may have removed a record because of a later one.
-            end = max(end, log.stable_end if before == start else min(log.compacted_below, log.stable_end))
-        return None if log.damage_end else sorted(keys)
 
     def _warn(self, tp: TopicPartition, cause: str) -> None:
         warning = f"{cause}, so table {self._job.settings.table!r} may keep rows of deleted keys; {REFILL}"
