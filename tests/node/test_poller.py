@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import select
 import time
 from collections.abc import Iterator
 
@@ -60,15 +59,16 @@ def test_a_request_that_came_while_a_reply_was_sent_is_seen(sockets: ZmqListener
             sockets.to_poll.clear()
             taken = [name for name, *_ in sockets.requests(64, 0)]
         [name] = taken
-        assert poller.poll(0, sockets.to_poll) == set()
+        wait_for(lambda: poller.poll(0, [sockets.router]) == set())
         client.send(b"y")
-        descriptor = int(sockets.router.get(zmq.FD))
-        assert select.select([descriptor], [], [], 10)[0]
-        deadline = time.monotonic() + 10
-        while select.select([descriptor], [], [], 0)[0]:
-            # A send makes the socket take note of what came, about once a millisecond.
-            assert time.monotonic() < deadline
+        wait_for(lambda: sockets.router.get(zmq.EVENTS) & zmq.POLLIN)  # like a send, this takes the descriptor's signal
+
+        def is_descriptor_silent():  # it also signals what is no request, such as that the client has read replies
+            sockets.to_poll.clear()
             sockets.reply(RequestContext(name, (), 1), ErrorReply(id=1, code="x", message=""))
-        assert poller.poll(0, ()) == set(), "its descriptor says nothing of it"
-        assert poller.poll(10_000, sockets.to_poll) == {sockets.router}
+            return poller.poll(0, ()) == set()
+
+        wait_for(is_descriptor_silent)
+        assert poller.poll(0, sockets.to_poll) == {sockets.router}
+        assert not poller.has_waited
     poller.close()
