@@ -322,4 +322,4 @@ def test_a_copy_goes_on_quietly_behind_erased_records(servers, admin, topic, run
     fill(servers, topic, numbers(5, 7))
     status, said = run(*command)
     assert (status, "warning" in said) == (0, False), said
-    assert values(servers, f"{topic}.copy") == numbers(0, kept if "{}.copy" in erased_in else 5) + numbers(5, 7)
+    assert values(servers, f"{topic}.copy") == numbers(0, kept) + numbers(5, 7)

@@ -60,5 +60,5 @@ def test_a_bridge_goes_on_quietly_behind_erased_records(servers, admin, topic, u
     for _ in range(2):
         status, said = load(*options)
         assert (status, "warning" in said) == (0, False), said
-    assert sorted(row["_offset"] for row in rows_of(url, topic)) == [0, 1, 3]
+    assert sorted(row["_offset"] for row in rows_of(url, topic)) == [0, 3]
     assert admin.describe_group(topic).lag == 0

@@ -1,6 +1,6 @@
-"""What `--upsert` does about the rows of keys whose tombstones it has missed."""
+"""What `--upsert` and a mirror do about the keys whose tombstones they have missed."""
 
-from support.bridges import fill
+from support.bridges import fill, query, stored
 from support.patience import PATIENCE
 from support.sql import connect, rows_of
 
@@ -36,7 +36,7 @@ def test_a_bridge_whose_group_was_deleted_deletes_the_keys_whose_tombstones_are_
     ]
 
 
-def test_a_users_table_loses_no_row_whose_key_is_spelt_otherwise(servers, admin, topic, url, load):
+def test_a_bridge_stops_rather_than_keep_or_delete_a_row_of_a_users_table(servers, admin, topic, url, load):
     with connect(url) as connection:
         connection.exec_driver_sql(f'create table "{topic}" (_key integer primary key, _offset bigint, value bigint)')
         connection.commit()
@@ -47,8 +47,26 @@ def test_a_users_table_loses_no_row_whose_key_is_spelt_otherwise(servers, admin,
     fill(servers, topic, [None, b"3"], [b"1", b"3"])
     wait_until_tombstone_is_gone(servers, topic, 2)
     status, said = load("--upsert")
-    assert (status, "may keep rows of deleted keys" in said) == (0, True)
-    assert [row["_key"] for row in rows_of(url, topic)] == [1, 2, 3]
+    assert (status, "To refill the table, drop it" in said) == (1, True)
+    assert [row["_key"] for row in rows_of(url, topic)] == [1, 2]
+    query(url, f'delete from "{topic}" where _key = 1')
+    assert load("--upsert")[0] == 0
+    assert [row["_key"] for row in rows_of(url, topic)] == [2, 3]
+
+
+def test_a_mirror_deletes_its_own_keys_whose_tombstones_are_gone(servers, admin, topic, run):
+    command = (f"topic:{topic}", f"topic:{topic}.copy", "--until-end", "--group", topic)
+    admin.alter_topic(topic, cleanup="compact", segment_age="1ms", min_dirty=1, tombstone_grace="0s")
+    fill(servers, topic, [b"1", b"2", b"3"], [b"deleted", b"shared", b"kept"])
+    assert run(*command)[0] == 0
+    fill(servers, f"{topic}.copy", [b"4", b"5"], [b"shared", b"foreign"])
+    admin.delete_group(topic)
+    fill(servers, topic, [None, None, b"6"], [b"deleted", b"shared", b"new"])
+    wait_until_tombstone_is_gone(servers, topic, 4)
+    status, said = run(*command)
+    assert (status, "warning" in said, "deleted 1 key" in said) == (0, False, True), said
+    newest = {record.key: record.value for record in stored(servers, f"{topic}.copy")}
+    assert newest == {b"deleted": None, b"shared": b"4", b"kept": b"3", b"foreign": b"5", b"new": b"6"}
 
 
 def test_a_recreated_topic_causes_one_warning(servers, admin, topic, load):

@@ -99,7 +99,7 @@ class StaleRows:
         if absent is None or (absent and not is_shown):
             raise BridgeError(
                 f"{cause}, and it cannot tell which rows of table {self._table.name!r} belong to deleted keys. To "
-                f"refill the table, drop it; or delete those rows, and the table's rows in {POSITIONS.name}"
+                f"refill the table, drop it. Or delete those rows, and the table's rows in {POSITIONS.name}"
             )
         if stale := sorted(absent):
             with self._database.transaction() as connection:

@@ -1,0 +1,148 @@
+"""A mirror loses the copies of erased records, and no other record."""
+
+import json
+
+import pytest
+from support.bridges import stored
+from support.copies import one_day, send_readings, wait_for_lagging
+from support.patience import PATIENCE
+from support.sql import rows_of
+
+from zbroker import Admin, Producer
+from zbroker.client.admin.partition_history import find_topic
+from zbroker.shared.security.keys import cluster_key
+from zbroker.testing.nodes import running_node, wait_for
+
+
+@pytest.fixture
+def copy(run):
+    def copy(source, sink, *more):
+        status, said = run(f"topic:{source}", f"topic:{sink}", "--group", f"{source}-{sink}", "--until-end", *more)
+        assert (status, "warning" in said) == (0, False), said
+        return said
+
+    return copy
+
+
+def numbers_in(servers, topic, **options):
+    return [json.loads(record.value)["n"] for record in stored(servers, topic, **options) if record.value]
+
+
+def test_other_sites_keep_their_records_in_the_mirror_and_behind_it(
+    servers, admin, topic, copy, run, sqlite_url, tmp_path
+):
+    other, middle, last = admin.create_topic(f"{topic}.b").name, f"{topic}.all", f"{topic}.last"
+
+    def follow():
+        for source, sink in (topic, middle), (other, middle), (middle, last):
+            copy(source, sink)
+        assert run(f"topic:{middle}", f"sql:{sqlite_url}", "--table", "t", "--group", "db", "--until-end")[0] == 0
+        assert run(f"topic:{middle}", f"parquet:{tmp_path}/archive", "--group", "files", "--until-end")[0] == 0
+
+    for number in 1, 2:
+        send_readings(servers, topic, ("a", 1, number), ("b", 1, 10 * number))
+        send_readings(servers, other, ("a", 1, 100 * number))
+        follow()
+    admin.erase_records(topic, keys=["a"])
+    send_readings(servers, topic, ("a", 1, 3))
+    wait_for_lagging(admin, topic, f"{topic}-{middle}")
+    for _ in range(2):
+        follow()
+        assert numbers_in(servers, middle) == numbers_in(servers, last) == [10, 100, 20, 200, 3]
+        assert [row["n"] for row in rows_of(sqlite_url, "t")] == [10, 100, 20, 200, 3]
+        admin.delete_group(f"{topic}-{middle}")  # so it applies the erasure again
+    parquet = pytest.importorskip("pyarrow.parquet")
+    files = sorted((tmp_path / "archive" / middle).glob("*.parquet"))
+    assert [number for file in files for number in parquet.read_table(file)["n"].to_pylist()] == [10, 100, 20, 200, 3]
+    [erasure] = find_topic(admin, middle).erasures
+    assert not erasure.is_whole_keys
+    wait_for_lagging(admin, middle)
+
+
+def test_a_running_mirror_follows_a_correction_in_each_partition(servers, admin, name, bridge):
+    admin.create_topic(name, partitions=2)
+    for partition in 0, 1:
+        send_readings(servers, name, ("a", 0, 4), ("a", 1, 5000), partition=partition)
+    running = bridge(f"topic:{name}", f"topic:{name}.copy", "--group", name).ready()
+    wait_for(lambda: len(numbers_in(servers, f"{name}.copy")) == 4, PATIENCE, "the copies")
+    admin.erase_records(name, keys=["a"], **one_day(1), once="fix")
+    send_readings(servers, name, ("a", 1, 5))
+    wait_for(lambda: sorted(numbers_in(servers, f"{name}.copy")) == [4, 4, 5], PATIENCE, "the correction")
+    wait_for_lagging(admin, name)
+    assert (running.stop(), "warning" in running.said) == (0, False)
+
+
+@pytest.mark.parametrize("has_other_site", [False, True])
+def test_what_has_expired_in_the_mirror_is_reached_only_if_it_was_all_the_sources(
+    servers, admin, topic, copy, run, sqlite_url, has_other_site
+):
+    sink = admin.create_topic(f"{topic}.copy").name
+    load = (f"topic:{sink}", f"sql:{sqlite_url}", "--table", "t", "--group", sink, "--until-end")
+    send_readings(servers, sink, *[("a", 0, 100)] * has_other_site)
+    send_readings(servers, topic, ("a", 0, 1), ("b", 1, 2))
+    copy(topic, sink)
+    assert run(*load)[0] == 0
+    admin.delete_records(sink, 0, 1 + has_other_site)
+    admin.erase_records(topic, keys=["a"])
+    copy(topic, sink)
+    assert run(*load)[0] == 0
+    assert [row["n"] for row in rows_of(sqlite_url, "t")] == ([100, 1, 2] if has_other_site else [2])
+
+
+def test_an_erasure_does_not_go_round_a_circle(servers, admin, topic, copy):
+    other = admin.create_topic(f"{topic}.b").name
+    send_readings(servers, topic, ("a", 0, 1))
+    send_readings(servers, other, ("a", 0, 2))
+    for is_erased in False, True, True:
+        if is_erased:
+            admin.erase_records(topic, keys=["a"], **one_day(0), once="fix")
+        copy(topic, other)
+        copy(other, topic)
+    assert numbers_in(servers, other) == [2]
+    assert [len(find_topic(admin, name).erasures) for name in (topic, other)] == [1, 1]
+
+
+@pytest.mark.parametrize("cleanup", ["compact", "delete"])
+def test_a_compacted_mirror_gets_a_tombstone_and_a_compaction(servers, admin, topic, copy, cleanup):
+    admin.alter_topic(topic, cleanup=cleanup)
+    sink = admin.create_topic(f"{topic}.copy", cleanup="compact").name
+    send_readings(servers, topic, ("a", 0, 1), ("b", 0, 2))
+    copy(topic, sink)
+    admin.erase_records(topic, keys=["a"])
+    copy(topic, sink)
+    assert [(record.key, bool(record.value)) for record in stored(servers, sink)] == [(b"b", True), (b"a", False)]
+    assert sorted(one.is_compaction for one in find_topic(admin, sink).erasures) == [False, True]
+    wait_for_lagging(admin, topic)
+
+
+@pytest.mark.keyless("it makes its own key")
+def test_a_mirror_without_the_right_goes_on_and_follows_later(servers, admin, topic, run, tmp_path):
+    key = tmp_path / "cluster.key"
+    cluster_key(key).write()
+    with running_node(tmp_path / "sink", key=key) as node, Admin(node.servers, PATIENCE, key=key) as sink:
+        sink.create_topic(topic)
+        sink.add_user("site", tmp_path / "site.key", read=topic, write=topic)
+        command = (f"topic:{topic}", f"topic:{topic}", "--group", topic, "--until-end", "--to-servers", node.servers)
+        command += ("--to-key", tmp_path / "site.key")
+        send_readings(servers, topic, ("a", 0, 4), ("a", 1, 5000))
+        assert run(*command)[0] == 0
+        admin.erase_records(topic, keys=["a"], **one_day(1))
+        send_readings(servers, topic, ("a", 1, 5))
+        assert (run(*command)[0], numbers_in(node.servers, topic, key=key)) == (1, [4, 5000, 5])
+        advice = f"user allow NAME --manage {topic}"
+        wait_for(lambda: advice in wait_for_lagging(admin, topic, topic)[topic], PATIENCE, "the right")
+        sink.allow("site", manage=topic)
+        assert (run(*command)[0], numbers_in(node.servers, topic, key=key)) == (0, [4, 5])
+    wait_for_lagging(admin, topic)
+
+
+def test_deleting_the_group_ends_the_finding_and_a_reset_does_not(servers, admin, topic, copy):
+    with Producer(servers) as producer:
+        producer.send(topic, b"1", b"a")
+    copy(topic, f"{topic}.copy")
+    group = f"{topic}-{topic}.copy"
+    admin.reset_group(group, "earliest")
+    admin.erase_records(topic, keys=["a"])
+    wait_for_lagging(admin, topic, group)
+    admin.delete_group(group)
+    wait_for_lagging(admin, topic)
