@@ -89,15 +89,15 @@ def test_what_has_expired_in_the_mirror_is_reached_only_if_it_was_all_the_source
     assert [row["n"] for row in rows_of(sqlite_url, "t")] == ([100, 1, 2] if has_other_site else [2])
 
 
-def test_an_erasure_does_not_go_round_a_circle(servers, admin, topic, copy):
+def test_an_erasure_does_not_go_round_a_circle(servers, admin, topic, run):
     other = admin.create_topic(f"{topic}.b").name
     send_readings(servers, topic, ("a", 0, 1))
     send_readings(servers, other, ("a", 0, 2))
     for is_erased in False, True, True:
         if is_erased:
             admin.erase_records(topic, keys=["a"], **one_day(0), once="fix")
-        copy(topic, other)
-        copy(other, topic)
+        for source, sink in (topic, other), (other, topic):
+            assert run(f"topic:{source}", f"topic:{sink}", "--group", source, "--until-end")[0] == 0
     assert numbers_in(servers, other) == [2]
     assert [len(find_topic(admin, name).erasures) for name in (topic, other)] == [1, 1]
 

@@ -4,7 +4,7 @@ import re
 from pathlib import Path
 
 import pytest
-from support.bridges import fill, query
+from support.bridges import fill, query, row_count
 from support.copies import DAY, MARCH, one_day, send_readings, wait_for_lagging
 from support.patience import PATIENCE
 from support.sql import rows_of
@@ -35,7 +35,7 @@ def test_a_stopped_table_is_named_until_it_has_followed_a_correction(servers, ad
 def test_a_running_bridge_follows_and_leaves_no_trace_of_the_key(servers, admin, topic, sqlite_url, bridge):
     fill(servers, topic, [b'{"n": 1}', b'{"n": 2}', b'{"n": 3}'], [b"Quill\xff", b"kept", b"Quill\xff"])
     running = bridge(f"topic:{topic}", f"sql:{sqlite_url}", "--table", topic, "--group", topic).ready()
-    wait_for(lambda: admin.describe_group(topic).offsets and not admin.describe_group(topic).lag, PATIENCE, "the rows")
+    wait_for(lambda: row_count(sqlite_url, topic) == 3, PATIENCE, "the rows")
     admin.erase_records(topic, keys=[b"Quill\xff"])
     running.wait_to_say("deleted 2 erased rows")
     assert numbers_in(sqlite_url, topic) == [2]
@@ -43,7 +43,7 @@ def test_a_running_bridge_follows_and_leaves_no_trace_of_the_key(servers, admin,
     query(sqlite_url, f'drop table "{topic}"')
     send_readings(servers, topic, ("kept", 0, 4))
     running.wait_to_say("fills a new one")
-    wait_for(lambda: not admin.describe_group(topic).lag, PATIENCE, "the new table")
+    wait_for(lambda: row_count(sqlite_url, topic) == 2, PATIENCE, "the new table")
     assert (running.stop(), numbers_in(sqlite_url, topic)) == (0, [2, 4])
 
 
