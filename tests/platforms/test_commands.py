@@ -238,6 +238,7 @@ def test_an_archive_and_its_queries(cli: CommandLine) -> None:
     cli("query 'select _offset, celsius from history' --archive plant --plot ovens.png")
     assert Path("ovens.png").read_bytes().startswith(b"\x89PNG")
     cli("view run means 'select avg(celsius) as mean from history' --archive plant --until-end")
+    assert "means" in cli("view list").split()
     assert cli("query 'select mean from means' --csv").split() == ["mean", "184"]
     cli("topic delete history")
     cli("topic create history")

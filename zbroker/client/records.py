@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from zbroker.client.value_type import HasValues, Value
-from zbroker.protocol.messages import ClusterEvent, TopicSchema
+from zbroker.protocol.messages import ClusterEvent, TopicSchema, ViewOutline
 from zbroker.shared.lag import BY_HAND_NOTE
 
 Headers = tuple[tuple[str, bytes | None], ...]
@@ -286,6 +286,8 @@ class PartitionDescription(msgspec.Struct, frozen=True):
     """Whether `zbroker app run --afresh` has deleted the records before `start_offset`, so no reader lacks them."""
     unpacked_size: int | None = None
     """The bytes that the partition would take if no segment were packed. `retention_size` counts these bytes."""
+    erased_below: int = 0
+    """The offset below which records may be erased. Numbers that come from offsets still include such records."""
 
     @property
     def missing(self) -> tuple[str, ...]:
@@ -309,6 +311,22 @@ class TopicDescription(msgspec.Struct, frozen=True):
     """
     schema: TopicSchema | None = None
     """The schema's `text`, `encoding` and `mode`; None if the topic has no schema. May be a `ProtobufSchema`."""
+    erasures: int = 0
+    """How many erasures the topic has had. A view also makes one to remove earlier versions of its rows."""
+    erasing: tuple[str, ...] = ()
+    """The nodes that may still have erased records on their disks."""
+    view: ViewOutline | None = None
+    """The `inputs` and `columns` of the view that writes the topic; None for any other topic."""
+
+    @property
+    def counts_erased(self) -> bool:
+        """Whether the topic's offsets may include erased records."""
+        return any((part.start_offset or 0) < part.erased_below for part in self.partitions)
+
+    @property
+    def has_gaps(self) -> bool:
+        """Whether the topic may have fewer records than offsets, because of compaction or an erasure."""
+        return self.counts_erased or "compact" in str(self.settings.get("cleanup"))
 
 
 class SchemaMisfit(msgspec.Struct, frozen=True):

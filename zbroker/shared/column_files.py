@@ -3,7 +3,7 @@
     columns/topics/<topic id>/label                    the cluster's id and the topic's name
     columns/topics/<topic id>/<recipe>/<partition>/<first>_<end>_<oldest>_<newest>[_<erasure>]_<token>.parquet
     columns/topics/<topic id>/<recipe>/snapshot/…      the newest values of a compacted topic's only partition
-    columns/readers/<token>/                           one reader's lock, links and private files
+    columns/readers/<token>/                           one reader's lock, links, private files and spilled rows
 
 Names alone decide here, so that a node can clean the folder without pyarrow. Any file may go at any time, and any step
 may fail without harm. Nothing is removed that lacks such a name, and no symbolic link is followed.
@@ -44,6 +44,9 @@ VIEW_CACHE_PREFIX = "view-cache-"
 VIEW_CACHES = re.compile(rf"{VIEW_CACHE_PREFIX}\w+", re.ASCII)
 """The folders with the databases of views and of the SQL port. In a node's state folder, they lie beside `columns`."""
 
+TEMPORARY_PREFIX = "zbroker-columns-"
+_TEMPORARY = re.compile(rf"({TEMPORARY_PREFIX}|{VIEW_CACHE_PREFIX})\w+", re.ASCII)
+"""The folders of readers whose state folder cannot be written."""
 _STARTING_S = 600
 """A reader takes its lock within this time."""
 _NAME = re.compile(r"(\d+)_(\d+)_(-?\d+)_(-?\d+)(?:_([0-9a-f]+))?_([0-9a-f]+)\.parquet", re.ASCII)
@@ -179,6 +182,15 @@ def remove_own_erased(topic_id: str, erasures: Sequence[Erasure]) -> None:
         folder.remove_erased(erasures)
     remove_dead_readers(local_state_path(SQL_PART) / FOLDER / READERS, TOKEN)
     remove_dead_readers(local_state_path(VIEWS_PART), VIEW_CACHES)
+    remove_dead_temporary_readers()
+
+
+def remove_dead_temporary_readers() -> None:
+    """Removes what killed readers have left among the system's temporary files."""
+    import tempfile  # a node does not need it
+
+    with contextlib.suppress(FileNotFoundError):  # no temporary folder can be written
+        remove_dead_readers(Path(tempfile.gettempdir()), _TEMPORARY)
 
 
 def write_label(folder: Path, cluster_id: str, name: str) -> None:

@@ -230,6 +230,54 @@ def test_a_damaged_file_is_left_alone_and_holds_up_no_other(only_copy):
     assert archived(only_copy.folder) == [1, 3, 5, 7, 9, 11]
 
 
+class ColdFiles:
+    """Has the store refuse some files, as a bucket refuses objects in cold storage, and notes which were opened."""
+
+    def __init__(self, monkeypatch):
+        self.names, self.opened = set(), set()
+        opening = FolderStore.open
+
+        def open_unless_cold(store, path):
+            self.opened.add(name := path.rpartition("/")[2])
+            if name in self.names:
+                raise OSError("InvalidObjectState")
+            return opening(store, path)
+
+        monkeypatch.setattr(FolderStore, "open", open_unless_cold)
+
+
+def test_a_file_that_cannot_be_read_is_named_and_holds_up_no_other(only_copy, monkeypatch):
+    cold, first = ColdFiles(monkeypatch), data_files(only_copy.folder)[0]
+    cold.names.add(first.name)
+    erase(only_copy, ["ada"])
+    assert f"erased records may stay, since {first} cannot be read (InvalidObjectState)" in only_copy.catch_up()
+    assert archived(only_copy.folder) == [0, 1, 2, 3, 5, 7, 9, 11]
+    assert only_copy.numbers(start=datetime.fromtimestamp(START / 1000 + 4, UTC)) == [5, 7, 9, 11]
+    with pytest.raises(OSError, match=f"{first.name} cannot be read"):
+        only_copy.numbers()
+    cold.names.clear()
+    assert (only_copy.catch_up(), archived(only_copy.folder)) == ("", [1, 3, 5, 7, 9, 11])
+
+
+def test_an_erasure_with_a_period_opens_no_file_of_another_period(only_copy, monkeypatch):
+    write(only_copy, 12, 13)
+    only_copy.catch_up()
+    cold, names = ColdFiles(monkeypatch), list(contents(only_copy))
+    erase(only_copy, since=5, until=7)
+    assert only_copy.catch_up() == ""
+    assert cold.opened & {*names} == {names[1], names[-1]}  # the last file has the bridge's position
+    assert archived(only_copy.folder) == [0, 1, 2, 3, 4, *range(7, 13)]
+
+
+def test_the_seal_has_the_times_that_an_older_claim_lacks(only_copy):
+    for claim in only_copy.root.glob("__zbroker/topics/*/claims/*/content"):
+        stored = json.loads(claim.read_bytes())
+        del stored["content"]["times"]
+        claim.write_text(json.dumps(stored))
+    erase(only_copy, since=5, until=7)
+    assert (only_copy.catch_up(), archived(only_copy.folder)) == ("", [0, 1, 2, 3, 4, *range(7, 12)])
+
+
 def test_a_draft_that_reads_back_wrong_replaces_nothing(only_copy):
     archive = TopicArchive(FolderStore(str(only_copy.root)), only_copy.topic)
     before = contents(only_copy)

@@ -21,6 +21,7 @@ import zbroker
 from zbroker import InvalidRequest, UnknownTopic, ZBrokerError
 from zbroker.cli.root import cli
 from zbroker.data.archive.folders import TopicFiles
+from zbroker.shared.column_files import remove_own_erased
 from zbroker.testing.nodes import free_ports, wait_for
 
 MARCH_3 = 1_772_496_000_000
@@ -163,15 +164,45 @@ def test_names_of_topics_and_columns(servers, run, admin, name, tmp_path):
 
 
 def test_the_temporary_files_last_as_long_as_the_result(archive, topic, servers, tmp_path, monkeypatch):
-    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    monkeypatch.setenv("ZBROKER_STATE_DIR", str(tmp_path))
     archive.record(0, 3)
     result = zbroker.query(f"select n from {topic}", servers=servers).filter("n > 0")
     gc.collect()
     archive.record(3, 5)
     assert result.fetchall() == result.fetchall() == [(1,), (2,)]
+    assert len(list(tmp_path.glob("columns/readers/*"))) == 1
     del result
     gc.collect()
-    assert list(tmp_path.glob("zbroker-query-*")) == []
+    assert list(tmp_path.glob("columns/readers/*")) == []
+
+
+@pytest.mark.parametrize("has_state_folder", [True, False])
+def test_an_erasure_removes_what_a_killed_query_has_spilled(servers, topic, tmp_path, monkeypatch, has_state_folder):
+    def spilled():
+        return list(tmp_path.glob("**/spilled/*"))
+
+    if not has_state_folder:
+        (tmp_path / "state").write_text("a file in the folder's place")
+    monkeypatch.setenv("ZBROKER_STATE_DIR", str(tmp_path / "state"))
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    program = (
+        "import sys, zbroker; result = zbroker.query(sys.argv[1], servers=sys.argv[2]);"
+        "result.query('t', \"set memory_limit = '20MB'\");"
+        "result.query('t', 'create temp table big as select hash(i) from range(4000000) r(i)');"
+        "print(flush=True); sys.stdin.read()"
+    )
+    arguments = [sys.executable, "-c", program, f"select count(*) from {topic}", servers]
+    with subprocess.Popen(arguments, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        try:
+            assert process.stdout.readline()
+            remove_own_erased("any-topic-id", ())
+            assert spilled()
+        finally:
+            process.kill()
+    assert spilled()
+    remove_own_erased("any-topic-id", ())
+    assert spilled() == []
 
 
 def test_the_formats_of_the_command(archive, topic, command, tmp_path):
@@ -205,16 +236,16 @@ def test_the_formats_of_the_command(archive, topic, command, tmp_path):
 def test_ctrl_c_ends_a_long_query(servers, topic, tmp_path):
     sql = f"select max(hash(i)), (select count(*) from {topic}) from range(1000000000000) t(i)"
     arguments = [sys.executable, "-m", "zbroker", "query", sql, "--servers", servers]
-    with subprocess.Popen(arguments, env=os.environ | {"TMPDIR": str(tmp_path)}) as process:
+    with subprocess.Popen(arguments, env=os.environ | {"ZBROKER_STATE_DIR": str(tmp_path)}) as process:
         try:
-            wait_for(lambda: list(tmp_path.glob("zbroker-query-*")), PATIENCE, "the query to begin")
+            wait_for(lambda: list(tmp_path.glob("columns/readers/*")), PATIENCE, "the query to begin")
             before = psutil.Process(process.pid).cpu_times().user
             wait_for(lambda: psutil.Process(process.pid).cpu_times().user > before + 1, PATIENCE, "DuckDB to work")
             process.send_signal(signal.SIGINT)
             assert process.wait(PATIENCE) == 130
         finally:
             process.kill()
-    assert list(tmp_path.glob("zbroker-query-*")) == []
+    assert list(tmp_path.glob("columns/readers/*")) == []
 
 
 def test_a_query_runs_in_a_notebook_without_ipywidgets(servers):

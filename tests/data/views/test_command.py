@@ -297,6 +297,7 @@ def test_a_service_with_the_least_rights_raises_a_finding_and_recovers(tmp_path)
         with Producer(node.servers, serializer="json", key=node.key) as producer:
             producer.send("t", {"n": 1}, "a").result(PATIENCE)
             wait_until(lambda: rows_of(node.servers, "v", key=node.key))
+            wait_until(lambda: admin.describe_topic("v").view, "the view's columns")
             producer.send("t", {"n": 1}, "b").result(PATIENCE)
             (finding,) = wait_until(lambda: findings(admin), "the finding")
             assert (finding.subject, finding.unhealthy) == ("v", True)

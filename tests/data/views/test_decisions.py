@@ -201,9 +201,13 @@ def test_a_view_in_trouble_is_a_finding_that_hides_its_cause_from_the_public_por
     failed.add("a", [BridgeFailure("a", "s3cret", is_view=True), BridgeFailure("a", "a bridge")], 0)
     failed.add("b", [BridgeFailure("b", "differs", is_view=True, is_warning=True)], 0)
     assert failed.causes(1) == {"a": "a bridge"}
-    checks = [check for check in NODE_CHECKS if check.code == "view_failing"]
+    checks = [check for check in NODE_CHECKS if check.code.startswith("view_")]
     found = run_checks(checks, NodeFacts(node="node1", failed_views=failed.views()))
-    assert [(one.subject, one.unhealthy) for one in found] == [("a", True), ("b", False)]
+    assert [(one.code, one.subject, one.unhealthy) for one in found] == [
+        ("view_failing", "a", True),
+        ("view_may_be_wrong", "b", False),
+    ]
+    assert "differs" not in without_data(found[1]).sentence
     assert ("s3cret" in found[0].sentence, "s3cret" in without_data(found[0]).sentence) == (True, False)
     failed.add("a", [BridgeFailure("a", is_view=True)], 2)
     assert [one.name for one in failed.views()] == ["b"]

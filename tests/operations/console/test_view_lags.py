@@ -28,7 +28,7 @@ def test_a_lag_is_left_out_only_while_its_records_may_be_done(
     async def look():
         async with Clients(servers, PATIENCE).open(find_key(None)) as client:
             [group] = await client.without_unknown_lags([await client.describe_group(view)])
-        found = describe_view(group)
+        found = describe_view(view, [], [group])
         return found["lag"], found["behind_at_most"]
 
     monkeypatch.setattr(view_lags, "BEHIND_S", behind_s)

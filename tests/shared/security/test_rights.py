@@ -37,7 +37,7 @@ NEEDS: dict[str, list[type[Any]]] = {
         m.ListTaskQueues,
     ],
     "read": [m.Fetch, m.ListOffsets, m.Stats, m.DescribeProducers],
-    "write": [m.Produce, m.ProduceIf, m.ReportOutcomes, m.CompactTopic],
+    "write": [m.Produce, m.ProduceIf, m.ReportOutcomes, m.CompactTopic, m.SetViewOutline],
     "manage": [
         m.CreateTopic,
         m.AlterTopic,

@@ -103,7 +103,7 @@ class ErasedRows:
         """Returns the erased rows that a file has now."""
         if not self.may_have(file):
             return []
-        times = self._folder.times_of(file)
+        times = self._folder.claimed_times(file) or self._folder.times_of(file)
         reaching = [one for one in self._reaching(file) if one[0].period.overlaps(times.start, times.stop - 1)]
         applied = self._folder.footer(file).erasures if reaching else ()
         reaching = [(hit, rule) for hit, rule in reaching if hit.mark not in applied]

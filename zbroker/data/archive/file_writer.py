@@ -55,9 +55,17 @@ def write_file(
     ) as writer:
         for group in groups:
             writer.write_table(group)
-            times += pc.min_max(group["_timestamp"].cast(pa.int64())).as_py().values()
+            times += _extreme_times(group)
         sealing.expect_footer()
-    sealing.finish(range(min(times, default=0), min(max(times, default=0) + 1, ALL_TIMES.stop)))
+    sealing.finish(_covering(times))
+
+
+def _extreme_times(table: pa.Table) -> list[int]:
+    return list(pc.min_max(table["_timestamp"].cast(pa.int64())).as_py().values()) if len(table) else []
+
+
+def _covering(times: list[int]) -> range:
+    return range(min(times, default=0), min(max(times, default=0) + 1, ALL_TIMES.stop))
 
 
 class Spool:
@@ -67,9 +75,16 @@ class Spool:
         self._file = tempfile.SpooledTemporaryFile(SPOOL_MEMORY_BYTES)  # noqa: SIM115
         self._sizes: list[int] = []
         self._with_nan: set[str] = set()
+        self._times: list[int] = []
+
+    @property
+    def times(self) -> range:
+        """Covers the timestamps of all tables."""
+        return _covering(self._times)
 
     def add(self, table: pa.Table) -> None:
         """Keeps a table."""
+        self._times += _extreme_times(table)
         for name, column in zip(table.column_names, table.columns, strict=True):
             if column.type == pa.float64() and pc.any(pc.is_nan(column)).as_py():
                 self._with_nan.add(name)

@@ -3,7 +3,7 @@
     ROOT/TOPIC/*.parquet                      all that readers need
     ROOT/__zbroker/archive                    marks the root, so that a share that is not mounted is noticed
     ROOT/__zbroker/topics/TOPIC/columns/N     version N of the topic's layout
-    ROOT/__zbroker/topics/TOPIC/claims/P-N    the draft that is file N of partition P
+    ROOT/__zbroker/topics/TOPIC/claims/P-N    the draft that is file N of partition P, and its times
     ROOT/__zbroker/topics/TOPIC/drafts/       files on their way
     ROOT/__zbroker/topics/TOPIC/lost/P-N-END  the offsets between file N of partition P and END were never archived
     ROOT/__zbroker/topics/TOPIC/purged/P-G-N  generation G of partition P ended with file N, and its end was removed
@@ -39,8 +39,8 @@ from zbroker.data.archive.columns import ColumnType, Layout
 from zbroker.data.archive.file_writer import write_file
 from zbroker.data.archive.files import DataFile, Footer
 from zbroker.data.archive.locations import is_s3
-from zbroker.data.archive.seal import Damaged, SealedFile, SealedReader
-from zbroker.data.archive.store import ArchiveError, FolderStore, Store
+from zbroker.data.archive.seal import ALL_TIMES, Damaged, SealedFile, SealedReader
+from zbroker.data.archive.store import ArchiveError, FolderStore, Store, Unreadable
 from zbroker.data.archive.topic_folders import OWN_FOLDER, OWN_TOPICS, archived_folders, find_folder, topic_of
 
 MARKER = f"{OWN_FOLDER}/archive"
@@ -56,10 +56,15 @@ _DAMAGE = re.compile(r"CRC checksum|deserialize thrift|decompression failed|Corr
 
 
 class Claim(msgspec.Struct, frozen=True):
-    """Says which draft becomes a partition's next file."""
+    """Says which draft becomes a partition's next file.
+
+    Attributes:
+        times: the file's lowest timestamp, and its highest plus 1. None before version 0.29.
+    """
 
     draft: str
     name: str
+    times: tuple[int, int] | None = None
 
 
 def open_store(location: str) -> Store:
@@ -204,13 +209,22 @@ class TopicFiles:
 
     def times_of(self, file: DataFile) -> range:
         """Returns a range that has all of a file's timestamps."""
-        with self._opening(file.name) as source:
-            return SealedReader(source.read_at, source.size()).times
+        try:
+            with self._opening(file.name) as source:
+                return SealedReader(source.read_at, source.size()).times
+        except Unreadable:  # such a file must not fail the readers of other periods
+            if (times := self.claimed_times(file)) is None:
+                raise
+            return times
+
+    def claimed_times(self, _file: DataFile, /) -> range | None:
+        """Returns a range that has all of a file's timestamps, if that is known without opening the file."""
+        return None
 
     def verify(self, name: str) -> None:
         """Reads a whole file. Raises `ArchiveError` if a part of it does not match its checksum."""
         with self._opening(name) as source:
-            _verify(source)
+            _verify(source.file, source.read_at)
 
     @contextlib.contextmanager
     def reading(self, name: str) -> Iterator[pq.ParquetFile]:
@@ -220,8 +234,8 @@ class TopicFiles:
             yield pq.ParquetFile(checked, page_checksum_verification=True, pre_buffer=False)
 
     @contextlib.contextmanager
-    def _opening(self, name: str) -> Iterator[Any]:
-        with self.store.open(self.path(name)) as source:
+    def _opening(self, name: str) -> Iterator[_OpenFile]:
+        with contextlib.closing(_OpenFile(self, name)) as source:
             try:
                 yield source
             except (Damaged, pa.ArrowInvalid, OSError) as error:
@@ -234,8 +248,12 @@ class TopicFiles:
         # The advice to remove a file must never be given for a sound one.
         with contextlib.suppress(Damaged, pa.ArrowInvalid, OSError), self.store.open(self.path(name)) as source:
             _verify(source)
-            return ArchiveError(f"{self.describe(name)} {_REWRITTEN}; run the query again")
+            return self.rewritten_error(name)
         return ArchiveError(f"{self.describe(name)} is damaged ({cause}); restore or remove it")
+
+    def rewritten_error(self, name: str) -> ArchiveError:
+        """Returns the error for a read of a file from which a bridge has removed erased rows meanwhile."""
+        return ArchiveError(f"{self.describe(name)} {_REWRITTEN}; run the query again")
 
     def describe(self, name: str) -> str:
         """Returns a file's path for people."""
@@ -249,8 +267,36 @@ class TopicFiles:
             return bytes((file.metadata.metadata or {}).get(files.FOOTER_KEY, b""))
 
 
-def _verify(source: Any) -> None:
-    reader = SealedReader(source.read_at, source.size())
+class _OpenFile:
+    """A file whose failures are `Unreadable`, unless it is missing. A bucket's own errors do not name the object."""
+
+    def __init__(self, folder: TopicFiles, name: str) -> None:
+        self._path = folder.describe(name)
+        with self._naming_file():
+            self.file = folder.store.open(folder.path(name))
+
+    def size(self) -> int:
+        return int(self.file.size())
+
+    def read_at(self, size: int, start: int) -> Any:
+        with self._naming_file():
+            return self.file.read_at(size, start)
+
+    def close(self) -> None:
+        self.file.close()
+
+    @contextlib.contextmanager
+    def _naming_file(self) -> Iterator[None]:
+        try:
+            yield
+        except FileNotFoundError:
+            raise
+        except OSError as error:
+            raise Unreadable(f"{self._path} cannot be read ({error})") from None
+
+
+def _verify(source: Any, read_at: Callable[[int, int], bytes] | None = None) -> None:
+    reader = SealedReader(read_at or source.read_at, source.size())
     if reader.is_sealed:
         for start in range(0, reader.data_size, VERIFY_BYTES):
             reader.read(start, VERIFY_BYTES)
@@ -308,6 +354,13 @@ class TopicArchive(TopicFiles):
         marks = [name.rpartition("-") for name in self.store.names(f"{self._own}/lost")]
         ends += [int(end) for file, _, end in marks if file == f"{last.partition}-{last.number}" and end.isdecimal()]
         return max(ends)
+
+    def claimed_times(self, file: DataFile, /) -> range | None:
+        with contextlib.suppress(ArchiveError, OSError):  # the file's seal has the times too
+            claim = next(self._claims_from(file.partition, file.number), None)
+            if claim is not None and claim.name == file.name and claim.times is not None:
+                return range(*claim.times)
+        return None
 
     def mark_lost(self, last: DataFile, end: int) -> None:
         """Stores that records followed a partition's last file. No claim is used: another bridge may have read them."""
@@ -392,11 +445,11 @@ class TopicArchive(TopicFiles):
             layout = files.decode(stored, Layout, path)
         return layout
 
-    def add_file(self, file: DataFile, layout: Layout, write: Callable[[Any], None]) -> bool:
-        """Adds a partition's next file. Returns False if another bridge was faster."""
+    def add_file(self, file: DataFile, layout: Layout, write: Callable[[Any], None], times: range = ALL_TIMES) -> bool:
+        """Adds a partition's next file, whose timestamps lie in `times`. Returns False if another bridge was faster."""
         self._add_columns_file(layout)
         draft = self._write_draft(f"{file.partition}-{file.number}", write)
-        claim = files.encode(Claim(draft, file.name))
+        claim = files.encode(Claim(draft, file.name, (times.start, times.stop)))
         # After an error, the draft has to stay: the claim may have been stored.
         if self.store.set_once(self._claim_path(file.partition, file.number), claim) != claim:
             self.store.delete(self._draft_path(draft))

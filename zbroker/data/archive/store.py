@@ -30,6 +30,10 @@ class ArchiveError(ZBrokerError):
     """An archive cannot be used, and waiting does not help. The message says what to do."""
 
 
+class Unreadable(OSError):
+    """A file exists, and its store does not hand it out, as for an object in cold storage. The message names it."""
+
+
 class Store(ABC):
     """A tree of files.
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import os
-import re
 import secrets
 import shutil
 import socket
@@ -44,7 +43,6 @@ TEST_VARIABLE = "ZBROKER_TEST_FILE_RECORDS"
 """Sets the records of a new file, so that tests have many files, also in other processes."""
 
 _USED_S = 86_400
-_TEMPORARY = re.compile(r"zbroker-columns-\w+")
 
 
 class NoRoom(OSError):
@@ -122,6 +120,12 @@ class ColumnFolder:
         with contextlib.suppress(OSError):
             if time.time() - shelf.parent.stat().st_mtime > _USED_S:
                 os.utime(shelf.parent)
+
+    def own_folder(self) -> Path:
+        """Returns this reader's locked folder. If the reader is killed, an erasure or the next reader removes it."""
+        if self._own is None or not (self._own / LOCK).exists():  # somebody may have emptied the state folder
+            self._own = self._make_own()
+        return self._own
 
     def pin(self, shared: Path) -> Path:
         """Returns a link that keeps a shared file while others remove it, or the file itself if there are no links."""
@@ -202,9 +206,7 @@ class ColumnFolder:
             return False
 
     def _new_path(self) -> Path:
-        if self._own is None or not (self._own / LOCK).exists():  # somebody may have emptied the state folder
-            self._own = self._make_own()
-        return self._own / f"{secrets.token_hex(8)}.parquet"
+        return self.own_folder() / f"{secrets.token_hex(8)}.parquet"
 
     def _make_own(self) -> Path:
         own = None
@@ -213,8 +215,8 @@ class ColumnFolder:
                 (self.root / READERS).mkdir(exist_ok=True)
                 own = Path(tempfile.mkdtemp(prefix="", dir=self.root / READERS))
         if own is None:
-            column_files.remove_dead_readers(Path(tempfile.gettempdir()), _TEMPORARY)
-            own = Path(tempfile.mkdtemp(prefix="zbroker-columns-"))
+            column_files.remove_dead_temporary_readers()
+            own = Path(tempfile.mkdtemp(prefix=column_files.TEMPORARY_PREFIX))
         self._stack.callback(shutil.rmtree, own, ignore_errors=True)
         self._stack.enter_context(create_locked(own / LOCK))
         return own

@@ -43,7 +43,7 @@ def find_types(connection: duckdb.DuckDBPyConnection, table: TopicTable, stored:
     other = f"select 1 from ({stored}) where not _tombstone and {_TYPES} is distinct from ? limit 1"
     if types and connection.execute(other, [header]).fetchall():
         types = _fitting_all_rows(connection, table, types, shown())
-    table.sql_types = types
+    table.sql_types = types | {name: one for name, one in table.outlined_types.items() if name not in types}
     table.add_columns(dict.fromkeys(types, "text"))
 
 

@@ -1,4 +1,4 @@
-"""Tells all nodes which views fail and which have a worker, for the finding `view_failing`."""
+"""Tells all nodes which views fail and which have a worker, for their findings."""
 
 from __future__ import annotations
 

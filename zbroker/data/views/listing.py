@@ -5,6 +5,7 @@ The listing is that of `zbroker query`. An archive may be the only copy, so its 
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 from collections.abc import Callable, Mapping, Sequence
 
@@ -143,7 +144,7 @@ class Listing:
 
 
 class _InBucket:
-    """A file in S3, as `CheckedFiles` reads it."""
+    """A file in S3, as `CheckedFiles` reads it. Its size is asked for once, and again if a read makes no sense."""
 
     def __init__(self, archive: TopicArchive, name: str) -> None:
         self._archive = archive
@@ -153,7 +154,7 @@ class _InBucket:
             self._file = archive.store.open(archive.path(name))
             self.size: int = self._file.size()
         except OSError as error:
-            raise self.failure(error) from None
+            raise self._unreadable(error) from None
 
     def read_at(self, size: int, start: int) -> bytes:
         return bytes(self._file.read_at(size, start))
@@ -161,9 +162,19 @@ class _InBucket:
     def failure(self, cause: Damaged | OSError) -> ArchiveError:
         if isinstance(cause, Damaged):
             return self._archive.damage_error(self._name, cause)
-        return ArchiveError(f"{self._archive.describe(self._name)} cannot be read ({cause}); run the query again")
+        return self._archive.rewritten_error(self._name) if self._has_other_size() else self._unreadable(cause)
 
     def check_unsealed(self, *, reads_data: bool) -> None:
+        if self._has_other_size():  # pyarrow has padded a shorter reply, so the seal is not where it was looked for
+            raise self._archive.rewritten_error(self._name)
         if reads_data and not self._is_verified:
             self._archive.verify(self._name)
             self._is_verified = True
+
+    def _has_other_size(self) -> bool:
+        with contextlib.suppress(OSError), self._archive.store.open(self._archive.path(self._name)) as present:
+            return bool(present.size() != self.size)
+        return False
+
+    def _unreadable(self, cause: OSError) -> ArchiveError:
+        return ArchiveError(f"{self._archive.describe(self._name)} cannot be read ({cause}); run the query again")

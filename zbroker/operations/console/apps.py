@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from typing import Any, NamedTuple
 
-from zbroker.client.records import GroupDescription
+from zbroker.client.records import GroupDescription, TopicDescription
 from zbroker.data.views.definition import newest_note
+from zbroker.data.views.states import find_views
 from zbroker.errors import Forbidden, InvalidApp, UnknownGroup, ZBrokerError
 from zbroker.operations.console.client import CLIENT_ID, ConsoleClient
 from zbroker.operations.console.view_lags import behind_at_most
@@ -56,20 +57,25 @@ async def reading_apps(client: ConsoleClient) -> AsyncIterator[AppReader]:
         await asyncio.to_thread(admin.close)
 
 
-def describe_view(group: GroupDescription) -> dict[str, Any]:
-    """Returns the data of the event `view`. Raises `UnknownGroup` if the group is no view's."""
-    note = newest_note(one.note for one in group.offsets)
-    if note is None:
-        raise UnknownGroup(
-            f"{group.name} is no view, or the topics that it reads were deleted, or you may not read them"
-        )
-    inputs = [one for one in group.offsets if one.topic != group.name]
-    is_known = not group.hides_offsets and all(one.lag is not None for one in inputs)
+def describe_view(name: str, topics: Sequence[TopicDescription], groups: Sequence[GroupDescription]) -> dict[str, Any]:
+    """Returns the data of the event `view`. Raises `UnknownGroup` if no view has the name.
+
+    Args:
+        groups: the group with the view's name, if it exists.
+    """
+    view = next((one for one in find_views(topics, groups) if one.name == name), None)
+    if view is None:
+        raise UnknownGroup(f"{name} is no view, or you may not read the topics that it reads")
+    offsets = [one for group in groups for one in group.offsets]
+    note = newest_note(one.note for one in offsets)
+    lags = [one.lag for one in offsets if one.topic != name]
+    is_known = lags and None not in lags and not any(group.hides_offsets for group in groups)
     return {
-        "definition": note.definition,
-        "is_cut": note.is_cut,
-        "refreshed_at": note.refreshed_at or None,
-        "inputs": sorted({one.topic for one in inputs}),
-        "lag": sum(one.lag or 0 for one in inputs) if is_known else None,
-        "behind_at_most": behind_at_most(group),
+        "definition": note and note.definition,
+        "is_cut": bool(note and note.is_cut),
+        "refreshed_at": view.refreshed_at,
+        "inputs": view.inputs,
+        "deleted_inputs": view.deleted_inputs,
+        "lag": sum(lag or 0 for lag in lags) if is_known else None,
+        "behind_at_most": next(map(behind_at_most, groups), None),
     }

@@ -82,8 +82,7 @@ def _describe_content(facts: Facts, names: Sequence[str]) -> str:
     records = {}
     for topic in facts.topics:
         if (count := count_records(topic)) is not None:
-            has_gaps = count and "compact" in str(topic.settings.get("cleanup"))
-            records[topic.name] = f"{'up to ' if has_gaps else ''}{format_count(count, 'record')}"
+            records[topic.name] = f"{'up to ' if count and topic.has_gaps else ''}{format_count(count, 'record')}"
     return ", ".join(f"topic {name} with {records.get(name, 'all its records')}" for name in names)
 
 

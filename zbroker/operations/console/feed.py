@@ -25,6 +25,7 @@ problem   the error of one `source` of these events, or null when it works again
 ========= ==============================================================================================
 
 A page that comes back with an id as `Last-Event-ID` keeps its records, and its tail goes on from there.
+The page itself notices erasures and expiry, from `cluster`, since it also shows records that no stream follows.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from time import monotonic
 from typing import Annotated, Any, Literal
 
@@ -44,6 +45,7 @@ from zbroker.errors import (
     InvalidRequest,
     KeyRefused,
     OffsetOutOfRange,
+    UnknownGroup,
     ZBrokerError,
 )
 from zbroker.gateways.reading.reading import TAIL_PARTITIONS_MAX, together
@@ -58,7 +60,7 @@ from zbroker.operations.console.present_rows import RowReader
 from zbroker.operations.console.query import Query, parse_positions
 from zbroker.operations.console.reading import TailReader, event_id, open_scans, read_page
 from zbroker.operations.console.users import describe_clients
-from zbroker.operations.console.views import ClusterView, GroupsView, RateMeter, to_json
+from zbroker.operations.console.views import ClusterView, GroupsView, RateMeter, edition_of, to_json
 from zbroker.protocol.messages import Topic, User
 from zbroker.streams.admin import AppDescription, app_names, rules_of_steps
 
@@ -99,6 +101,12 @@ def _app_data(app: AppDescription | UnreadableApp) -> dict[str, Any]:
     if isinstance(app, UnreadableApp):
         return {"name": app.name, "error": problem_of(app.error)}
     return msgspec.structs.asdict(app) | {"rules": list(rules_of_steps(app.tasks))}
+
+
+def _beginning(topic: Topic, wanted: Iterable[int], led: Iterable[int]) -> dict[str, Any]:
+    """Returns the data of the event `begin`."""
+    edition = edition_of(len(topic.erasures), topic.erasing, topic.settings)
+    return {"offline": sorted({*wanted} - {*led}), "topic_id": topic.topic_id, "edition": edition}
 
 
 class Feed:
@@ -200,7 +208,7 @@ class Feed:
             if with_groups:
                 apps = self._app_names()
                 shown = await self._client.without_unknown_lags([one for one in found.groups if one.name not in apps])
-                listed = groups.describe(shown, self._wanted.name)
+                listed = groups.describe(shown, self._wanted.name, found.topics)
                 named = [group for group in found.groups if group.name == self._wanted.name]
                 warnings = [sentence for group in named for sentence in group_deletion_warnings(group)]
                 await self._emit("groups", {"groups": listed, "missing": found.groups_missing, "warnings": warnings})
@@ -262,9 +270,13 @@ class Feed:
                 await asyncio.sleep(APPS_PAUSE_S[self._wanted.page])
 
     async def _one_view(self) -> None:
+        async with self._changed:
+            await self._changed.wait_for(lambda: self._view.newest)
         while True:
-            [group] = await self._client.without_unknown_lags([await self._client.describe_group(self._wanted.name)])
-            await self._emit("view", describe_view(group))
+            groups = []
+            with contextlib.suppress(UnknownGroup):  # a new view has none while it waits for its first records
+                groups = await self._client.without_unknown_lags([await self._client.describe_group(self._wanted.name)])
+            await self._emit("view", describe_view(self._wanted.name, self._view.topics(), groups))
             await self._works("view")
             await asyncio.sleep(VIEW_PAUSE_S)
 
@@ -309,7 +321,7 @@ class Feed:
     async def _plot(self, topic: Topic, query: Query, plot: PlotQuery) -> None:
         wanted = query.partitions(len(topic.partitions))
         led = [number for number in wanted if topic.partitions[number].leader]
-        await self._emit("begin", {"offline": sorted({*wanted} - {*led})})
+        await self._emit("begin", _beginning(topic, wanted, led))
         await PlotReader(self._client, topic, query, led, self._emit).run(plot)
 
     async def _read(self, topic: Topic, query: Query) -> None:
@@ -326,7 +338,7 @@ class Feed:
             self._has_page = False
             scans = await open_scans(self._client, topic, query, led)
             positions = {scan.partition: scan.end for scan in scans}
-            await self._emit("begin", {"offline": sorted({*wanted} - {*led})}, event_id(topic, positions))
+            await self._emit("begin", _beginning(topic, wanted, led), event_id(topic, positions))
             jobs.append(search)
         if self._wanted.live and len(led) > TAIL_PARTITIONS_MAX:
             await self._emit("note", f"the live tail follows {TAIL_PARTITIONS_MAX} partitions at most; choose one")

@@ -18,7 +18,6 @@ topic that does not exist is drawn as `missing` while a part needs it.
 from __future__ import annotations
 
 import itertools
-import re
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from typing import Literal
@@ -36,6 +35,7 @@ from zbroker.client.records import (
     TopicDescription,
 )
 from zbroker.client.topic_patterns import is_pattern, matches
+from zbroker.data.views.states import CAUSE, VIEW_FINDINGS, find_views
 from zbroker.operations.console.flow_facts import AppFacts, Facts, Position
 from zbroker.operations.console.flow_notify import is_notifier, without_helper_groups
 from zbroker.operations.console.forms import visible
@@ -54,9 +54,6 @@ TOPIC_FINDINGS = ("no_leader", "schema_violations")
 NOT_CONNECTED = "It is connected to no node."
 BEHIND = f"It has been behind for at least {BEHIND_S} s."
 MISSING = "The topic does not exist. Restore it or create it again, or change the parts that need it."
-_CAUSE = "The cause: "
-_MISSING_INPUT = re.compile(rf"{_CAUSE}(?:the topic (?=\S+ was deleted or lost)|there is no topic ')([\w.-]+)")
-"""Only its finding names a view's deleted input, since the view's offsets and its SQL were deleted with that topic."""
 
 
 class Part(msgspec.Struct, omit_defaults=True):
@@ -135,8 +132,11 @@ class Flow:
             self._add_group(group)
         for queue in facts.queues:
             self._add_queue(queue)
-        for name in self._views_without_offsets(facts, readers):
-            self._add_view(name)
+        for view in find_views(facts.topics, readers, facts.findings):
+            if view.state != "waiting":  # no node knows whether such a view has a worker
+                self._add_view(view.name)
+                if facts.is_whole:
+                    self._add_if_missing(self.parts[f"group:{view.name}"], inputs=view.deleted_inputs)
         self._add_writers(facts.writers)
         if facts.is_whole:
             self._note_missing_writers(facts.writers, facts.findings)
@@ -221,27 +221,13 @@ class Flow:
             part.detail = format_count(len(group.members), "member")
         self._add_lags(part, offsets)
         self._add_if_missing(part, inputs=subscribed)
-        if kind == "view":
-            self._add_view(group.name)
-        elif not group.members and group.epoch > 0:  # some readers commit without ever joining
+        if kind != "view" and not group.members and group.epoch > 0:  # some readers commit without ever joining
             part.set_mark("stopped", "No member of its group is running.")
 
     def _add_view(self, name: str) -> None:
         part = self._add(f"group:{name}", "view", name)
         for topic in self._shown([name]):
             self._arrow(part.id, topic)
-
-    def _views_without_offsets(self, facts: Facts, groups: Iterable[GroupDescription]) -> list[str]:
-        """Returns the views whose offsets were deleted with their inputs. Their findings and their groups stay."""
-        failing = [finding.subject for finding in facts.findings if finding.code == "view_failing"]
-        compacted = {name for name, topic in self._topics.items() if topic.settings.get("cleanup") == "compact"}
-        # A view's group has the name of the view's topic, and nobody ever joins it.
-        emptied = [
-            group.name
-            for group in groups
-            if group.name in compacted and not (group.epoch or group.members or group.hides_offsets)
-        ]
-        return [name for name in (*failing, *emptied) if f"group:{name}" not in self.parts]
 
     def _inputs(self, group: GroupDescription) -> list[GroupOffset]:
         """Returns a group's offsets in the topics that are drawn. A view's offset in its own topic is no input."""
@@ -418,7 +404,7 @@ class Flow:
         # Views before 0.21.0 write under the default client id.
         kept = {topic for writer in writers if writer.connections for topic in self._shown(writer.writes)}
         # A worker that reports why its view fails is running, though it may have no writer.
-        reporting = [one.subject for one in findings if one.code == "view_failing" and _CAUSE in one.sentence]
+        reporting = [one.subject for one in findings if one.code in VIEW_FINDINGS and CAUSE in one.sentence]
         kept.update(f"topic:{name}" for name in reporting)
         for part in self.parts.values():
             if part.kind == "topic" and part.id not in written and part.mark != "missing":
@@ -449,9 +435,6 @@ class Flow:
         for part in parts:
             part.findings.append(finding)
             part.set_mark("problem", "")
-            if kind == "view" and self._is_whole:
-                named = _MISSING_INPUT.findall(finding.sentence)
-                self._add_if_missing(part, inputs=[topic for topic in named if topic != finding.subject])
 
 
 def _is_drawn(topic: str) -> bool:

@@ -31,6 +31,8 @@ class PlotReader:
         self._client, self._topic, self._query, self._partitions, self._emit = client, topic, query, partitions, emit
         self._positions: dict[int, int] = {}
         self._ends: dict[int, int] = {}
+        self._firsts: dict[int, int] = {}
+        """By partition, the offset of the first record that was read. The page plots again once that has expired."""
         self._read = 0
         self._is_done = False
 
@@ -111,6 +113,8 @@ class PlotReader:
     async def _take(self, plot: Plot, number: int, fetched: Fetched) -> None:
         def take() -> tuple[int, int, str]:
             chunk = fetched.decode()
+            if chunk.records:
+                self._firsts.setdefault(number, chunk.records[0].offset)
             plot.move_to(_now())
             schema = self._topic.schema
             plot.add(chunk.records, schema, lambda records: self._query.matching(records, schema))
@@ -125,7 +129,8 @@ class PlotReader:
     async def _send_updates(self, plot: Plot) -> None:
         def update(progress: dict[str, int]) -> bytes:
             plot.move_to(_now())
-            return msgspec.json.encode(plot.take() | progress)
+            firsts = {number: str(offset) for number, offset in self._firsts.items()}
+            return msgspec.json.encode(plot.take() | progress | {"firsts": firsts})
 
         while True:
             await asyncio.sleep(UPDATE_S)

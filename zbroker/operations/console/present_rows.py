@@ -79,6 +79,15 @@ class RowIndex:
             else:
                 self._places[key] = Place(record.partition, record.offset)
 
+    def remove_before(self, partition: int, start: int) -> None:
+        """Removes the rows whose records a partition has deleted."""
+        self._order = None
+        for key in [
+            key for key, place in self._places.items() if place.partition == partition and place.offset < start
+        ]:
+            self._count(key, is_added=False)
+            del self._places[key]
+
     def page(self, number: int) -> list[Place]:
         """Returns the places of a page's rows. The first page has the number 0."""
         if self._order is None:
@@ -112,6 +121,7 @@ class RowReader:
         self._emit = emit
         self._index = RowIndex(len(topic.partitions))
         self._positions: dict[int, int] = {}
+        self._starts: dict[int, int] = {}
         self._shown: dict[Place, Row] = {}
 
     async def run(self, wanted_page: int) -> None:
@@ -122,14 +132,17 @@ class RowReader:
                 await self._catch_up(number)
             count = len(self._index)
             page = min(wanted_page, max(0, count - 1) // PAGE_ROWS)
-            if sent != self._positions:
+            if sent != (self._positions, count):
                 found = {"rows": await self._read_page(page), "count": count, "page": page, "size": PAGE_ROWS}
                 await self._emit("present", found | {"changed_at": self._index.changed_at})
-                sent = dict(self._positions)
+                sent = (dict(self._positions), count)
             await asyncio.sleep(PAUSE_S)
 
     async def _catch_up(self, number: int) -> None:
         ends = await self._client.ends(self._topic, number)
+        if ends.log_start_offset > self._starts.setdefault(number, ends.log_start_offset):
+            await aside(partial(self._index.remove_before, number, ends.log_start_offset))
+            self._starts[number] = ends.log_start_offset
         self._positions.setdefault(number, ends.log_start_offset)
         while (offset := self._positions[number]) < ends.offset:
             fetched = await fetch_next(self._client, self._topic, number, offset, FETCH_BYTES_MAX)

@@ -6,7 +6,7 @@ Two sources are joined. Nodes push who leads what, at once. Sizes and offsets ar
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache
 from typing import Any
 
@@ -15,7 +15,13 @@ from msgspec.structs import asdict, replace
 
 from zbroker.client.catch_up import estimate_catch_up
 from zbroker.client.empty_nodes import rebalance_hint
-from zbroker.client.records import ClusterOverview, GroupDescription, PartitionDescription, TopicDescription
+from zbroker.client.records import (
+    ClusterOverview,
+    GroupDescription,
+    GroupOffset,
+    PartitionDescription,
+    TopicDescription,
+)
 from zbroker.operations.console.moves import MovesView, describe_share
 from zbroker.operations.console.progress import EndHistory
 from zbroker.operations.console.view_lags import behind_at_most
@@ -187,6 +193,14 @@ def _indented(schema: TopicSchema) -> str:
     return msgspec.json.format(schema.text)
 
 
+def edition_of(erasures: int, erasing: Sequence[str], settings: Mapping[str, str | int]) -> int:
+    """Returns a number that grows whenever a topic's records have to be read again, because some are erased.
+
+    A compacted topic serves the earlier versions of a view's rows until its nodes have finished, so that counts too.
+    """
+    return 2 * erasures - (bool(erasing) and settings.get("cleanup") != "delete")
+
+
 def _summary(topic: TopicDescription) -> dict[str, Any]:
     parts, replicas = topic.partitions, int(topic.settings["replicas"])
     known = all(part.size is not None for part in parts)
@@ -196,7 +210,9 @@ def _summary(topic: TopicDescription) -> dict[str, Any]:
         "leaders": [part.leader for part in parts],
         "under_replicated": sum(len(part.isr) < min(replicas, len(part.replicas)) for part in parts),
         "damaged": any(part.damaged for part in parts),
-        "compacted": topic.settings.get("cleanup") != "delete",
+        "has_gaps": topic.has_gaps,
+        "edition": edition_of(topic.erasures, topic.erasing, topic.settings),
+        "expired": sum(part.start_offset or 0 for part in parts) if known else None,
         "size": sum(part.size or 0 for part in parts) if known else None,
         "unpacked_size": sum(part.unpacked_size or 0 for part in parts) if known else None,
         "records": sum((part.high_watermark or 0) - (part.start_offset or 0) for part in parts) if known else None,
@@ -210,12 +226,21 @@ class GroupsView:
     def __init__(self) -> None:
         self._samples: deque[dict[str, GroupDescription]] = deque(maxlen=CATCH_UP_SAMPLES)
 
-    def describe(self, groups: Sequence[GroupDescription], name: str) -> list[dict[str, Any]]:
+    def describe(
+        self, groups: Sequence[GroupDescription], name: str, topics: Iterable[TopicDescription] = ()
+    ) -> list[dict[str, Any]]:
         """Takes a look at the groups. Returns them with their pace, and the one that is named with its details."""
         self._samples.append({group.name: group for group in groups})
-        return [self._describe(group, group.name == name) for group in groups]
+        erased = {(topic.name, part.partition): part.erased_below for topic in topics for part in topic.partitions}
+        return [self._describe(group, group.name == name, erased) for group in groups]
 
-    def _describe(self, group: GroupDescription, details: bool) -> dict[str, Any]:
+    def _describe(
+        self, group: GroupDescription, details: bool, erased: Mapping[tuple[str, int], int]
+    ) -> dict[str, Any]:
+        def counts_erased(one: GroupOffset) -> bool:
+            unread_from = (one.high_watermark or 0) - (one.lag or 0)
+            return bool(one.lag) and unread_from < erased.get((one.topic, one.partition), 0)
+
         oldest = next(sample[group.name] for sample in self._samples if group.name in sample)
         paces = {place: pace._asdict() for place, pace in estimate_catch_up(oldest, group).items()}
         left = [pace["seconds_left"] for pace in paces.values()]
@@ -230,12 +255,13 @@ class GroupsView:
             "lag": None if unknown or group.hides_offsets else group.lag, "deleted": group.deleted,
             "pace": total if paces else None,
             "is_view": any(is_view_note(position.note) for position in group.offsets),
-            "behind_at_most": behind_at_most(group),
+            "behind_at_most": behind_at_most(group), "counts_erased": any(map(counts_erased, group.offsets)),
         }  # fmt: skip
         if details:
             found["members"] = group.members
             found["offsets"] = [
-                asdict(position) | {"pace": paces.get((position.topic, position.partition))}
+                asdict(position)
+                | {"pace": paces.get((position.topic, position.partition)), "counts_erased": counts_erased(position)}
                 for position in group.offsets
             ]
         return found

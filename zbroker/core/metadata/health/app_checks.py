@@ -107,7 +107,7 @@ def bridge_dropping(facts: NodeFacts) -> Iterator[Problem]:
 
 
 def view_failing(facts: NodeFacts) -> Iterator[Problem]:
-    """Yields the views that do not follow their input, and as warnings the views that may have wrong rows."""
+    """Yields the views that do not follow their input."""
     for name in facts.missing_views[:NAMED_MAX]:
         yield Problem(
             name,
@@ -115,10 +115,17 @@ def view_failing(facts: NodeFacts) -> Iterator[Problem]:
             "Ctrl-C. Start it again. If the view is no longer needed, keep its rows and end this finding with "
             f"`{command_line('group delete', name)}`",
         )
-    failed = [view for view in facts.failed_views if view.name not in facts.missing_views]
-    for view in sorted(failed, key=lambda view: view.is_warning)[:NAMED_MAX]:
-        what = "may have wrong rows" if view.is_warning else "is not up to date; it keeps its rows, and keeps trying"
-        yield Problem(view.name, f"the view {view.name} {what}. The cause: {view.cause}", is_warning=view.is_warning)
+    failed = [view for view in facts.failed_views if not view.is_warning and view.name not in facts.missing_views]
+    for view in failed[:NAMED_MAX]:
+        what = "is not up to date; it keeps its rows, and keeps trying"
+        yield Problem(view.name, f"the view {view.name} {what}. The cause: {view.cause}")
+
+
+def view_may_be_wrong(facts: NodeFacts) -> Iterator[Problem]:
+    """Yields the views that follow their input, and have left records or rows out, or doubt their rows."""
+    doubted = [view for view in facts.failed_views if view.is_warning and view.name not in facts.missing_views]
+    for view in doubted[:NAMED_MAX]:
+        yield Problem(view.name, f"the view {view.name} works, but may have wrong rows. The cause: {view.cause}")
 
 
 def _describe(part: FailingPart) -> str:

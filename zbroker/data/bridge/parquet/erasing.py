@@ -17,17 +17,18 @@ from zbroker.data.archive.erased_rows import ErasedRows, Hit, without_hits
 from zbroker.data.archive.file_writer import Spool
 from zbroker.data.archive.files import DataFile
 from zbroker.data.archive.folders import TopicArchive, is_archive, is_rewritten
-from zbroker.data.archive.store import ArchiveError
+from zbroker.data.archive.store import ArchiveError, Unreadable
 from zbroker.data.bridge.endpoint import BridgeRun, Stopped
 
 
-def erase_files(job: BridgeRun, archive: TopicArchive, found: Sequence[DataFile], erased: ErasedRows) -> Iterator[None]:
-    """Yields after each file. A file that cannot be read gets a warning, and holds up no other file."""
+def erase_files(job: BridgeRun, archive: TopicArchive, found: Sequence[DataFile], erased: ErasedRows) -> Iterator[bool]:
+    """Yields after each file whether it is left for a later run. Such a file gets a warning, and holds up no other."""
     partition = found[0].partition
     suspects = list(filter(erased.may_have, found))
     removed = 0
     is_whole = True
     has_work = bool(erased.unfinished)
+    failed_once: set[DataFile] = set()
     while True:
         # A slower bridge must not put back a file that it has read earlier. So the last pass changes nothing, and
         # follows the deletion of that bridge's draft.
@@ -37,6 +38,7 @@ def erase_files(job: BridgeRun, archive: TopicArchive, found: Sequence[DataFile]
         for file in list(suspects):
             if job.stopping.is_set():
                 raise Stopped
+            is_left = False
             try:
                 if hits := erased.find_hits(file):
                     has_work = True
@@ -45,14 +47,18 @@ def erase_files(job: BridgeRun, archive: TopicArchive, found: Sequence[DataFile]
                 if file in archive.partitions().get(partition, ()) or not is_archive(archive.store):
                     raise
                 suspects.remove(file)
-            except ArchiveError as error:
-                if is_rewritten(error):
+            except (ArchiveError, Unreadable) as error:
+                is_left = isinstance(error, Unreadable)
+                if is_left and not is_archive(archive.store):
+                    raise  # the whole store is away, and the bridge waits for it
+                if is_rewritten(error) or (is_left and file not in failed_once):
+                    failed_once.add(file)
                     has_work = True
                     continue
                 job.warn_seldom(f"erasing {archive.describe(file.name)}", f"erased records may stay, since {error}")
                 suspects.remove(file)
                 is_whole = False
-            yield
+            yield is_left
         if not has_work:
             break
     for mark in erased.unfinished if is_whole else ():

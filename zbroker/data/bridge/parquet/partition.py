@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import time
 from collections import Counter
 from collections.abc import Iterator
@@ -52,6 +53,8 @@ from zbroker.shared.schemas.foreign_values import ADVICE
 
 CLOCK_TOLERANCE_S = 60.0
 COLUMN_WARNING_S = 3600.0
+UNREADABLE_RETRY_S = 600.0
+"""After so long, an erasure is tried again in the files that the store has not handed out."""
 
 
 class Waiting(NamedTuple):
@@ -121,8 +124,9 @@ class PartitionArchiver:
         self._log_size = 0
         self._grown = 0
         """Bytes that the log has got since the last file, as far as looks have shown."""
-        self._erasing: Iterator[None] | None = None
+        self._erasing: Iterator[bool] | None = None
         self._erased_for: object = None
+        self._erases_again_at = math.inf
         """The topic's erasures and the archive's end, when erased rows were last looked for."""
         self._warnings: set[str] = set()
         self._verifying_job = BridgeRun(job.settings, job.say, self._warn_once)
@@ -176,12 +180,16 @@ class PartitionArchiver:
     def erase(self, topic: Topic, deadline: float) -> bool:
         """Removes erased rows from the files until a monotonic time. Returns False if more has to follow at once."""
         if self._erasing is None:
+            if time.monotonic() >= self._erases_again_at and deadline < math.inf:  # a single run has to end
+                self._erased_for, self._erases_again_at = None, math.inf
             # Another bridge may add a file that it has read before an erasure, so the offset counts too.
             if not marks_of(topic) or self._erased_for == (topic.topic_id, marks_of(topic), self.offset):
                 return True
             self._erasing = self._erase_files()
         try:
-            for _ in self._erasing:
+            for is_left in self._erasing:
+                if is_left:
+                    self._erases_again_at = time.monotonic() + UNREADABLE_RETRY_S
                 self._job.note_call_progress()
                 if time.monotonic() > deadline:
                     return False
@@ -191,7 +199,7 @@ class PartitionArchiver:
         self._erasing = None
         return self._erased_for == (topic.topic_id, marks_of(topic), self.offset)
 
-    def _erase_files(self) -> Iterator[None]:
+    def _erase_files(self) -> Iterator[bool]:
         topic_id, offset = self.topic.topic_id, self.offset
         planned = self._find_next_file()
         history, continuation = planned.history, planned.continuation
@@ -398,7 +406,7 @@ class PartitionArchiver:
         if converter.has_rows:
             file_layout = self._archive.add_columns({}, has_rows=True)
         write = partial(spool.write_to, schema=schema, footer=footer, on_progress=self._job.note_call_progress)
-        if not self._archive.add_file(file, file_layout, write):
+        if not self._archive.add_file(file, file_layout, write, spool.times):
             return False
         self._job.messages += count
         self._report_columns(converter.layout, len(layout.columns), converter.misfits)

@@ -68,3 +68,6 @@ const withTimes = (text, suffix) => text.replace(TYPED_TIME, (all, quote, time, 
 const TYPED_DATE = /([=<>]\s*)(["'])(\d{4}-\d\d-\d\d)\2/g;
 export const zonedFilter = (text) => withTimes(text.trim().replace(TYPED_DATE, "$1$2$3 00:00$2"), (own, given) => given ?? own);
 export const shownFilter = (text = "") => withTimes(text, (own, given = "Z") => (given === own ? "" : given));
+
+// A number that comes from offsets also counts erased and compacted records.
+export const upTo = (value, isBound) => `${isBound && value > 0 ? "up to " : ""}${number(value)}`;

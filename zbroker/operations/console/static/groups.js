@@ -1,6 +1,6 @@
 // Consumer groups with their lag.
 import { html, useRef, useState } from "./preact.js";
-import { count, digits, duration, number, parseTime, rate, zone } from "./format.js";
+import { count, digits, duration, number, parseTime, rate, upTo, zone } from "./format.js";
 import { Badge, Bar, Card, Change, Empty, Field, Figure, Form, GroupLink, Heading, Input, Lag, List, Select, Table, TopicLink, Warnings } from "./parts.js";
 import { address, navigate, post, state, toast, useFeed } from "./store.js";
 import { AppCard } from "./apps.js";
@@ -108,7 +108,7 @@ function Group({ group, refresh }) {
         Member: (one) => members.filter(({ id }) => id === one.member).map(memberName)[0] ?? "–",
         ">Committed": (one) => number(one.offset),
         ">End": (one) => number(one.high_watermark),
-        ">Lag": (one) => html`<span class="beside">${number(one.lag)}<${Bar} share=${one.lag / largest} /></span>`,
+        ">Lag": (one) => html`<span class="beside">${upTo(one.lag, one.counts_erased)}<${Bar} share=${one.lag / largest} /></span>`,
         ">Rate": (one) => rate(one.pace?.rate),
         "Up to date": catchUp,
       }} />
@@ -133,7 +133,7 @@ export function GroupsPage({ query: { name } }) {
         State: (one) => html`<${GroupState} group=${one} />`,
         Topics: (one) => html`<${List}>${one.topics.map((topic) => html`<${TopicLink} key=${topic} name=${topic} />`)}<//>`,
         ">Members": (one) => number(one.is_view ? null : one.member_count),
-        ">Lag": (one) => number(one.lag),
+        ">Lag": (one) => upTo(one.lag, one.counts_erased),
         ">Rate": (one) => rate(one.pace?.rate),
         "Up to date": catchUp,
       }} />

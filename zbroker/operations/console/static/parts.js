@@ -1,6 +1,6 @@
 // The parts that pages are made of.
 import { html, useLayoutEffect, useRef, useState } from "./preact.js";
-import { ago, duration, exactTime, isInternal, number } from "./format.js";
+import { ago, duration, exactTime, isInternal, upTo } from "./format.js";
 import { address, isCurrent, state, toast } from "./store.js";
 
 export const fieldsOf = (form) => Object.fromEntries(new FormData(form));
@@ -32,9 +32,9 @@ export const Figure = ({ label, note, children }) => html`
   <div class="card"><dt>${label}</dt><dd>${children}</dd>${note && html`<dd class="note">${note}</dd>`}</div>`;
 
 // Of a group or a view. See view_lags.py.
-export const Lag = ({ of: { lag, behind_at_most: seconds } }) => (seconds
+export const Lag = ({ of: { lag, counts_erased: isBound, behind_at_most: seconds } }) => (seconds
   ? html`<${Figure} label="Lag" note="a view reports its progress every 20 s">under ${duration(seconds)}<//>`
-  : html`<${Figure} label="Lag" note="records, as of the last commit">${number(lag)}<//>`);
+  : html`<${Figure} label="Lag" note="records, as of the last commit">${upTo(lag, isBound)}<//>`);
 
 // Only for the console's own texts. The cluster's sentences quote keys, SQL and errors, so nothing in them is markup.
 const withCode = (text) => text.split("`").map((part, index) => (index % 2 ? html`<code>${part}</code>` : part));

@@ -3,6 +3,7 @@ import { html, useLayoutEffect, useMemo, useRef, useState } from "./preact.js";
 import uPlot from "./uplot.js";
 import { count, exactTime, number, parseTime, shownFilter, sum, zone, zonedFilter } from "./format.js";
 import { Card, Empty, Field, FilterField, Input, Problem, Select, Table, Time, fieldsOf } from "./parts.js";
+import { startOf, useErasures } from "./following.js";
 import { labelOf } from "./schema.js";
 import { address, isCurrent, navigate, state, update, useFeed } from "./store.js";
 
@@ -48,11 +49,18 @@ class Lines {
   }
 
   // The events of feed.py.
-  begin = ({ offline }) => this.set({ plot: null, lines: [], notes: offline.length ? [`Partitions without a leader are left out: ${offline.join(", ")}.`] : [] });
+  begin = ({ offline, ...origin }) => this.set({ origin, begunAt: Date.now(), dueAt: null, plot: null, lines: [], notes: offline.length ? [`Partitions without a leader are left out: ${offline.join(", ")}.`] : [] });
   note = (text) => this.set({ notes: [...new Set([...this.notes, text])].slice(-5) });
   events = { begin: this.begin, note: this.note, choices: (found) => this.set(found), plot: (plot) => this.take(plot) };
 
+  // A plot cannot take records out. So it is read again after their expiry, which may take a tenth of the time.
+  get hasExpired() {
+    const isGone = ([partition, first]) => BigInt(first) < startOf(this.origin, partition);
+    return !!this.dueAt && Date.now() >= this.dueAt && Object.entries(this.plot.firsts).some(isGone);
+  }
+
   take(plot) {
+    if (plot.done) this.dueAt ??= this.begunAt + 10 * (Date.now() - this.begunAt);
     const before = new Map(plot.fresh ? [] : this.lines.map((line) => [line.id, line.buckets]));
     const indexOf = (time) => Math.floor(time / plot.width);
     const lines = plot.lines.map((line) => {
@@ -240,7 +248,10 @@ function Status({ plot: { done, live, read, left, counts }, field, time }) {
 }
 
 export function PlotCard({ query }) {
-  const found = useMemo(() => new Lines(query.name), [location.search]);
+  const [round, setRound] = useState(0);
+  const found = useMemo(() => new Lines(query.name), [location.search, round]);
+  useErasures(found.origin, () => setRound(round + 1));
+  useLayoutEffect(() => void (found.hasExpired && setRound(round + 1)));
   useFeed({ ...query, page: "topic", plot: true }, found.events, found);
   const known = useRef({ numbers: [], times: [], labels: [], others: [] });
   const choices = (known.current = found.choices ?? known.current);

@@ -1,6 +1,7 @@
 // One record: all its forms, and the form that produces one.
 import { html, useEffect, useState } from "./preact.js";
 import { number, size, zone } from "./format.js";
+import { lossesOf } from "./following.js";
 import { Badge, Dialog, Field, Form, Input, Problem, Select, Table, Time } from "./parts.js";
 import { download, get, post, toast } from "./store.js";
 
@@ -37,7 +38,11 @@ export function RecordDialog({ name, queue = "", row: { partition, offset, times
   const [{ record, error }, set] = useState({});
   const [whole, setWhole] = useState(false);
   const place = { name, partition, offset, ...(queue && { queue }) };
-  useEffect(() => void get("record", { ...place, whole }).then((record) => set({ record }), (error) => set({ error })), [whole]);
+  useEffect(() => {
+    let isCurrent = true; // an answer from before an erasure may come last
+    get("record", { ...place, whole }).then((record) => ({ record }), (error) => ({ error })).then((found) => isCurrent && set(found));
+    return () => (isCurrent = false);
+  }, [whole, lossesOf(name)]);
   const shared = { place, whole, showAll: () => setWhole(true) };
   return html`
     <${Dialog} title="Partition ${partition}, offset ${number(offset)}" onClose=${onClose}>

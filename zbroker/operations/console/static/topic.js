@@ -5,6 +5,7 @@ import { Badge, Bar, Card, Change, Empty, Field, FilterField, Heading, Input, Li
 import { address, download, navigate, state, update, useFeed } from "./store.js";
 import { COLUMNS_MAX, Cells, columnsOf } from "./columns.js";
 import { flowAddress } from "./flow.js";
+import { startOf, useErasures } from "./following.js";
 import { PlotCard } from "./plot.js";
 import { Bytes, ENCODINGS, Produce, RecordDialog, partitionOptions } from "./record.js";
 import { SchemaCard, labelOf } from "./schema.js";
@@ -24,8 +25,8 @@ class Records {
   }
 
   // The events of feed.py.
-  begin = ({ offline }, id) => this.set({
-    id, found: [], fresh: [], ranges: [], done: false, overflowed: false, skipped: 0, behind: 0,
+  begin = ({ offline, ...origin }, id) => this.set({
+    id, origin, found: [], fresh: [], ranges: [], done: false, overflowed: false, skipped: 0, behind: 0,
     notes: offline.length ? [`Partitions without a leader are left out: ${offline.join(", ")}.`] : [],
   });
   page = ({ rows, ranges, done }) => this.set({ found: rows, ranges, done });
@@ -35,6 +36,12 @@ class Records {
     const overflowed = this.overflowed || skipped > 0 || fresh.length > ROWS_MAX;
     this.set({ id, behind, overflowed, skipped, fresh: fresh.slice(0, ROWS_MAX) });
   };
+  // A paused tail stays paused, and a stopped search stays stopped.
+  forget() {
+    this.columns = [];
+    this.begin({ offline: [] }, "");
+    if (this.stopped) this.note("Records were erased. Search again.");
+  }
   lastId = () => (this.done ? this.id : "");
 
   set(changes) {
@@ -45,8 +52,16 @@ class Records {
   }
 
   get rows() {
-    return this.overflowed ? this.fresh : [...this.fresh, ...this.found].slice(0, ROWS_MAX);
+    const rows = this.overflowed ? this.fresh : [...this.fresh, ...this.found].slice(0, ROWS_MAX);
+    return rows.filter((row) => BigInt(row.offset) >= startOf(this.origin, row.partition));
   }
+
+  // A range without the offsets that have expired since it was read.
+  kept = (range) => {
+    const start = startOf(this.origin, range.partition);
+    const raised = ["start", "first", "next", "end"].filter((edge) => BigInt(range[edge]) < start);
+    return { ...range, ...Object.fromEntries(raised.map((edge) => [edge, String(start)])) };
+  };
 
   // The offsets that the rows stand for, now that the tail has added some and pushed others out.
   covered(follows) {
@@ -179,8 +194,10 @@ function RecordsCard({ query, partitions }) {
   const [round, setRound] = useState(0);
   const [opened, open] = useState();
   const records = useMemo(() => new Records(follows), [location.search, round]);
-  useFeed({ ...query, page: "topic", records: !records.stopped, live: records.live }, records, records);
-  const [{ rows }, ranges, error] = [records, records.covered(follows), state.problems.records];
+  const [reading, setReading] = useState(0);
+  useErasures(records.origin, () => (records.forget(), setReading(reading + 1)));
+  useFeed({ ...query, page: "topic", records: !records.stopped, live: records.live }, records, useMemo(() => ({}), [records, reading]));
+  const [{ rows }, ranges, error] = [records, records.covered(follows).map(records.kept), state.problems.records];
   const [asText, setAsText] = useState(false);
   const columns = asText ? NO_COLUMNS : records.columns;
   const to = (changes) => address("/topic", { ...query, before: "", after: "", ...changes });

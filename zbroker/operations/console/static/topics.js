@@ -1,6 +1,6 @@
 // All topics, and the dialogs that create, change and delete one.
 import { html, useEffect, useRef, useState } from "./preact.js";
-import { isInternal, number, rate, size } from "./format.js";
+import { isInternal, rate, size, upTo } from "./format.js";
 import { AppLink, Badge, Card, Change, Check, Empty, Field, Form, GroupLink, Heading, Input, List, Sparkline, Table, TopicLink, Warnings, capitalized } from "./parts.js";
 import { address, get, navigate, post, state, toast, useFeed } from "./store.js";
 import { offline } from "./cluster.js";
@@ -119,7 +119,7 @@ export function TopicsPage() {
         Topic: (one) => html`<${TopicLink} name=${one.name} />`,
         Health: (one) => html`<${TopicHealth} topic=${one} />`,
         ">Partitions": (one) => html`${one.leaders.length} <small title="replicas">× ${one.replicas}</small>`,
-        ">Records": (one) => `${one.compacted && one.records > 0 ? "≤ " : ""}${number(one.records)}`,
+        ">Records": (one) => upTo(one.records, one.has_gaps),
         ">Size": (one) => size(one.size),
         ">Rate": (one) => html`<span class="beside">${rate(one.rate)}<${Sparkline} of="topics ${one.name}" /></span>`,
         "Read by": (one) => html`<${List}>${readers(one)}<//>`,

@@ -2,7 +2,7 @@
 import { html, useMemo, useRef, useState } from "./preact.js";
 import { columnsOf } from "./columns.js";
 import { ago, count, exactTime, number } from "./format.js";
-import { Card, Empty, Figure, Heading, Lag, List, Problem, TopicLink } from "./parts.js";
+import { Badge, Card, Empty, Figure, Heading, Lag, List, Problem, TopicLink } from "./parts.js";
 import { address, navigate, state, useFeed } from "./store.js";
 import { TroubleOf, flowAddress } from "./flow.js";
 import { RecordDialog } from "./record.js";
@@ -15,19 +15,21 @@ function optionsOf({ key_fields: keys = [], each, margin, whole = [], start, tim
 
 function Definition({ name, view, changedAt }) {
   const refreshedAt = Math.max(view.refreshed_at ?? 0, changedAt ?? 0); // rows may be newer than the last commit
-  const topics = (names) => html`<${List}>${names.map((one) => html`<${TopicLink} key=${one} name=${one} />`)}<//>`;
-  const options = optionsOf(view.definition);
+  const topic = (one) => (view.deleted_inputs.includes(one) ? html`<span key=${one}>${one} <${Badge} tone="bad">deleted<//></span>` : html`<${TopicLink} key=${one} name=${one} />`);
+  const topics = (names) => (names.length ? html`<${List}>${names.map(topic)}<//>` : "–");
+  const options = optionsOf(view.definition ?? {});
   return html`
     <dl class="figures">
       <${Figure} label=${view.behind_at_most ? "Last known refresh" : "Last refresh"} note=${refreshedAt > 0 && exactTime(refreshedAt)}>
-        ${refreshedAt ? ago(refreshedAt) : "never"}
+        ${refreshedAt ? ago(refreshedAt) : view.definition ? "never" : "–"}
       <//>
       <${Lag} of=${view} />
       <${Figure} label="Reads">${topics(view.inputs)}<//>
       <${Figure} label="Writes">${topics([name])}<//>
     </dl>
     <${Card} title="SQL" aside=${view.is_cut && html`<small>The cluster keeps only the beginning of this query.</small>`}>
-      <pre class="sql">${view.definition.sql}</pre>
+      ${view.definition ? html`<pre class="sql">${view.definition.sql}</pre>`
+        : html`<${Empty}>The cluster keeps the SQL only with the view's offsets in topics that exist, and that you may read.<//>`}
       ${options.length > 0 && html`<p class="legend">${options.map(([option, value]) => html`<code>${option} ${value}</code>`)}</p>`}
     <//>`;
 }
