@@ -45,6 +45,7 @@ SHARED = (
     messages.ClassicGeneration, messages.TransactionInfo, messages.ProducerInfo,
     messages.Ancestor,
     messages.Erasure,
+    messages.ViewOutline,
     messages.DiskUsage, messages.Move,
     messages.TopicSchema, messages.ProtobufSchema,
     messages.User,

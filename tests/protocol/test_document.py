@@ -100,9 +100,7 @@ def test_a_head_decodes_and_encodes_again(data: bytes, said: str) -> None:
     for decoder in decoders:
         try:
             # msgspec gives a struct of over 15 fields the long map header, however few of them it writes.
-            again.append(
-                re.sub(rb"^\xde\0([\0-\x0f])", lambda n: bytes([0x80 | n[1][0]]), frames.encode(decoder(data)))
-            )
+            again.append(re.sub(rb"\xde\0([\0-\x0f])", lambda n: bytes([0x80 | n[1][0]]), frames.encode(decoder(data))))
         except ZBrokerError:
             continue
     assert data in again

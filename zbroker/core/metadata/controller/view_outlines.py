@@ -25,16 +25,17 @@ def set_view_outline(state: ClusterState, request: SetViewOutline) -> list[Metad
     """
     topics.check_not_internal(request.name)
     topic = find_topic(state, request.name, request.topic_id)
-    if request.view == topic.view:
+    view = ViewOutline(request.inputs, request.columns)
+    if view == topic.view:
         return []
     if not topic.settings.compacts:
         raise InvalidRequest(f"topic {topic.name!r} is no view's topic; its setting `cleanup` is delete")
-    if (size := _size_of(request.view)) > OUTLINE_BYTES_MAX:
+    if (size := _size_of(view)) > OUTLINE_BYTES_MAX:
         raise InvalidRequest(f"a view's columns may have {OUTLINE_BYTES_MAX >> 10} KiB; select fewer, or shorter names")
     others = sum(_size_of(one.view) for one in state.topics.values() if one.view is not None and one is not topic)
     if others + size > ALL_OUTLINES_BYTES_MAX:
         raise InvalidRequest(f"all views' columns may have {ALL_OUTLINES_BYTES_MAX >> 20} MiB; delete unused views")
-    return [ViewOutlineChanged(topic.topic_id, request.view)]
+    return [ViewOutlineChanged(topic.topic_id, view)]
 
 
 def _size_of(outline: ViewOutline) -> int:
