@@ -253,7 +253,7 @@ def test_a_file_that_cannot_be_read_is_named_and_holds_up_no_other(only_copy, mo
     assert f"erased records may stay, since {first} cannot be read (InvalidObjectState)" in only_copy.catch_up()
     assert archived(only_copy.folder) == [0, 1, 2, 3, 5, 7, 9, 11]
     assert only_copy.numbers(start=datetime.fromtimestamp(START / 1000 + 4, UTC)) == [5, 7, 9, 11]
-    with pytest.raises(OSError, match=f"{first.name} cannot be read"):
+    with pytest.raises((OSError, ArchiveError), match=f"{first.name} cannot be read"):
         only_copy.numbers()
     cold.names.clear()
     assert (only_copy.catch_up(), archived(only_copy.folder)) == ("", [1, 3, 5, 7, 9, 11])

@@ -24,3 +24,12 @@ def test_of_a_key_in_two_partitions_the_later_arrival_counts():
     index.add([Record("t", 1, 0, 0, b"moved", b"new", (), 20), Record("t", 1, 1, 0, b"gone", None, (), 21)])
     index.add([Record("t", 0, 0, 0, b"moved", b"old", (), 10), Record("t", 0, 1, 0, b"gone", b"old", (), 11)])
     assert (index.page(0), index.changed_at) == ([Place(1, 0)], 21)
+
+
+def test_rows_go_with_their_deleted_records():
+    index = RowIndex(2)
+    index.add([Record("t", 0, 0, 0, b"a", b"1", ()), Record("t", 0, 1, 0, b"b", b"1", ())])
+    index.add([Record("t", 1, 0, 0, b"c", b"1", ())])
+    assert len(index.page(0)) == 3
+    index.remove_before(0, 1)
+    assert (len(index), index.page(0)) == (2, [Place(0, 1), Place(1, 0)])

@@ -12,8 +12,7 @@ from typing import Literal
 import msgspec
 
 from zbroker.client.records import Finding, GroupDescription, TopicDescription
-from zbroker.data.views.definition import Note, newest_note
-from zbroker.protocol.view_notes import is_final_rows_note
+from zbroker.protocol.view_notes import NoteSummary, is_final_rows_note, is_view_note, summarize_notes
 
 ViewState = Literal["running", "failing", "stopped", "finished", "waiting", "unknown"]
 
@@ -61,7 +60,8 @@ def find_views(
     views = []
     for name in sorted({*group_of, *findings_of, *(name for name, topic in topic_of.items() if topic.view)}):
         topic, group, found = topic_of.get(name), group_of.get(name), findings_of.get(name, [])
-        note = newest_note(one.note for one in group.offsets) if group else None
+        notes = [one.note for one in group.offsets if is_view_note(one.note)] if group else []
+        note = summarize_notes(notes) if notes else None
         if note or found or (topic is not None and _is_view_without_note(topic, group)):
             inputs = _inputs_of(name, topic, group, found)
             is_hidden = group is not None and group.hides_offsets
@@ -94,7 +94,7 @@ def _inputs_of(
 
 
 def _state_of(
-    note: Note | None, group: GroupDescription | None, findings: Sequence[Finding], *, is_current: bool
+    note: NoteSummary | None, group: GroupDescription | None, findings: Sequence[Finding], *, is_current: bool
 ) -> ViewState:
     if any(finding.unhealthy for finding in findings):
         return "failing"
