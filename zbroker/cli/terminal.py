@@ -36,10 +36,19 @@ from zbroker.formats.escapes import escape_json
 
 if TYPE_CHECKING:
     from zbroker.client.records import GroupSummary, QueueDescription, TopicDescription, TransactionDescription
+    from zbroker.data.views.states import ViewSummary
     from zbroker.streams.admin import AppSummary
 
 T = TypeVar("T")
-Named = TypeVar("Named", "TopicDescription", "GroupSummary", "QueueDescription", "AppSummary", "TransactionDescription")
+Named = TypeVar(
+    "Named",
+    "TopicDescription",
+    "GroupSummary",
+    "QueueDescription",
+    "AppSummary",
+    "TransactionDescription",
+    "ViewSummary",
+)
 
 ShowProgress = Callable[[str, int, int | None], None]
 """Updates a progress bar: its text, how much is done, and of how much, if that is known."""
