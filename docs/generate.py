@@ -41,7 +41,8 @@ NOW = 1_790_000_000_000
 REPLIES = {kind.__struct_config__.tag: kind for kind in get_args(Reply) if kind is not messages.ErrorReply}
 SHARED = (
     messages.Topic, messages.Partition, messages.Node, messages.Finding, messages.ClusterEvent, messages.PartitionStats,
-    messages.TopicPartitions, messages.GroupOffset, messages.GroupMember, messages.KafkaMember, messages.GroupListing,
+    messages.TopicPartitions, messages.GroupOffset, messages.Followed,
+    messages.GroupMember, messages.KafkaMember, messages.GroupListing,
     messages.ClassicGeneration, messages.TransactionInfo, messages.ProducerInfo,
     messages.Ancestor,
     messages.Erasure,

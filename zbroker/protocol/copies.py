@@ -38,7 +38,7 @@ def pending_erasures(kind: str, erasures: Sequence[Erasure], applied_id: str) ->
     Returns:
         None if the topic lacks that erasure: the metadata are old, or the topic has got the erased records back.
     """
-    pending = []
+    pending: list[Erasure] = []
     for erasure in reversed(erasures):  # so the cost does not grow with those that are applied
         if erasure.id == applied_id:
             return pending[::-1]
