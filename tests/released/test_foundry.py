@@ -36,7 +36,7 @@ def servers(commit, tmp_path, monkeypatch):
 def erase(servers):
     """Erases the oven `b`, and returns what the command says about the view `daily`."""
     said = CommandLine()("topic", "erase", "ovens", "--record-key", "b", "--yes", "--servers", servers)
-    assert "cannot be computed again, in daily" in said
+    assert re.search(r"this also deletes (up to )?\d final rows? of daily", said)
     return re.findall(r"the view daily ([^,]+)", said)
 
 

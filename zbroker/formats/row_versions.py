@@ -48,6 +48,9 @@ UPDATE_HEADER = "zbroker.update"
 """Marks an update of a total that `.to()` has written. Readers show each update, since it has no row id."""
 VIEW_HEADER = "zbroker.view"
 """Has the layout of a view's row. If the record's timestamp cannot be the row's time, a space and that time follow."""
+ERASED_HEADER = "zbroker.erased"
+"""Tells a view's archive that an erasure has deleted a row. It is empty on that tombstone. Compaction may remove the
+tombstone, so later records with the key have the header too, with the offset below which the key's records are void."""
 NO_PERIODS = "all"
 """The layout of each view without `--each`. Such a view has no final rows, so any edit can replace them all."""
 NULL_KEY = "\uffffnull".encode()
@@ -119,6 +122,14 @@ def has_removable_rows(records: Iterable[Record]) -> bool:
 def has_updates(records: Iterable[Record]) -> bool:
     """Returns whether any record is an update from `.to()`."""
     return any(name == UPDATE_HEADER for record in records for name, _ in record.headers)
+
+
+def void_below(record: Record) -> int:
+    """Returns the offset below which an erasure has deleted the records with this record's key in a view; else 0."""
+    for name, value in record.headers:
+        if name == ERASED_HEADER:
+            return record.offset + 1 if not value else int(value) if value.isdigit() and len(value) < 19 else 0
+    return 0
 
 
 def shown_key(key: bytes | None) -> bytes | None:

@@ -22,9 +22,12 @@ from zbroker.data.views.cache import Cache
 from zbroker.data.views.calendar import Calendar
 from zbroker.data.views.default_key import grouped_columns
 from zbroker.data.views.definition import NOTE_MAX, Definition, encode_note, find_note
+from zbroker.data.views.final_rows import FinalRows
+from zbroker.data.views.finality import decide
+from zbroker.data.views.grid import ENDING_MS, Grid
 from zbroker.data.views.rules import Source
 from zbroker.data.views.running_totals import find_running_total
-from zbroker.data.views.schedule import ENDING_MS, Schedule, rest_after, retry_pause
+from zbroker.data.views.schedule import Schedule, rest_after, retry_pause
 from zbroker.data.views.split_check import is_close
 from zbroker.protocol.messages import BridgeFailure, GroupOffset
 from zbroker.shared.topics import DAY, HOUR
@@ -76,10 +79,14 @@ def test_views_follow_the_views_that_they_read():
 
 
 def tens(margin=0, *timestamps):
-    schedule = Schedule(lambda time: Period(time // 10 * 10, time // 10 * 10 + 10), margin)
+    schedule = Schedule(Grid(lambda time: Period(time // 10 * 10, time // 10 * 10 + 10), margin))
     for time in timestamps:
         schedule.touch(time, time)
     return schedule
+
+
+def raise_floor(schedule, floor):
+    schedule.follow(decide(schedule.finality.grid, [], FinalRows(), DAY, floor))
 
 
 def starts(periods):
@@ -99,10 +106,10 @@ def test_a_record_touches_its_period_and_those_whose_margin_has_it(time, due):
 @pytest.mark.parametrize(("floor", "open_from"), [(EARLIEST, EARLIEST), (8, 10), (9, 20), (18, 20)])
 def test_a_period_is_final_once_its_margin_has_lost_a_record(floor, open_from):
     schedule = tens(2, 5, 15, 25)
-    schedule.raise_floor(floor)
+    raise_floor(schedule, floor)
     schedule.touch(15, 15)
     schedule.touch_all()
-    assert schedule.open_from() == open_from
+    assert schedule.finality.open_from == open_from
     assert sorted(starts(schedule.due)) == [start for start in (0, 10, 20) if start >= open_from]
 
 
@@ -129,7 +136,7 @@ def test_a_failed_period_waits_while_the_others_go_on_and_ends_with_its_records(
     schedule.fail(Period(0, 10), error, duration=60, now=100)
     assert (starts(schedule.ready(15, ALWAYS, 699)), schedule.error, schedule.retry_at) == ([10], error, 700)
     assert starts(schedule.ready(15, ALWAYS, 700)) == [10, 0]
-    schedule.raise_floor(1)
+    raise_floor(schedule, 1)
     assert schedule.error is None
 
 
@@ -145,7 +152,7 @@ def test_the_check_takes_periods_without_records_only_between_others():
 
 
 def days(margin):
-    return Schedule(lambda time: Period(time // DAY * DAY, time // DAY * DAY + DAY), margin)
+    return Grid(lambda time: Period(time // DAY * DAY, time // DAY * DAY + DAY), margin)
 
 
 def test_a_period_is_present_until_a_minute_after_its_margin():

@@ -9,6 +9,7 @@ from support.views import TODAY
 
 from zbroker.client.admin.admin import run_operation
 from zbroker.client.admin.operations import delete_records
+from zbroker.operations.consequences.final_views import store_floors
 from zbroker.protocol.unreadable import VOID
 from zbroker.shared.topics import DAY
 
@@ -71,3 +72,17 @@ def test_final_rows_are_computed_again_after_the_group_is_deleted(site):
     site.admin.delete_group(site.v)
     site.refresh(DAILY, each="day")
     assert [row["x"] for row in site.rows()] == [7, 7]
+
+
+def test_final_rows_stay_when_the_emptied_topic_loses_records(site):
+    site.create(retention="forever")
+    send(site, 1, 8, 8)
+    site.refresh(DAILY, each="day")
+    site.admin.delete_records(site.t, 0, 1)
+    run_operation(site.admin, partial(store_floors, [site.t]))  # as `--afresh` does, for a view that is stopped
+    run_operation(site.admin, partial(delete_records, site.t, 0, 2, VOID))
+    send(site, 7, 20, 8, 0)
+    for start in (2, 3):
+        site.admin.delete_records(site.t, 0, start)
+        site.refresh(DAILY, each="day")
+        assert [row["x"] for row in site.rows()] == [2, 7]

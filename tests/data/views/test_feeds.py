@@ -103,18 +103,18 @@ def send(site):
     return send
 
 
-@pytest.mark.parametrize("kept", [None, Period(at(20))], ids=["plain", "keeping"])
-def test_zooming_out_copies_no_record_twice(site, send, open_copy, kept):
+@pytest.mark.parametrize("counts_late", [False, True])
+def test_zooming_out_copies_no_record_twice(site, send, open_copy, counts_late):
     site.create(partitions=2, retention="forever")
     send(1, 3, 5, 7, 0.5, 9, partition=0)
     send(2, 4, 6, 8, 4.5, partition=1)
     copy = open_copy()
-    copy.reach(7, kept=kept)
+    copy.reach(7, counts_late=counts_late)
     send(2.5, 10, partition=1)
-    copy.reach(4, kept=kept)
+    copy.reach(4, counts_late=counts_late)
     assert copy.numbers(4) == [4, 4.5, 5, 6, 7, 8, 9, 10]
     assert (copy.covers(4), copy.covers(2)) == (True, False)
-    copy.reach(None, kept=kept)
+    copy.reach(None, counts_late=counts_late)
     assert copy.numbers() == sorted(copy.added) == [0.5, 1, 2, 2.5, 3, 4, 4.5, 5, 6, 7, 8, 9, 10]
     assert copy.feed.starts == copy.feed.missing_ends == {0: 0, 1: 0}
 
@@ -228,7 +228,7 @@ def test_retention_during_the_extension_takes_only_the_deleted_records(site, sen
     copy.finish()
     assert (copy.numbers(), sorted(copy.added)) == (list(range(4, 10)), [0, *range(4, 10)])
     assert copy.feed.missing_ends == {0: 4}
-    assert at(3) < copy.feed.floor == copy.feed.copy_floor <= at(4)
+    assert at(3) < copy.feed.floor <= at(4)
 
 
 def test_an_extension_learns_what_the_topic_has_deleted_before_the_copy(site, send, open_copy):
@@ -239,7 +239,7 @@ def test_an_extension_learns_what_the_topic_has_deleted_before_the_copy(site, se
     site.admin.delete_records(site.t, 0, 4)
     copy.read()
     copy.reach(0)
-    assert at(3) < copy.feed.floor == copy.feed.copy_floor <= at(4)
+    assert at(3) < copy.feed.floor <= at(4)
 
 
 def test_an_earlier_period_has_only_the_newest_versions_of_its_rows(site, servers, open_copy):

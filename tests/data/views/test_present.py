@@ -13,7 +13,7 @@ from zbroker.data.archive.folders import TopicArchive
 from zbroker.data.queries.left_out import AHEAD_MAX_MS
 from zbroker.data.queries.session import open_archive
 from zbroker.data.views import periods
-from zbroker.data.views.schedule import ENDING_MS
+from zbroker.data.views.grid import ENDING_MS
 from zbroker.formats.times import now_ms
 from zbroker.shared.topics import DAY, HOUR
 
@@ -31,44 +31,48 @@ def set_clock(monkeypatch):
     return set_clock
 
 
-def test_the_present_period_keeps_its_deleted_records_until_a_minute_after_its_end(site, set_clock):
+def test_the_present_period_follows_a_deletion_until_a_minute_after_its_end(site, set_clock):
     site.create()
     site.send({"n": 1}, {"n": 2}, at=NOON)
     running = site.start(DAILY, each="day")
     running.settle()
-    site.admin.delete_records(site.t, 0, 2)
-    for clock, n, total in ((NOON, 4, 7), (MIDNIGHT + ENDING_MS - 1, 8, 15)):
+    site.admin.delete_records(site.t, 0, 1)
+    for clock, n, total in ((NOON, 4, 6), (MIDNIGHT + ENDING_MS - 1, 8, 14)):
         set_clock(clock)
         site.send({"n": n}, at=NOON)
         running.settle()
-        assert (totals(site), running.worker.troubles) == ([total], {})
+        assert totals(site) == [total]
+        assert running.worker.troubles[site.v].cause.endswith("count only the kept records")
     set_clock(MIDNIGHT + ENDING_MS)
     site.send({"n": 16}, at=NOON)
-    assert running.trouble(site.v).cause.startswith("ignored 1 late record")
-    assert totals(site) == [15]
-    kept = running.worker._feeds._feeds[site.t, ""].copy.rows(with_deleted=True)
-    assert len(running.worker._cache.connection.sql(kept)) == 3
+    running.until(lambda: "ignored 1 late record" in running.worker.troubles[site.v].cause)
+    assert totals(site) == [14]
 
 
-@pytest.mark.parametrize(("corrected_at", "total"), [(NOON, 3), (MIDNIGHT + HOUR, 1)])
-def test_a_mistyped_retention_loses_nothing_if_it_is_corrected_within_the_period(site, set_clock, corrected_at, total):
+@pytest.mark.parametrize("day", [0, 2], ids=["today", "ahead"])
+def test_a_restart_after_a_deletion_changes_no_row(site, monkeypatch, day):
+    monkeypatch.setattr(periods, "now_ms", lambda: TODAY + DAY - 1)
     site.create()
-    site.send({"n": 1}, at=NOON)
+    site.send({"n": 1}, {"n": 2}, at=TODAY + day * DAY)
     running = site.start(DAILY, each="day")
     running.settle()
-    site.admin.alter_topic(site.t, retention="2h")
-    assert "does not cover a whole day" in running.trouble(site.v).cause
-    site.send({"n": 2}, at=NOON)
-    feed = running.worker._feeds._feeds[site.t, ""]
-    running.until(lambda: feed.positions == {0: 2})
-    site.admin.delete_records(site.t, 0, 2)
-    running.until(lambda: feed.starts == {0: 2})
-    set_clock(corrected_at)
-    site.admin.alter_topic(site.t, retention="2d")
+    site.admin.delete_records(site.t, 0, 1)
+    site.send({"n": 4}, at=TODAY + day * DAY)
     running.settle()
-    assert totals(site) == [total]
-    assert ("before the view had counted them" in running.said) == (total == 1)
-    assert "only the kept records" not in running.said
+    assert totals(site) == [6]
+    running.worker.close()
+    site.refresh(DAILY, each="day")
+    assert totals(site) == [6]
+
+
+def test_a_machine_whose_clock_is_behind_changes_no_final_row(site, set_clock):
+    site.create()
+    site.send({"n": 1}, {"n": 2}, at=NOON - DAY)
+    site.refresh(DAILY, each="day")
+    site.admin.delete_records(site.t, 0, 1)
+    set_clock(NOON - TEN_YEARS)
+    site.refresh(DAILY, each="day")
+    assert totals(site) == [3]
 
 
 def test_after_a_restart_the_present_period_counts_the_kept_records_with_a_warning(site, set_clock):
@@ -86,11 +90,12 @@ def test_after_a_restart_the_present_period_counts_the_kept_records_with_a_warni
 
 
 @pytest.mark.parametrize("margin", [0, HOUR])
-def test_after_a_restart_the_present_period_loses_its_rows_with_its_last_record(site, set_clock, margin):
-    counts = DAILY.replace("sum(n)", "count(*)")
+@pytest.mark.parametrize("total", ["count(*)", "sum(n)"])
+def test_after_a_restart_the_present_period_loses_its_rows_with_its_last_record(site, set_clock, margin, total):
+    counts = DAILY.replace("sum(n)", total)
     site.create()
-    site.send({}, at=NOON - DAY)
-    site.send({}, {}, at=NOON)
+    site.send({"n": 1}, at=NOON - DAY)
+    site.send({"n": 1}, {"n": 1}, at=NOON)
     site.refresh(counts, each="day", margin=margin)
     site.admin.delete_records(site.t, 0, 3)
     assert "count only the kept records" in site.refresh(counts, each="day", margin=margin)
@@ -105,7 +110,7 @@ def test_a_view_that_shares_the_copy_follows_the_deletion(site, set_clock):
     site.admin.delete_records(site.t, 0, 1)
     site.send({"n": 4}, at=NOON)
     running.settle()
-    assert (totals(site), site.rows("U")) == ([7], site.query(DAILY))
+    assert (totals(site), site.rows("U")) == ([6], site.query(DAILY))
 
 
 def test_a_from_that_barely_covers_a_period_does_not_make_the_present_period_final(site, set_clock):

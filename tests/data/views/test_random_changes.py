@@ -95,7 +95,7 @@ class History:
     Attributes:
         floor: all records from this time on are still there.
         shown: by view, the rows that it had after the last turn.
-        live_counted, live_kept: how many records of the present day the worker has seen, and the topic still has.
+        live_kept: how many records of the present day the topic still has.
     """
 
     def __init__(self, seed, sent, worker, state):
@@ -107,7 +107,7 @@ class History:
         self.floor = 0
         self.shown = dict.fromkeys(VIEWS, ())
         self.final_rows = 0
-        self.live_counted = self.live_kept = 0
+        self.live_kept = 0
         self._turn = 0
         self._ends = []
 
@@ -150,7 +150,6 @@ class History:
         self._turn += 1
 
     def start_worker(self):
-        self.live_counted = self.live_kept
         self.worker.start()
 
     def send_reading(self, at):
@@ -177,7 +176,6 @@ class History:
         dice = self.dice
         if self._turn == 0 or dice.random() < 0.5:  # a restart may find the present day without any record
             self.sent.send("live", "d0", {"x": 1})
-            self.live_counted += 1
             self.live_kept += 1
         self.sent.send("journal", dice.choice(DEVICES), {"x": 1}, now() + dice.choice([300, 400, 3650]) * DAY)
         for _ in range(4):
@@ -246,8 +244,8 @@ class History:
                 if view == "by_hall":
                     create_table(database, view, rows)
         day = datetime.now(ZoneInfo(NOON_ZONE)).date().isoformat()
-        for view, count in (("today", self.live_counted), ("last_day", self.live_kept)):
-            self.worker.expect(view, [{"day": day, "n": count}] if count else [])
+        for view in PRESENT_VIEWS:
+            self.worker.expect(view, [{"day": day, "n": self.live_kept}] if self.live_kept else [])
 
 
 def keys_of(servers, view):

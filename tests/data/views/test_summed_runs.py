@@ -116,36 +116,29 @@ def test_a_period_that_is_over_keeps_a_deleted_record_of_a_clock_that_was_ahead(
     assert [row["x"] for row in site.rows()] == [3]
 
 
-@pytest.mark.parametrize("days_until_deletion", [0, 1], ids=["present", "over"])
-def test_a_late_record_takes_no_deleted_record_of_a_clock_that_was_ahead_from_its_period(
-    site, clock, days_until_deletion
+@pytest.mark.parametrize("is_restarted", [False, True])
+@pytest.mark.parametrize(("days_until_deletion", "total"), [(0, 6), (1, 3)], ids=["present", "over"])
+def test_a_period_that_is_over_is_final_once_it_loses_a_record_of_a_clock_that_was_ahead(
+    site, clock, days_until_deletion, total, is_restarted
 ):
     stamped = NOON + 3 * DAY
     clock[0] = stamped + days_until_deletion * DAY
+    sql = "select _timestamp::date as day, sum(x) as x from T group by all"
     site.create(retention="forever")
     site.send({"x": 1}, {"x": 2}, at=stamped)
-    running = site.start("select _timestamp::date as day, sum(x) as x from T group by all", each="day")
+    running = site.start(sql, each="day")
     running.settle()
     site.admin.delete_records(site.t, 0, 1)
     catch_up(site, running)
+    if is_restarted:
+        running.worker.close()
+        running = site.start(sql, each="day")
     clock[0] += DAY
     site.send({"x": 4}, at=stamped)
+    site.send({"x": 50}, at=stamped - DAY)
     catch_up(site, running)
-    assert ([row["x"] for row in site.rows()], running.worker.troubles) == ([7], {})
-
-
-def test_the_copy_frees_a_deleted_record_of_a_clock_that_was_ahead_once_the_floor_passes_it(site, clock):
-    clock[0] += 3 * DAY
-    site.create(retention="forever")
-    site.send({"x": 1}, at=clock[0] - DAY)
-    running = site.start("select _timestamp::date as day, sum(x) as x from T group by all", each="day")
-    running.settle()
-    site.admin.delete_records(site.t, 0, 1)
-    feed = running.worker._feeds._feeds[site.t, ""]
-    for floor, count in ((feed.floor, 1), (clock[0] - DAY + 1, 0)):
-        feed.floor = floor  # the node's clock cannot be moved
-        catch_up(site, running)
-        assert (len(feed.copy._parts()), [row["x"] for row in site.rows()]) == (count, [1])
+    assert sorted(row["x"] for row in site.rows()) == [total, 50]
+    assert ("ignored 1 late record" in str(running.worker.troubles)) == (total == 3)
 
 
 def test_a_record_that_is_years_ahead_keeps_no_deleted_file_in_the_copy(site, clock):
@@ -156,7 +149,7 @@ def test_a_record_that_is_years_ahead_keeps_no_deleted_file_in_the_copy(site, cl
     running.settle()
     copy = running.worker._feeds._feeds[site.t, ""].copy
     assert len(copy._parts()) == 1
-    rows = site.rows()
+    rows = [row for row in site.rows() if row["x"] == 1]
     site.admin.delete_records(site.t, 0, 2)
     catch_up(site, running)
     assert (copy._parts(), site.rows()) == ([], rows)

@@ -20,10 +20,12 @@ from zbroker.client.loads import group_of, loaded_rows
 from zbroker.client.logger import log
 from zbroker.client.partition_reader import NamedPartition
 from zbroker.client.partition_writer import PartitionWriter
-from zbroker.errors import InvalidRequest, NotReady, TopicChanged, UnknownTopic, ZBrokerError
+from zbroker.client.periods import ALWAYS
+from zbroker.errors import InvalidRequest, NotReady, TopicChanged, UnknownTopic, UnsupportedVersion, ZBrokerError
 from zbroker.protocol import messages
 from zbroker.protocol.batch import HEADER_SIZE, encode_batch
 from zbroker.protocol.erasures import make_erasure, once_digest
+from zbroker.protocol.features import REOPEN_LEVEL
 from zbroker.protocol.loaded_history import ERASING
 from zbroker.shared.column_files import remove_own_erased
 from zbroker.shared.refused_topics import refused_topic
@@ -56,15 +58,27 @@ class SetAside(NamedTuple):
 
 async def erase_records(name: str, selection: Selection) -> None:
     """See `Admin.erase_records`."""
+    if selection.period == ALWAYS:
+        selection = selection._replace(reopens=await can_reopen())
     topic = await check(name, selection)
     for one in await erase(topic, selection):
         if one.obstacle:
             log.warning("nothing was erased in %s, which has failed records: %s", one.topic.name, one.obstacle)
 
 
+async def can_reopen() -> bool:
+    """Returns whether the cluster can store `Erasure.reopens`."""
+    return (await ask(messages.Status(), messages.StatusReply)).cluster_feature_level >= REOPEN_LEVEL
+
+
 async def check(name: str, selection: Selection) -> messages.Topic:
     """Returns a topic, or raises the error with which its erasure would be refused. Changes nothing."""
     _, topic = await find_topic(name, "manage")
+    if selection.reopens and not await can_reopen():  # an older node would drop the field without a word
+        raise UnsupportedVersion(
+            "final rows cannot be reopened yet; upgrade all nodes, and run `zbroker cluster finish-upgrade`",
+            level=REOPEN_LEVEL,
+        )
     if not is_made(topic, selection):
         await _validate(topic, selection)
         if selection.once is not None and (await _has_loaded(topic, selection.once, reads_labels=False)):
@@ -104,7 +118,8 @@ async def erase(checked: messages.Topic, selection: Selection) -> list[SetAside]
             await compact_topic(topic.name)
     for one in set_aside:  # after the tombstones, which the user may have no right to write
         if not one.obstacle:
-            await _commit_and_clean(one.topic, selection._replace(once=None).erasure(new_request_id(), one.ends))
+            plain = selection._replace(once=None, reopens=False)
+            await _commit_and_clean(one.topic, plain.erasure(new_request_id(), one.ends))
     await _commit_and_clean(topic, selection.erasure(new_request_id(), ends))
     await send_all([AdminRequest(messages.Metadata(topics=[]), attempts=1, delay=ANNOUNCING_S)])  # for the delay alone
     return set_aside
@@ -144,7 +159,7 @@ async def compact_topic(name: str, erasure_id: str = "") -> None:
 
 
 async def _validate(topic: messages.Topic, selection: Selection) -> None:
-    erasure = make_erasure(new_request_id(), [(0, -1)] * len(topic.partitions), *selection)
+    erasure = make_erasure(new_request_id(), [(0, -1)] * len(topic.partitions), *selection[:4])
     request = messages.EraseRecords(name=topic.name, topic_id=topic.topic_id, erasure=erasure, validate_only=True)
     await ask(request, messages.EraseRecordsReply)
 

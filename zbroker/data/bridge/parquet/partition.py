@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import time
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from math import inf
@@ -39,6 +39,7 @@ from zbroker.data.archive.folders import TopicArchive, is_archive
 from zbroker.data.archive.later_erasures import check_with_leader
 from zbroker.data.archive.log_reader import LogReader, append_time_at
 from zbroker.data.archive.store import Store
+from zbroker.data.archive.void_rows import VoidRows, find_void_keys, last_compaction
 from zbroker.data.bridge.endpoint import BridgeRun, HeldBack, NeedsRepair, Stopped
 from zbroker.data.bridge.outbound.resuming import describe_loss, find_open_topic, resume
 from zbroker.data.bridge.outbound.topic_reader import report_deleted
@@ -46,6 +47,7 @@ from zbroker.data.bridge.parquet.erasing import erase_files
 from zbroker.data.bridge.parquet.schedule import Limits, bytes_behind
 from zbroker.errors import UnknownGroup
 from zbroker.formats.times import now_ms
+from zbroker.protocol.erasures import Rule, last_erasure_id
 from zbroker.protocol.messages import Topic
 from zbroker.protocol.unreadable import VOID, describe_unreadable
 from zbroker.shared.schemas.foreign_values import ADVICE
@@ -124,6 +126,8 @@ class PartitionArchiver:
         self._erasing: Iterator[None] | None = None
         self._erased_for: object = None
         """The topic's erasures and the archive's end, when erased rows were last looked for."""
+        self._wanted_end = 0
+        """The records below this offset are due, since a view's void rows can go only once they are in the files."""
         self._warnings: set[str] = set()
         self._verifying_job = BridgeRun(job.settings, job.say, self._warn_once)
         """Each verification would repeat the warning about a log that has lost records."""
@@ -138,7 +142,7 @@ class PartitionArchiver:
         self._grown += max(0, (part.size or 0) - self._log_size)
         self._log_size = part.size or 0
         is_full = max(self._grown, bytes_behind(part, self.offset)) >= limits.file_bytes
-        return is_full or time.monotonic() >= self._since + limits.every_s
+        return is_full or self.offset < self._wanted_end or time.monotonic() >= self._since + limits.every_s
 
     def write_file(self, end: int | None = None) -> bool:
         """Writes the next file, if there are records. Returns False if another file has to follow at once.
@@ -177,7 +181,7 @@ class PartitionArchiver:
         """Removes erased rows from the files until a monotonic time. Returns False if more has to follow at once."""
         if self._erasing is None:
             # Another bridge may add a file that it has read before an erasure, so the offset counts too.
-            if not marks_of(topic) or self._erased_for == (topic.topic_id, marks_of(topic), self.offset):
+            if not topic.erasures or self._erased_for == self._erasing_state(topic):
                 return True
             self._erasing = self._erase_files()
         try:
@@ -189,7 +193,10 @@ class PartitionArchiver:
             self._erasing = self._erased_for = None
             raise
         self._erasing = None
-        return self._erased_for == (topic.topic_id, marks_of(topic), self.offset)
+        return self._erased_for == self._erasing_state(topic)
+
+    def _erasing_state(self, topic: Topic) -> object:
+        return topic.topic_id, last_erasure_id(topic.erasures), self.offset
 
     def _erase_files(self) -> Iterator[None]:
         topic_id, offset = self.topic.topic_id, self.offset
@@ -197,18 +204,35 @@ class PartitionArchiver:
         history, continuation = planned.history, planned.continuation
         if topic_id == self.topic.topic_id:  # the offset may have passed erased records, which get no file
             self.offset = max(offset or 0, planned.first)
-        self._erased_for = (history.topic.topic_id, marks_of(history.topic), self.offset)
+        self._erased_for = self._erasing_state(history.topic)
         if not planned.files:
             self._archive.delete_unclaimed_drafts(history.partition)
         else:
             present = continuation.generation_up_to(continuation.covered, history.lineage)
             erased = ErasedRows(self._archive, history.topic, planned.files, present)
             yield from erase_files(self._job, self._archive, planned.files, erased)
+            if (void := self._find_void_rows(history, planned.files, present)) is not None:
+                yield from erase_files(self._job, self._archive, planned.files, void)
         # An earlier topic of this name may have had more partitions, which no bridge owns now.
         for number, found in self._archive.partitions().items() if history.partition == 0 else ():
             if number >= len(history.topic.partitions):
                 erased = ErasedRows(self._archive, history.topic, found, None)
                 yield from erase_files(self._job, self._archive, found, erased)
+
+    def _find_void_rows(
+        self, history: PartitionHistory, found: Sequence[DataFile], present: Generation | None
+    ) -> VoidRows | None:
+        """Returns the rows that a view has made void, once the files have all records up to its last compaction."""
+        topic, number = history.topic, history.partition
+        if (compaction := last_compaction(topic)) is None:
+            return None
+        self._wanted_end = min(Rule(compaction, number).end, history.end)
+        void = VoidRows(self._archive, topic, compaction, found, present)
+        if (self.offset or 0) < self._wanted_end or not void.unfinished:
+            return None
+        reader = LogReader(self._admin, topic, number, history.start, lambda _damaged: None)
+        void.keys = find_void_keys(reader.pieces(history.end))
+        return void
 
     def report_lost(self, waiting: Waiting, *, is_replaced: bool) -> None:
         """Warns about the offsets that were waiting in an earlier topic of this name, unless they have survived."""

@@ -1,0 +1,100 @@
+"""Decides which periods of a view with `--each` are final. Pure. `docs/internals/views.md` has the invariants.
+
+| a period | is | its rows |
+|---|---|---|
+| is over, and may have lost a record; or begins before `--from` | final | stay as they are |
+| is final, and an erasure has reopened some of its rows | reopened | stay, but for those, which follow the topic |
+| is any other | open | equal the query over the records that the topic has |
+
+The answer rests on what the topic reports, on what the view has stored, and on the time. It never rests on what a
+worker remembers, so a restart changes nothing. `Schedule` makes a period due only if this module lets its rows change.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from zbroker.client.periods import EARLIEST, Period
+from zbroker.data.views.covered_rows import Cover
+from zbroker.data.views.early_records import Early, joined, without_lost
+from zbroker.data.views.final_rows import FinalRows, Input
+from zbroker.data.views.grid import Grid, intersect, widened
+from zbroker.data.views.readers import join_periods
+
+
+class Finality(NamedTuple):
+    """The state of a view's periods at one time.
+
+    Attributes:
+        floor: a period that sees an earlier timestamp is final.
+        final: the times of all final rows, in their order.
+        shrunk: the timestamps that periods see which are not over, and of which records may have been deleted.
+        reopened: the erasures whose covered rows follow the topic although they are final.
+        lost_until: the inputs have lost no record from this time on, apart from those in `early`.
+        early: see `FinalRows`.
+        ahead_from: no period that is over sees a timestamp from this time on.
+    """
+
+    grid: Grid
+    floor: int = EARLIEST
+    final: Sequence[Period] = ()
+    shrunk: Sequence[Period] = ()
+    reopened: Sequence[Cover] = ()
+    lost_until: int = EARLIEST
+    early: tuple[Early, ...] = ()
+    ahead_from: int = EARLIEST
+
+    @property
+    def open_from(self) -> int:
+        """Where the first period begins that is not final."""
+        return self.final[0].until if self.final and self.final[0].since == EARLIEST else EARLIEST
+
+    def is_final(self, row_time: int) -> bool:
+        """Returns whether the period with a time is final."""
+        return any(row_time in times for times in self.final)
+
+    def is_reopened(self, rows: Period) -> bool:
+        """Returns whether an erasure has reopened any row of some times."""
+        return any(intersect(cover.times, rows) for cover in self.reopened)
+
+    def takes_back(self, before: Finality) -> bool:
+        """Returns whether a period that was final is open again, as after the machine's clock was corrected."""
+        return not all(any(times & one == one for times in self.final) for one in before.final)
+
+    def lost_ahead(self) -> list[Period]:
+        """Returns the timestamps of `early` that have lost records before their periods were over."""
+        lost = (one.lost(self.lost_until) & Period(self.ahead_from) for one in self.early)
+        return join_periods(lost)
+
+    def early_after_recount(self) -> list[Early]:
+        """Returns `early` without `lost_ahead`. Once those rows lack the lost records, no record is left to keep."""
+        return without_lost(self.early, self.lost_until, self.ahead_from)
+
+
+def decide(
+    grid: Grid, inputs: Sequence[Input], stored: FinalRows, now: int, since: int = EARLIEST,
+    measured: Sequence[Early] = (), reopened: Sequence[Cover] = (),
+) -> Finality:  # fmt: skip
+    """Returns the state of a view's periods at a time.
+
+    Args:
+        inputs: the topics that `--each` splits.
+        since: where `--from` begins.
+        measured: the early records that the view has counted, and may not have stored yet.
+        reopened: from `open_covers`.
+    """
+    present = grid.present(now)
+    lost_until = stored.lost_until(inputs)
+    early = joined((*stored.early, *measured), lost_until)
+    lost = [one.lost(lost_until) for one in early] if lost_until > EARLIEST else []
+    floor = max(since, min(lost_until, present.since))
+    over = Period(until=present.since + grid.margin)
+    final = [grid.rows_seeing(one) & over for one in lost if one.since < min(one.until, over.until + grid.margin)]
+    if floor > EARLIEST:
+        period = grid.period_at(floor + grid.margin)
+        final.append(Period(until=period.until if widened(period, grid.margin).since < floor else period.since))
+    if lost_until > present.until:  # the machine's clock is behind that of the nodes
+        final.append(grid.rows_seeing(Period(until=lost_until)) & Period(present.until - grid.margin))
+    shrunk = join_periods(one & Period(present.since) for one in (Period(until=lost_until), *lost))
+    return Finality(grid, floor, join_periods(final), shrunk, reopened, lost_until, early, over.until + grid.margin)

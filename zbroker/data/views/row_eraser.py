@@ -1,0 +1,151 @@
+"""Deletes the rows that erasures cover, and writes the final rows that they have reopened. `covered_rows` decides."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+
+from zbroker.client.admin.batch_client import BatchClient
+from zbroker.client.admin.partition_history import PartitionHistory
+from zbroker.client.periods import EARLIEST, LATEST, Period
+from zbroker.client.records import Record
+from zbroker.data.archive.log_reader import LogReader
+from zbroker.data.views.covered_rows import (
+    Cover,
+    Reach,
+    Row,
+    cover_of,
+    new_erasures,
+    reach_of,
+    read_row,
+    reopened_changes,
+)
+from zbroker.data.views.feed import Feed
+from zbroker.data.views.final_rows import FinalRows
+from zbroker.data.views.live_query import LiveQuery
+from zbroker.data.views.output import Output
+from zbroker.data.views.periods import Periods
+from zbroker.data.views.progress import Progress
+from zbroker.data.views.readers import join_periods
+from zbroker.data.views.result import Rows
+from zbroker.formats.row_versions import ERASED_HEADER
+from zbroker.protocol.erasures import Rule
+from zbroker.protocol.messages import Erasure, Topic
+
+
+class RowEraser:
+    """The erasures of one view's inputs, as far as its rows are concerned."""
+
+    def __init__(self, client: BatchClient, query: LiveQuery, periods: Periods, progress: Progress) -> None:
+        self._client = client
+        self._query = query
+        self._periods = periods
+        self._progress = progress
+
+    def erase(self, output: Output, feed: Feed, unfollowed: Sequence[Erasure], stored: FinalRows, column: str) -> bool:
+        """Deletes the rows that an input's new erasures cover. Returns whether other final rows count erased records.
+
+        The turn's first commit stores that this is done, before any row is written. So no later row is ever deleted.
+
+        Args:
+            stored: what that commit will store.
+            column: see `FinalRows.keyed_by`.
+        """
+        periods = self._periods
+        finality = periods.finality
+        covers = self._new_covers(output, feed, stored)
+        if not (covers or unfollowed):
+            return False
+        if feed in periods.split_feeds:
+            reaches = [reach_of(one, finality.grid) for one in unfollowed]
+        elif periods.calendar is None:
+            reaches = [reach_of(one, None) for one in unfollowed]
+            column, stored = self._query.key_column([feed.topic.name]), FinalRows(first_offset=0, keyed_from=0)
+        else:
+            reaches = [Reach()]
+        if unfollowed and feed.topic.settings["cleanup"] != "delete":
+            output.mark_deletions_since(self._find_beginning(feed.topic, unfollowed))
+        deleted = []
+        has_others = False
+        times = [*(one.times for one in covers), *(one.times for one in reaches)]
+        for row in _rows_in(output, times, stored, column):
+            if any(cover.has(row) for cover in covers):
+                deleted.append((row.name, row.time, None))
+            elif not any(reach.has(row) for reach in reaches):
+                continue
+            elif any(cover.has(row) for cover in finality.reopened):
+                periods.schedule.touch_row(row.time)
+            elif finality.is_final(row.time):
+                has_others = True
+                continue
+            output.doomed.add(row.name)
+        output.change(deleted)
+        return has_others
+
+    def write_reopened(self, output: Output, rows: Rows, periods: Sequence[Period], column: str) -> None:
+        """Makes the reopened rows of some final periods equal those of their last run."""
+        fresh = [read_row(*row, column) for row in output.take_fresh(periods)]
+        chosen = join_periods(periods)
+        span = Period(chosen[0].since, chosen[-1].until)  # one read for all
+        shown = _rows_in(output, [span], self._progress.final_rows, column)
+        own = [row for row in shown if any(row.time in one for one in chosen)]
+        covers = self._periods.finality.reopened
+        output.change(reopened_changes(own, fresh, covers, is_numbered=rows.is_numbered), rows)
+
+    def _new_covers(self, output: Output, feed: Feed, stored: FinalRows) -> list[Cover]:
+        if self._periods.split_feeds != [feed] or not any(output.end_offsets()):
+            return []
+        erasures, are_rows_older = new_erasures(feed, output.topic, self._progress.final_rows)
+        covers = list(filter(None, (cover_of(one, self._periods.finality.grid, stored) for one in erasures)))
+        if are_rows_older:
+            return covers
+        return [one._replace(written_before=self._find_unmixed_until(feed.topic, one.erasure)) for one in covers]
+
+    def _find_unmixed_until(self, topic: Topic, erasure: Erasure) -> int:
+        """Returns a time before which no row was written with a record that came after an erasure."""
+        progress = self._progress
+        times = []
+        for number in range(len(topic.partitions)):
+            end = Rule(erasure, number).end
+            is_unread = progress.committed.get((topic.name, topic.topic_id, number), LATEST) <= end
+            committed_at = progress.note.refreshed_at + 1 if progress.note and is_unread else EARLIEST
+            times.append(max(self._find_arrival(topic, number, end), committed_at))
+        return min(times)
+
+    def _find_arrival(self, topic: Topic, number: int, first: int) -> int:
+        """Returns when the first record from an offset on arrived: `LATEST` without one, `EARLIEST` if it is gone."""
+        history = PartitionHistory(self._client, topic, number)
+        later = (history.record_at(offset) for offset in range(first, history.end))  # markers have offsets too
+        found = next((one for one in later if isinstance(one, Record) or one in ("deleted", "unreadable")), None)
+        return LATEST if found is None else (isinstance(found, Record) and found.arrival) or EARLIEST
+
+    def _find_beginning(self, topic: Topic, erasures: Sequence[Erasure]) -> int:
+        """Returns when a compacted input got the first tombstone for some erasures; `LATEST` if it has none.
+
+        Tombstones come before their erasure, so the view may have deleted rows for them already.
+        """
+        times = [LATEST]
+        followed = topic.erasures[: len(topic.erasures) - len(erasures)]
+        for number in range(len(topic.partitions)):
+            for erasure in erasures:
+                if not erasure.is_compaction and erasure.ends:
+                    arrival = self._find_arrival(topic, number, Rule(erasure, number).end)
+                    times.append(LATEST if arrival == EARLIEST else arrival)
+            if erasures[-1].is_compaction:  # the input is a view, and has marked them
+                first = max(Rule(followed[-1], number).end if followed else 0, self._log_start(topic, number))
+                pieces = LogReader(self._client, topic, number, first, lambda _: None).pieces(
+                    Rule(erasures[-1], number).end
+                )
+                marked = (one for piece in pieces for one in piece if (ERASED_HEADER, b"") in one.headers)
+                times.append(next((one.arrival or LATEST for one in marked), LATEST))
+        return min(times)
+
+    def _log_start(self, topic: Topic, number: int) -> int:
+        return PartitionHistory(self._client, topic, number).start
+
+
+def _rows_in(output: Output, periods: Iterable[Period], stored: FinalRows, column: str) -> Iterator[Row]:
+    for row_time, value, record in output.rows_in(periods):
+        name = (record.key or b"").decode(errors="replace")
+        keyed_by = column if record.offset >= stored.keyed_from else ""
+        is_own = record.offset >= stored.first_offset
+        yield read_row(name, row_time, value, keyed_by, is_own=is_own, written_at=record.arrival or LATEST - 1)
