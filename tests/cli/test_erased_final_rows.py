@@ -8,7 +8,7 @@ import subprocess
 import sys
 
 import pytest
-from cli.test_erase import Topic
+from support.loading import Topic
 from click.testing import CliRunner
 from support.patience import PATIENCE
 
