@@ -13,14 +13,16 @@ worker remembers, so a restart changes nothing. `Schedule` makes a period due on
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from zbroker.client.periods import EARLIEST, Period
-from zbroker.data.views.covered_rows import Cover
+from zbroker.data.views.covered_rows import Cover, Reach, Row
 from zbroker.data.views.early_records import Early, joined, without_lost
 from zbroker.data.views.final_rows import FinalRows, Input
 from zbroker.data.views.grid import Grid, intersect, widened
 from zbroker.data.views.readers import join_periods
+
+Fate = Literal["deleted", "computed", "kept"]
 
 
 class Finality(NamedTuple):
@@ -67,9 +69,20 @@ class Finality(NamedTuple):
         lost = (one.lost(self.lost_until) & Period(self.ahead_from) for one in self.early)
         return join_periods(lost)
 
-    def early_after_recount(self) -> list[Early]:
-        """Returns `early` without `lost_ahead`. Once those rows lack the lost records, no record is left to keep."""
-        return without_lost(self.early, self.lost_until, self.ahead_from)
+    def forget_lost_ahead(self, early: tuple[Early, ...]) -> tuple[tuple[Early, ...], list[Period]]:
+        """Returns early records without `lost_ahead`, and those timestamps, whose other records have to be added again.
+
+        Once the rows lack the lost records, those records are no reason to make their periods final.
+        """
+        return tuple(without_lost(early, self.lost_until, self.ahead_from)), self._replace(early=early).lost_ahead()
+
+    def fate_of(self, row: Row, covers: Sequence[Cover], reaches: Sequence[Reach]) -> Fate | None:
+        """Returns what new erasures do to a row; None if it counts none of their records."""
+        if any(cover.has(row) for cover in covers):
+            return "deleted"
+        if not any(reach.has(row) for reach in reaches):
+            return None
+        return "kept" if self.is_final(row.time) and not any(cover.has(row) for cover in self.reopened) else "computed"
 
 
 def decide(

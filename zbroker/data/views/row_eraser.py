@@ -68,16 +68,14 @@ class RowEraser:
         has_others = False
         times = [*(one.times for one in covers), *(one.times for one in reaches)]
         for row in _rows_in(output, times, stored, column):
-            if any(cover.has(row) for cover in covers):
+            fate = finality.fate_of(row, covers, reaches)
+            has_others |= fate == "kept"
+            if fate == "deleted":
                 deleted.append((row.name, row.time, None))
-            elif not any(reach.has(row) for reach in reaches):
-                continue
-            elif any(cover.has(row) for cover in finality.reopened):
+            elif fate == "computed" and finality.is_final(row.time):  # its period may have no record left
                 periods.schedule.touch_row(row.time)
-            elif finality.is_final(row.time):
-                has_others = True
-                continue
-            output.doomed.add(row.name)
+            if fate in ("deleted", "computed"):
+                output.doomed.add(row.name)
         output.change(deleted)
         return has_others
 

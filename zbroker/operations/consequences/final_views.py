@@ -225,6 +225,8 @@ async def _count(
     )
     reach = reach_of(erasure, finality.grid) if is_split else Reach()
     cover = cover_of(erasure, finality.grid, stored) if is_split and stored.splits_only(topic) else None
+    if not erasure.reopens:  # it closes the rows that it reaches
+        finality = finality._replace(reopened=())
     times = reach.times & Period(until=finality.final[-1].until if finality.final else EARLIEST)
     if times.since >= times.until:
         return
@@ -237,10 +239,9 @@ async def _count(
             if record.value is None or time not in times or not finality.is_final(time):
                 continue
             row = _read_row(stored, offset, time, record.value, cover)
-            if cover is not None and cover.has(row):
-                is_deleted[record.key] = True
-            elif reach.has(row) and not (erasure.reopens and any(one.has(row) for one in finality.reopened)):
-                is_deleted[record.key] = False
+            fate = finality.fate_of(row, [cover] if cover else [], [reach])
+            if fate in ("deleted", "kept"):
+                is_deleted[record.key] = fate == "deleted"
             if row.key is not None and record.key in is_deleted:
                 found.keys.add(row.key)
 
