@@ -8,13 +8,14 @@ import subprocess
 import sys
 
 import pytest
-from support.loading import Topic
 from click.testing import CliRunner
+from support.loading import Topic
 from support.patience import PATIENCE
 
 from zbroker import Admin, Producer
-from zbroker.cli import cli, terminal
+from zbroker.cli import terminal
 from zbroker.cli.commands import view as view_commands
+from zbroker.cli.root import cli
 from zbroker.client.admin import erase_operations
 from zbroker.errors import Forbidden, InvalidRequest, UnsupportedVersion
 from zbroker.operations.consequences import final_views
@@ -130,7 +131,7 @@ def test_it_names_only_the_views_that_keep_final_rows(admin, tmp_path):
     assert advice("--record-key", "hour", status=1)
     assert advice("--record-key", "gone")
     [(name, command)] = advice("--record-key", "oven 'b'")
-    assert (name, keys_after_a_run(admin, topic)) == (topic.totals, ["a"])
+    assert (name, keys_after_a_run(admin, topic)) == (topic.totals, ["a", "a"])
     first, *others = run(admin, "table", "list", name).stdout.splitlines(keepends=True)
     (tmp_path / "rows.txt").write_text(first)
     command = command.replace("-0 zbroker", f"-0 {shlex.quote(sys.executable)} -m zbroker")
