@@ -81,6 +81,11 @@ def compaction_id(erasure: Erasure) -> str:
     return f"follows-{short_digest(msgspec.json.encode(erasure.id))}"
 
 
+def is_views_compaction(erasure: Erasure) -> bool:
+    """Returns whether a view has had its topic compacted, since it has followed an erasure of an input."""
+    return erasure.is_compaction and erasure.id.startswith("follows-")
+
+
 def applied_by_view(source: Sequence[Erasure], own: Sequence[Erasure]) -> str:
     """Returns the id of an input's last erasure that a view has applied, given those of the view's topic."""
     if not (source and own) or own[-1].id == compaction_id(source[-1]):

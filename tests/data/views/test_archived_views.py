@@ -8,6 +8,7 @@ from data.views.test_reopened_rows import DAILY, FIRST, correct, expire
 from support.archives import Archive
 from support.patience import PATIENCE
 
+from zbroker.client.admin import erase_operations
 from zbroker.client.admin.partition_history import find_topic
 from zbroker.shared.topics import DAY
 from zbroker.testing.nodes import wait_for
@@ -72,8 +73,6 @@ def test_corrected_rows_stay_even_if_compaction_has_removed_the_tombstones(site,
 
 
 def test_a_row_goes_that_a_tables_tombstone_has_deleted_before_the_erasure_was_made(site, archived, monkeypatch):
-    from zbroker.client.admin import erase_operations
-
     site.create(cleanup="compact")
     send_and_refresh(site, SUMS, ("a", 1), ("b", 10))
     archived()

@@ -117,7 +117,7 @@ def test_a_period_that_is_over_keeps_a_deleted_record_of_a_clock_that_was_ahead(
 
 
 @pytest.mark.parametrize("is_restarted", [False, True])
-@pytest.mark.parametrize(("days_until_deletion", "total"), [(0, 6), (1, 3)], ids=["present", "over"])
+@pytest.mark.parametrize(("days_until_deletion", "total"), [(0, 4), (1, 3)], ids=["present", "over"])
 def test_a_period_that_is_over_is_final_once_it_loses_a_record_of_a_clock_that_was_ahead(
     site, clock, days_until_deletion, total, is_restarted
 ):
@@ -128,7 +128,7 @@ def test_a_period_that_is_over_is_final_once_it_loses_a_record_of_a_clock_that_w
     site.send({"x": 1}, {"x": 2}, at=stamped)
     running = site.start(sql, each="day")
     running.settle()
-    site.admin.delete_records(site.t, 0, 1)
+    site.admin.delete_records(site.t, 0, 2)
     catch_up(site, running)
     if is_restarted:
         running.worker.close()

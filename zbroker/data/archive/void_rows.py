@@ -17,23 +17,20 @@ from zbroker.client.records import Record
 from zbroker.data.archive.erased_rows import ErasedRows, Hit
 from zbroker.data.archive.files import DataFile, Generation
 from zbroker.data.archive.folders import TopicFiles
-from zbroker.formats.row_versions import VIEW_HEADER, void_below
+from zbroker.formats.row_versions import void_below
+from zbroker.protocol.copies import is_views_compaction
 from zbroker.protocol.messages import Erasure, Topic
 
 
 def last_compaction(topic: Topic) -> Erasure | None:
-    """Returns the last request to compact a topic. A view makes one after each erasure that it has followed."""
-    return next((one for one in reversed(topic.erasures) if one.is_compaction), None)
+    """Returns the compaction with which a view has followed its last erasure; None for any other topic."""
+    return next(filter(is_views_compaction, reversed(topic.erasures)), None)
 
 
 def find_void_keys(pieces: Iterable[Sequence[Record]]) -> dict[bytes, int]:
-    """Returns, by key, the offset below which a log's records are void. It reads no further than it knows of a view."""
+    """Returns, by key, the offset below which a log's records are void."""
     found: dict[bytes, int] = {}
-    is_view = False
-    for records in filter(None, pieces):
-        is_view = is_view or any(VIEW_HEADER in dict(record.headers) for record in records)
-        if not is_view and any(record.value is not None for record in records):
-            break
+    for records in pieces:
         for record in records:
             if record.key is not None and (below := void_below(record)):
                 found[record.key] = max(below, found.get(record.key, 0))

@@ -28,8 +28,11 @@ from zbroker.data.views.progress import Progress
 from zbroker.data.views.readers import join_periods
 from zbroker.data.views.result import Rows
 from zbroker.formats.row_versions import ERASED_HEADER
+from zbroker.protocol.copies import is_views_compaction
 from zbroker.protocol.erasures import Rule
 from zbroker.protocol.messages import Erasure, Topic
+
+_IS_ERASED = ERASED_HEADER, b""
 
 
 class RowEraser:
@@ -52,7 +55,11 @@ class RowEraser:
         """
         periods = self._periods
         finality = periods.finality
+        if not any(output.end_offsets()):
+            return False
         covers = self._new_covers(output, feed, stored)
+        # Another compaction only comes with an erasure, which says more.
+        unfollowed = [one for one in unfollowed if not one.is_compaction or is_views_compaction(one)]
         if not (covers or unfollowed):
             return False
         if feed in periods.split_feeds:
@@ -62,7 +69,9 @@ class RowEraser:
             column, stored = self._query.key_column([feed.topic.name]), FinalRows(first_offset=0, keyed_from=0)
         else:
             reaches = [Reach()]
-        if unfollowed and feed.topic.settings["cleanup"] != "delete":
+        # After an edit that adds an input, its old erasures have not caused the deletions.
+        has_read = any(topic == feed.topic.name for topic, _, _ in self._progress.committed)
+        if has_read and unfollowed and feed.topic.settings["cleanup"] != "delete":
             output.mark_deletions_since(self._find_beginning(feed.topic, unfollowed))
         deleted = []
         has_others = False
@@ -74,7 +83,7 @@ class RowEraser:
                 deleted.append((row.name, row.time, None))
             elif fate == "computed" and finality.is_final(row.time):  # its period may have no record left
                 periods.schedule.touch_row(row.time)
-            if fate in ("deleted", "computed"):
+            if fate == "deleted" or (fate == "computed" and has_read):
                 output.doomed.add(row.name)
         output.change(deleted)
         return has_others
@@ -90,7 +99,7 @@ class RowEraser:
         output.change(reopened_changes(own, fresh, covers, is_numbered=rows.is_numbered), rows)
 
     def _new_covers(self, output: Output, feed: Feed, stored: FinalRows) -> list[Cover]:
-        if self._periods.split_feeds != [feed] or not any(output.end_offsets()):
+        if self._periods.split_feeds != [feed]:
             return []
         erasures, are_rows_older = new_erasures(feed, output.topic, self._progress.final_rows)
         covers = list(filter(None, (cover_of(one, self._periods.finality.grid, stored) for one in erasures)))
@@ -122,23 +131,18 @@ class RowEraser:
         Tombstones come before their erasure, so the view may have deleted rows for them already.
         """
         times = [LATEST]
-        followed = topic.erasures[: len(topic.erasures) - len(erasures)]
+        earlier = topic.erasures[: topic.erasures.index(erasures[0])]
         for number in range(len(topic.partitions)):
-            for erasure in erasures:
-                if not erasure.is_compaction and erasure.ends:
-                    arrival = self._find_arrival(topic, number, Rule(erasure, number).end)
-                    times.append(LATEST if arrival == EARLIEST else arrival)
-            if erasures[-1].is_compaction:  # the input is a view, and has marked them
-                first = max(Rule(followed[-1], number).end if followed else 0, self._log_start(topic, number))
-                pieces = LogReader(self._client, topic, number, first, lambda _: None).pieces(
-                    Rule(erasures[-1], number).end
-                )
-                marked = (one for piece in pieces for one in piece if (ERASED_HEADER, b"") in one.headers)
-                times.append(next((one.arrival or LATEST for one in marked), LATEST))
+            if first := next((one for one in erasures if one.ends and not one.is_compaction), None):
+                arrival = self._find_arrival(topic, number, Rule(first, number).end)
+                times.append(LATEST if arrival == EARLIEST else arrival)
+            if erasures[-1].is_compaction:  # the input is a view, and has marked its tombstones
+                start = PartitionHistory(self._client, topic, number).start
+                start = max(start, Rule(earlier[-1], number).end if earlier else 0)
+                reader = LogReader(self._client, topic, number, start, lambda _damaged: None)
+                records = (one for piece in reader.pieces(Rule(erasures[-1], number).end) for one in piece)
+                times.append(next((one.arrival or LATEST for one in records if _IS_ERASED in one.headers), LATEST))
         return min(times)
-
-    def _log_start(self, topic: Topic, number: int) -> int:
-        return PartitionHistory(self._client, topic, number).start
 
 
 def _rows_in(output: Output, periods: Iterable[Period], stored: FinalRows, column: str) -> Iterator[Row]:

@@ -115,13 +115,16 @@ async def find_erased_finals(topic: messages.Topic, erasure: messages.Erasure) -
     while more := {view.topic.topic_id for view in views if view.reads(reached)} - reached:
         reached |= more
     for view in views:
-        if view.note and view.note.definition.each and (view.reads(reached) or view.stored.splits_only(topic)):
+        may_lose = (erasure.reopens or erasure.is_whole_keys) and view.stored.splits_only(topic)
+        if view.note is None:  # the input was deleted, and is restored
+            found.uncounted += [view.topic.name] if may_lose else []
+        elif view.note.definition.each and (view.reads(reached) or may_lose):
             try:
                 await _count(view, topic, erasure, await _decide(view, cluster.topics), found)
             except ZBrokerError:
                 if view.stored.lost_until([await _find_input(topic)]) > EARLIEST:
                     found.keeping[view.topic.name] = False
-                    found.uncounted += [view.topic.name] if erasure.reopens and view.stored.splits_only(topic) else []
+                    found.uncounted += [view.topic.name] if may_lose else []
     return found
 
 
@@ -202,7 +205,7 @@ async def _decide(view: _View, topics: Sequence[messages.Topic]) -> Finality:
     definition, stored, now = view.note.definition, view.stored, now_ms()
     inputs = []
     for topic in topics:
-        is_read = any(one.topic == topic.name != view.topic.name for one in view.offsets)
+        is_read = stored.splits_only(topic) or any(one.topic == topic.name != view.topic.name for one in view.offsets)
         if is_read and not rules.is_whole(definition, rules.source_of(topic, is_archived=False)):
             inputs.append(one := await _find_input(topic))
             if stored.has_archive(topic):  # only the worker knows what the archive lacks
