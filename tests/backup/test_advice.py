@@ -104,9 +104,9 @@ def test_devices_log_in_after_the_loss_of_all_machines(key, monkeypatch):
         with Device(node.mqtt, "oven-1", login=login) as oven:
             oven.subscribe("plant/#")
             oven.wait_for("plant/heat", b"181")
-        assert "`zbroker backup` refuses to save this cluster there; give your nightly backup a new folder" in last
-        assert "give another folder" in zbroker("backup saved", status=1)
-        zbroker("backup saved-2")
+        assert "--take-over, and else give another folder" in zbroker("backup saved", status=1)
+        follow(last)
+        zbroker("backup saved")
 
 
 def test_the_steps_keep_new_records_and_stay_in_the_cluster_that_was_named(old, new):

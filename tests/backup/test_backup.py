@@ -501,7 +501,7 @@ def test_a_folder_of_another_cluster_is_left_alone(
 ) -> None:
     backup(source.servers, saved)
     before = (saved / "manifest.json").read_bytes()
-    with pytest.raises(BackupError, match=r"of cluster 'test'.*; give another folder"):
+    with pytest.raises(BackupError, match=r"of cluster 'test'.*; this cluster has no topic .* give another folder"):
         backup(target.servers, saved)
     assert (saved / "manifest.json").read_bytes() == before
     with pytest.raises(BackupError, match="is not a backup, and not empty"):

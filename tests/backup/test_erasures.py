@@ -108,7 +108,7 @@ def test_the_next_backup_lacks_the_erased_records_and_keeps_those_that_only_it_h
     saved.admin.delete_records(saved.topic, 0, 4)
     report = saved.back_up()
     assert (report.problems, report.damaged, saved.files_with_name()) == ([], [], [])
-    assert saved.manifest().format == manifest.FORMAT_WITH_ERASURES
+    assert saved.manifest().format == manifest.FORMAT_WITH_OLD_COPIES
     assert saved.restored(removed=True) == expected
     assert [record[3] for record in expected] == [b"a", b"b", b"c", b"later"] * 2
 

@@ -15,20 +15,20 @@ from zbroker.core.log.erasing.eraser import Eraser
 from zbroker.core.log.journal.journal import Journal
 from zbroker.core.log.log import Log
 from zbroker.core.log.packs.packer import Packer
-from zbroker.protocol.erasures import Rule
+from zbroker.protocol.erasures import NO_RULES, Rule, Rules
 
 SEEDS = 40
 
 
 def serve_what_is_stored(patch):
     """A replica that has not finished serves its files as they are."""
-    patch.setattr(Log, "erasures_from", lambda *_: ())
+    patch.setattr(Log, "erasures_from", lambda *_: NO_RULES)
 
 
 def erase_beyond_the_end(patch):
     """Later records are erased too, if they are in a segment that begins below the end."""
     real = Rule.erases
-    patch.setattr(Rule, "reaches", lambda *_: True)
+    patch.setattr(Rules, "end", 1 << 62)
     patch.setattr(Rule, "erases", lambda self, _offset, *rest: real(self, 0, *rest))
 
 

@@ -38,6 +38,7 @@ class RestoreCall(msgspec.Struct, frozen=True):
     users: bool
     replicas: int | None
     connection: dict[str, str]
+    undo_erasures: bool = False
 
     def command(self, name: str, *arguments: object, **options: object) -> str:
         """Returns any command for the same cluster."""
@@ -47,7 +48,7 @@ class RestoreCall(msgspec.Struct, frozen=True):
         """Returns the command of this restore, with some arguments changed."""
         call = replace(self, **changes)
         options = {"topic": list(call.topics), "removed": call.removed, "users": call.users, "replicas": call.replicas}
-        return call.command("restore", call.folder, **options)
+        return call.command("restore", call.folder, **options, undo_erasures=call.undo_erasures)
 
 
 def find_unwritten(client: BatchClient, servers: str | Sequence[str], topics: Sequence[messages.Topic]) -> list[str]:

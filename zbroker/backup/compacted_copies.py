@@ -158,7 +158,7 @@ class CompactedCopies:
         return [
             offset
             for key, offset in lacking.items()
-            if not any(offset < rule.end and rule.has_key(None if isinstance(key, int) else key) for rule in rules)
+            if not any(offset < rule.end for rule in rules.with_key(None if isinstance(key, int) else key))
         ]
 
 

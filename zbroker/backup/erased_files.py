@@ -20,11 +20,13 @@ from zbroker.backup.partition_copier import CHUNK, forced_end, next_folder
 from zbroker.client.admin import erase_operations
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.operations import ask
+from zbroker.client.network.request_size import split_list
 from zbroker.errors import BackupError, Forbidden, InvalidRequest
 from zbroker.protocol import messages
 from zbroker.protocol.batch import MAX_INT64, iter_batches
 from zbroker.protocol.erasures import (
-    Rule,
+    FOLLOWING_PREFIX,
+    Rules,
     carried_over,
     erase_in_batch,
     erase_in_chunk,
@@ -33,6 +35,7 @@ from zbroker.protocol.erasures import (
     last_erasure_id,
     rules_for,
 )
+from zbroker.protocol.features import MANY_ERASURES_LEVEL
 from zbroker.protocol.messages import Erasure
 
 Piece = tuple[memoryview, int]
@@ -48,34 +51,58 @@ def _after_applied(topic: SavedTopic) -> Sequence[Erasure]:
     return topic.erasures if later is None else later
 
 
+def _for_lost_records(erasures: Iterable[Erasure]) -> list[Erasure]:
+    """Returns erasures as they reach the records that the cluster had lost: of earlier epochs, at any offset."""
+    return [replace(one, ends=tuple((MAX_INT64, epoch - 1) for _, epoch in one.ends)) for one in erasures]
+
+
 def without_erased(topic: SavedTopic, number: int, pieces: Iterable[Piece]) -> Iterator[Piece]:
-    """Yields a partition's pieces without the records that an interrupted backup has left in them."""
-    rules = rules_for(unapplied(topic), number)
+    """Yields a partition's pieces without the records of the erasures that its files still have."""
+    erasures = unapplied(topic)
+    rules = rules_for([*erasures, *_for_lost_records(one for one in erasures if one.made_in is None)], number)
     for piece, following in pieces:
         yield memoryview(erase_in_chunk(piece, rules)) if rules else piece, following
 
 
 def restore_erasures(client: BatchClient, saved: SavedTopic, topic: messages.Topic) -> None:
-    """Gives an empty topic the saved erasures, so that their names stay used, and archives and views know them."""
+    """Gives an empty topic the saved erasures, in their order and with their ids, by which readers know them."""
+    wanted = _erasures_to_restore(saved)
     known = {erasure.id for erasure in topic.erasures}
-    missing = [erasure for erasure in saved.erasures if erasure.id not in known]
-    has_new = any(not erasure.is_compaction for erasure in missing)
-    if has_new and any(client.restore(topic, copy.partition, b"", 0) for copy in saved.partitions):
+    selecting = {erasure.id for erasure in wanted if not erasure.is_compaction}
+    if any(not erasure.is_compaction and erasure.id not in selecting for erasure in topic.erasures) or (
+        selecting - known and any(client.restore(topic, copy.partition, b"", 0) for copy in saved.partitions)
+    ):
         raise InvalidRequest(
-            f"records of {topic.name} were erased in the backup after its restore began; delete the topic and "
-            "restore it again"
+            f"the restore of {topic.name} began with other erasures than it has now; delete the topic and restore it "
+            "again"
         )
-    last_compaction = last_erasure_id([erasure for erasure in saved.erasures if erasure.is_compaction])
-    is_compacted = all(copy.compacted == last_compaction for copy in saved.partitions)
+    missing = [erasure for erasure in wanted if erasure.id not in known]
+    if missing and client.feature_level() >= MANY_ERASURES_LEVEL:
+        for some in split_list(missing):
+            client._run(erase_operations.commit(topic, *some), timeout_each_step=True)
+        return
     for erasure in missing:
-        if not erasure.is_compaction:
-            client._run(erase_operations.commit(topic, carried_over(erasure, saved.topic_id)), timeout_each_step=True)
-        elif is_compacted:
-            # A view that lacks the id only follows the erasure and has its topic compacted once more.
+        if erasure.is_compaction:
             with contextlib.suppress(Forbidden, InvalidRequest):
-                client._run(
-                    ask(messages.CompactTopic(topic.name, topic.topic_id, erasure.id), messages.CompactTopicReply)
-                )
+                request = messages.CompactTopic(topic.name, topic.topic_id, erasure.id)
+                client._run(ask(request, messages.CompactTopicReply))
+        else:
+            client._run(erase_operations.commit(topic, erasure), timeout_each_step=True)
+
+
+def _erasures_to_restore(saved: SavedTopic) -> list[Erasure]:
+    """Returns a restored topic's erasures.
+
+    A view's compaction says that its old rows are gone, so it is left out if the files may have them. The view then
+    follows its input's erasures once more.
+    """
+    places = {erasure.id: place for place, erasure in enumerate(saved.erasures)}
+    compacted = min((places.get(copy.compacted, -1) for copy in saved.partitions), default=-1)
+    return [
+        Erasure(erasure.id, ()) if erasure.is_compaction else carried_over(erasure, saved.topic_id)
+        for place, erasure in enumerate(saved.erasures)
+        if place <= compacted or not (erasure.is_compaction and erasure.id.startswith(FOLLOWING_PREFIX))
+    ]
 
 
 def erase_in_files(folder: BackupFolder, manifest: Manifest) -> list[str]:
@@ -134,12 +161,13 @@ class _Eraser:
         self._has_changes, self._unsaved_bytes = False, 0
 
     def _erase_in_topic(self, topic: SavedTopic, erasures: Sequence[Erasure]) -> None:
-        # A replaced copy has lost records of earlier epochs, whose offsets may lie beyond an erasure's end.
-        earlier = [replace(one, ends=tuple((MAX_INT64, epoch - 1) for _, epoch in one.ends)) for one in erasures]
+        earlier = _for_lost_records(erasures)
         for number, copy in enumerate(topic.partitions if erasures else ()):
             for old in copy.earlier:
                 old.copy = self._erase_in_copy(old.copy, rules_for(old.seen.reaching(erasures), number), copy)
-            topic.partitions[number] = self._erase_in_copy(copy, rules_for(erasures, number), copy)
+            # No run has compared a deleted topic's copy with its last log.
+            rules = rules_for([*erasures, *earlier] if topic.deleted else erasures, number)
+            topic.partitions[number] = self._erase_in_copy(copy, rules, copy)
             if self._unsaved_bytes >= FILE_SIZE:
                 self.save()
             for name in self._manifest.replaced:
@@ -160,7 +188,7 @@ class _Eraser:
                 except BackupError as error:
                     self._report_damage(copy, error)
                     break
-                topic.partitions[number] = self._erase_in_copy(copy, [OldVersions(newest)], copy)
+                topic.partitions[number] = self._erase_in_copy(copy, Rules([OldVersions(newest)]), copy)
 
     def remove_from_old_copies(self, copy: SavedPartition, start: int, end: int, *, only_tombstones: bool) -> bool:
         """Removes the keys of a copy's records between two offsets from its old copies. Returns whether it could."""
@@ -175,10 +203,11 @@ class _Eraser:
                 self._report_damage(copy, error)
                 break
             for old in copy.earlier if newest else ():
-                old.copy = self._erase_in_copy(old.copy, [OldVersions(dict.fromkeys(newest, MAX_INT64))], copy)
+                rules = Rules([OldVersions(dict.fromkeys(newest, MAX_INT64))])
+                old.copy = self._erase_in_copy(old.copy, rules, copy)
         return len(self.problems) == problems_before
 
-    def _erase_in_copy(self, copy: SavedPartition, rules: Sequence[Rule], present: SavedPartition) -> SavedPartition:
+    def _erase_in_copy(self, copy: SavedPartition, rules: Rules, present: SavedPartition) -> SavedPartition:
         """Returns a copy, or its successor if it has erased records. `present` is its partition's newest copy."""
         changing = {file.name for file in copy.files if self._must_change(copy, file, rules)}
         if not changing:
@@ -199,20 +228,20 @@ class _Eraser:
         self._unsaved_bytes += sum(file.size for file in new.files)
         return new
 
-    def _erase_in_replaced(self, name: str, rules: Sequence[Rule]) -> None:
+    def _erase_in_replaced(self, name: str, rules: Rules) -> None:
         """Replaces the files themselves, since the manifest does not have their sizes."""
         copy = SavedPartition(0, name, files=self._folder.list_files(name))
         for file in copy.files:
             if self._must_change(copy, file, rules):
                 self._folder.replace_file(copy, file, self._erased_pieces(copy, file, rules))
 
-    def _erased_pieces(self, copy: SavedPartition, file: SavedFile, rules: Sequence[Rule]) -> Iterator[bytes]:
+    def _erased_pieces(self, copy: SavedPartition, file: SavedFile, rules: Rules) -> Iterator[bytes]:
         return (erase_in_chunk(piece, rules) for piece, _ in self._folder.read(copy, file, CHUNK))
 
-    def _must_change(self, copy: SavedPartition, file: SavedFile, rules: Sequence[Rule]) -> bool:
+    def _must_change(self, copy: SavedPartition, file: SavedFile, rules: Rules) -> bool:
         """Returns whether a file is intact and may have erased records. New checksums would hide its damage."""
         must_change = self._folder.has_surplus(copy, file)
-        if not must_change and all(file.base_offset >= rule.end for rule in rules):
+        if not must_change and file.base_offset >= rules.end:
             return False
         try:
             for piece, _ in self._folder.read(copy, file, CHUNK):
@@ -229,7 +258,7 @@ class _Eraser:
         self.problems.append(f"{error}, so erased records may stay in it; {advice}")
 
 
-def _has_erased(piece: memoryview, rules: Sequence[Rule]) -> bool:
+def _has_erased(piece: memoryview, rules: Rules) -> bool:
     for at, header in iter_batches(piece):
         part = piece[at : at + header.size]
         if erased_in_pack(part, header, rules) if header.is_pack else erase_in_batch(part, header, rules):

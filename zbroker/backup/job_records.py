@@ -67,7 +67,7 @@ def without_erased(saved: SavedJobs, erasures: Sequence[Erasure]) -> SavedJobs:
         (job.partition, job.offset)
         for job in jobs_in(saved)
         if (record := job.record) is not None
-        and any(rule.erases(job.offset, record.epoch, record.timestamp, record.key) for rule in rules(job.partition))
+        and rules(job.partition).erases(job.offset, record.epoch, record.timestamp, record.key)
     }
     if not erased:
         return saved

@@ -19,7 +19,7 @@ from zbroker.backup.holes import holes_of, uncovered
 from zbroker.backup.manifest import OUTSIDE_CUT, SavedFile, SavedPartition
 from zbroker.errors import BackupError
 from zbroker.protocol.batch import BatchHeader, Buffer, iter_batches, stamp
-from zbroker.protocol.erasures import Rule, erase_in_chunk
+from zbroker.protocol.erasures import Rules, erase_in_chunk
 from zbroker.protocol.markers import blank
 
 READ_BYTES = 1 << 20
@@ -38,7 +38,7 @@ class JoinedCopy(SavedPartition):
     """
 
     histories: Sequence[History] = ()
-    rules: Sequence[Sequence[Rule]] = ()
+    rules: Sequence[Rules] = ()
     is_compacted: bool = False
 
     @property
@@ -118,7 +118,7 @@ def _headers(folder: BackupFolder, copy: SavedPartition) -> Iterator[BatchHeader
                 yield from (header for _, header in iter_batches(piece))
 
 
-def join(histories: list[History], rules: Sequence[Sequence[Rule]], *, is_compacted: bool, removed: bool) -> JoinedCopy:
+def join(histories: list[History], rules: Sequence[Rules], *, is_compacted: bool, removed: bool) -> JoinedCopy:
     """Returns the copy that a restore reads. With `removed`, it also has the records that the cluster had deleted."""
     last = histories[-1].copy
     counted = histories[:1] if removed else histories

@@ -44,13 +44,14 @@ def save_queues(
     """
     before = {queue.name: queue for queue in manifest.queues}
     deleted = {topic.topic_id for topic in manifest.topics if topic.deleted}
+    inherited = {topic.topic_id for topic in manifest.topics if topic.is_inherited}
     ids = {topic.name: topic.topic_id for topic in manifest.topics if not topic.deleted} | dict(chosen)
     queues: list[SavedQueue] = []
     timeouts: list[ZBrokerError] = []
     for queue in client.declared_queues():
         old = before.pop(queue.name, None)
         saved = SavedQueue(queue.name, queue.queue_id, dict(queue.settings))
-        known: dict[str, SavedJobs] = {}
+        known = {jobs.topic_id: jobs for jobs in (old.topics if old else ()) if jobs.topic_id in inherited}
         if old and old.queue_id == queue.queue_id:
             known = {jobs.topic_id: jobs for jobs in old.topics}
             saved.revoked = old.revoked

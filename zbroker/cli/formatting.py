@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, TypeVar
 
 import click
@@ -11,6 +10,7 @@ import click
 from zbroker.base.text import escape_text as escape_text
 from zbroker.base.text import format_count as format_count
 from zbroker.base.text import format_size as format_size
+from zbroker.base.text import format_timestamp as format_timestamp
 
 if TYPE_CHECKING:
     from rich.table import Table
@@ -44,19 +44,6 @@ def format_record_rate(rate: float) -> str:
     ('0/s', '0.2/s', '125,000/s')
     """
     return f"{rate:.1f}/s" if 0 < rate < 10 else f"{rate:,.0f}/s"
-
-
-def format_timestamp(milliseconds: int) -> str:
-    """A time in ms since the epoch as ISO 8601 in UTC, or the number itself if it is beyond the year 9999.
-
-    >>> format_timestamp(0), format_timestamp(-1), format_timestamp(2**62)
-    ('1970-01-01T00:00:00.000Z', '1969-12-31T23:59:59.999Z', '4611686018427387904')
-    """
-    try:
-        moment = datetime(1970, 1, 1, tzinfo=UTC) + timedelta(milliseconds=milliseconds)
-    except OverflowError:
-        return str(milliseconds)
-    return moment.replace(tzinfo=None).isoformat(timespec="milliseconds") + "Z"
 
 
 def format_known(value: T | None, write: Callable[[T], str] = str, unknown: str = "?") -> str:

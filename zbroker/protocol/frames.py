@@ -16,6 +16,7 @@ from zbroker.protocol.messages import (
     PROTOCOL_VERSION,
     AsUser,
     ClusterChange,
+    EraseRecords,
     ErrorReply,
     GroupHeartbeat,
     Push,
@@ -26,7 +27,7 @@ from zbroker.protocol.messages import (
 HEAD_MAX = 64 * 1024
 """Largest request head, bytes."""
 HEARTBEAT_MAX = 512 * 1024
-"""The same for a member's heartbeat, which cannot be divided, and names all its topics."""
+"""The same for what cannot be divided: a member's heartbeat, which names all its topics, and an erasure."""
 FRAMES_MAX = 4
 """Most frames in a request, with delimiter, head and bodies."""
 ROUTING_FRAMES_MAX, ROUTING_FRAME_MAX = 4, 255
@@ -104,7 +105,7 @@ def decode_request(head: Frame) -> Request | AsUser:
     Raises:
         MalformedMessage, UnknownOperation, MessageTooLarge: the sentence names the field.
     """
-    if len(head) > HEAD_MAX and not is_long_heartbeat(head):
+    if len(head) > HEAD_MAX and not _may_be_long(head):
         raise MessageTooLarge(f"a head has at most {HEAD_MAX} bytes, and this one has {len(head)}")
     try:
         return _decode_request(head)
@@ -117,13 +118,13 @@ def decode_request(head: Frame) -> Request | AsUser:
         raise MalformedMessage(f"the head is not one MessagePack map: {_shorten(error)}") from None
 
 
-def is_long_heartbeat(head: Frame) -> bool:
+def _may_be_long(head: Frame) -> bool:
     """Whether a head may exceed `HEAD_MAX`."""
     try:
         request = _decode_request(head) if len(head) <= HEARTBEAT_MAX else None
     except DECODE_ERRORS:
         return False
-    return isinstance(request, GroupHeartbeat) and not request.classic_members
+    return isinstance(request, EraseRecords) or (isinstance(request, GroupHeartbeat) and not request.classic_members)
 
 
 def _operation_error(op: str | None) -> ZBrokerError:

@@ -131,15 +131,19 @@ class ErasedFiles:
     """Decides which of a partition's files no longer hold after a topic's erasures. All others stay in use."""
 
     def __init__(self, erasures: Sequence[Erasure], partition: int) -> None:
-        self._rules = [Rule(erasure, partition) for erasure in erasures]
-        self._applied = {"": 0} | {erasure_mark(one.id): count for count, one in enumerate(erasures, 1)}
+        self._erasures, self._partition = erasures, partition
+        self._applied: dict[str, int | None] = {"": 0}
 
     def includes(self, name: FileName) -> bool:
         """Returns whether a file may have an erased record, or may lack records because of an unknown erasure."""
-        applied = self._applied.get(name.erasure)
-        if applied is None:
+        erasures = self._erasures
+        if name.erasure not in self._applied:
+            counts = (n for n in range(len(erasures), 0, -1) if erasure_mark(erasures[n - 1].id) == name.erasure)
+            self._applied[name.erasure] = next(counts, None)
+        if (applied := self._applied[name.erasure]) is None:
             return True
-        return any(rule.may_reach(name.first, name.oldest, name.newest) for rule in self._rules[applied:])
+        rules = (Rule(erasure, self._partition) for erasure in erasures[applied:])
+        return any(rule.may_reach(name.first, name.oldest, name.newest) for rule in rules)
 
 
 def mark_of(erasures: Sequence[Erasure]) -> str:

@@ -10,17 +10,17 @@ from zbroker.core.log.reader import LogReader
 from zbroker.protocol import messages
 from zbroker.protocol.batch import encode_batch, read_header
 from zbroker.protocol.compression import LZ4
-from zbroker.protocol.erasures import Rule, erase_in_batch, make_erasure
+from zbroker.protocol.erasures import erase_in_batch, make_erasure, rules_for
 
 
 def batch_that_keeps_its_size():
     """Returns a compressed batch that is just as long without its latest records."""
-    rule = Rule(make_erasure("e", [(100, 0)], since=100), 0)
+    rules = rules_for([make_erasure("e", [(100, 0)], since=100)], 0)
     for length in range(1, 30):
         rows = [(delta, b"bob", b"x" * length, ()) for delta in (0, 0, 50)]
         for count in range(2, 10):
             batch = encode_batch(rows * count, base_timestamp=70, max_timestamp=120, codec=LZ4)
-            if len(erase_in_batch(batch, read_header(batch), [rule])) == len(batch):
+            if len(erase_in_batch(batch, read_header(batch), rules)) == len(batch):
                 return batch, 2 * count
     raise AssertionError("each batch has changed its size")
 

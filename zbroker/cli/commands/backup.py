@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from zbroker.base.text import command_line
 from zbroker.cli.formatting import format_count, format_size, format_timestamp
 from zbroker.cli.help import epilog
 from zbroker.cli.parsing import LocalPath, WholeNumber, client_options, connection_options, json_option, yes_option
@@ -38,12 +39,14 @@ _topic_option = click.option(
 @_folder_argument
 @_topic_option
 @click.option("--prune", is_flag=True, help="Delete from DIR what the cluster has deleted, expired or compacted away.")
+@click.option("--take-over", is_flag=True, help="Continue in the DIR of the cluster that this one was restored from.")
 @yes_option
 @json_option
 @client_options
 def backup(
-    folder: Path, topics: tuple[str, ...], prune: bool, yes: bool, as_json: bool, servers: str, timeout: float
-) -> None:
+    folder: Path, topics: tuple[str, ...], prune: bool, take_over: bool, yes: bool, as_json: bool, servers: str,
+    timeout: float,
+) -> None:  # fmt: skip
     """Back up a running cluster to a folder.
 
     DIR gets all records, topics, group offsets, queues and stream apps. If an administrator runs the backup, it
@@ -60,7 +63,7 @@ def backup(
     confirm(lambda: question, yes=yes or not prune or not folder.exists())
     try:
         with _copy_progress("partition") as progress:
-            report = save(servers, folder, topics, prune=prune, timeout=timeout, progress=progress)
+            report = save(servers, folder, topics, prune=prune, take_over=take_over, timeout=timeout, progress=progress)
     except KeyboardInterrupt:
         raise Interrupted(f"{folder} keeps what was saved so far, and the next run continues") from None
     if as_json:
@@ -121,6 +124,9 @@ def _print_backup(folder: Path, report: BackupReport) -> None:
     help="Restore all saved users that the cluster lacks, even users that were removed on purpose.",
 )
 @click.option(
+    "--undo-erasures", is_flag=True, help="Bring back the records that the cluster has erased since the backup."
+)
+@click.option(
     "--replicas",
     type=WholeNumber(1),
     help="Number of replicas of each partition. Without it, as many as before, or as many as there are nodes.",
@@ -133,6 +139,7 @@ def restore(
     topics: tuple[str, ...],
     removed: bool,
     users: bool,
+    undo_erasures: bool,
     replicas: int | None,
     dry_run: bool,
     as_json: bool,
@@ -143,7 +150,8 @@ def restore(
 
     With --topic, it can also restore topics to a cluster that lacks them. Records keep their offsets and timestamps,
     and groups keep their offsets. DIR is checked first, and topics that exist are never changed. Clients cannot use a
-    topic until it is complete. After an interruption, the same command continues.
+    topic until it is complete. After an interruption, the same command continues. Records that the cluster has erased
+    since the backup stay out.
 
     Queues and stream apps continue where they were. With the same cluster key, the users' key files work as before.
 
@@ -153,7 +161,7 @@ def restore(
     from zbroker.backup.advice import RestoreCall
     from zbroker.backup.restore_job import run_restore
 
-    call = RestoreCall(folder, topics, removed, users, replicas, connection_options())
+    call = RestoreCall(folder, topics, removed, users, replicas, connection_options(), undo_erasures)
     try:
         with _copy_progress() as progress:
             report = run_restore(servers, call, dry_run=dry_run, timeout=timeout, progress=progress)
@@ -183,9 +191,10 @@ def _print_restore(folder: Path, names: tuple[str, ...], report: RestoreReport, 
     if not dry_run:
         print_info(f"restored {what}")
         if report.is_other_cluster:
+            take_over = command_line("backup", folder, take_over=True, **connection_options())
             print_info(
-                f"{folder} stays the old cluster's backup, and `zbroker backup` refuses to save this cluster there; "
-                "give your nightly backup a new folder: in its service in cluster.yaml, or wherever you schedule it"
+                f"{folder} is still the old cluster's backup, which this cluster's erasures do not reach; if this "
+                f"cluster replaces the old one, run `{take_over}` once, and your nightly backup goes on there"
             )
         return
     for sentence in report.damaged:

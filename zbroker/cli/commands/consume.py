@@ -268,10 +268,10 @@ def consume(
             loop.write(records)
             if has_end or loop.remaining == 0:
                 return
-        from zbroker.client.consumer.consumer import Consumer
+        from zbroker.client.consumer.consumer import BrowsingConsumer
 
         open_consumer = partial(
-            Consumer,
+            BrowsingConsumer,
             servers,
             *(topics if partition is None else dict.fromkeys(topic for topic, _ in partitions)),
             group=group,

@@ -23,7 +23,8 @@ from zbroker.client.partition_writer import PartitionWriter
 from zbroker.errors import InvalidRequest, NotReady, TopicChanged, UnknownTopic, ZBrokerError
 from zbroker.protocol import messages
 from zbroker.protocol.batch import HEADER_SIZE, encode_batch
-from zbroker.protocol.erasures import make_erasure, once_digest
+from zbroker.protocol.erasures import KEYS_MAX, once_digest
+from zbroker.protocol.features import MANY_ERASURES_LEVEL
 from zbroker.protocol.loaded_history import ERASING
 from zbroker.shared.column_files import remove_own_erased
 from zbroker.shared.refused_topics import refused_topic
@@ -36,6 +37,8 @@ ANNOUNCING_S = 0.25
 
 It is no guarantee. Nodes do not know who has a cache, so only a request for each use of a cache could give one.
 """
+KEYS_MAX_BEFORE_UPGRADE = 3600
+"""So many digests fit into `HEAD_MAX`. A node of 0.28 does not tell whose request it refuses for its size."""
 TOMBSTONES_TIMEOUT_MS = 30_000
 TOMBSTONES_BYTES = 32 << 10
 
@@ -74,7 +77,28 @@ async def check(name: str, selection: Selection) -> messages.Topic:
 
 def is_made(topic: messages.Topic, selection: Selection) -> bool:
     """Returns whether a topic has an erasure with a selection's name."""
-    return selection.once is not None and once_digest(selection.once) in (each.once for each in topic.erasures)
+    return _made_earlier(topic, selection) is not None
+
+
+def _made_earlier(topic: messages.Topic, selection: Selection) -> messages.Erasure | None:
+    name = selection.once and once_digest(selection.once)
+    return next((each for each in topic.erasures if each.once == name), None) if name else None
+
+
+async def _make(topic: messages.Topic, selection: Selection, ends: Ends) -> messages.Erasure:
+    """Returns a selection's erasure, in the form that the cluster takes."""
+    if len(selection.keys) > KEYS_MAX:
+        raise InvalidRequest(f"an erasure has at most {KEYS_MAX:,} keys; erase them in several steps")
+    if earlier := _made_earlier(topic, selection):  # the controller compares their digests
+        return selection.erasure(new_request_id(), ends, "" if earlier.name is None else earlier.salt)
+    if (await ask(messages.Status(), messages.StatusReply)).cluster_feature_level >= MANY_ERASURES_LEVEL:
+        return selection.erasure(new_request_id(), ends, topic.topic_id)
+    if len(selection.keys) > KEYS_MAX_BEFORE_UPGRADE:
+        raise InvalidRequest(
+            f"until `zbroker cluster finish-upgrade`, an erasure has at most {KEYS_MAX_BEFORE_UPGRADE:,} keys; erase "
+            "them in several steps"
+        )
+    return selection.erasure(new_request_id(), ends)
 
 
 async def erase(checked: messages.Topic, selection: Selection) -> list[SetAside]:
@@ -83,7 +107,7 @@ async def erase(checked: messages.Topic, selection: Selection) -> list[SetAside]
     if topic.topic_id != checked.topic_id:
         raise TopicChanged(f"topic {topic.name!r} was deleted and created again meanwhile", topic=topic.name)
     if is_made(topic, selection):
-        await commit(topic, selection.erasure(new_request_id(), ()))  # compares the selections, and waits
+        await commit(topic, await _make(topic, selection, ()))  # compares the selections, and waits
         remove_own_erased(topic.topic_id, topic.erasures)
         return []
     set_aside = await find_set_aside(topic, selection)
@@ -104,16 +128,16 @@ async def erase(checked: messages.Topic, selection: Selection) -> list[SetAside]
             await compact_topic(topic.name)
     for one in set_aside:  # after the tombstones, which the user may have no right to write
         if not one.obstacle:
-            await _commit_and_clean(one.topic, selection._replace(once=None).erasure(new_request_id(), one.ends))
-    await _commit_and_clean(topic, selection.erasure(new_request_id(), ends))
+            await _commit_and_clean(one.topic, await _make(one.topic, selection._replace(once=None), one.ends))
+    await _commit_and_clean(topic, await _make(topic, selection, ends))
     await send_all([AdminRequest(messages.Metadata(topics=[]), attempts=1, delay=ANNOUNCING_S)])  # for the delay alone
     return set_aside
 
 
-async def commit(topic: messages.Topic, erasure: messages.Erasure) -> None:
-    """Commits an erasure, and returns once every running replica knows it."""
+async def commit(topic: messages.Topic, *erasures: messages.Erasure) -> None:
+    """Commits an erasure, or several in a restore, and returns once every running replica knows them."""
     for _ in range(LATE_TRIES):
-        request = messages.EraseRecords(name=topic.name, topic_id=topic.topic_id, erasure=erasure)
+        request = messages.EraseRecords(topic.name, topic.topic_id, erasures[-1], preceding=erasures[:-1])
         late = (await ask(request, messages.EraseRecordsReply)).late
         if not late:
             return
@@ -144,7 +168,7 @@ async def compact_topic(name: str, erasure_id: str = "") -> None:
 
 
 async def _validate(topic: messages.Topic, selection: Selection) -> None:
-    erasure = make_erasure(new_request_id(), [(0, -1)] * len(topic.partitions), *selection)
+    erasure = await _make(topic, selection, [messages.ListOffsetsReply()] * len(topic.partitions))
     request = messages.EraseRecords(name=topic.name, topic_id=topic.topic_id, erasure=erasure, validate_only=True)
     await ask(request, messages.EraseRecordsReply)
 

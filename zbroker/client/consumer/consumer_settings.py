@@ -25,6 +25,7 @@ StartOption = Literal["earliest", "latest"] | int | TimeOption
 StartPosition = Literal["earliest", "latest"] | int | tuple[Literal["time", "last"], int]
 """The same as a consumer's parts take it: an offset, or what a partition's leader is asked for."""
 OffsetResetPolicy = Literal["raise", "earliest", "latest"]
+MissedDeletionsPolicy = Literal["raise", "warn", "ignore"]
 Assignor = Literal["sticky", "range"]
 
 
@@ -48,6 +49,7 @@ class ConsumerSettings(msgspec.Struct, frozen=True):
     isolation: Isolation = "committed"
     whole_period: bool = False
     """Whether exactly the period is read. Otherwise reading stops at the first record that is not before `until`."""
+    on_missed_deletions: MissedDeletionsPolicy = "raise"
 
 
 class GroupSettings(msgspec.Struct, frozen=True):

@@ -168,6 +168,7 @@ class Fetcher:
         fetcher = PartitionFetcher(
             self.context, tp, topic_id, start, epoch=epoch, latest_at=self._first_poll_at,
             fetch_position=partition.fetch_position,
+            is_resumed=isinstance(start, int) and start > 0 and start == self.start_position(tp),
         )  # fmt: skip
         fetcher.first_poll_end = self._first_poll_ends.answer(topic_id, tp.partition)
         self.partitions[tp] = self._partitions_by_id[(topic_id, tp.partition)] = fetcher

@@ -67,6 +67,8 @@ class FetchPosition(msgspec.Struct, frozen=True, eq=False):
     """Whether `seek` has set the position, and no record was handed out since."""
     sought_at: float = 0.0
     """When `seek` was called; monotonic seconds. `"latest"` means the latest record of that moment."""
+    resumes: bool = False
+    """Whether the `seek` says where the application had stopped, rather than moving within what it reads."""
 
 
 class TopicPartitionState(msgspec.Struct, eq=False):
@@ -653,11 +655,14 @@ class SubscriptionState:
 
     # The application's thread: positions ---
 
-    def seek(self, tp: TopicPartition, start: StartPosition, now: float, *, rewinds: bool = False) -> bool:
+    def seek(
+        self, tp: TopicPartition, start: StartPosition, now: float, *, rewinds: bool = False, skips: bool = False
+    ) -> bool:
         """A partition is read from there; False where it is not this consumer's.
 
         Args:
             rewinds: whether it begins anew, as if it was assigned just now with that offset committed.
+            skips: whether it only passes over unreadable records.
         """
         with self._lock:
             partition = self.get_owned(tp)
@@ -666,8 +671,9 @@ class SubscriptionState:
             self._forget_fetched(partition)
             self._note_withdrawn(tp, partition)
             partition.fetch_position = FetchPosition(
-                start, paused=partition.fetch_position.paused, from_seek=not rewinds, sought_at=now
-            )
+                start, paused=partition.fetch_position.paused, from_seek=not rewinds, sought_at=now,
+                resumes=not (rewinds or skips or partition.handed_out),
+            )  # fmt: skip
             if partition.position is not None and partition.position.offset >= partition.replaced.stop:
                 partition.replaced = range(0)
             partition.handed_out &= not rewinds
@@ -693,7 +699,7 @@ class SubscriptionState:
         before, position = partition.fetch_position, partition.position
         start, epoch = (before.start, -1) if position is None else position
         from_seek = before.from_seek and start == before.start  # else it was read from there
-        partition.fetch_position = FetchPosition(start, epoch, paused, from_seek, before.sought_at)
+        partition.fetch_position = FetchPosition(start, epoch, paused, from_seek, before.sought_at, before.resumes)
 
     def _forget_fetched(self, partition: TopicPartitionState) -> None:
         """Drops the rest of the batch in hand if it is of this partition; the position stays."""

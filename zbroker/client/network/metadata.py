@@ -162,6 +162,7 @@ class MetadataCache:
         self._gap_began_at: float | None = None
         self._may_have_spare = False
         """Whether there may be a connection to one of the `_spare_servers`."""
+        network.erasures.are_needed = right != "write"
         network.disconnect_listener = self._on_disconnect
         network.connect_listener = self._on_connect
 

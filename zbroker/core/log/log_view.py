@@ -15,7 +15,7 @@ from zbroker.core.log.segment import Segment
 from zbroker.core.log.settings import LogSettings
 from zbroker.core.log.storage import StorageRequest
 from zbroker.errors import NotReady, StorageFailed, ZBrokerError
-from zbroker.protocol.erasures import Rule
+from zbroker.protocol.erasures import Rules
 
 LogState = Literal["closed", "opening", "open", "closing", "failed"]
 
@@ -59,7 +59,7 @@ class LogView(Protocol):
     def read_retries(self) -> ReadRetriesView:
         """What waits for the disk to read again."""
 
-    def erasures_from(self, offset: int) -> tuple[Rule, ...]:
+    def erasures_from(self, offset: int) -> Rules:
         """Returns the erasures whose records the segments may still have, from an offset on."""
 
     @property

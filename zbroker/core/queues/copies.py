@@ -6,13 +6,15 @@ may have been told that it can delete the record. `copier` decides when a copy i
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import msgspec
 
 from zbroker.core.queues.ledger import Ledger
 from zbroker.core.queues.records import CopyValue, decode_copy, encode_value
 from zbroker.protocol.batch import EncodedRecord
-from zbroker.protocol.erasures import Rule
-from zbroker.protocol.messages import JobRecord
+from zbroker.protocol.erasures import Rules, rules_for
+from zbroker.protocol.messages import Erasure, JobRecord
 
 RECORD_BYTES_MAX = 48 << 10
 """The largest copy. A restore sends it in the head of a request."""
@@ -32,12 +34,12 @@ class Copies:
 
     Attributes:
         masks: by page number, the offsets that have a copy.
-        rules: the partition's erasures. A copy that they reach is never returned.
     """
 
     def __init__(self, ledger: Ledger) -> None:
         self.masks: dict[int, int] = {}
-        self.rules: tuple[Rule, ...] = ()
+        self._erasures: tuple[Sequence[Erasure], int] = (), 0
+        self._rules: Rules | None = None
         self._ledger = ledger
         self._values: dict[int, bytes] = {}
         self._changed: dict[int, None] = {}
@@ -45,17 +47,21 @@ class Copies:
     def __contains__(self, offset: int) -> bool:
         return offset in self._values
 
+    def set_erasures(self, erasures: Sequence[Erasure], partition: int) -> None:
+        """Takes the partition's erasures. A copy that they reach is never returned."""
+        self._erasures, self._rules = (erasures, partition), None
+
     def offsets(self) -> list[int]:
         """Returns the offsets that have a copy."""
         return list(self._values)
 
     def get(self, offset: int) -> JobRecord | None:
         """Returns the record at an offset that has a copy, or None if the record is erased."""
-        self._ledger.budget -= COPY_US + 2 * len(self.rules)
+        if self._rules is None:  # most partitions never have a copy
+            self._rules = rules_for(*self._erasures)
+        self._ledger.budget -= COPY_US + 2 * self._rules.salt_count
         record = decode_copy(self._values[offset]).record
-        if record is None or any(
-            rule.erases(offset, record.epoch, record.timestamp, record.key) for rule in self.rules
-        ):
+        if record is None or self._rules.erases(offset, record.epoch, record.timestamp, record.key):
             return None
         return record
 

@@ -6,8 +6,9 @@ finished then. Waiting and leased jobs are only noted here. Nothing of this is s
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
+from zbroker.protocol.erasures import erasures_after, last_erasure_id
 from zbroker.protocol.messages import Erasure
 
 BLOCK = 4096
@@ -34,12 +35,19 @@ class ErasedJobs:
         is_busy: whether a chunk is being looked at.
     """
 
-    def __init__(self, below: int = 0, began_at: int = 0) -> None:
+    def __init__(self, below: int = 0, began_at: int = 0, erasure_id: str = "") -> None:
+        self._erasure_id = erasure_id
         self.below = below
         self.searched_to = 0
         self.began_at = began_at
         self.is_busy = False
         self._masks: dict[int, int] = {}
+
+    def renewed(self, erasures: Sequence[Erasure], partition: int, now: int) -> ErasedJobs:
+        """Returns a new search, for all of a topic's erasures."""
+        new = erasures_after(erasures, self._erasure_id)
+        below = erased_below(erasures, partition) if new is None else max(self.below, erased_below(new, partition))
+        return ErasedJobs(below, now, last_erasure_id(erasures))
 
     def __contains__(self, offset: int) -> bool:
         return bool(self._masks) and bool(self._masks.get(offset // BLOCK, 0) >> offset % BLOCK & 1)

@@ -7,7 +7,7 @@ import time
 from collections.abc import Iterable, Sequence
 from math import inf
 
-from zbroker.client.consumer.consumer import Consumer
+from zbroker.client.consumer.consumer import Consumer, RelayingConsumer
 from zbroker.client.part_names import NOTIFY
 from zbroker.client.records import Record, TopicPartition
 from zbroker.errors import Diverged, Forbidden, InvalidRequest, MemberFenced, NotOwned, OffsetOutOfRange, ZBrokerError
@@ -68,7 +68,7 @@ class AlarmReader(TopicReader):
         """Reads until the command stops, the allowed topics change, or another copy should take over."""
         settings = self._context.settings
         self._forget_positions()
-        consumer = Consumer(
+        consumer = RelayingConsumer(
             settings.servers,
             *topics,
             group=group,

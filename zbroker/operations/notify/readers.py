@@ -10,7 +10,7 @@ from functools import cache, partial
 from math import inf
 from typing import Any
 
-from zbroker.client.consumer.consumer import MAX_RECORDS, Consumer
+from zbroker.client.consumer.consumer import MAX_RECORDS, Consumer, RelayingConsumer
 from zbroker.client.consumer.erasure_watch import ErasureWatch
 from zbroker.client.consumer.loaded_batches import LoadedBatches
 from zbroker.client.consumer.skipping import poll_skipping
@@ -128,7 +128,8 @@ class SilenceReader(TopicReader):
             "client_id": NOTIFY,
         }
         ends = self._context.admin.offsets(topic, isolation="committed")
-        with Consumer(settings.servers, topic, start=self._history_starts(topic, ends), **options) as consumer:
+        starts = self._history_starts(topic, ends)
+        with RelayingConsumer(settings.servers, topic, start=starts, **options) as consumer:
             self._loaded.follow(consumer)
             try:
                 self._follow(consumer, topic, ends)
@@ -208,7 +209,7 @@ class SilenceReader(TopicReader):
         if of_keys := [erasure for erasure in erasures if erasure.since is None and erasure.until is None]:
             rules_of = cache(partial(rules_for, of_keys))
             for key, (partition, offset) in list(self._newest.items()):
-                if any(rule.erases(offset, -1, 0, key) for rule in rules_of(partition)):
+                if rules_of(partition).erases(offset, -1, 0, key):
                     del self._newest[key]
                     self._detector.on_tombstone(key)
 

@@ -108,8 +108,13 @@ class EraseScheduler:
 
     def on_event(self, partition: Partition, now: int) -> None:
         """Notes a partition that may have a pending erasure: after new metadata, its opening or a truncation."""
-        if partition.log.eraser.pending and partition not in self._pending:
-            self._pending[partition] = _Progress(partition.log.eraser.progress, now)
+        eraser = partition.log.eraser
+        if eraser.pending and not partition.log.end_offset:
+            state = self._state_of(partition)
+            if state and state.leader and state.leader != self._node and state.epoch == partition.replica.epoch:
+                eraser.on_leader_knows((self._told_by(state.leader) or {}).get(partition.topic_id, ""))
+        if eraser.pending and partition not in self._pending:
+            self._pending[partition] = _Progress(eraser.progress, now)
 
     def on_erasing_request(self, partition: Partition, now: int) -> None:
         """Goes on at once after a request of a partition's eraser."""
@@ -210,7 +215,7 @@ class EraseScheduler:
 
     def erasing_nodes(self, topic: TopicState) -> tuple[str, ...]:
         """Returns a topic's nodes that are not known to have finished its last erasure."""
-        if not any(erasure.ends for erasure in topic.erasures):
+        if not (topic.erasures and topic.erasures[-1].ends):  # those without ends come first, from a restore
             return ()
         last = last_erasure_id(topic.erasures)
         nodes = {node for partition in topic.partitions for node in partition.replicas} | self._copying_nodes(topic)

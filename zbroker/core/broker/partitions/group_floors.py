@@ -83,11 +83,10 @@ class GroupFloors:
     def held_erasures(self) -> Iterator[tuple[str, str]]:
         """Yields each topic with a group that holds tombstones from before its last erasure, although they are ripe."""
         for partition, floor in self._floors.items():
-            rules, state = partition.log.eraser.rules, partition.log.cleaner.state
-            if floor.group and rules and partition.leads and partition.log.settings.compact and state.tombstone_count:
-                end = max(rule.end for rule in rules)
-                if max(floor.offset, state.tombstones_removed_below) < end <= floor.ripe:
-                    yield partition.topic, floor.group
+            end, state = partition.log.eraser.end, partition.log.cleaner.state
+            is_held = floor.group and partition.leads and partition.log.settings.compact and state.tombstone_count
+            if is_held and max(floor.offset, state.tombstones_removed_below) < end <= floor.ripe:
+                yield partition.topic, floor.group
 
     def _waits_for_groups(self, partition: Partition) -> bool:
         """Returns False for zbroker's own topics, which must stay small even if a group's pattern fits them."""

@@ -199,6 +199,8 @@ class PendingFetch:
             high_watermark=partition.high_watermark, log_start_offset=log.start_offset,
             tombstones_removed_below=log.cleaner.state.tombstones_removed_below, removed_until=log.removed_until,
         )  # fmt: skip
+        if reply.tombstones_removed_below:
+            reply.removed_tombstones_end = log.cleaner.state.removed_tombstones_end
         if following > reply.high_watermark:
             # The record before may still be truncated, and a reader with its epoch would then seem to prove a loss.
             reply.last_fetched_epoch = self._request.last_fetched_epoch

@@ -37,7 +37,7 @@ from zbroker.core.log.storage import StorageRequest
 from zbroker.errors import InvalidRecord, UnsupportedAttribute
 from zbroker.protocol import compacted_batch, markers
 from zbroker.protocol.batch import HEADER_SIZE, BatchHeader, Buffer, payload_intact, read_header
-from zbroker.protocol.erasures import Rule, erase_in_batch
+from zbroker.protocol.erasures import NO_RULES, Rules, erase_in_batch
 
 DEDUPE_BUFFER_BYTES = 48 << 20
 """Most memory for the map of keys, unless a single batch needs more. The next compaction does the rest."""
@@ -75,7 +75,7 @@ class CompactionPlan(msgspec.Struct, frozen=True, kw_only=True):
     index_interval: int
     producer_expiry: int
     dedupe_buffer_bytes: int = DEDUPE_BUFFER_BYTES
-    erasures: tuple[Rule, ...] = ()
+    erasures: Rules = NO_RULES
 
 
 class CompactedSegment(msgspec.Struct):
@@ -84,6 +84,8 @@ class CompactedSegment(msgspec.Struct):
     swap: SegmentSwap
     end_offset: int
     index: Index
+    removed_tombstones_end: int = 0
+    """The offset behind the last tombstone that the compaction has removed so far."""
 
 
 class CompactionStats(msgspec.Struct):
@@ -123,6 +125,7 @@ class Compaction:
 
     def __init__(self, folder: str, plan: CompactionPlan) -> None:
         self.plan = plan
+        self._removed_tombstones_end = 0
         self.stats = CompactionStats(plan.first_dirty_offset, plan.first_dirty_offset)
         self.ready: CompactedSegment | None = None
         self.done = False
@@ -353,6 +356,7 @@ class Compaction:
                             if offset < removable_below:
                                 piece[at] = None
                                 removed += 1
+                                self._removed_tombstones_end = offset + 1
                             else:
                                 if offset < self.stats.first_dirty_offset:
                                     tombstones += 1
@@ -382,6 +386,7 @@ class Compaction:
         output = writer.finish(files)
         if output is not None:
             self.stats.bytes_written += output.swap.new_segment.size
+            output.removed_tombstones_end = self._removed_tombstones_end
             self.ready = output
         yield 0
 

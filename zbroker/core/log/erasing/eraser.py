@@ -46,7 +46,8 @@ from zbroker.core.log.segment import Segment
 from zbroker.core.log.storage import Completion, StorageRequest
 from zbroker.core.log.tail import LogTail
 from zbroker.errors import StorageFailed
-from zbroker.protocol.erasures import Rule
+from zbroker.protocol.erasures import NO_RULES, Rule, Rules, erasures_after, rules_for
+from zbroker.protocol.messages import Erasure
 
 RETRY_MS = 5000
 """The pause after a first failure. It doubles with each further one, because every try wears the disk."""
@@ -97,7 +98,7 @@ class _Pass(msgspec.Struct, eq=False):
         swept_at: when the tails were removed; None before.
     """
 
-    rules: tuple[Rule, ...]
+    rules: Rules
     compaction_end: int
     clean: set[int] = set()
     failed: set[int] = set()
@@ -110,7 +111,8 @@ class Eraser:
     """The erasures of one log.
 
     Attributes:
-        rules: all of the partition's erasures, the oldest first.
+        erasures: all of the partition's erasures, the oldest first.
+        end: the highest of their ends.
         pending: the erasures whose records the log may still have.
         progress: grows with each step that gets a pass nearer to its end.
         obstacle: what has kept the last `advance` from going on, other than a turn or a rest; else empty.
@@ -124,12 +126,16 @@ class Eraser:
     ) -> None:  # fmt: skip
         self._log, self._tail, self._reader, self._checkpointer = log, tail, reader, checkpointer
         self._cleaner, self._packer, self._kept_tails = cleaner, packer, kept_tails
-        self.pending: tuple[Rule, ...] = ()
+        self.pending = NO_RULES
         self.progress = 0
         self.obstacle = ""
         self.wants_rewrite = False
         self.swap_end = 0
-        self.rules: tuple[Rule, ...] = ()
+        self.erasures: tuple[Erasure, ...] = ()
+        self.end = 0
+        self._partition = 0
+        self._copied_without = ""
+        """The last erasure that all leaders knew from which the log has copied since it was empty."""
         self._erased = Erased()
         self._pass: _Pass | None = None
         self._rewrite: Rewrite | None = None
@@ -146,21 +152,44 @@ class Eraser:
 
     # What is pending ---
 
-    def set_rules(self, rules: tuple[Rule, ...]) -> None:
+    def set_erasures(self, erasures: tuple[Erasure, ...], partition: int) -> None:
         """Takes the partition's erasures, the oldest first. A pass goes on with its own, or many could starve it."""
-        self.rules = rules
-        if self._pass is not None and not {rule.id for rule in self._pass.rules} <= {rule.id for rule in rules}:
+        before = self.erasures
+        self.erasures, self._partition = erasures, partition
+        added = erasures_after(erasures, before[-1].id) if before else None
+        if added is not None and all(each.id != self._erased.id for each in added):  # the metadata may be behind
+            new = [rule for rule in rules_for(added, partition) if rule.end]
+            self.end = max([self.end, *(rule.end for rule in new)])
+            self.pending = Rules((*self.pending, *new)) if new else self.pending
+            return
+        self.end = max((each.ends[partition][0] for each in erasures if partition < len(each.ends)), default=0)
+        if self._pass is not None and not {rule.id for rule in self._pass.rules} <= {each.id for each in erasures}:
             self.abort()
         self.on_erased(self._erased)
 
     def on_erased(self, erased: Erased) -> None:
         """Takes what the log has finished. If the metadata do not have that erasure, all are pending."""
         self._erased = erased
-        ids = [rule.id for rule in self.rules]
-        first = ids.index(erased.id) + 1 if erased.id in ids else 0
-        self.pending = tuple(rule for rule in self.rules[first:] if rule.end)
+        left = erasures_after(self.erasures, erased.id)
+        left = self.erasures if left is None else left
+        if self._copied_without and (later := erasures_after(left, self._copied_without)) is not None:
+            left = left[-len(later) - 1 :]  # the pass for this one stores that all earlier ones are finished
+        self.pending = Rules(rule for rule in rules_for(left, self._partition) if rule.end)
         if not self.pending:
             self._cleaner.hold(is_held=False)
+
+    def on_leader_knows(self, erasure_id: str) -> None:
+        """Takes an erasure that the leader knows. An empty log never gets its records, nor those of earlier erasures.
+
+        Later leaders know it too if this replica does, since the metadata then have it before their epochs.
+        """
+        log = self._log
+        is_empty = log.state == "open" and not (log.end_offset or log.is_truncating or self._kept_tails.ends)
+        is_new = erasure_id not in ("", self._copied_without)
+        if is_empty and is_new and erasures_after(self.erasures, erasure_id) is not None:
+            self._copied_without = erasure_id
+            self.abort()
+            self.on_erased(self._erased)
 
     def on_truncating(self, offset: int) -> None:
         """Ends the pass. Below an erasure's end, what the log copies next may have erased records again."""
@@ -407,7 +436,7 @@ class Eraser:
 
     def _on_swapped(self, segment: Segment, work: _Pass | None, error: Exception | None, now: int) -> None:
         base = segment.base_offset
-        work = work or _Pass((), 0)
+        work = work or _Pass(NO_RULES, 0)
         if error is None:
             self._log.replace_segments({base}, [segment])
             self._is_checkpoint_stale = self._checkpointer.is_due = True

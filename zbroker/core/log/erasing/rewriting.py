@@ -7,7 +7,7 @@ with an erased record are made again. Transactions stay as they are, also open o
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Generator, Iterator
 from typing import ClassVar, NamedTuple
 
 from zbroker.core.log import cut_off, durable_file, file_names, os_errors
@@ -24,7 +24,7 @@ from zbroker.core.log.segment import Segment
 from zbroker.core.log.storage import DiskEvidence, StorageRequest
 from zbroker.errors import CorruptBatch, DataDamaged, DiskFull, LimitReached
 from zbroker.protocol.batch import BatchHeader, Buffer, iter_batches, read_header
-from zbroker.protocol.erasures import Rule, erase_in_batch, erase_in_chunk, erased_in_pack
+from zbroker.protocol.erasures import Rules, erase_in_batch, erase_in_chunk, erased_in_pack
 
 SLICE_BYTES = 256 << 10
 """The plain bytes that one request works through. A truncation waits for the request."""
@@ -49,7 +49,7 @@ class Rewrite:
         damaged: None if the segment is intact, or else its damaged offsets, as far as they are known.
     """
 
-    def __init__(self, folder: str, source: Segment, rules: Sequence[Rule], index_interval: int) -> None:
+    def __init__(self, folder: str, source: Segment, rules: Rules, index_interval: int) -> None:
         self.source = source
         self.is_done = False
         self.result: Rewritten | None = None

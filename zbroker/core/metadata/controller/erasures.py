@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Sequence
 
 from zbroker.core.metadata.controller.topic_lifecycle import find_topic
 from zbroker.core.metadata.records import MetadataRecord, RecordsErased
 from zbroker.core.metadata.state import ClusterState, TopicState
 from zbroker.errors import InvalidRequest, InvalidTopic
-from zbroker.protocol.erasures import DIGEST_BYTES, KEYS_MAX
+from zbroker.protocol.erasures import ALL_BYTES_MAX, DIGEST_BYTES, KEYS_MAX, TOPIC_BYTES_MAX, size_of
 from zbroker.protocol.messages import CompactTopic, EraseRecords, Erasure
 from zbroker.shared import topics
-
-TOPIC_BYTES_MAX, ALL_BYTES_MAX = 1 << 20, 8 << 20
-"""The size of one topic's erasures, and of all. They stay for good, in every snapshot and every list of topics."""
 
 
 def erase_records(state: ClusterState, request: EraseRecords) -> list[MetadataRecord]:
@@ -25,8 +22,18 @@ def erase_records(state: ClusterState, request: EraseRecords) -> list[MetadataRe
         UnknownTopic, TopicChanged, InvalidTopic, InvalidRequest: the sentence says what to do.
     """
     topic, erasure = _find(state, request), request.erasure
-    if erasure is None or erasure.is_compaction:
+    if erasure is None or (erasure.is_compaction and not topic.restoring):
         raise InvalidRequest("an erasure needs keys, a period, or both")
+    if request.preceding and not topic.restoring:
+        raise InvalidRequest("only a topic that is being restored takes several erasures at once")
+    erasures = (*request.preceding, erasure)
+    for each in erasures:
+        _check_selection(topic, each)
+    records = _add(state, topic, erasures, share=1.0)
+    return [] if request.validate_only else records
+
+
+def _check_selection(topic: TopicState, erasure: Erasure) -> None:
     if erasure.since is not None and erasure.until is not None and erasure.since >= erasure.until:
         raise InvalidRequest("the period of an erasure must begin before it ends")
     if len(erasure.keys) > KEYS_MAX:
@@ -38,8 +45,6 @@ def erase_records(state: ClusterState, request: EraseRecords) -> list[MetadataRe
             f"topic {topic.name!r} is compacted, so a period cannot be erased: an older value of a key would count "
             "again. Erase by keys alone"
         )
-    records = _add(state, topic, erasure, share=1.0)
-    return [] if request.validate_only else records
 
 
 def compact_topic(state: ClusterState, request: CompactTopic) -> list[MetadataRecord]:
@@ -48,7 +53,7 @@ def compact_topic(state: ClusterState, request: CompactTopic) -> list[MetadataRe
     if not topic.settings.compacts:
         raise InvalidRequest(f"topic {topic.name!r} is not compacted; its setting `cleanup` is delete")
     # Whoever may only write must not use up the room for erasing.
-    return _add(state, topic, Erasure(request.erasure_id, request.ends), share=0.5)
+    return _add(state, topic, [Erasure(request.erasure_id, request.ends)], share=0.5)
 
 
 def _find(state: ClusterState, request: EraseRecords | CompactTopic) -> TopicState:
@@ -62,37 +67,47 @@ def _find(state: ClusterState, request: EraseRecords | CompactTopic) -> TopicSta
     return topic
 
 
-def _add(state: ClusterState, topic: TopicState, erasure: Erasure, *, share: float) -> list[MetadataRecord]:
+def _add(state: ClusterState, topic: TopicState, erasures: Sequence[Erasure], *, share: float) -> list[MetadataRecord]:
+    by_id = {each.id: each for each in topic.erasures}
+    new = []
+    for erasure in erasures:
+        earlier = by_id.get(erasure.id)
+        # A restored erasure is the same as ever. It may share its name with one that a restore had left out.
+        if earlier is None and erasure.once and erasure.made_in is None:
+            earlier = next((each for each in topic.erasures if each.once == erasure.once), None)
+        if earlier is None:
+            _check_new(topic, erasure)
+            new.append(by_id.setdefault(erasure.id, erasure))
+        elif (set(earlier.keys), earlier.since, earlier.until) != (set(erasure.keys), erasure.since, erasure.until):
+            raise InvalidRequest(
+                f"topic {topic.name!r} has an erasure of this name with other keys or another period, so nothing "
+                "was erased now; choose a new name"
+            )
+    if new:
+        _check_room(state, topic, size_of(new), share)
+    return [RecordsErased(topic.topic_id, erasure) for erasure in new]
+
+
+def _check_new(topic: TopicState, erasure: Erasure) -> None:
     if not erasure.id:
         raise InvalidRequest("an erasure needs an id")
-    for earlier in topic.erasures:
-        if earlier.id == erasure.id or (erasure.once and earlier.once == erasure.once):
-            if (set(earlier.keys), earlier.since, earlier.until) != (set(erasure.keys), erasure.since, erasure.until):
-                raise InvalidRequest(
-                    f"topic {topic.name!r} has an erasure of this name with other keys or another period, so nothing "
-                    "was erased now; choose a new name"
-                )
-            return []
     if topic.restoring and erasure.ends:
         raise InvalidRequest(f"topic {topic.name!r} is being restored; erase once `zbroker restore` has finished")
     if not (topic.restoring or 0 < len(erasure.ends) <= len(topic.partitions)):
         raise InvalidRequest(f"an erasure has one end for each of the {len(topic.partitions)} partitions")
     if any(epoch > partition.epoch for (_, epoch), partition in zip(erasure.ends, topic.partitions, strict=False)):
         raise InvalidRequest("an end of the erasure has a leader epoch that has not begun; ask the leaders again")
-    if _size_of([*topic.erasures, erasure]) > share * TOPIC_BYTES_MAX:
+
+
+def _check_room(state: ClusterState, topic: TopicState, size: int, share: float) -> None:
+    sizes = {each.name: size_of(each.erasures) for each in state.topics.values()}
+    if size + sizes[topic.name] > share * TOPIC_BYTES_MAX:
         raise InvalidRequest(
             f"topic {topic.name!r} has no room for more than its {len(topic.erasures):,} erasures; copy its "
             "records into a new topic, which begins without any"
         )
-    if _size_of([erasure]) + sum(_size_of(each.erasures) for each in state.topics.values()) > share * ALL_BYTES_MAX:
-        fullest = max(state.topics.values(), key=lambda each: _size_of(each.erasures))
+    if size + sum(sizes.values()) > share * ALL_BYTES_MAX:
         raise InvalidRequest(
-            f"the cluster has no room for more erasures; copy the records of topic {fullest.name!r}, which has the "
-            "most, into a new topic, and delete it"
+            f"the cluster has no room for more erasures; copy the records of topic "
+            f"{max(sizes, key=sizes.__getitem__)!r}, which has the most, into a new topic, and delete it"
         )
-    return [RecordsErased(topic.topic_id, erasure)]
-
-
-def _size_of(erasures: Iterable[Erasure]) -> int:
-    """Returns about how many bytes erasures take in a message."""
-    return sum(120 + (DIGEST_BYTES + 2) * len(each.keys) + 8 * len(each.ends) for each in erasures)

@@ -26,7 +26,7 @@ from zbroker.core.metadata.state import ClusterState, TopicState
 from zbroker.errors import DataDamaged, DataFolderError, UnsupportedVersion
 from zbroker.protocol.batch import Buffer
 from zbroker.protocol.features import ADDED, FEATURE_LEVEL
-from zbroker.protocol.messages import ClusterEvent, User
+from zbroker.protocol.messages import ClusterEvent, DeletedTopic, User
 
 MAGIC = b"ZBMS"
 NAME = "snapshot"
@@ -62,6 +62,7 @@ class SnapshotState(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=Tr
     reserved_producer_id: int | None = None
     slow_nodes: dict[str, SlowPart] = {}
     leaving: tuple[str, ...] = ()
+    deleted_topics: tuple[DeletedTopic, ...] = ()
 
 
 class Snapshot(msgspec.Struct, frozen=True):

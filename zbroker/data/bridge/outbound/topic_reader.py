@@ -17,7 +17,7 @@ from typing import Any
 
 from zbroker.base.text import format_count
 from zbroker.client.admin.admin import Admin
-from zbroker.client.consumer.consumer import BUFFER_BYTES, Consumer, ResumableConsumer
+from zbroker.client.consumer.consumer import BUFFER_BYTES, Consumer, RelayingConsumer, ResumableConsumer
 from zbroker.client.consumer.erasure_watch import ErasureWatch
 from zbroker.client.consumer.skipping import poll_skipping
 from zbroker.client.records import Record, TopicPartition
@@ -190,7 +190,7 @@ class TopicReader:
             }
         self._closing = False
         # A sink's stored position must not pass the later records, which the next run has to deliver.
-        open_consumer = ResumableConsumer if sink.keeps_positions else Consumer
+        open_consumer = ResumableConsumer if sink.keeps_positions else RelayingConsumer
         self._consumer = open_consumer(
             settings.servers,
             settings.source.address,

@@ -20,7 +20,7 @@ from zbroker.gateways.mqtt.sessions.parts import Parts
 from zbroker.gateways.mqtt.sessions.session import Session
 from zbroker.gateways.mqtt.store.directory import Directory
 from zbroker.gateways.mqtt.store.requests import TOPIC_GONE
-from zbroker.protocol.erasures import Rule, erasures_after, last_erasure_id, rules_for
+from zbroker.protocol.erasures import Rules, erasures_after, last_erasure_id, rules_for
 from zbroker.protocol.messages import CompactTopic, Erasure
 from zbroker.shared.refused_topics import refused_topic
 
@@ -99,7 +99,7 @@ class Erasing:
         parts = self._parts
 
         @cache
-        def rules_at(partition: str) -> tuple[Rule, ...]:
+        def rules_at(partition: str) -> Rules:
             topic, _, number = partition.rpartition("/")
             return rules_for(map(_with_first_ends, erasures.get(topic, ())), int(number))
 
@@ -108,7 +108,7 @@ class Erasing:
             if not partition:  # an earlier version has saved it
                 topic = parts.log.routing.topic_of[message.topic]
                 partition = f"{refused_topic(topic) if message.is_stray else topic}/0"
-            return any(rule.erases(offset, -1, message.timestamp, message.topic) for rule in rules_at(partition))
+            return rules_at(partition).erases(offset, -1, message.timestamp, message.topic)
 
         for message in list(filter(is_erased, parts.retained.messages.values())):
             parts.retained.discard(message.topic)
