@@ -71,7 +71,8 @@ def test_a_thousand_erasures_cost_a_read_what_one_erasure_of_their_keys_does(mon
     many += [make_erasure(f"day {day}", [(200, 0)], since=day, until=day + 1) for day in range(1000, 2000)]
     batches, calls = readings(random.Random(1)), []
     for owner, name in (module, "key_digest"), (Rule, "erases"):
-        monkeypatch.setattr(owner, name, lambda *given, real=getattr(owner, name): calls.append(1) or real(*given))
+        real = getattr(owner, name)
+        monkeypatch.setattr(owner, name, lambda *given, real=real: calls.append(1) or real(*given))
 
     def read(erasures):
         calls.clear()

@@ -158,7 +158,10 @@ class CompactedCopies:
         return [
             offset
             for key, offset in lacking.items()
-            if not any(offset < rule.end for rule in rules.with_key(None if isinstance(key, int) else key))
+            if not any(
+                offset < rule.end and rule.has_offset(offset)
+                for rule in rules.with_key(None if isinstance(key, int) else key)
+            )
         ]
 
 

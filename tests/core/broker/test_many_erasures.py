@@ -45,27 +45,30 @@ def test_erasures_that_share_a_salt_keep_their_names_apart():
     assert [each.id for each in state_of(meters).topics[meters.topic_id].erasures] == ["e1", "e2", "e3"]
 
 
-def test_replies_carry_each_erasure_once_and_a_client_has_them_all():
-    meters, client = Meters(nodes=1), KnownErasures()
+def test_replies_carry_each_erasure_once_and_a_client_has_them_all(monkeypatch):
+    meters, sent, complete = Meters(nodes=1), [], KnownErasures.complete
+
+    def count_and_complete(self, reply, *rest):
+        if self is meters.prober.network.erasures:
+            sent.extend(each.id for topic in reply.topics for each in topic.erasures)
+        complete(self, reply, *rest)
 
     def look(topics):
-        request = messages.Metadata(topics=topics)
-        named = client.name_in(request)
-        reply = meters.answer(request)
-        sent = len(reply.topics[0].erasures)
-        client.complete(reply, request, named)
-        return sent, [each.id for each in reply.topics[0].erasures]
+        return [each.id for each in meters.answer(messages.Metadata(topics=topics)).topics[0].erasures]
 
+    monkeypatch.setattr(KnownErasures, "complete", count_and_complete)
     meters.erase("e1", keys=[b"ann"])
     meters.erase("e2", keys=[b"bob"])
-    assert look(["t"]) == (2, ["e1", "e2"])
-    assert look(None) == (0, ["e1", "e2"])
+    assert look(["t"]) == look(None) == ["e1", "e2"]
     assert [each.id for each in meters.erase("e3", keys=[b"eve"]).topic.erasures] == ["e3"]
-    assert look(["t"]) == (1, ["e1", "e2", "e3"])
-    forgotten = messages.Metadata(known_erasures={meters.topic_id: "forgotten"})
-    assert len(meters.answer(forgotten).topics[0].erasures) == 3
-    client.are_needed = False
-    assert look(["t"])[0] == 0
+    assert look(["t"]) == look(["t"]) == sent == ["e1", "e2", "e3"]
+    topic = meters.leader.broker.quorum.cluster_state.topics[meters.topic_id]
+    topic.erasures = topic.erasures[:2]  # as after a loss of metadata
+    assert look(["t"]) == ["e1", "e2"]
+    meters.prober.network.erasures = KnownErasures()
+    meters.prober.network.erasures.are_needed = False
+    sent.clear()
+    assert look(["t"]) == sent == []
 
 
 def test_a_request_for_all_topics_fits_however_many_have_erasures():
@@ -100,12 +103,13 @@ def test_a_new_replica_does_not_search_for_finished_erasures(monkeypatch):
     disks.cluster.run(2)
     real = erasures.key_digest
     monkeypatch.setattr(erasures, "key_digest", lambda salt, key: salts.add(salt) or real(salt, key))
-    disks.answer(messages.ReassignPartitions(name="t", replicas={0: list(disks.cluster.names)}))
-    disks.cluster.run_until(lambda: len(state_of(disks).topics[disks.topic_id].partitions[0].isr) == 3, 40)
-    disks.finishes()
-    assert (salts, disks.files_with(b"ann")) == ({"e4"}, [])
-    disks.restart(*disks.cluster.machines.values())
-    assert not any(disks.log(machine).eraser.pending for machine in disks.cluster.up)
+    other = next(name for name in disks.cluster.names if name != disks.leader.name)
+    disks.answer(messages.ReassignPartitions(name="t", partition=0, nodes=[other]))
+    disks.cluster.run_until(lambda: disks.state.replicas == [other] and disks.state.leader == other, 40)
+    disks.cluster.run_until(lambda: not disks.log(disks.leader).eraser.pending, 40)
+    assert (salts, disks.values()) == ({"e4"}, disks.others)
+    disks.restart(disks.leader)
+    assert not disks.log(disks.leader).eraser.pending
 
 
 def test_a_deleted_topics_erasures_stay_in_snapshots_until_they_need_too_much_room(monkeypatch):
@@ -128,6 +132,7 @@ def test_before_the_upgrade_is_finished_nothing_new_is_stored():
     state = meters.leader.broker.quorum.cluster_state
     state.feature_level = ERASE_LEVEL
     assert isinstance(meters.erase("e2", keys=[b"bob"], salt="topic"), UnsupportedVersion)
-    assert meters.answer(messages.Metadata(known_erasures={meters.topic_id: "e1"})).topics[0].omitted_erasures == 1
+    for _ in range(2):  # the second request names the erasure that it knows
+        assert len(meters.answer(messages.Metadata()).topics[0].erasures) == 1
     state.apply(TopicDeleted(meters.topic_id))
     assert state.deleted_topics == ()

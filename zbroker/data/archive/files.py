@@ -95,7 +95,7 @@ class Footer(msgspec.Struct, frozen=True):
             None if it is not known, and in older files.
         written: when the bridge wrote the file, in ms. None in older files.
         schema_digest: identifies the Protobuf schema that filled the columns. None without it, and in older files.
-        erasures: the marks of the erasures that have been applied to the file. Empty in older files.
+        erasures: the marks of the latest erasures that have been applied to the file. Empty in older files.
     """
 
     positions: tuple[Position, ...]

@@ -83,9 +83,9 @@ class GroupFloors:
     def held_erasures(self) -> Iterator[tuple[str, str]]:
         """Yields each topic with a group that holds tombstones from before its last erasure, although they are ripe."""
         for partition, floor in self._floors.items():
-            end, state = partition.log.eraser.end, partition.log.cleaner.state
+            last, state = partition.log.eraser.last, partition.log.cleaner.state
             is_held = floor.group and partition.leads and partition.log.settings.compact and state.tombstone_count
-            if is_held and max(floor.offset, state.tombstones_removed_below) < end <= floor.ripe:
+            if last and is_held and max(floor.offset, state.tombstones_removed_below) < last.end <= floor.ripe:
                 yield partition.topic, floor.group
 
     def _waits_for_groups(self, partition: Partition) -> bool:

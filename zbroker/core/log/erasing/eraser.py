@@ -112,7 +112,7 @@ class Eraser:
 
     Attributes:
         erasures: all of the partition's erasures, the oldest first.
-        end: the highest of their ends.
+        last: the rule of the last of them that reaches the partition.
         pending: the erasures whose records the log may still have.
         progress: grows with each step that gets a pass nearer to its end.
         obstacle: what has kept the last `advance` from going on, other than a turn or a rest; else empty.
@@ -132,7 +132,8 @@ class Eraser:
         self.wants_rewrite = False
         self.swap_end = 0
         self.erasures: tuple[Erasure, ...] = ()
-        self.end = 0
+        self.last: Rule | None = None
+        self._knows_erased = False
         self._partition = 0
         self._copied_without = ""
         """The last erasure that all leaders knew from which the log has copied since it was empty."""
@@ -158,23 +159,27 @@ class Eraser:
         self.erasures, self._partition = erasures, partition
         added = erasures_after(erasures, before[-1].id) if before else None
         if added is not None and all(each.id != self._erased.id for each in added):  # the metadata may be behind
-            new = [rule for rule in rules_for(added, partition) if rule.end]
-            self.end = max([self.end, *(rule.end for rule in new)])
-            self.pending = Rules((*self.pending, *new)) if new else self.pending
+            if new := [rule for rule in rules_for(added, partition) if rule.end]:
+                self.last, self.pending = new[-1], Rules((*self.pending, *new))
             return
-        self.end = max((each.ends[partition][0] for each in erasures if partition < len(each.ends)), default=0)
+        rules = (Rule(each, partition) for each in reversed(erasures) if each.ends)
+        self.last = next((rule for rule in rules if rule.end), None)
         if self._pass is not None and not {rule.id for rule in self._pass.rules} <= {each.id for each in erasures}:
             self.abort()
-        self.on_erased(self._erased)
+        if self._knows_erased:
+            self.on_erased(self._erased)
+        else:  # the log serves nothing yet, and has most likely finished all the others
+            self.pending = Rules([self.last] if self.last else ())
 
     def on_erased(self, erased: Erased) -> None:
         """Takes what the log has finished. If the metadata do not have that erasure, all are pending."""
-        self._erased = erased
+        self._erased, self._knows_erased = erased, True
         left = erasures_after(self.erasures, erased.id)
         left = self.erasures if left is None else left
         if self._copied_without and (later := erasures_after(left, self._copied_without)) is not None:
             left = left[-len(later) - 1 :]  # the pass for this one stores that all earlier ones are finished
-        self.pending = Rules(rule for rule in rules_for(left, self._partition) if rule.end)
+        rules = rules_for((each for each in left if each.ends), self._partition)
+        self.pending = Rules(rule for rule in rules if rule.end)
         if not self.pending:
             self._cleaner.hold(is_held=False)
 

@@ -4,11 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from msgspec.structs import replace
+
 from zbroker.core.metadata.controller.topic_lifecycle import find_topic
 from zbroker.core.metadata.records import MetadataRecord, RecordsErased
 from zbroker.core.metadata.state import ClusterState, TopicState
 from zbroker.errors import InvalidRequest, InvalidTopic
+from zbroker.protocol.batch import MAX_INT64
 from zbroker.protocol.erasures import ALL_BYTES_MAX, DIGEST_BYTES, KEYS_MAX, TOPIC_BYTES_MAX, size_of
+from zbroker.protocol.features import FOLLOW_LEVEL
 from zbroker.protocol.messages import CompactTopic, EraseRecords, Erasure
 from zbroker.shared import topics
 
@@ -40,11 +44,19 @@ def _check_selection(topic: TopicState, erasure: Erasure) -> None:
         raise InvalidRequest(f"an erasure has at most {KEYS_MAX:,} keys; erase them in several steps")
     if any(len(digest) != DIGEST_BYTES for digest in erasure.keys):
         raise InvalidRequest(f"an erasure names each key by a digest of {DIGEST_BYTES} bytes")
-    if topic.settings.compacts and erasure.ends and (erasure.since is not None or erasure.until is not None):
+    if erasure.ranges and erasure.ends and not _has_valid_ranges(erasure):
+        raise InvalidRequest("an erasure with ranges has pairs of lengths and an end of 0 for each partition")
+    has_period = erasure.since != (0 if erasure.ranges else None) or erasure.until is not None
+    if topic.settings.compacts and erasure.ends and has_period:
         raise InvalidRequest(
             f"topic {topic.name!r} is compacted, so a period cannot be erased: an older value of a key would count "
             "again. Erase by keys alone"
         )
+
+
+def _has_valid_ranges(erasure: Erasure) -> bool:
+    are_pairs = all(lengths and len(lengths) % 2 == 0 and sum(lengths) <= MAX_INT64 for lengths in erasure.ranges)
+    return are_pairs and len(erasure.ranges) == len(erasure.ends) and not any(end for end, _ in erasure.ends)
 
 
 def compact_topic(state: ClusterState, request: CompactTopic) -> list[MetadataRecord]:
@@ -77,6 +89,8 @@ def _add(state: ClusterState, topic: TopicState, erasures: Sequence[Erasure], *,
             earlier = next((each for each in topic.erasures if each.once == erasure.once), None)
         if earlier is None:
             _check_new(topic, erasure)
+            if erasure.ends:  # a restore keeps what the erasure was
+                erasure = replace(erasure, reaches_copies=state.feature_level >= FOLLOW_LEVEL)
             new.append(by_id.setdefault(erasure.id, erasure))
         elif (set(earlier.keys), earlier.since, earlier.until) != (set(erasure.keys), erasure.since, erasure.until):
             raise InvalidRequest(
