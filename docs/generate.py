@@ -44,7 +44,7 @@ SHARED = (
     messages.TopicPartitions, messages.GroupOffset, messages.GroupMember, messages.KafkaMember, messages.GroupListing,
     messages.ClassicGeneration, messages.TransactionInfo, messages.ProducerInfo,
     messages.Ancestor,
-    messages.Erasure,
+    messages.Erasure, messages.DeletedTopic,
     messages.DiskUsage, messages.Move,
     messages.TopicSchema, messages.ProtobufSchema,
     messages.User,

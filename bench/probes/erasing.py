@@ -1,8 +1,12 @@
 """What it costs to erase one of 11 keys in packed readings, on three nodes, while a device goes on writing.
 
     python -m bench.probes.erasing [--records N]
+    python -m bench.probes.erasing --customers 1000 [--records N]
 
 Rests and turns take two seconds instead of five minutes, so the time until all have finished is mostly work.
+
+With `--customers`, it compares two reads of orders on one node: while one erasure of so many customers is pending, and
+while one erasure for each of them is.
 """
 
 from __future__ import annotations
@@ -12,12 +16,15 @@ import os
 import tempfile
 import time
 from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from zbroker import Consumer, Producer
+import psutil
+
+from zbroker import Admin, Consumer, Producer
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.protocol.batch import encode_batch, stamp
-from zbroker.testing.nodes import ClusterProcesses, wait_for
+from zbroker.testing.nodes import ClusterProcesses, NodeProcess, wait_for
 
 TOPIC = "readings"
 KEYS = 11
@@ -95,11 +102,53 @@ def measure(cluster: ClusterProcesses, servers: str, records: int) -> None:
     report("after", servers, settled_sizes(folders), first_packs)
 
 
+def fill_with_orders(servers: str, topic: str, records: int) -> None:
+    """Writes small orders, about three for each customer."""
+    with Producer(servers) as producer:
+        for first in range(0, records, CHUNK_RECORDS):
+            numbers = range(first, min(first + CHUNK_RECORDS, records))
+            keys = [b"customer-%d" % (number * 7919 % (records // 3)) for number in numbers]
+            producer.send_many(topic, [b'{"order":%d,"euros":12.5}' % number for number in numbers], keys).result()
+
+
+def reading_cost(node: NodeProcess, servers: str, topic: str) -> tuple[int, float]:
+    """Returns how many records a consumer gets, and the node's processor seconds for that."""
+    process = psutil.Process(node.pid)
+    before = sum(process.cpu_times()[:2])
+    with Consumer(servers, topic, start="earliest", until_end=True) as consumer:
+        count = sum(1 for _ in consumer)
+    return count, sum(process.cpu_times()[:2]) - before
+
+
+def compare(node: NodeProcess, servers: str, records: int, customers: int) -> None:
+    """Prints the cost of reading after one erasure and after many, each the least of five reads."""
+    keys = [f"customer-{number}" for number in range(customers)]
+    with Admin(servers, timeout=PATIENCE_S) as admin, ThreadPoolExecutor(20) as pool:
+        for topic in ("one", "many"):
+            admin.create_topic(topic)
+            fill_with_orders(servers, topic, records)
+        admin.erase_records("one", keys=keys)
+        list(pool.map(lambda key: admin.erase_records("many", keys=[key]), keys))
+    reads = [[reading_cost(node, servers, topic) for topic in ("one", "many")] for _ in range(5)]
+    (count, one), (same, many) = map(min, zip(*reads, strict=True))
+    assert count == same
+    print(f"{count:,} records: {one:.2f} s after one erasure, {many:.2f} s after {customers:,}; {many / one:.2f} times")
+
+
 def main(arguments: Sequence[str] | None = None) -> None:
     """Starts the nodes, and measures."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--records", type=int, default=1_000_000)
+    parser.add_argument("--customers", type=int)
     options = parser.parse_args(arguments)
+    if options.customers:
+        with tempfile.TemporaryDirectory(prefix="bench-") as folder:
+            node = NodeProcess(Path(folder))
+            try:
+                compare(node, node.start(120).servers, options.records, options.customers)
+            finally:
+                node.close()
+        return
     os.environ["_ZBROKER_PACK_REST_MS"] = "2000"
     with tempfile.TemporaryDirectory(prefix="bench-") as folder:
         cluster = ClusterProcesses(Path(folder), session_timeout="6s")

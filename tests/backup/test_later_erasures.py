@@ -7,12 +7,14 @@ from support.patience import PATIENCE
 
 from zbroker import Admin, Producer
 from zbroker.backup import backup, erased_files, manifest, restore, restore_job
+from zbroker.backup.backup_folder import BackupFolder
 from zbroker.backup.later_erasures import describe_erasures, later_erasures, successors_of
+from zbroker.client.admin import erase_operations
 from zbroker.client.admin.partition_history import find_topic
 from zbroker.errors import BackupError, InvalidRequest
 from zbroker.protocol.batch import iter_batches
 from zbroker.protocol.chunks import single_batches
-from zbroker.protocol.erasures import carried_over, make_erasure
+from zbroker.protocol.erasures import KEYS_MAX, carried_over, make_erasure
 from zbroker.protocol.messages import Ancestor, DeletedTopic, MetadataReply
 from zbroker.testing.nodes import running_node
 
@@ -55,6 +57,33 @@ def test_an_erasure_in_a_restored_topic_counts_for_the_same_backup_again(saved):
     saved.admin.erase_records(saved.topic, keys=[b"a"])
     ids = erasure_ids(saved)
     assert (keys(saved.restored()), erasure_ids(saved)) == ([b"b"], ids)
+
+
+def test_many_erasures_are_restored_in_few_requests(saved, monkeypatch):
+    saved.admin.erase_records(saved.topic, keys=[b"%d" % number for number in range(KEYS_MAX)])
+    saved.back_up()
+    with BackupFolder(saved.folder, create=False) as folder:
+        whole = folder.load()
+        (topic,) = whole.topics
+        topic.erasures += tuple(make_erasure(str(n), [(0, 0)], [b"%d" % n], salt="topic") for n in range(1000))
+        folder.save(whole)
+    commits, commit = [], erase_operations.commit
+    monkeypatch.setattr(erase_operations, "commit", lambda *given: commits.append(1) or commit(*given))
+    saved.restored()
+    assert (erasure_ids(saved), len(commits) < 10) == ([erasure.id for erasure in topic.erasures], True)
+
+
+def test_too_many_keys_are_refused_with_the_way_out(saved, monkeypatch):
+    many = [b"%d" % number for number in range(3 * KEYS_MAX)]
+    with pytest.raises(InvalidRequest, match="at most 10,000 keys; erase them in several steps"):
+        saved.admin.erase_records(saved.topic, keys=many)
+    monkeypatch.setattr(erase_operations, "MANY_ERASURES_LEVEL", 99)  # as before `finish-upgrade`
+    with pytest.raises(InvalidRequest, match="at most 3,600 keys; erase them in several steps"):
+        saved.admin.erase_records(saved.topic, keys=many[:3601])
+    saved.admin.erase_records(saved.topic, keys=[NAME], once="fix")
+    monkeypatch.undo()
+    saved.admin.erase_records(saved.topic, keys=[NAME], once="fix")
+    assert [erasure.name for erasure in find_topic(saved.admin, saved.topic).erasures] == [None]
 
 
 def test_an_erasure_that_is_undone_stays_undone(saved):

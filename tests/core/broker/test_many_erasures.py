@@ -9,7 +9,7 @@ from zbroker.client.network.known_erasures import KnownErasures
 from zbroker.core.metadata import state as state_module
 from zbroker.core.metadata.controller.erasures import erase_records
 from zbroker.core.metadata.raft import snapshot_file
-from zbroker.core.metadata.records import RecordsErased, TopicDeleted
+from zbroker.core.metadata.records import TopicDeleted
 from zbroker.errors import InvalidRequest, UnsupportedVersion
 from zbroker.protocol import erasures, frames, messages
 from zbroker.protocol.erasures import KEYS_MAX, Rule, make_erasure
@@ -32,7 +32,7 @@ def test_ten_years_of_ten_customers_a_day_fit_into_a_topic_with_50_partitions():
     state, request = state_of(meters), meters.request(keys=[b"ann"], salt="topic")
     earlier = make_erasure("earlier", [(10**9, 0)] * 50, [b"bob"], salt="topic")
     state.topics[meters.topic_id].erasures = (earlier,) * 36_500
-    assert erase_records(state, request) == [RecordsErased(meters.topic_id, request.erasure)]
+    assert [record.erasure.id for record in erase_records(state, request)] == [request.erasure.id]
     state.topics[meters.topic_id].erasures = (replace(earlier, keys=earlier.keys * KEYS_MAX),) * 200
     with pytest.raises(InvalidRequest, match="no room for more than its 200 erasures"):
         erase_records(state, request)

@@ -17,11 +17,12 @@ from zbroker import Admin
 from zbroker.backup import restore
 from zbroker.data.archive import erased_rows
 from zbroker.data.archive.erased_rows import ends_by_generation
-from zbroker.data.archive.files import Generation, parse_name
+from zbroker.data.archive.files import FOOTER_KEY, Generation, parse_name
 from zbroker.data.archive.folders import TopicArchive, is_rewritten
 from zbroker.data.archive.store import ArchiveError, FolderStore
 from zbroker.data.bridge.parquet import partition, schedule
 from zbroker.protocol.erasures import carried_over, make_erasure
+from zbroker.protocol.messages import Topic
 
 START = 1_772_496_000_000
 NO_END = erased_rows.NO_END
@@ -82,6 +83,40 @@ def test_a_finished_erasure_costs_no_further_search(only_copy, monkeypatch):
     monkeypatch.setattr(erased_rows.ErasedRows, "_read", lambda *_: pytest.fail("a file is searched"))
     only_copy.catch_up()
     assert only_copy.numbers() == list(range(12))
+
+
+def test_an_archive_keeps_the_marks_of_the_latest_erasures_only(only_copy, monkeypatch):
+    archive = only_copy
+    monkeypatch.setattr(erased_rows, "MARKS_KEPT", 4)
+    monkeypatch.setattr(erased_rows, "_MARKS_TRUSTED", 2)
+    monkeypatch.setattr("zbroker.data.bridge.parquet.erasing.MARKS_KEPT", 4)
+    for seconds in (range(5), range(5, 8)):
+        for second in seconds:
+            erase(archive, since=second, until=second + 1)
+        archive.catch_up()
+    write(archive, 0, 1)
+    archive.catch_up()
+    assert archived(archive.folder) == [8, 9, 10, 11, 0]
+    assert len(list(archive.root.rglob("erased/*"))) == 4
+    footers = [json.loads(pq.read_metadata(path).metadata[FOOTER_KEY]) for path in data_files(archive.folder)]
+    assert max(len(footer.get("erasures", ())) for footer in footers) == 4
+    with monkeypatch.context() as patch:
+        patch.setattr(erased_rows.ErasedRows, "_read", lambda *_: pytest.fail("a file is searched"))
+        archive.catch_up()
+        assert archive.numbers() == [8, 9, 10, 11, 0]
+    erase(archive, ["bob"])
+    assert archive.numbers() == [8, 10, 0]
+    archive.catch_up()
+    assert archived(archive.folder) == [8, 10, 0]
+
+
+def test_all_marks_are_stored_while_the_cluster_may_go_back_to_0_28():
+    def marks(salt):
+        erasures = tuple(make_erasure(str(number), (), [b"ada"], salt=salt) for number in range(300))
+        found = erased_rows.marks_of(Topic(name="t", erasures=erasures))
+        return len(found), erased_rows.count_implied(erasures, found), erased_rows.count_implied(erasures[:240], found)
+
+    assert (marks(""), marks("topic")) == ((300, 250, 190), (100, 250, 0))
 
 
 def test_files_without_any_row_leave_no_gap_and_no_repeat(archive, admin, caplog, run):

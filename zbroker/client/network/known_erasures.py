@@ -40,8 +40,8 @@ class KnownErasures:
         if request.topics is None:
             self._by_name = {one.name: known for one in reply.topics if (known := self._by_name.get(one.name))}
         for topic in reply.topics:
-            if topic.omitted_erasures and topic.topic_id in named:
-                topic.erasures, topic.omitted_erasures = named[topic.topic_id] + topic.erasures, 0
+            if topic.topic_id in named and reply.omitted_erasures.pop(topic.topic_id, 0):
+                topic.erasures = named[topic.topic_id] + topic.erasures
             if topic.erasures:
                 self._by_name[topic.name] = topic.topic_id, topic.erasures
             else:

@@ -185,7 +185,8 @@ class _Mirror:
             return
         bounds = {number: one.bounds(firsts[number], self._ends[number].offset) for number, one in reaches.items()}
         own = erasure_of_copies(erasure, bounds, [end.leader_epoch for end in self._ends])
-        if is_known or (erasure.name is not None and count and not reaches_expired and not self._shares_salts()):  # copies have arrived since, or another site has chosen the same --once
+        # Known: copies have arrived since, or another site has chosen the same --once.
+        if is_known or (erasure.name is not None and count and not reaches_expired and not self._shares_salts()):
             own = self._rename(own, reaches)
         if "compact" in str(self._sink.settings["cleanup"]) and "compact" not in str(self._source.settings["cleanup"]):
             run_operation(self._client, lambda: erase_operations.validate(self._sink, own))
