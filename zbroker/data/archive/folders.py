@@ -347,7 +347,7 @@ class TopicArchive(TopicFiles):
         """Removes the notes of some finished erasures."""
         for mark in filter(None, map(_ERASURE_MARK.fullmatch, self.store.names(f"{self._own}/erased"))):
             if int(mark[1]) == partition and mark[3] in marks:
-                self.store.delete(f"{self._own}/erased/{mark[0]}")
+                self.store.unset(f"{self._own}/erased/{mark[0]}")
 
     def replace_file(self, file: DataFile, footer: bytes, write: Callable[[Any], None]) -> bool:
         """Gives a file other content, if it still has a footer. Returns False if another bridge was faster."""

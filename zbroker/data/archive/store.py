@@ -81,11 +81,15 @@ class Store(ABC):
 
     @abstractmethod
     def set_once(self, path: str, content: bytes) -> bytes:
-        """Stores a small value unless the path has a value. Returns the value that the path has, now and for ever."""
+        """Stores a small value unless the path has a value. Returns the value that the path has from now on."""
 
     @abstractmethod
     def get(self, path: str) -> bytes | None:
         """Returns the value that `set_once` has stored, or None."""
+
+    def unset(self, path: str) -> None:
+        """Removes a value of `set_once` that nobody needs any more, if it exists."""
+        self.delete(path)
 
 
 class FolderStore(Store):
@@ -147,6 +151,9 @@ class FolderStore(Store):
             return (self._folder / path / _CONTENT).read_bytes()
         except FileNotFoundError:
             return None
+
+    def unset(self, path: str) -> None:
+        shutil.rmtree(self._folder / path, ignore_errors=True)
 
 
 def _make_folder(path: Path, mode: int = 0o777) -> None:
