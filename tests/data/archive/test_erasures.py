@@ -17,7 +17,7 @@ from zbroker import Admin
 from zbroker.backup import restore
 from zbroker.data.archive import erased_rows
 from zbroker.data.archive.erased_rows import ends_by_generation
-from zbroker.data.archive.files import FOOTER_KEY, Generation, parse_name
+from zbroker.data.archive.files import FOOTER_KEY, Generation, decode, parse_name
 from zbroker.data.archive.folders import TopicArchive, is_rewritten
 from zbroker.data.archive.store import ArchiveError, FolderStore
 from zbroker.data.bridge.parquet import partition, schedule
@@ -98,7 +98,7 @@ def test_an_archive_keeps_the_marks_of_the_latest_erasures_only(only_copy, monke
     archive.catch_up()
     assert archived(archive.folder) == [8, 9, 10, 11, 0]
     assert len(list(archive.root.rglob("erased/*"))) == 4
-    footers = [json.loads(pq.read_metadata(path).metadata[FOOTER_KEY]) for path in data_files(archive.folder)]
+    footers = [decode(pq.read_metadata(path).metadata[FOOTER_KEY], dict, "") for path in data_files(archive.folder)]
     assert max(len(footer.get("erasures", ())) for footer in footers) == 4
     with monkeypatch.context() as patch:
         patch.setattr(erased_rows.ErasedRows, "_read", lambda *_: pytest.fail("a file is searched"))
