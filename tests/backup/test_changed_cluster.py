@@ -72,6 +72,9 @@ class Cluster:
     def metadata(self) -> MetadataReply:
         return MetadataReply(cluster_id="c", cluster_name="lab", topics=self.topics)
 
+    def with_deleted(self, _names: list[str]) -> MetadataReply:
+        return MetadataReply()
+
     def describe_topic(self, name: str) -> Topic:
         raise AssertionError(f"without users, nothing can hide {name}")
 
