@@ -45,7 +45,7 @@ SHARED = (
     messages.GroupMember, messages.KafkaMember, messages.GroupListing,
     messages.ClassicGeneration, messages.TransactionInfo, messages.ProducerInfo,
     messages.Ancestor,
-    messages.Erasure,
+    messages.Erasure, messages.DeletedTopic,
     messages.ViewOutline,
     messages.DiskUsage, messages.Move,
     messages.TopicSchema, messages.ProtobufSchema,

@@ -159,8 +159,8 @@ class CompactedCopies:
             offset
             for key, offset in lacking.items()
             if not any(
-                offset < rule.end and rule.has_offset(offset) and rule.has_key(None if isinstance(key, int) else key)
-                for rule in rules
+                offset < rule.end and rule.has_offset(offset)
+                for rule in rules.with_key(None if isinstance(key, int) else key)
             )
         ]
 

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 
 import msgspec
 
-from zbroker.protocol.erasures import last_erasure_id, short_digest
+from zbroker.protocol.erasures import FOLLOWING_PREFIX, last_erasure_id, short_digest
 from zbroker.protocol.messages import Erasure, Followed, Topic
 
 TABLE, MIRROR, ARCHIVE, VIEW, APP = "table", "mirror", "archive", "view", "app"
@@ -78,7 +78,7 @@ def compaction_id(erasure: Erasure) -> str:
     Once its rows are right, a view has its topic compacted, so that their earlier versions leave. That request stays
     among the erasures of the view's topic, which is how a view stores what it has applied.
     """
-    return f"follows-{short_digest(msgspec.json.encode(erasure.id))}"
+    return FOLLOWING_PREFIX + short_digest(msgspec.json.encode(erasure.id))
 
 
 def is_views_compaction(erasure: Erasure) -> bool:

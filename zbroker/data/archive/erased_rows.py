@@ -3,13 +3,17 @@
 An erasure reaches all that a query showed of the topic when it was made: the rows below its end, and all rows that the
 log had lost by then, such as those behind a restored backup. It never reaches a file whose footer lists it, since an
 unclean election may have given offsets below its end to later records.
+
+Footers and the notes of finished erasures have the marks of only the latest erasures, which stand for all earlier ones.
 """
 
 from __future__ import annotations
 
 import re
 from bisect import bisect_right
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from functools import cache, cached_property, partial
+from itertools import islice
 from typing import NamedTuple
 
 import pyarrow as pa
@@ -26,6 +30,9 @@ from zbroker.protocol.messages import Erasure, Topic
 
 _ESCAPE = re.compile(rb"\\x([89a-f][0-9a-f])")
 _KEY_COLUMNS = ("_key", "_raw_key")
+MARKS_KEPT = 100
+_MARKS_TRUSTED = MARKS_KEPT // 2
+"""So many known marks stand for all earlier erasures. A restored topic may lack others, or have more between them."""
 
 
 class Hit(NamedTuple):
@@ -59,6 +66,15 @@ class Hit(NamedTuple):
         return pc.and_(found, pc.if_else(raw.is_null(), by_text, by_bytes))
 
 
+class _Pending(NamedTuple):
+    """An erasure with the number of the last file that is known to be without it, and its ends by generation."""
+
+    mark: str
+    rule: Rule
+    finished: int
+    ends: dict[int, int]
+
+
 class ErasedRows:
     """One partition's files, and the topic's erasures. A file is opened only when it is asked about.
 
@@ -66,16 +82,21 @@ class ErasedRows:
         present: the generation of the log's records behind the files; None if the log has not answered.
 
     Attributes:
-        marks: of all erasures that select records.
+        marks: from `marks_of`.
         unfinished: those of them that no bridge has finished in this partition.
+        outdated: the finished marks that are not needed once these are finished.
     """
 
     def __init__(self, folder: TopicFiles, topic: Topic, files: Sequence[DataFile], present: Generation | None) -> None:
         self.marks = marks_of(topic)
         self.unfinished: list[str] = []
         self._folder = folder
-        self._pending: list[tuple[str, Erasure, Rule, int, dict[int, int]]] = []
-        """Each erasure with the number of the last file that is known to be without it, and its ends by generation."""
+        self.outdated: list[str] = []
+        self._erasures = topic.erasures
+        self._mark_of = cache(erasure_mark)
+        self._pending: list[_Pending] = []
+        self._older: Sequence[Erasure] = ()
+        """The erasures before those, which the finished marks stand for."""
         self._hits: dict[DataFile, list[Hit]] = {}
         if not (self.marks and files):
             return
@@ -88,12 +109,22 @@ class ErasedRows:
             present = Generation(last.number + is_behind_backup, last.end, last.end, lineage.shared_ends)
         lost = lost_by_topic(generations, present)
         finished = folder.finished_erasures(partition)
-        for erasure in topic.erasures:
-            if not erasure.is_compaction:
-                mark = erasure_mark(erasure.id)
-                ends = ends_by_generation(erasure, partition, generations, lost)
-                self._pending.append((mark, erasure, Rule(erasure, partition), finished.get(mark, 0), ends))
+
+        def pending(erasure: Erasure, unlisted: int) -> _Pending:
+            mark, ends = erasure_mark(erasure.id), ends_by_generation(erasure, partition, generations, lost)
+            return _Pending(mark, Rule(erasure, partition), finished.get(mark, unlisted), ends)
+
+        count = count_implied(topic.erasures, finished)
+        self._pending = [pending(one, 0) for one in topic.erasures[count:] if not one.is_compaction]
+        self._older = topic.erasures[:count]
+        self._older_finished = max(one.finished for one in self._pending)  # each pass searches for all erasures
+        self._make_older = partial(pending, unlisted=self._older_finished)
         self.unfinished = [mark for mark in self.marks if mark not in finished]
+        self.outdated = sorted(finished.keys() - self.marks) if len(self.marks) == MARKS_KEPT else []
+
+    @cached_property
+    def _older_pending(self) -> list[_Pending]:
+        return [self._make_older(one) for one in self._older if not one.is_compaction]
 
     def hits(self, file: DataFile) -> list[Hit]:
         """Returns the erased rows that a file had when it was first asked about."""
@@ -111,8 +142,10 @@ class ErasedRows:
             return []
         times = self._folder.claimed_times(file) or self._folder.times_of(file)
         reaching = [one for one in self._reaching(file) if one[0].period.overlaps(times.start, times.stop - 1)]
-        applied = self._folder.footer(file).erasures if reaching else ()
-        reaching = [(hit, rule) for hit, rule in reaching if hit.mark not in applied]
+        applied = set(self._folder.footer(file).erasures if reaching else ())
+        if reaching := [(hit, rule) for hit, rule in reaching if hit.mark not in applied]:
+            later = {one.id for one in self._erasures[count_implied(self._erasures, applied, self._mark_of) :]}
+            reaching = [(hit, rule) for hit, rule in reaching if rule.id in later]
         found: dict[str, Hit] = {}
         for rows in self._read(file) if reaching else ():
             for hit, rule in reaching:
@@ -124,8 +157,13 @@ class ErasedRows:
         return list(found.values())
 
     def _reaching(self, file: DataFile) -> Iterator[tuple[Hit, Rule]]:
-        for mark, erasure, rule, finished, ends in self._pending:
+        pending = self._pending
+        # A bridge that was far behind may have added a file since.
+        if self._older and file.number > self._older_finished and file.first < pending[0].ends.get(file.generation, 0):
+            pending = self._older_pending + pending
+        for mark, rule, finished, ends in pending:
             if file.number > finished and file.first < (end := ends.get(file.generation, 0)):
+                erasure = rule.erasure
                 period = Period.between(("time", erasure.since), ("time", erasure.until))
                 yield Hit(mark, end, period, frozenset() if erasure.keys else None, rule.bounds), rule
 
@@ -138,7 +176,21 @@ class ErasedRows:
 
 def marks_of(topic: Topic) -> tuple[str, ...]:
     """Returns `Footer.erasures` for a file that has no erased row."""
-    return tuple(erasure_mark(erasure.id) for erasure in topic.erasures if not erasure.is_compaction)
+    newest_first = (erasure for erasure in reversed(topic.erasures) if not erasure.is_compaction)
+    kept = list(islice(newest_first, MARKS_KEPT))
+    if all(erasure.name is None for erasure in kept):  # the cluster may still go back to 0.28, which needs all marks
+        kept += newest_first
+    return tuple(erasure_mark(erasure.id) for erasure in reversed(kept))
+
+
+def count_implied(
+    erasures: Sequence[Erasure], marks: Collection[str], mark_of: Callable[[str], str] = erasure_mark
+) -> int:
+    """Returns for how many of the oldest erasures some stored marks stand."""
+    if len(marks) < MARKS_KEPT:
+        return 0
+    places = (place for place in reversed(range(len(erasures))) if mark_of(erasures[place].id) in marks)
+    return next(islice(places, _MARKS_TRUSTED - 1, None), 0)
 
 
 def ends_by_generation(

@@ -23,7 +23,8 @@ from zbroker.data.bridge.endpoint import BridgeRun, NotFollowed, PositionsMoved,
 from zbroker.data.bridge.outbound.resuming import find_open_topic
 from zbroker.errors import Forbidden, OffsetOutOfRange, ZBrokerError
 from zbroker.protocol.copies import MIRROR, concerns, erased_ends, pending_erasures
-from zbroker.protocol.erasures import Rule, make_erasure, short_digest
+from zbroker.protocol.erasures import Rule, make_erasure, rules_for, short_digest
+from zbroker.protocol.features import MANY_ERASURES_LEVEL
 from zbroker.protocol.messages import Erasure, Topic
 from zbroker.protocol.unreadable import find_gap
 
@@ -120,7 +121,8 @@ class _Mirror:
 
     def _search_partition(self, number: int, erasures: Sequence[Erasure], period: Period) -> list[Reach]:
         lineage = Lineage(self._source, number)
-        searches = [(Rule(one, number), one, erased_ends(one, self._source, number), Reach()) for one in erasures]
+        rules = rules_for(erasures, number)
+        searches = {rule: (erased_ends(rule.erasure, self._source, number), Reach()) for rule in rules}
 
         def own_label(record: Record) -> Label | None:
             label = original_label(record)
@@ -135,12 +137,13 @@ class _Mirror:
             self._oldest[number] = label if first and label and first.offset <= label.offset else None
         for record in self._records(number, period):
             label = own_label(record)
-            for rule, erasure, ends, reach in searches:
-                if rule.since <= record.timestamp < rule.until and rule.has_key(record.key):
+            for rule in rules.with_key(record.key):
+                if rule.since <= record.timestamp < rule.until:
+                    ends, reach = searches[rule]
                     is_erased = label is not None and label.offset < ends.get(label.topic_id, 0)
-                    is_erased = is_erased and label is not None and self._has_gone(erasure, rule, label)
+                    is_erased = is_erased and label is not None and self._has_gone(rule.erasure, rule, label)
                     reach.add(record.offset, record.key, is_erased=is_erased)
-        return [reach for *_, reach in searches]
+        return [reach for _, reach in searches.values()]
 
     def _has_gone(self, erasure: Erasure, rule: Rule, label: Label) -> bool:
         """Returns False for an original below the erasure's end that the source has kept."""
@@ -182,7 +185,8 @@ class _Mirror:
             return
         bounds = {number: one.bounds(firsts[number], self._ends[number].offset) for number, one in reaches.items()}
         own = erasure_of_copies(erasure, bounds, [end.leader_epoch for end in self._ends])
-        if is_known:  # copies have arrived since, or another site has chosen the same --once
+        # Known: copies have arrived since, or another site has chosen the same --once.
+        if is_known or (erasure.name is not None and count and not reaches_expired and not self._shares_salts()):
             own = self._rename(own, reaches)
         if "compact" in str(self._sink.settings["cleanup"]) and "compact" not in str(self._source.settings["cleanup"]):
             run_operation(self._client, lambda: erase_operations.validate(self._sink, own))
@@ -200,11 +204,15 @@ class _Mirror:
         is_older = label.offset <= erased_ends(erasure, self._source, number).get(label.topic_id, -1)
         return 0 if is_older else self._ends[number].log_start_offset
 
+    def _shares_salts(self) -> bool:
+        return self._client.feature_level() >= MANY_ERASURES_LEVEL
+
     def _rename(self, erasure: Erasure, reaches: Mapping[int, Reach]) -> Erasure:
-        """Returns an erasure under an id of its own. The id salts the keys' digests, so these are made again."""
+        """Returns an erasure under an id of its own. The id may salt the keys' digests, so these are made again."""
         keys = {key for reach in reaches.values() for key in reach.keys} if erasure.keys else ()
         name = short_digest(repr((erasure.id, erasure.ends, erasure.ranges)).encode())
         new = make_erasure(
-            f"copies-{name}", erasure.ends, keys, erasure.since, erasure.until, name if erasure.once else None
-        )
+            f"copies-{name}", erasure.ends, keys, erasure.since, erasure.until, name if erasure.once else None,
+            salt=self._sink.topic_id if self._shares_salts() else "",
+        )  # fmt: skip
         return replace(new, ranges=erasure.ranges)

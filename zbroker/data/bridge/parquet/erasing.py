@@ -13,7 +13,7 @@ from typing import Any
 
 from zbroker.base.text import format_count
 from zbroker.data.archive import files
-from zbroker.data.archive.erased_rows import ErasedRows, Hit, without_hits
+from zbroker.data.archive.erased_rows import MARKS_KEPT, ErasedRows, Hit, without_hits
 from zbroker.data.archive.file_writer import Spool
 from zbroker.data.archive.files import DataFile
 from zbroker.data.archive.folders import TopicArchive, is_archive, is_rewritten
@@ -63,6 +63,8 @@ def erase_files(job: BridgeRun, archive: TopicArchive, found: Sequence[DataFile]
             break
     for mark in erased.unfinished if is_whole else ():
         archive.finish_erasure(found[-1], mark)
+    if is_whole and erased.outdated:
+        archive.forget_erasures(partition, set(erased.outdated))
     if removed:
         job.say(f"removed {format_count(removed, 'erased record')} from {archive.describe('')} (partition {partition})")
 
@@ -84,6 +86,6 @@ def _rewrite(job: BridgeRun, archive: TopicArchive, file: DataFile, hits: list[H
                 job.note_call_progress()
         # As plain JSON, the footer keeps what a later version has added.
         footer = files.decode(stored, dict[str, Any], archive.describe(file.name))
-        footer["erasures"] = list(dict.fromkeys([*footer.get("erasures", ()), *marks]))
+        footer["erasures"] = list(dict.fromkeys([*footer.get("erasures", ()), *marks]))[-max(len(marks), MARKS_KEPT) :]
         write = partial(spool.write_to, schema=schema, footer=files.encode(footer), on_progress=job.note_call_progress)
         return count - kept if archive.replace_file(file, stored, write) else 0
