@@ -75,6 +75,9 @@ class DictStore(dict[bytes, bytes]):
             else:
                 self[key] = value
 
+    def scrub(self) -> None:
+        pass
+
     def close(self) -> None:
         pass
 

@@ -10,9 +10,9 @@ from zbroker import InvalidApp
 from zbroker.streams import App, count, last, session, total, tumbling
 from zbroker.streams.afresh import FreshStart
 from zbroker.streams.task.edits import edit_warning, outlines
+from zbroker.streams.task.former_writers import WRITERS_KEY, former_writers
 from zbroker.streams.worker import former_rows
 from zbroker.streams.worker.host import ClusterHost
-from zbroker.streams.worker.own_records import WRITERS_KEY, former_writers
 from zbroker.streams.worker.registry import write_record
 
 DAYS = tumbling("1d")

@@ -22,9 +22,9 @@ from zbroker.protocol.chunks import Batch
 from zbroker.protocol.restored_writers import FIRST_UNIQUE_ID
 from zbroker.shared.topics import is_repartition_topic
 from zbroker.streams.task.commit_log import IDENTITY, PROGRESS
+from zbroker.streams.task.former_writers import WRITERS_KEY, FormerWriters
 from zbroker.streams.task.progress import Progress, StateFormat
 from zbroker.streams.topology import internal_topic, is_app_topic
-from zbroker.streams.worker.own_records import WRITERS_KEY, FormerWriters
 from zbroker.streams.worker.registry import REGISTRY
 
 READ_BYTES, BATCH_BYTES = 1 << 20, 256 << 10

@@ -232,6 +232,7 @@ class AppAdmin(StreamsClient):
         """Makes each failed task skip the record that caused its failure, when the task next starts.
 
         If any task has stopped because its input records were deleted, all tasks skip their deleted input records.
+        If a task could not follow an erasure, all tasks keep their present results.
 
         Returns:
             The error message of each failed task, and a message for each additional range of deleted records that is

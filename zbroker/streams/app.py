@@ -44,6 +44,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 OnMalformed = Literal["set_aside", "raise"]
 Guarantee = Literal["exactly_once", "at_least_once"]
 OutOfRange = Literal["raise", "earliest"]
+OnErasure = Literal["raise", "accept"]
 
 
 class App:
@@ -69,6 +70,8 @@ class App:
             beginning.
         on_out_of_range: what to do if records were deleted before the app processed them. With `"earliest"`, the app
             logs a warning and continues.
+        on_erasure: what to do if state or results rest on erased records, and forgetting a key does not mend that.
+            With `"accept"`, the app keeps those results and continues.
         on_error: a topic for records that raise an exception. Without it, an exception in your function stops the app.
         on_malformed: what a pipeline without `on_error` does with a record that cannot be decoded, or lacks a usable
             time, key or field. By default, it sets the record aside in the topic `_streams.NAME.errors`. With
@@ -113,6 +116,7 @@ class App:
         key: str | os.PathLike[str] | None = None,
         start: Literal["earliest", "latest"] | datetime = "earliest",
         on_out_of_range: OutOfRange = "raise",
+        on_erasure: OnErasure = "raise",
         on_error: str | None = None,
         on_malformed: OnMalformed = "set_aside",
         guarantee: Guarantee = "exactly_once",
@@ -134,6 +138,7 @@ class App:
         for option, given, choices in (
             ("guarantee", guarantee, Guarantee),
             ("on_out_of_range", on_out_of_range, OutOfRange),
+            ("on_erasure", on_erasure, OnErasure),
             ("on_malformed", on_malformed, OnMalformed),
             ("clock", "key" if clock is None else clock, Clock),
         ):
@@ -151,6 +156,7 @@ class App:
             idle=_seconds("idle", idle), future=_seconds("future", future), exactly_once=guarantee == "exactly_once",
             skips_deleted=on_out_of_range == "earliest", concurrency=concurrency, memory=memory_bytes,
             commit_interval=_seconds("commit_interval", commit_interval), clock=clock,
+            accepts_erasures=on_erasure == "accept",
             history=None if history is None else _parse("history", parse_size, history),
         )  # fmt: skip
         self.settings = WorkerSettings(

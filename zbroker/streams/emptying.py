@@ -7,40 +7,25 @@ even a row that is already absent is withdrawn again.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Collection
 
 from zbroker.base.text import command_line
 from zbroker.client.batch_records import records_of
 from zbroker.errors import InvalidApp
 from zbroker.formats.row_versions import (
-    ROW_HEADER,
-    TABLE_HEADER,
     is_withdrawal,
     kind_in,
     replaced_in,
-    replaces_header,
     row_in,
 )
 from zbroker.protocol import messages
-from zbroker.protocol.batch import encode_batch
 from zbroker.protocol.chunks import Batch
 from zbroker.protocol.restored_writers import writer_of
 from zbroker.protocol.unreadable import VOID
-from zbroker.streams.task.partition import RemotePartition, max_batch
+from zbroker.streams.task.partition import RemotePartition
 from zbroker.streams.task.scheduler import Scheduler
+from zbroker.streams.task.withdrawals import Row, withdrawals
 from zbroker.streams.worker.own_records import restore_hint
-
-WITHDRAWALS_AT_ONCE = 2000
-
-
-class Row(NamedTuple):
-    """What a withdrawal needs of a row: its id, key and timestamp, and the kind of its table, which may be empty."""
-
-    name: bytes
-    key: bytes | None
-    time: int
-    kind: bytes
 
 
 class Output:
@@ -113,26 +98,3 @@ class Output:
             await writer.append(batch)
         if self._offsets:
             await partition.delete_before(self._offsets.stop, removed_until=VOID)
-
-
-def withdrawals(topic: messages.Topic, rows: Sequence[Row]) -> Iterator[bytearray]:
-    """Yields the batches that withdraw some rows of a topic."""
-    for first in range(0, len(rows), WITHDRAWALS_AT_ONCE):
-        yield from _batches(rows[first : first + WITHDRAWALS_AT_ONCE], max_batch(topic))
-
-
-def _batches(rows: Sequence[Row], limit: int) -> Iterator[bytearray]:
-    base = rows[0].time
-    records: list[Any] = []
-    for row in rows:
-        headers = [(ROW_HEADER, row.name), replaces_header([row.name])]
-        if row.kind:
-            headers.append((TABLE_HEADER, row.kind))
-        records.append((row.time - base, row.key, None, headers))
-    batch = encode_batch(records, base_timestamp=base, max_timestamp=max(row.time for row in rows), with_crc=False)
-    middle = len(rows) // 2
-    if len(batch) <= limit or not middle:
-        yield batch
-    else:
-        yield from _batches(rows[:middle], limit)
-        yield from _batches(rows[middle:], limit)

@@ -2,6 +2,7 @@
 
 An app ends with the first task that fails. Deleted input, though, is as a rule gone from all partitions of a topic, and
 each of them would stop the app in turn. So if such input has stopped a task, all tasks give up what is deleted by now.
+Likewise, all tasks accept their results in spite of the erasures that any task could not follow.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ import msgspec
 
 from zbroker.errors import Forbidden
 from zbroker.protocol import messages
-from zbroker.streams.task.commit_log import DELETED, SKIP, read_progress
+from zbroker.streams.task.commit_log import ACCEPTED, DELETED, SKIP, read_progress
 from zbroker.streams.task.partition import RemotePartition, describe, partitions_of
 from zbroker.streams.task.progress import InputOffset, Position, Progress
 from zbroker.streams.task.restored_inputs import carry_position
@@ -34,10 +35,14 @@ async def find_skips(scheduler: Scheduler, commit_logs: list[str]) -> list[TaskS
     tasks = [(log, await read_progress(log)) for log in await partitions_of(scheduler, commit_logs)]
     inputs = _Inputs(scheduler)
     has_lost_input = any([await inputs.has_stopped(progress) for _, progress in tasks])
+    accepted = sorted({one.erasure for _, progress in tasks for one in progress.unfollowed.values()})
     skips = []
     for log, progress in tasks:
         deleted = await inputs.find_deleted(progress.positions) if has_lost_input else {}
         skip = TaskSkip(log, {}, [])
+        if accepted:
+            skip.records[ACCEPTED] = msgspec.msgpack.encode(accepted)
+            skip.reasons.extend(one.sentence for one in progress.unfollowed.values())
         if deleted:
             skip.records[DELETED] = msgspec.msgpack.encode(deleted)
         if progress.skip is not None:

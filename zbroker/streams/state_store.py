@@ -43,6 +43,9 @@ class LocalStore(Protocol):
     def clear(self) -> None:
         """Deletes everything."""
 
+    def scrub(self) -> None:
+        """Removes the bytes of deleted entries from the disk."""
+
     def close(self) -> None:
         """Lets another process use the store."""
 

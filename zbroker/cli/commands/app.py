@@ -467,8 +467,9 @@ def skip(servers: str, timeout: float, name: str, yes: bool) -> None:
     """Skip the records that have stopped an app.
 
     This skips an input record that raises an exception, input that is deleted or damaged, or a batch of results that
-    the output topic refuses. Deleted input is skipped in all partitions at once. The change takes effect when the app
-    next starts. On a terminal, the command asks first.
+    the output topic refuses. Deleted input is skipped in all partitions at once. After an erasure that the app cannot
+    follow, this accepts its present results. The change takes effect when the app next starts. On a terminal, the
+    command asks first.
     """
     with _open_admin(servers, timeout) as admin:
         errors = admin.skip(name, dry_run=True)

@@ -15,4 +15,5 @@ says how the new result replaces the old result.
 | functions with state | `process` | `key_timers`, `key_clocks` |
 | alarms | `alarm_operators` | `alarm`, `alarm_backlogs`, `alarm_spans`, `key_timers` |
 | `ttl=` | | `lifetimes`, `waiting_room` |
+| forgetting an erased key | | `key_rows` |
 """

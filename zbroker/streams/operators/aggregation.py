@@ -15,11 +15,14 @@ from zbroker.streams.operators.base import Context, KeyedOperator, Links, StepPl
 from zbroker.streams.operators.blocks import ROW_BYTES
 from zbroker.streams.operators.columns import Accumulators, Aggregates, Column
 from zbroker.streams.operators.corrections import append_withdrawal
-from zbroker.streams.operators.distinct_sets import DistinctSets
+from zbroker.streams.operators.distinct_sets import SET_ROWS, DistinctSets
+from zbroker.streams.operators.history import history_rows
+from zbroker.streams.operators.key_rows import SHARED, KeyRows
 from zbroker.streams.operators.members import BASE, Members
 from zbroker.streams.operators.result_log import ResultLog
 from zbroker.streams.operators.row_ids import key_name, window_name
-from zbroker.streams.state_store import time_bytes
+from zbroker.streams.operators.uploads import UPLOAD_ROWS
+from zbroker.streams.state_store import StateStore, time_bytes
 
 
 class Aggregation(KeyedOperator):
@@ -39,6 +42,16 @@ class Aggregation(KeyedOperator):
     def open(self, context: Context, prefix: bytes, links: Links) -> None:
         super().open(context, prefix, links)
         self._sets = DistinctSets(self.store, prefix)
+
+    def _common_rows(self) -> KeyRows:
+        return SET_ROWS | UPLOAD_ROWS | history_rows(b"M") | {b"r": SHARED}
+
+    def _drop_sets(self, store: StateStore, prefix: bytes, kept: Accumulators) -> None:
+        """Does what `_forget` does, for an operator that is not open."""
+        for slot in self._set_slots if kept else ():
+            DistinctSets(store, prefix).drop(kept[slot])
+        if len(kept) > len(self.aggregates.all) and kept[-1][BASE]:
+            self._drop_sets(store, prefix, kept[-1][BASE])
 
     def _open_members(self, late: str | None = None) -> Members:
         log = ResultLog(self.context, self.prefix + b"M", self.plan.members_budget, late)

@@ -18,6 +18,7 @@ from zbroker.streams.events import END_OF_TIME, NO_TIME, Events, EventsFailed, O
 from zbroker.streams.malformed import blame_record
 from zbroker.streams.operators.history import NO_BUDGET, Budget
 from zbroker.streams.operators.join_tally import JoinTally
+from zbroker.streams.operators.key_rows import KeyRows
 from zbroker.streams.state_store import LocalStore, StateStore, TimeIndex
 from zbroker.streams.values import key_bytes
 
@@ -114,6 +115,9 @@ class Context(Protocol):
 
     def report_late(self, events: Events, topic: str | None, why: str | None = None) -> None:
         """Counts late events, and writes them to a topic if one is set."""
+
+    def note_new_key(self) -> None:
+        """Notes that a function has given a result another key than its record has."""
 
     def join_tally(self, prefix: bytes) -> JoinTally:
         """Returns the tally of a join. The task commits changes to it with the state."""
@@ -260,6 +264,10 @@ class Operator:
     @property
     def takes_any_since(self) -> int | None:
         """The time from which the operator takes records in any order. None if a clock decides what is late."""
+        return None
+
+    def key_rows(self) -> KeyRows | None:
+        """Returns the kinds of rows that the operator stores. None: it cannot forget a key, or changes keys."""
         return None
 
     def open(self, context: Context, prefix: bytes, links: Links) -> None:

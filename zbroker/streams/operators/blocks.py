@@ -38,6 +38,11 @@ ROW_BYTES = 100
 _decode = msgspec.msgpack.Decoder(dict[bytes, bytes]).decode
 
 
+def entries_of(packed: bytes) -> dict[bytes, bytes]:
+    """Returns the entries of a stored block."""
+    return _decode(zstd.decompress(unpack(packed)[1]))
+
+
 class Block(NamedTuple):
     """A committed block. Its entries are in order, and no other block has a name from `low` to `last`."""
 

@@ -18,10 +18,13 @@ from itertools import islice
 from typing import Any
 
 from zbroker.streams.codec import identity
+from zbroker.streams.operators.key_rows import SHARED, KeyRows
 from zbroker.streams.state_store import StateStore
 
 MOVED_MAX = 10_000
 """Members that a commit stores besides those of its own records. A large set of an earlier version takes several."""
+SET_ROWS: KeyRows = dict.fromkeys([b"u", b"g", b"c"], SHARED)
+"""A set goes with the accumulators that have its number."""
 
 
 class DistinctSets:

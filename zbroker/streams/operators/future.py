@@ -25,7 +25,8 @@ from collections.abc import Sequence
 from zbroker.protocol.timestamps import TIMESTAMP_MAX
 from zbroker.shared.topics import DAY
 from zbroker.streams.operators.base import Context
-from zbroker.streams.state_store import TimeIndex
+from zbroker.streams.operators.key_rows import SHARED, KeyRows, RowKind, key_after
+from zbroker.streams.state_store import StateStore, TimeIndex
 
 WINDOW_BYTES = 320
 """What an open window or a row costs in the store, with its entry here."""
@@ -36,6 +37,18 @@ RELEASES_MAX = 1000
 TIME_MAX = TIMESTAMP_MAX - 100 * 365 * DAY
 """A later window, past the year 5038, might end at a time that its result cannot have, which would stop the app."""
 BEYOND_FUTURE = "its key has the most windows that far ahead, whose budget is full; App(history=…) sets that budget"
+
+
+def _uncount(store: StateStore, prefix: bytes, weight: int) -> None:
+    keys_by_sum = Counter[int](dict(store.get(prefix + b"Fn"))) - Counter([weight])
+    store.put(prefix + b"Fn", list(map(list, keys_by_sum.items())) or None)
+
+
+FUTURE_ROWS: KeyRows = {
+    b"Fx": RowKind(lambda rest, _: rest[9 + rest[8] :]),
+    b"Fk": key_after(0, _uncount),
+    b"Fn": SHARED,
+}
 
 
 class FutureWindows:

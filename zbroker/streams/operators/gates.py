@@ -8,6 +8,7 @@ from zbroker.shared.topics import DAY, HOUR, SECOND
 from zbroker.streams.events import END_OF_TIME, NO_TIME, Events
 from zbroker.streams.operators.base import Context
 from zbroker.streams.operators.key_clocks import UNSET_CLOCK_MAX, is_unset
+from zbroker.streams.operators.key_rows import SHARED, KeyRows, counted_in, key_after
 
 
 class Gate:
@@ -58,6 +59,7 @@ MERGE_WAIT_MAX = DAY
 MERGE_WINDOWS_MAX = 100
 
 CLOCK, JUMP, SETTLED, NEXT_SETTLED, NEXT_ARRIVAL, LAST_ARRIVAL = range(6)
+GATE_ROWS: KeyRows = {b"Gk": key_after(0, counted_in(b"Gn")), b"Gn": SHARED}
 
 
 class KeyGate(Gate):

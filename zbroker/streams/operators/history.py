@@ -19,13 +19,15 @@ key in the store   value
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Container, Iterator
+from collections.abc import Callable, Collection, Container, Iterable, Iterator
 from heapq import merge
 from itertools import islice
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
+from zbroker.streams.codec import unpack
 from zbroker.streams.events import END_OF_TIME, NO_TIME
-from zbroker.streams.operators.blocks import Blocks
+from zbroker.streams.operators.blocks import Blocks, entries_of
+from zbroker.streams.operators.key_rows import SHARED, KeyRows, OnDelete, RowKind, key_after
 from zbroker.streams.state_store import StateStore, time_at, time_bytes
 
 BEYOND_HISTORY = (
@@ -249,3 +251,60 @@ class History:
         if (totals := [self._floor, self.horizon, self._keys]) != self._saved:
             self._store.put(self._prefix + b"n", totals)
             self._saved = totals
+
+
+class _BlockKind(RowKind):
+    """The blocks under a name. Each has entries of many keys."""
+
+    def __init__(self, name: bytes, weigh: Callable[[bytes], int] | None, on_delete: OnDelete | None) -> None:
+        self._name = name
+        self._weigh = weigh
+        self._on_entry = on_delete
+
+    def keys_in(self, _rest: bytes, packed: bytes, /) -> Iterable[bytes]:
+        return set(map(key_of, entries_of(packed)))
+
+    def delete(self, store: StateStore, prefix: bytes, stored: bytes, keys: Collection[bytes], /) -> None:
+        blocks = Blocks(store, prefix + self._name, self._weigh)
+        for name, value in entries_of(store.local.get_many([stored])[stored]).items():
+            if key_of(name) in keys:
+                blocks.changes[name] = None
+                if value and self._on_entry is not None:
+                    self._on_entry(store, prefix, unpack(value))
+        blocks.save()
+
+
+class _TotalsKind(RowKind):
+    """The totals of the blocks under a name. They have the last name of any entry, which has a key in it."""
+
+    def __init__(self, name: bytes) -> None:
+        self._name = name
+
+    def keys_in(self, _rest: bytes, packed: bytes, /) -> Iterable[bytes]:
+        return (key_of(unpack(packed)[2]),)
+
+    def delete(self, store: StateStore, prefix: bytes, stored: bytes, _keys: Collection[bytes], /) -> None:
+        size, count, last = store.get(stored)
+        start = prefix + self._name + b"b"
+        later = store.scan(start + last[:8], prefix + self._name + b"c", count + 1)
+        store.put(stored, [size, count, later[-1][len(start) :] if later else last[:8]])
+
+
+def history_rows(
+    name: bytes, weigh: Callable[[bytes], int] | None = None, on_delete: OnDelete | None = None
+) -> KeyRows:
+    """Returns the kinds of rows of the history under a name. `on_delete` gets the values of its entries."""
+
+    def uncount(store: StateStore, prefix: bytes, edge: list[Any]) -> None:
+        if edge[1]:
+            floor, horizon, keys = store.get(prefix + name + b"n")
+            store.put(prefix + name + b"n", [floor, horizon, keys - 1])
+
+    return {
+        name + b"rb": _BlockKind(name + b"r", weigh, on_delete),
+        name + b"eb": _BlockKind(name + b"e", None, on_delete),
+        name + b"k": key_after(0, uncount),
+        name + b"rn": _TotalsKind(name + b"r"),
+        name + b"en": _TotalsKind(name + b"e"),
+        name + b"n": SHARED,
+    }

@@ -23,7 +23,10 @@ from typing import Any, NamedTuple
 from zbroker.streams.codec import unpack
 from zbroker.streams.events import NO_TIME
 from zbroker.streams.operators.key_clocks import is_unset
+from zbroker.streams.operators.key_rows import SHARED, KeyRows, key_after
 from zbroker.streams.state_store import LocalStore, StateStore, TimeIndex
+
+LIFETIME_ROWS: KeyRows = {b"l": key_after(0), b"y": key_after(8), b"w": SHARED}
 
 
 class Age(NamedTuple):

@@ -29,6 +29,7 @@ from zbroker.streams.codec import identity, new_packer, pack, unpack
 from zbroker.streams.events import NO_TIME, Events, EventsFailed, Origin, apply
 from zbroker.streams.operators.columns import Accumulators, Aggregates, Column
 from zbroker.streams.operators.distinct_sets import DistinctSets
+from zbroker.streams.operators.key_rows import SHARED, KeyRows, key_with_length
 from zbroker.streams.replacements import are_same
 from zbroker.streams.state_store import StateStore
 
@@ -36,6 +37,7 @@ LEAF_ROWS_MAX = 12
 BRANCHES = [bytes([number]) for number in range(4)]
 """An update reads all children of each node on its path, and writes only one child."""
 HASH_BYTES = 16
+GROUP_ROWS: KeyRows = {b"T": key_with_length(), b"D": key_with_length(), b"S": SHARED}
 
 Rows = dict[bytes, list[bytes]]
 """By the hash of a row's id: the packed items of each event that was made of the row, as by `flat_map`."""

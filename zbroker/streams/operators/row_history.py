@@ -24,6 +24,7 @@ from zbroker.streams.operators.base import Context, KeyedOperator, Links
 from zbroker.streams.operators.blocks import ROW_BYTES
 from zbroker.streams.operators.future import FutureWindows
 from zbroker.streams.operators.history import BEYOND_HISTORY, SPARE_SHARE
+from zbroker.streams.operators.key_rows import OnDelete
 from zbroker.streams.state_store import StateStore, TimeIndex, time_bytes
 
 EDGES_BYTES = 32 << 20
@@ -65,6 +66,18 @@ def had_history(store: StateStore, prefix: bytes) -> bool:
 def note_history(store: StateStore, prefix: bytes, *, has_history: bool) -> None:
     """Stores the answer for `had_history`, for a step that is no `RowHistoryOperator`."""
     store.put(prefix + b"h", list(msgspec.structs.astuple(_Totals(floor=NO_TIME))) if has_history else None)
+
+
+def uncount_entry(total: str) -> OnDelete:
+    """Returns the `OnDelete` for the entries whose sizes add up to a field of the totals."""
+
+    def uncount(store: StateStore, prefix: bytes, size: int | bool) -> None:
+        if type(size) is int:
+            totals = _stored_totals(store, prefix)
+            setattr(totals, total, getattr(totals, total) - size)
+            store.put(prefix + b"h", list(msgspec.structs.astuple(totals)))
+
+    return uncount
 
 
 class RowHistoryOperator(KeyedOperator):

@@ -26,12 +26,13 @@ from zbroker.streams.operators.corrections import append_withdrawal
 from zbroker.streams.operators.distinct_sets import DistinctSets
 from zbroker.streams.operators.former_members import FormerMembers
 from zbroker.streams.operators.history import Entry, key_of
-from zbroker.streams.operators.lifetimes import Lifetimes, unexpired
+from zbroker.streams.operators.key_rows import KeyRows, key_after
+from zbroker.streams.operators.lifetimes import LIFETIME_ROWS, Lifetimes, unexpired
 from zbroker.streams.operators.members import is_empty, split_by_names
-from zbroker.streams.operators.present_rows import PresentRows
+from zbroker.streams.operators.present_rows import GROUP_ROWS, PresentRows
 from zbroker.streams.operators.result_log import log_names
 from zbroker.streams.operators.row_ids import key_name, total_name
-from zbroker.streams.operators.waiting_room import WaitingRoom
+from zbroker.streams.operators.waiting_room import WAITING_ROWS, WaitingRoom
 from zbroker.streams.state_store import LocalStore, StateStore
 
 
@@ -54,6 +55,10 @@ class RunningAggregation(Aggregation):
         self._repeated: set[bytes] = set()
         """The changed keys whose results get `Origin.repeats`."""
         self._results = Events(isolated=True)
+
+    def key_rows(self) -> KeyRows:
+        own = {b"k": key_after(0, self._drop_sets), b"E": key_after(0)}
+        return self._common_rows() | GROUP_ROWS | LIFETIME_ROWS | WAITING_ROWS | own
 
     def open(self, context: Context, prefix: bytes, links: Links) -> None:
         super().open(context, prefix, links)

@@ -35,9 +35,10 @@ from zbroker.streams.operators.aggregation import Window, WindowAggregation
 from zbroker.streams.operators.base import Context, KeyedOperator, Links, StepPlan
 from zbroker.streams.operators.blocks import ROW_BYTES
 from zbroker.streams.operators.columns import Accumulators
-from zbroker.streams.operators.future import BEYOND_FUTURE
+from zbroker.streams.operators.future import BEYOND_FUTURE, FUTURE_ROWS
 from zbroker.streams.operators.key_clocks import is_unset
-from zbroker.streams.operators.row_history import Entry, RowHistoryOperator
+from zbroker.streams.operators.key_rows import SHARED, KeyRows, key_after, key_with_length
+from zbroker.streams.operators.row_history import Entry, RowHistoryOperator, uncount_entry
 from zbroker.streams.state_store import LocalStore, Series, StateStore
 from zbroker.streams.windows import SessionWindows
 
@@ -62,6 +63,16 @@ class SessionAggregation(RowHistoryOperator, WindowAggregation):
     ) -> None:
         super().__init__(aggregates, late, changes, stamps_start, plan)
         self._gap = windows.gap
+
+    def key_rows(self) -> KeyRows:
+        def drop_all(store: StateStore, prefix: bytes, sessions: list[Session]) -> None:
+            for session in sessions:
+                self._drop_sets(store, prefix, session[2])
+
+        single = key_with_length(lambda store, prefix, session: drop_all(store, prefix, [session]))
+        own = {b"k": key_after(0, drop_all), b"s": single, b"d": single, b"t": key_after(8), b"e": key_after(0)}
+        history = {b"x": key_after(8, uncount_entry("size")), b"w": key_after(8, uncount_entry("edges_size"))}
+        return self._common_rows() | FUTURE_ROWS | own | history | {b"h": SHARED, b"W": SHARED}
 
     def open(self, context: Context, prefix: bytes, links: Links) -> None:
         super().open(context, prefix, links)

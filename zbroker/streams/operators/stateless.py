@@ -14,6 +14,7 @@ from zbroker.streams.events import Events, EventsFailed
 from zbroker.streams.functions import Function
 from zbroker.streams.malformed import blame_record
 from zbroker.streams.operators.base import Operator, StepPlan, is_pending, require_keys
+from zbroker.streams.operators.key_rows import KeyRows
 
 
 class FunctionOperator(Operator):
@@ -24,6 +25,9 @@ class FunctionOperator(Operator):
     def __init__(self, function: Function, plan: StepPlan) -> None:
         super().__init__(plan)
         self.function = function
+
+    def key_rows(self) -> KeyRows | None:
+        return {}
 
     def _call(self, events: Events) -> tuple[Events, list[Any]]:
         function = self.function
@@ -75,6 +79,9 @@ class FlatMap(FunctionOperator):
 class SelectKey(FunctionOperator):
     """Replaces each key by the function's result."""
 
+    def key_rows(self) -> None:
+        return None
+
     def process(self, events: Events, _side: int) -> None:
         results = self.function.read_field(events)
         if results is None:
@@ -97,6 +104,9 @@ class SelectKey(FunctionOperator):
 class RequireKey(Operator):
     """Fails the events without a key, and passes the others on."""
 
+    def key_rows(self) -> KeyRows | None:
+        return {}
+
     def process(self, events: Events, _side: int) -> None:
         require_keys(events)
         self.emit(events)
@@ -108,6 +118,9 @@ class Print(Operator):
     def __init__(self, label: str, plan: StepPlan) -> None:
         super().__init__(plan)
         self._label = label
+
+    def key_rows(self) -> KeyRows | None:
+        return {}
 
     def process(self, events: Events, _side: int) -> None:
         text = "".join(map(self._line, events.records()))

@@ -49,9 +49,10 @@ from zbroker.streams.operators.base import FLUSH, Context, Links, StepPlan, requ
 from zbroker.streams.operators.closed_windows import ClosedWindows
 from zbroker.streams.operators.columns import Accumulators
 from zbroker.streams.operators.former_members import FormerMembers
-from zbroker.streams.operators.future import BEYOND_FUTURE, FutureWindows
-from zbroker.streams.operators.gates import Gate, KeyGate, SharedGate
-from zbroker.streams.operators.history import BEYOND_HISTORY, Entry, key_of
+from zbroker.streams.operators.future import BEYOND_FUTURE, FUTURE_ROWS, FutureWindows
+from zbroker.streams.operators.gates import GATE_ROWS, Gate, KeyGate, SharedGate
+from zbroker.streams.operators.history import BEYOND_HISTORY, Entry, history_rows, key_of
+from zbroker.streams.operators.key_rows import SHARED, KeyRows, key_after, key_with_length
 from zbroker.streams.operators.members import Group, is_empty, split_by_names
 from zbroker.streams.operators.pace import KEY_AT, WaitingWindows
 from zbroker.streams.operators.panes import Panes
@@ -97,6 +98,12 @@ class TimeWindowAggregation(WindowAggregation):
         self._closing: list[bytes] = []
         self._given: set[int] = set()
         """The indexes of those windows of the last `_windows_at` that have given a result before."""
+
+    def key_rows(self) -> KeyRows:
+        window = key_after(KEY_AT, self._drop_sets)
+        own = {b"t": window, b"w": window, b"R": key_after(KEY_AT), b"p": key_with_length(), b"K": SHARED, b"W": SHARED}
+        closed = history_rows(b"H", self._weigh_sets if self._set_slots else None, self._drop_sets)
+        return self._common_rows() | GATE_ROWS | FUTURE_ROWS | closed | own
 
     def open(self, context: Context, prefix: bytes, links: Links) -> None:
         super().open(context, prefix, links)

@@ -22,6 +22,7 @@ import msgspec
 
 from zbroker.streams.events import END_OF_TIME, NO_TIME, Events, Origin
 from zbroker.streams.operators.base import Context
+from zbroker.streams.operators.key_rows import KeyRows, key_after
 from zbroker.streams.state_store import TimeIndex, time_bytes
 
 MINUTE = 60_000
@@ -29,6 +30,8 @@ GAIN_MIN = 10 * MINUTE
 """A live device that sends its readings in batches gains less."""
 STALL_MAX = 10 * MINUTE
 """For so long after an upload, a key's records may be the rest of that upload."""
+UPLOAD_ROWS: KeyRows = {b"Cu": key_after(8)}
+"""They have the prefix of the stage's last step with state."""
 
 
 class Burst(msgspec.Struct, gc=False):

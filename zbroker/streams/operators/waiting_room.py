@@ -20,7 +20,10 @@ import msgspec
 from zbroker.streams.codec import new_packer, unpack
 from zbroker.streams.events import END_OF_TIME, Events, apply, decode_origin
 from zbroker.streams.operators.base import FLUSH, KeyedOperator, require_keys
+from zbroker.streams.operators.key_rows import SHARED, KeyRows, RowKind, key_after
 from zbroker.streams.operators.lifetimes import Lifetimes
+
+WAITING_ROWS: KeyRows = {b"t": RowKind(lambda _, packed: unpack(packed)[0]), b"q": key_after(0), b"n": SHARED}
 
 
 class WaitingRoom:

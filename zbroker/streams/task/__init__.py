@@ -17,4 +17,5 @@ A record's way: `input` fetches and decodes it. `processor` takes it into a tran
 | programs that cannot be right | `flaws` |
 | warnings | `lateness`, `late_keys`, `unmatched_joins` |
 | restores | `restored_inputs`, `processed_inputs` |
+| erased records | `erasures`, `forgetting`, `erased_state`, `erased_results`, `withdrawals`, `former_writers` |
 """

@@ -12,6 +12,7 @@ key                              value
 `progress`                       the `Progress`; the last record of each commit
 `waive`                          a `Skip`, written by `zbroker app skip`
 `waive-deleted`                  from the same command: an `InputOffset` for each input that has lost records
+`waive-erasures`                 from the same command: the ids of erasures up to which results are accepted
 `retry/<partition>/<offsets>`    a `Parcel` of records from `zbroker app retry`, until they are processed
 `former-identity/<producer id>`  from a restore: the task has written restored results with this id
 `table-ids`                      from a restore: by a restored table's id, the id that the state knows
@@ -40,6 +41,7 @@ from zbroker.streams.task.scheduler import Scheduler
 
 IDENTITY, OPEN, OUTPUT, PROGRESS, SKIP = b"identity/", b"open", b"o/", b"progress", b"waive"
 DELETED = b"waive-deleted"
+ACCEPTED = b"waive-erasures"
 RETRY = b"retry/"
 FORMER_IDENTITY = b"former-identity/"
 TABLE_IDS = b"table-ids"

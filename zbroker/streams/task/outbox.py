@@ -68,6 +68,7 @@ class Outbox:
         size: their bytes.
         needs_commit: whether a new epoch waits for a commit.
         error: why a partition cannot be written.
+        unreadable: the outputs that the app may only write.
         delivered_at: when the last batch was delivered, or the outbox ceased to be empty.
     """
 
@@ -84,7 +85,7 @@ class Outbox:
         """Committed outputs, by their key in the commit log."""
         self._delivered_keys: list[bytes] = []
         self._committed_epochs: dict[str, int] = {}
-        self._unreadable: set[str] = set()
+        self.unreadable: set[str] = set()
         self._sending: set[str] = set()
         self._staged: tuple[dict[bytes, list[Buffer]], dict[str, int]] = ({}, {})
 
@@ -107,7 +108,7 @@ class Outbox:
     async def open(self, app: str, topics: Mapping[str, messages.Topic], skip: Skip | None) -> None:
         """Finds the outputs that earlier owners have left, and compares the sequences with those of the partitions."""
         foreign = [name for name in topics if not is_app_topic(name)]
-        self._unreadable = await unreadable_topics(self._scheduler, app, foreign)
+        self.unreadable = await unreadable_topics(self._scheduler, app, foreign)
         queued = [undelivered for output in self._outputs.values() for undelivered in output.queue]
         found = await self._log.read_outputs(
             {undelivered.key for undelivered in queued},
@@ -117,7 +118,7 @@ class Outbox:
             self._batches[undelivered.key] = list(found[undelivered.key][0])
             self.size += sum(map(len, self._batches[undelivered.key][undelivered.delivered :]))
         for output in self._outputs.values():
-            if output.queue and output.topic in topics and output.topic not in self._unreadable:
+            if output.queue and output.topic in topics and output.topic not in self.unreadable:
                 await self._drop_restored(output, topics[output.topic])
         self._follow_topics(topics)
         ages = {key: age for key, (_, age) in found.items()}
@@ -188,11 +189,11 @@ class Outbox:
 
     async def _ends(self, name: str) -> messages.ListOffsetsReply:
         """A partition's start and end; -1 if the app may only write it."""
-        if (topic := self._outputs[name].topic) not in self._unreadable:
+        if (topic := self._outputs[name].topic) not in self.unreadable:
             try:
                 return await self._partitions[name].offsets()
             except Forbidden:
-                self._unreadable.add(topic)
+                self.unreadable.add(topic)
         return messages.ListOffsetsReply(offset=-1, log_start_offset=-1)
 
     async def _probe(self, name: str) -> tuple[int, int]:

@@ -47,5 +47,8 @@ class PendingStore:
     def clear(self) -> None:
         self.write({})
 
+    def scrub(self) -> None:
+        self._local.scrub()
+
     def close(self) -> None:
         self.clear()

@@ -25,6 +25,7 @@ from typing import Any, NamedTuple
 
 from zbroker.base.log_limits import LogLimiter
 from zbroker.errors import AppFailed, MessageTooLarge, SerializationError
+from zbroker.protocol.copies import ALWAYS
 from zbroker.streams.codec import Partial
 from zbroker.streams.events import END_OF_TIME, NO_TIME, Events, EventsFailed, Origin
 from zbroker.streams.operators.base import Halt, Job
@@ -578,6 +579,10 @@ class Processor:
         else:
             self.has_dropped_late = True
             self._late_notes.append(partial(self.late.add_dropped, events, self._progress.watermark, why))
+
+    def note_new_key(self) -> None:
+        self._progress.keeps_keys = False
+        self._progress.stops = self._progress.stops and ALWAYS
 
     def join_tally(self, prefix: bytes) -> JoinTally:
         # Versions before 0.8.0 kept no tally, and a task that has written results may have had matches.

@@ -40,6 +40,7 @@ class TaskSettings(msgspec.Struct, frozen=True):
         cluster_id: the cluster in which the worker has started.
         clock: None stands for `"key"`, except in windows with a topic for late records.
         malformed_to: the topic for the malformed records of pipelines without `on_error`. None: they stop the task.
+        accepts_erasures: whether the app keeps the results that it cannot rid of erased records (`erasures`).
         history: None stands for `HISTORY`, and lets a topic for late records choose the rule (`window_rules`).
     """
 
@@ -56,6 +57,7 @@ class TaskSettings(msgspec.Struct, frozen=True):
     clock: Clock | None = None
     malformed_to: str | None = None
     history: int | None = None
+    accepts_erasures: bool = False
 
     @property
     def history_bytes(self) -> int:
@@ -107,6 +109,8 @@ class Position(msgspec.Struct, array_like=True):
         earlier: by the ids that the topic had before restores.
         excused_below: tombstones below it were gone before the task took a record, or were given up by a skip.
             -1: the next fetch tells.
+        erasure: the id of the topic's last erasure that the task has applied; empty if it has stored none.
+        times: the oldest and the newest timestamp of the processed records. None if an earlier version has run.
     """
 
     topic: str
@@ -118,6 +122,8 @@ class Position(msgspec.Struct, array_like=True):
     first: int = 0
     earlier: dict[str, EarlierTopic] = {}
     excused_below: int = 0
+    erasure: str = ""
+    times: tuple[int, int] | None = None
 
     def is_before(self, start: InputOffset) -> bool:
         """Returns whether the next record is gone from a partition that begins at `start`."""
@@ -226,6 +232,18 @@ class Skip(msgspec.Struct, frozen=True):
     at: int = 0
 
 
+class Unfollowed(NamedTuple):
+    """The last erasure of a topic that a task could not follow, and why, with the way on.
+
+    Attributes:
+        is_wrong: False if the results are right, and the erased key only stays on a disk.
+    """
+
+    erasure: str
+    sentence: str
+    is_wrong: bool
+
+
 class Counts(msgspec.Struct, array_like=True):
     """Records since the task's first start, and the present size of its state."""
 
@@ -298,6 +316,10 @@ class Progress(msgspec.Struct):
         absent: the positions in partitions that a restored input lacks. A newer backup may bring these back.
         may_count_versions: whether an aggregate may take a compacted topic's records, as in tasks from before 0.26.
         stops_at_flaws: whether the task stops if its first records show a flaw, as tasks do that began with 0.29.
+        keeps_keys: whether all state and results so far have their records' keys. None if an earlier version has run.
+        stops: which erasures would stop the task, as in `messages.Followed`.
+        unfollowed: by topic, until the user accepts the results.
+        has_erased_traces: whether the commit log has yet to be compacted for a key that the task is forgetting.
     """
 
     fingerprint: str = ""
@@ -340,6 +362,10 @@ class Progress(msgspec.Struct):
     absent: dict[str, Position] = {}
     may_count_versions: bool = True
     stops_at_flaws: bool = False
+    keeps_keys: bool | None = None
+    stops: str = ""
+    unfollowed: dict[str, Unfollowed] = {}
+    has_erased_traces: bool = False
 
     @property
     def began_before_0_27(self) -> bool:

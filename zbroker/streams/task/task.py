@@ -22,16 +22,19 @@ import msgspec
 from zbroker.base.text import command_line
 from zbroker.errors import AppFailed, ZBrokerError
 from zbroker.protocol import messages
+from zbroker.protocol.erasures import last_erasure_id
 from zbroker.shared.topics import app_errors
-from zbroker.streams.events import NO_TIME
+from zbroker.streams.events import END_OF_TIME, NO_TIME
 from zbroker.streams.lineage import has_new_state
 from zbroker.streams.operators.base import Halt
 from zbroker.streams.state_store import Changes, LocalStore, LocalStoreDamaged, StateStore
+from zbroker.streams.task import erasures
 from zbroker.streams.task.clock_names import input_name, parse_clock_name, sender_name
 from zbroker.streams.task.commit_log import DELETED, PROGRESS, SKIP, TABLE_IDS, CommitLog, TaskMigrated
 from zbroker.streams.task.deferred import Deferred
 from zbroker.streams.task.edits import describe_change, table_version
 from zbroker.streams.task.flaws import of_output
+from zbroker.streams.task.forgetting import Forgetting, OnObstacle
 from zbroker.streams.task.grace import added_grace
 from zbroker.streams.task.input import Input
 from zbroker.streams.task.listening import listen
@@ -109,6 +112,7 @@ class Task:
     Attributes:
         error: why the task has failed.
         memory: bytes that its cache and buffers may take.
+        followed: how far each of the application's partitions has followed erasures, as of this owner's last commit.
         ends: with `until_end`, where the pipeline's inputs end. The task waits until they are set.
     """
 
@@ -139,6 +143,7 @@ class Task:
         self.ends: Offsets | None = None
         self.progress = Progress()
         self.inputs: list[Input] = []
+        self.followed: dict[str, messages.Followed] = {}
         self.scheduler = Scheduler(host)
         self._host, self._settings, self._starts = host, settings, starts
         self._local: LocalStore | None = None
@@ -149,6 +154,10 @@ class Task:
         self._has_leapt = self._is_writing = False
         self._deferred = Deferred(stage)
         self._is_hurried = False
+        self._has_new_erasure = False
+        self._on_obstacle: OnObstacle = (
+            "accept" if settings.accepts_erasures else "report" if erasures.has_alarm(app) else "stop"
+        )
         self._rate = RateMeter()
         self._side_error: ZBrokerError | None = None
         """What has gone wrong beside the work."""
@@ -201,13 +210,19 @@ class Task:
         self.scheduler.wake()
         return True
 
-    def committed_places(self) -> list[InputOffset]:
+    def look_for_erasures(self, topics: Mapping[str, messages.Topic]) -> None:
+        """Has a running task commit its work and open again, if one of some topics has a new erasure for it."""
+        if self.state == "running" and erasures.is_behind(self.progress, topics):
+            self._has_new_erasure = True
+            self.scheduler.wake()
+
+    def committed_places(self) -> dict[str, InputOffset]:
         """Returns the positions of the inputs as of this owner's last commit; none before its first commit."""
         positions = self.progress.positions
-        return [
-            InputOffset(positions[name].topic, positions[name].topic_id, positions[name].partition, offset)
+        return {
+            name: InputOffset(positions[name].topic, positions[name].topic_id, positions[name].partition, offset)
             for name, offset in self._committed_offsets.items()
-        ]
+        }
 
     def _on(self, event: TaskEvent) -> None:
         self.state = TRANSITIONS[self.state, event]
@@ -250,6 +265,7 @@ class Task:
         self._load_progress()
         try:
             await self._open(topics, earlier)
+            await self._follow_erasures(topics)
             self._on("restored")
             self.scheduler.spawn(self._watch_topics(earlier | topics, version))
             await self._work(topics)
@@ -330,6 +346,7 @@ class Task:
         reserved = PROGRESS_BYTES + 2 * len(progress.fingerprint)
         reserved += sum(ENTRY_BYTES + 2 * len(name) for name in entries)
         reserved += sum(len(position.earlier) for position in positions.values()) * EARLIER_TOPIC_BYTES
+        reserved += len({planned.topic for planned in self.stage.inputs}) * ENTRY_BYTES  # `unfollowed`
         reserved += sum(planned.step.is_keyed for planned in self.stage.steps) * ENTRY_BYTES
         reserved += sum(planned.step.is_join for planned in self.stage.steps) * ENTRY_BYTES
         self._pending = PendingStore(self._log.local)
@@ -356,10 +373,33 @@ class Task:
         late = (planned.step.late or pipeline.late for planned in self.stage.steps if planned.step.timed)
         progress.late_topics = tuple(dict.fromkeys(filter(None, late)))
         progress.error_topics = _error_topics(pipeline.app, self._errors_to, progress)
+        if not (progress.counts.processed and erasures.keeps_keys(self.stage)):
+            progress.keeps_keys = erasures.keeps_keys(self.stage)
+        stops = erasures.stopping_erasures(self.stage, progress, self.outbox.unreadable)
+        progress.stops = stops if self._on_obstacle == "stop" else ""
         if not self._settings.until_end:
             progress.goal, progress.finished = NO_GOAL, False
         await self._commit(dict.fromkeys(self._log.local.get_many([SKIP, DELETED])), {})
         await self._until_written()
+
+    async def _follow_erasures(self, topics: Mapping[str, messages.Topic]) -> None:
+        async def commit(changes: Changes, outputs: Outputs) -> None:
+            await self._commit(changes, outputs)
+            await self._until_written()
+            outbox = self.outbox
+            await self.scheduler.until(lambda: outbox.is_empty or outbox.needs_commit or outbox.error)
+            if outbox.error is not None:
+                raise outbox.error
+            if outbox.needs_commit:
+                await commit({}, {})
+
+        forgetting = Forgetting(
+            self.stage, self.scheduler, self._log, self.progress, commit, topics=topics, has_ids=self._commits_outputs,
+            on_obstacle=self._on_obstacle,
+        )  # fmt: skip
+        await forgetting.follow(self.inputs)
+        if forgetting.has_changed_state:
+            raise TaskMigrated
 
     def _follow_restores(self, topics: Mapping[str, messages.Topic]) -> set[str]:
         """Moves the positions into restored topics, and returns the names of these inputs."""
@@ -421,7 +461,10 @@ class Task:
         self, name: str, partition: RemotePartition, skip: Skip | None, starts: Offsets
     ) -> Position:
         topic, position = partition.topic, self.progress.positions.get(name)
-        at = partial(Position, topic.name, topic.topic_id, partition.number)
+        at = partial(
+            Position, topic.name, topic.topic_id, partition.number, erasure=last_erasure_id(topic.erasures),
+            times=(END_OF_TIME, NO_TIME),
+        )  # fmt: skip
         start = (self._log.get(DELETED, dict[str, InputOffset]) or {}).get(name)
         if start is not None and start.topic_id == topic.topic_id and position and position.is_before(start):
             skip = Skip("input", name, start.offset)
@@ -453,7 +496,7 @@ class Task:
         scheduler, processor, outbox = self.scheduler, self.processor, self.outbox
         deferred = self._deferred
         await self._start_reading(topics)
-        while self.state == "running" and not self._blocking_error():
+        while self.state == "running" and not (self._blocking_error() or self._has_new_erasure):
             if processor.announced_at == inf and outbox.is_empty and not (self._is_writing or deferred.has_outputs):
                 processor.announced_at = max(outbox.delivered_at, self._opened_at)
             self._share_memory()
@@ -474,6 +517,8 @@ class Task:
         await self._until_written()
         if error := self._blocking_error():
             raise error
+        if self.state == "running":
+            raise TaskMigrated  # for the erasure
         if not outbox.is_empty:
             self._host.warn(f"task {self.name} stops with results that are not delivered; its next owner sends them")
 
@@ -484,6 +529,7 @@ class Task:
             (self._may_compute() and self.processor.has_work())
             or ((needs_commit or self._is_hurried) and not self._is_writing)
             or self.state != "running"
+            or self._has_new_erasure
             or bool(self._blocking_error())
         )
 
@@ -637,6 +683,11 @@ class Task:
         if summary != self._committed:
             self._committed, self._news_at = summary, self._committed_at
         offsets = {name: position.offset for name, position in progress.positions.items()}
+        followed = {
+            source.name: erasures.followed_at(self.stage.pipeline.app, progress, progress.positions[source.name])
+            for source in self.inputs
+            if source.planned.source is not None
+        }
         self._pending.write(changes)
         self._has_leapt = self._is_hurried = False
 
@@ -644,6 +695,7 @@ class Task:
             await self._log.commit(records)
             self._pending.clear()
             self._committed_offsets.update(offsets)
+            self.followed = followed
             self.outbox.release()
 
         self._write(append)
@@ -726,7 +778,10 @@ class Task:
                 self._side_error = error
 
     async def _watch_topics(self, topics: dict[str, messages.Topic], version: int) -> None:
-        """Has the task opened again when a topic gets another id, more partitions, other settings or another schema."""
+        """Has the task opened again when a topic gets another id, more partitions, other settings or another schema.
+
+        So it is for an erasure in an input.
+        """
 
         def has_changed() -> bool:
             return self._host.metadata_version() != version
@@ -740,6 +795,7 @@ class Task:
                     raise TaskMigrated
                 if found[name].schema != old.schema:
                     raise TaskMigrated
+            self.look_for_erasures(found)
 
     async def _warn_of_dropped(self, late: int, failed: int) -> None:
         """Logs late and failed records at once, and then once a minute."""

@@ -11,6 +11,7 @@ from zbroker.errors import AppFailed
 from zbroker.streams.operators.base import Halt
 from zbroker.streams.task.commit_log import read_progress
 from zbroker.streams.task.edits import table_version
+from zbroker.streams.task.erasures import is_behind
 from zbroker.streams.task.partition import RemotePartition, describe, end_offsets, partitions_of
 from zbroker.streams.task.processed_inputs import ProcessedInputs
 from zbroker.streams.task.progress import Goal, Offsets, Outcomes, Progress, TaskSettings
@@ -191,7 +192,13 @@ class TaskManager:
             return False
         if own is None and progress.goal != goal and not progress.finished:
             return True  # a worker that started later wants more, and waits for the tasks of this one
-        return progress.finished and not any(output.queue for output in progress.outputs.values())
+        if not progress.finished or any(output.queue for output in progress.outputs.values()):
+            return False
+        # An erasure adds no record, so it does not change the goal.
+        inputs = await describe(self._scheduler, sorted({one.topic for one in progress.positions.values()}))
+        if own is not None:
+            own.look_for_erasures(inputs)
+        return not is_behind(progress, inputs)
 
 
 def _feeds(writer: Pipeline, reader: Pipeline) -> bool:

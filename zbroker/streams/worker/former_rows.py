@@ -15,9 +15,9 @@ from zbroker.formats.row_versions import key_row, kind_in, replaced_in, row_in
 from zbroker.protocol.batch import read_header
 from zbroker.protocol.chunks import Batch
 from zbroker.protocol.restored_writers import writer_of
-from zbroker.streams.emptying import Row, withdrawals
 from zbroker.streams.task.partition import RemotePartition, partitions_of
 from zbroker.streams.task.scheduler import Scheduler
+from zbroker.streams.task.withdrawals import Row, withdrawals
 from zbroker.streams.topology import Pipeline
 from zbroker.streams.worker.own_records import task_writers
 

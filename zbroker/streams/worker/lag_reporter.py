@@ -5,7 +5,8 @@ idle app writes nothing. A group has one offset for a partition. Where several t
 counts, and the positions of other workers' tasks are read from their commit logs.
 
 A commit also says whether late records were dropped, and why, for the finding `app_drops_late`. Its note says
-whether somebody would miss the app, for `app_without_workers`.
+whether somebody would miss the app, for `app_without_workers`. Each offset says how far the app has followed its
+topic's erasures, for `erasure_pending`.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from zbroker.client.records import APP_NOTE
 from zbroker.errors import ZBrokerError
 from zbroker.protocol import messages
 from zbroker.streams.task.commit_log import read_progress
+from zbroker.streams.task.erasures import followed_at, least_followed
 from zbroker.streams.task.late_keys import LateKeys
 from zbroker.streams.task.partition import RemotePartition, describe
 from zbroker.streams.task.progress import InputOffset, Position
@@ -47,7 +49,14 @@ class InputPartition(NamedTuple):
     partition: int
 
 
-Offsets = dict[InputPartition, int]
+class Reached(NamedTuple):
+    """How far the slowest of some tasks has got in a partition. A repartition topic has no erasures to follow."""
+
+    offset: int
+    followed: messages.Followed | None = None
+
+
+Offsets = dict[InputPartition, Reached]
 
 
 class LagReporter:
@@ -70,8 +79,10 @@ class LagReporter:
         self._logs: dict[str, messages.Topic] = {}
         self._others: dict[TaskId, tuple[float, Offsets]] = {}
         """The positions of tasks that run elsewhere, and when they were read."""
-        self._reported: dict[InputPartition, tuple[int, str]] = {}
+        self._reported: dict[InputPartition, tuple[Reached, str]] = {}
         """The group's offsets, and their notes."""
+        self._erasures: dict[str, tuple[messages.Erasure, ...]] = {}
+        """Those of the inputs, by topic id."""
         self._compared_at = -inf
         self._has_warned = False
         self._has_dropped_late = False
@@ -133,7 +144,13 @@ class LagReporter:
             self._count_dropped(processor.late.take_dropped())
         if self._host.clock() >= self._compared_at + COMPARE_INTERVAL:
             await self._compare()
-        slowest = _lowest(place for places in own.values() for place in places)
+        inputs = [source for task_id in own for source in self._tasks[task_id].inputs]
+        self._erasures = {source.position.topic_id: source.partition.topic.erasures for source in inputs}
+        slowest = self._lowest(
+            (place, self._tasks[task_id].followed.get(name))
+            for task_id, places in own.items()
+            for name, place in places.items()
+        )
         fresh_from = self._host.clock() - (0.0 if is_last else REREAD_INTERVAL)
         for place in slowest:
             for task_id in self._readers(place):
@@ -158,11 +175,12 @@ class LagReporter:
         """Reads the group's offsets. The first time, deletes those in topics that the program no longer reads."""
         reply = await self._scheduler.request(messages.FetchOffsets(group=self._app))
         self._reported = {
-            InputPartition(one.topic, one.topic_id, one.partition): (one.offset, one.metadata) for one in reply.offsets
+            InputPartition(one.topic, one.topic_id, one.partition): (Reached(one.offset, one.followed), one.metadata)
+            for one in reply.offsets
         }
         if not self._logs:
             inputs = {planned.topic for stage in self._stages for planned in stage.inputs}
-            await self._commit({place: -1 for place in self._reported if place.topic not in inputs})
+            await self._commit({place: Reached(-1) for place in self._reported if place.topic not in inputs})
         # Each time, because a restore gives the commit logs new ids.
         self._logs = await describe(self._scheduler, [stage.commit_log for stage in self._stages])
         self._compared_at = self._host.clock()
@@ -176,20 +194,38 @@ class LagReporter:
                     numbers = range(count) if planned.is_broadcast else [place.partition % count]
                     yield from ((stage.commit_log, number) for number in numbers)
 
-    async def _lower_to_task(self, task_id: TaskId, place: InputPartition, offset: int, fresh_from: float) -> int:
-        """Returns the lower of an offset and another task's position. Reads that only if the task may be behind."""
+    async def _lower_to_task(self, task_id: TaskId, place: InputPartition, own: Reached, fresh_from: float) -> Reached:
+        """Returns the lower of a position and another task's position. Reads that only if the task may be behind."""
         read_at, known = self._others.get(task_id, (-inf, {}))
-        if known.get(place, -1) < offset and read_at < fresh_from:
+        if (place not in known or self._lower(place, own, known[place]) != own) and read_at < fresh_from:
             progress = await read_progress(RemotePartition(self._scheduler, self._logs[task_id[0]], task_id[1]))
-            known = _lowest(progress.positions.values())
+            positions = progress.positions.values()
+            known = self._lowest((one, followed_at(self._app, progress, one)) for one in positions)
             self._others[task_id] = (self._host.clock(), known)
-        return min(offset, known.get(place, offset))
+        return self._lower(place, own, known.get(place, own))
+
+    def _lowest(self, positions: Iterable[tuple[Position | InputOffset, messages.Followed | None]]) -> Offsets:
+        """Returns the lowest position in each partition."""
+        lowest: Offsets = {}
+        for position, followed in positions:
+            place = InputPartition(position.topic, position.topic_id, position.partition)
+            reached = Reached(position.offset, followed)
+            lowest[place] = self._lower(place, reached, lowest.get(place, reached))
+        return lowest
+
+    def _lower(self, place: InputPartition, one: Reached, other: Reached) -> Reached:
+        if one.followed is None or other.followed is None:
+            return Reached(min(one.offset, other.offset))
+        followed = least_followed([one.followed, other.followed], self._erasures.get(place.topic_id, ()))
+        return Reached(min(one.offset, other.offset), followed)
 
     async def _commit(self, offsets: Offsets) -> None:
         note = self.note
         named = [
-            messages.GroupOffset(topic_id=place.topic_id, partition=place.partition, offset=offset, metadata=note)
-            for place, offset in offsets.items()
+            messages.GroupOffset(
+                topic_id=place.topic_id, partition=place.partition, offset=offset, metadata=note, followed=followed
+            )
+            for place, (offset, followed) in offsets.items()
         ]
         parts = list(split_list(named))
         if self._has_dropped_late and not parts:  # a slower task keeps the offsets where they are
@@ -202,12 +238,3 @@ class LagReporter:
             await self._scheduler.request(request)
             self._has_dropped_late = False
         self._reported |= {place: (offset, note) for place, offset in offsets.items()}
-
-
-def _lowest(positions: Iterable[Position | InputOffset]) -> Offsets:
-    """Returns the lowest offset in each partition."""
-    lowest: Offsets = {}
-    for position in positions:
-        place = InputPartition(position.topic, position.topic_id, position.partition)
-        lowest[place] = min(position.offset, lowest.get(place, position.offset))
-    return lowest

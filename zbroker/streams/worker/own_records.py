@@ -11,51 +11,25 @@ from collections.abc import Collection
 from contextlib import suppress
 from typing import Any
 
-import msgspec
-
 from zbroker.base.text import command_line
 from zbroker.client.batch_records import records_of
 from zbroker.client.lineage import Lineage
 from zbroker.errors import Forbidden, InvalidApp, InvalidRecord
 from zbroker.formats.row_versions import has_rows, has_updates, kind_in
-from zbroker.protocol.batch import DECODE_ERRORS, NO_PRODUCER, PayloadRecord, encode_batch
+from zbroker.protocol.batch import NO_PRODUCER, encode_batch
 from zbroker.protocol.chunks import Batch
 from zbroker.protocol.messages import Topic
 from zbroker.protocol.restored_writers import FIRST_UNIQUE_ID, writer_of
 from zbroker.streams.task.commit_log import FORMER_IDENTITY, IDENTITY, read_progress
+from zbroker.streams.task.former_writers import FormerWriters, former_writers
 from zbroker.streams.task.partition import RemotePartition, partitions_of
 from zbroker.streams.task.scheduler import Scheduler
 from zbroker.streams.topology import Pipeline
 
-WRITERS_KEY = b""
-IRREPLACEABLE_HEADER = "irreplaceable"
-"""A header, since the record's value is a plain list of ids."""
 WRITERS_MAX = 2000
 """How many of the latest ids are remembered."""
 CHECKED_RECORDS = 1000
 """How many of a partition's last records show whose topic it is."""
-
-
-class FormerWriters(msgspec.Struct):
-    """The producer ids of an app's earlier tasks, the oldest first. The `irreplaceable` among them had lost input."""
-
-    ids: list[int] = []
-    irreplaceable: set[int] = set()
-
-    @classmethod
-    def decode(cls, record: PayloadRecord) -> FormerWriters:
-        """Returns the ids in a registry's record."""
-        header = dict(record.headers).get(IRREPLACEABLE_HEADER)
-        try:
-            ids = msgspec.json.decode(record.value or b"[]", type=list[int])
-            return cls(ids, msgspec.json.decode(header or b"[]", type=set[int]))
-        except DECODE_ERRORS:
-            return cls()  # the records of unknown writers are never deleted
-
-    def encode(self) -> PayloadRecord:
-        """Returns the record for a registry."""
-        headers = ((IRREPLACEABLE_HEADER, msgspec.json.encode(sorted(self.irreplaceable))),)
-        return PayloadRecord(0, WRITERS_KEY, msgspec.json.encode(self.ids), headers)
 
 
 async def read_writers(registry: str, logs: list[str], scheduler: Scheduler) -> list[int]:
@@ -130,20 +104,6 @@ async def _foreign_offsets(partition: RemotePartition, writers: Collection[int],
 
     await partition.read(first, end, take)
     return foreign
-
-
-async def former_writers(registry: str, scheduler: Scheduler) -> FormerWriters:
-    """Returns the producer ids that a registry remembers."""
-    latest = PayloadRecord(0, WRITERS_KEY, None, ())
-
-    def on_records(records: list[PayloadRecord]) -> None:
-        nonlocal latest
-        latest = next((one for one in reversed(records) if one.key == WRITERS_KEY and one.value), latest)
-
-    for partition in await partitions_of(scheduler, [registry]):
-        ends = await partition.offsets()
-        await partition.scan(ends.log_start_offset, ends.offset, on_records)
-    return FormerWriters.decode(latest)
 
 
 async def _identity(log: RemotePartition) -> list[int]:

@@ -54,6 +54,7 @@ from zbroker.streams.task.edits import (
     is_unused,
     outlines,
 )
+from zbroker.streams.task.former_writers import former_writers
 from zbroker.streams.task.partition import RemotePartition, describe
 from zbroker.streams.task.progress import FORMAT, NEWEST_FORMAT, StateFormat, marked
 from zbroker.streams.task.restored_inputs import carry_offsets, under_all_ids
@@ -64,7 +65,6 @@ from zbroker.streams.worker.host import ClusterHost
 from zbroker.streams.worker.lost_input import incomplete_inputs, lost_inputs
 from zbroker.streams.worker.own_records import (
     check_new_table,
-    former_writers,
     read_writers,
     remember_writers,
     task_writers,

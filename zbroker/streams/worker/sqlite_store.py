@@ -165,6 +165,12 @@ class SqliteStore:
         with self._translated(), self._db:
             self._db.execute("DELETE FROM state")
 
+    def scrub(self) -> None:
+        with self._translated():
+            self._db.commit()
+            self._db.execute("VACUUM")
+            self._db.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
+
     def close(self) -> None:
         with contextlib.suppress(sqlite3.Error):  # the commit log restores what is not saved
             self._db.commit()

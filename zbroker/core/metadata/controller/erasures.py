@@ -69,7 +69,8 @@ def _find(state: ClusterState, request: EraseRecords | CompactTopic) -> TopicSta
         raise InvalidRequest("an erasure needs the id of the topic whose ends it has")
     topic = find_topic(state, request.name, request.topic_id)
     app = topic.name.removeprefix(topics.APP_TOPIC_PREFIX).rpartition(".")[0]
-    if topic.name.startswith(topics.APP_TOPIC_PREFIX) and topic.name != topics.app_errors(app):
+    is_internal = topic.name.startswith(topics.APP_TOPIC_PREFIX) and topic.name != topics.app_errors(app)
+    if is_internal and isinstance(request, EraseRecords):  # a compaction changes nothing that the app reads
         raise InvalidTopic(f"topic {topic.name!r} is internal to a stream app; reset or delete the app instead")
     return topic
 
