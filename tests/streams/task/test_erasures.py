@@ -183,6 +183,25 @@ def test_rows_of_a_table_follow_with_their_tombstone() -> None:
     assert [topic for topic, _ in erasing.compactions] == ["out", "_streams.app.out.commits"]
 
 
+@pytest.mark.parametrize("until_end", [False, True])
+def test_a_table_of_a_table_is_compacted_after_the_withdrawal_has_passed(until_end: bool) -> None:
+    def program(app: App) -> None:
+        app.stream("in").aggregate(n=total("n")).to_table("totals")
+        app.table("totals").rows().map(lambda one: one["n"]).to_table("out")
+
+    erasing = simulated(program)
+    test = erasing.test
+    fill(test, KEYS, range(2))
+    erasing.commit("in", erasing.prepare(NAME))
+    test.finish() if until_end else erasing.settle()
+    assert rows(test) == [("ann", "3"), ("bob", "3")]
+    assert ("out", [test.broker.logs["out"][0].end]) in erasing.compactions
+    assert len(dict(erasing.compactions)) == len(erasing.compactions) == 4
+    test.send("totals", None, "ann")  # an ordinary deletion
+    erasing.settle()
+    assert len(erasing.compactions) == 4
+
+
 @pytest.mark.parametrize("program", [running, windows])
 def test_a_kill_at_any_step_changes_nothing_and_later_records_count_once(program: Program) -> None:
     expected = None

@@ -40,9 +40,9 @@ class ErasedResults:
         self.takes_withdrawals = self.is_compacted or bool(kind)
         self._scheduler = scheduler
         self._kind = kind
-        self._partitions = [RemotePartition(scheduler, topic, one.partition) for one in topic.partitions]
-        self._rows: list[dict[bytes, Row]] = [{} for _ in self._partitions]
-        self._checked = [0] * len(self._partitions)
+        self.partitions = [RemotePartition(scheduler, topic, one.partition) for one in topic.partitions]
+        self._rows: list[dict[bytes, Row]] = [{} for _ in self.partitions]
+        self._checked = [0] * len(self.partitions)
 
     async def find_own(
         self, writers: Collection[int], numbers: Collection[int], is_erased: Callable[[bytes], object]
@@ -54,8 +54,8 @@ class ErasedResults:
                 self.own.update(filter(is_erased, {one.key for one in batch.records(0)[1] if one.key is not None}))
 
         for number in numbers:
-            ends = await self._partitions[number].offsets()
-            await self._partitions[number].read(ends.log_start_offset, ends.high_watermark, take)
+            ends = await self.partitions[number].offsets()
+            await self.partitions[number].read(ends.log_start_offset, ends.high_watermark, take)
 
     async def find_rows(self, writers: Collection[int]) -> Ends:
         """Reads the records with `own` keys since the last call, from all writers. Returns the ends it has reached.
@@ -75,7 +75,7 @@ class ErasedResults:
                         self.foreign.add(record.key)
 
         reached = []
-        for number, partition in enumerate(self._partitions):
+        for number, partition in enumerate(self.partitions):
             ends = await partition.offsets()
             first = max(self._checked[number], ends.log_start_offset)
             await partition.read(first, ends.high_watermark, partial(take, number))
@@ -96,7 +96,7 @@ class ErasedResults:
 
     def withdrawals(self, keys: Collection[bytes]) -> Iterator[Outputs]:
         """Yields the outputs that withdraw the present rows of some keys, each small enough for a commit."""
-        for partition, rows in zip(self._partitions, self._rows, strict=True):
+        for partition, rows in zip(self.partitions, self._rows, strict=True):
             for batch in withdrawals(self.topic, [row for row in rows.values() if row.key in keys]):
                 yield {partition.name: [batch]}
 

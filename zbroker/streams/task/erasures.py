@@ -69,9 +69,9 @@ def stopping_erasures(stage: Stage, progress: Progress, unreadable: Collection[s
 
 
 def is_behind(progress: Progress, topics: Mapping[str, Topic]) -> bool:
-    """Returns whether any of some topics has an erasure that a task has yet to look at."""
+    """Returns whether any of some topics has an erasure that a task has yet to look at, or to pass on."""
     return any(
-        pending_erasures(APP, topics[one.topic].erasures, one.erasure)
+        one.needs_compaction or pending_erasures(APP, topics[one.topic].erasures, one.erasure)
         for one in progress.positions.values()
         if one.topic in topics and topics[one.topic].topic_id == one.topic_id
     )
@@ -86,6 +86,13 @@ def unapplied(position: Position, topic: Topic) -> list[Erasure]:
     if pending is None:
         pending = pending_erasures(APP, [one for one in topic.erasures if one.made_in is None], "")
     return pending or []
+
+
+def next_compaction(position: Position, pending: Iterable[Erasure]) -> int:
+    """Returns `Position.compact_at` after some erasures. A view or an app has its table compacted for an erased key."""
+    ends = [Rule(erasure, position.partition).end for erasure in pending if erasure.is_compaction]
+    end = max([position.compact_at, *ends])
+    return end if position.has_deletions or end > position.offset else 0
 
 
 def may_have_processed(position: Position, erasure: Erasure) -> bool:
@@ -129,7 +136,7 @@ def describe_obstacles(stage: Stage, topic: str, obstacles: Sequence[Obstacle]) 
         advice = f"Run the app with --afresh, or accept the present results with `{skip}` and start it again"
         sentence = f"pipeline {stage.pipeline.name} may have processed records that were erased from {topic}"
     else:
-        advice = f"To end this finding, run `{skip}` and start the app again"
+        advice = f"Afterwards, run `{skip}` and start the app again"
         sentence = f"pipeline {stage.pipeline.name} has forgotten a key that was erased from {topic}"
     cause = f"{sentence}, and {worst.cause}"[: OUTCOME_ERROR_MAX - len(advice) - 2]
     return Unfollowed(obstacles[-1].erasure.id, f"{cause}. {advice}", worst.stops)

@@ -10,6 +10,9 @@ Only step 5 counts, and all others can be repeated. So after a kill, the next ow
 
 A running task may pass an erasure's end before it learns of the erasure. The key's later records, which step 3 forgets
 too, are then given to it again with step 5, as `zbroker app retry` gives records.
+
+A compacted input loses an erased key by a tombstone and a forced compaction. The task processes the tombstone as any
+other, so once it has passed that compaction's end, it repeats step 4 for its compacted topics.
 """
 
 from __future__ import annotations
@@ -20,7 +23,6 @@ from typing import Literal
 
 import msgspec
 
-from zbroker.base.text import command_line
 from zbroker.client.batch_records import records_of
 from zbroker.errors import Forbidden, InvalidRequest
 from zbroker.protocol import messages
@@ -41,7 +43,7 @@ from zbroker.streams.task.failed_records import InputEvent
 from zbroker.streams.task.former_writers import former_writers
 from zbroker.streams.task.input import Input
 from zbroker.streams.task.outbox import Outputs
-from zbroker.streams.task.partition import describe
+from zbroker.streams.task.partition import RemotePartition, describe
 from zbroker.streams.task.progress import Progress, failure
 from zbroker.streams.task.rejected_keys import shown_key
 from zbroker.streams.task.retries import Parcel
@@ -103,14 +105,22 @@ class Forgetting:
         behind = [one for one in sources if one.position.erasure != last_erasure_id(one.partition.topic.erasures)]
         for name in sorted({source.position.topic for source in behind}):
             await self._follow_topic(self._topics[name], [one for one in sources if one.position.topic == name])
+        due = [source for source in sources if source.position.needs_compaction]
+        if due:
+            await self._pass_compaction_on(due[0].partition.topic)
+        for source in due:
+            source.position.has_deletions = False
+            source.position.compact_at = 0
         for source in behind:
             source.position.erasure = last_erasure_id(source.partition.topic.erasures)
-        if behind or self._accepted:
+        if behind or due or self._accepted:
             await self._commit(self._parcels | dict.fromkeys([ACCEPTED] if self._accepted else []), {})
 
     async def _follow_topic(self, topic: messages.Topic, inputs: Sequence[Input]) -> None:
         await self._check_metadata(topic, {source.position.erasure for source in inputs})
         pending = [erasures.unapplied(source.position, topic) for source in inputs]
+        for source, own in zip(inputs, pending, strict=True):
+            source.position.compact_at = erasures.next_compaction(source.position, own)
         reached = {
             erasure.id
             for source, own in zip(inputs, pending, strict=True)
@@ -154,9 +164,10 @@ class Forgetting:
             obstacles = [one for one in obstacles if not one.stops]
         if not obstacles:
             return
-        unfollowed = self._progress.unfollowed[topic.name] = erasures.describe_obstacles(
-            self._stage, topic.name, obstacles
-        )
+        unfollowed = erasures.describe_obstacles(self._stage, topic.name, obstacles)
+        earlier = self._progress.unfollowed.get(topic.name)
+        if earlier is None or unfollowed.is_wrong or not earlier.is_wrong:  # wrong results weigh more
+            self._progress.unfollowed[topic.name] = unfollowed
         if self._on_obstacle == "stop" and any(one.stops for one in obstacles):
             await self._commit({}, {})
             raise failure(unfollowed.sentence)
@@ -270,7 +281,7 @@ class Forgetting:
         for results in self._results:
             if cause := await self._remove_results(results, keys & results.own):
                 obstacles.append(Obstacle(erasure, cause, stops=not results.takes_withdrawals))
-        if cause := await self._compact_log():
+        if cause := await self._compact([self._log.partition]):
             obstacles.append(Obstacle(erasure, cause, stops=False))
         self._log.local.scrub()
         progress.has_erased_traces = False
@@ -289,22 +300,34 @@ class Forgetting:
             for first in range(0, 1 if results.is_compacted else len(listed), KEYS_MAX):
                 await results.remove(listed[first : first + KEYS_MAX], ends)
         except Forbidden:
-            erase = command_line("topic erase", name)
-            return f"the key stays in {name}, since the app lacks the right `manage` there; erase it with `{erase}`"
+            return f"the key stays in {name}, where the app lacks the right `manage`; erase the key there too"
         except InvalidRequest as error:
             return f"the key stays in {name}: {error}"
         return ""
 
-    async def _compact_log(self) -> str:
-        """Has the task's partition of the commit log compacted. Returns why that is refused, if it is."""
-        log = self._log.partition
-        end = await log.offsets()
-        ends = (*[(0, -1)] * log.number, (end.offset, end.leader_epoch))
+    async def _compact(self, partitions: Sequence[RemotePartition]) -> str:
+        """Has some partitions of a topic compacted up to their present ends. Returns why that is refused, if it is."""
+        topic = partitions[0].topic
+        ends = [(0, -1)] * len(topic.partitions)
         try:
-            await compact(self._scheduler, log.topic, ends)
+            for partition in partitions:
+                end = await partition.offsets()
+                ends[partition.number] = end.offset, end.leader_epoch
+            await compact(self._scheduler, topic, tuple(ends))
         except (Forbidden, InvalidRequest) as error:
-            return f"the key stays in {log.topic.name} until its next compaction: {error}"
+            return f"the key stays in {topic.name} until its next compaction: {error}"
         return ""
+
+    async def _pass_compaction_on(self, source: messages.Topic) -> None:
+        if erasures.keeps_nothing(self._stage):
+            return
+        await self._commit({}, {})  # delivers the withdrawals
+        await self._commit({}, {})  # deletes them from the commit log
+        tables = [results.partitions for results in self._results if results.is_compacted]
+        causes = [await self._compact(partitions) for partitions in (*tables, [self._log.partition])]
+        self._log.local.scrub()
+        obstacles = [Obstacle(last, cause, stops=False) for last in source.erasures[-1:] for cause in causes if cause]
+        await self._face(source, obstacles)
 
     def _give_again(self, keys: Collection[bytes], erasure_id: str) -> None:
         """Makes parcels of the later records of forgotten keys."""

@@ -111,6 +111,8 @@ class Position(msgspec.Struct, array_like=True):
             -1: the next fetch tells.
         erasure: the id of the topic's last erasure that the task has applied; empty if it has stored none.
         times: the oldest and the newest timestamp of the processed records. None if an earlier version has run.
+        has_deletions: whether the task has taken a tombstone of a compacted topic since it last asked for compaction.
+        compact_at: where the topic's last forced compaction ends, until the task has passed that on; else 0.
     """
 
     topic: str
@@ -124,6 +126,13 @@ class Position(msgspec.Struct, array_like=True):
     excused_below: int = 0
     erasure: str = ""
     times: tuple[int, int] | None = None
+    has_deletions: bool = False
+    compact_at: int = 0
+
+    @property
+    def needs_compaction(self) -> bool:
+        """Whether the task may have passed on the tombstone of an erased key, and its own topics have that key now."""
+        return self.has_deletions and 0 < self.compact_at <= self.offset
 
     def is_before(self, start: InputOffset) -> bool:
         """Returns whether the next record is gone from a partition that begins at `start`."""

@@ -609,6 +609,7 @@ class Task:
         is_urgent = had_backlog or self._fills_table or bool(spent_parcels)
         await self._commit_or_defer(changes | spent_parcels if spent_parcels else changes, outputs, is_urgent=is_urgent)
         self.processor.store.commit(changes)
+        self._has_new_erasure |= any(source.position.needs_compaction for source in self.inputs)
 
     async def _commit_or_defer(self, changes: Changes, outputs: Outputs, *, is_urgent: bool) -> None:
         deferred = self._deferred
