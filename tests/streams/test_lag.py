@@ -72,7 +72,7 @@ def test_an_idle_app_commits_no_offsets(deployment, monkeypatch):
     async def counted(self, changed):
         await commit(self, changed)
         reports.append(changed)
-        commits.extend(changed.values())
+        commits.extend(reached.offset for reached in changed.values())
 
     monkeypatch.setattr(lag_reporter, "REPORT_INTERVAL", 0.01)
     monkeypatch.setattr(lag_reporter, "WRITE_INTERVAL", 0.01)
@@ -211,7 +211,7 @@ def test_another_workers_task_is_found_in_a_commit_log_with_a_new_id(deployment)
         await reporter._compare()
         (place,) = reporter._reported
         (task,) = reporter._readers(place)
-        return await reporter._lower_to_task(task, place, 100, scheduler.host.clock())
+        return (await reporter._lower_to_task(task, place, lag_reporter.Reached(100), scheduler.host.clock())).offset
 
     deployment.create("in", "out")
     app = App("app")
