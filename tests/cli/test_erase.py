@@ -14,7 +14,7 @@ from support.patience import PATIENCE
 from zbroker import Admin, AsyncAdmin, Consumer, Producer
 from zbroker.backup import backup, backup_job, restore
 from zbroker.backup.transaction_watch import TransactionWatch
-from zbroker.cli import erased_copies, erasing, terminal
+from zbroker.cli import erasing, terminal
 from zbroker.cli.commands import produce as command
 from zbroker.cli.loading import file_loading, file_once
 from zbroker.client.admin import erase_operations, operations, selected_records
@@ -227,8 +227,7 @@ def test_it_names_the_groups_that_have_read_the_topic(admin, topic):
     with Consumer(admin.address, topic.name, group="billing", start="earliest", until_end=True) as consumer:
         list(consumer)
     said = topic.erase(*WEEK)
-    assert "may have copies: billing\n" in said
-    assert "not reached: other backups, mirrors" in said
+    assert "may have copies of their own: billing\n" in said
     assert not any(word in said for word in ("view", "job", "tombstone"))
 
 
@@ -247,7 +246,7 @@ def test_it_says_which_nodes_still_have_the_bytes():
     partition = messages.Partition(partition=0, replicas=["a", "b", "c"])
     topic = messages.Topic(name="t", partitions=[partition], erasing=("b", "c"))
     nodes = [messages.Node(name=name, host=name, port=1, alive=name != "c") for name in "abc"]
-    assert erased_copies.describe_replicas(topic, nodes).startswith(
+    assert erasing.describe_replicas(topic, nodes).startswith(
         "they are gone from the disks of a; they leave the disks of b in the background; they leave the disks of c, now"
     )
 

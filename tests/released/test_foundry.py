@@ -34,10 +34,11 @@ def servers(commit, tmp_path, monkeypatch):
 
 
 def erase(servers):
-    """Erases the oven `b`, and returns what the command says about the view `daily`."""
+    """Erases the oven `b`, and returns the command's warnings about the view `daily`."""
     said = CommandLine()("topic", "erase", "ovens", "--record-key", "b", "--yes", "--servers", servers)
     assert re.search(r"this also deletes (up to )?\d final rows? of daily", said)
-    return re.findall(r"the view daily ([^,]+)", said)
+    assert re.search("lose the records too: .*the view daily", said)
+    return re.findall(r"warning: the view daily ([^,]+)", said)
 
 
 def follow(servers, view):
@@ -49,13 +50,13 @@ def follow(servers, view):
 def test_an_erasure_after_the_views_have_run(servers):
     for view in ("daily", "mixed"):
         run_view(servers, view)
-    assert erase(servers) == ["is not running"]
+    assert erase(servers) == []
     assert follow(servers, "daily") == (False, WITHOUT_B)
     assert follow(servers, "mixed") == (True, WITH_MIXED_ROWS)
 
 
 def test_an_erasure_before_the_views_have_run(servers, commit):
-    assert erase(servers) == ["is not running", *["may keep final rows"] * (commit == OLDEST_PEER)]
+    assert erase(servers) == ["may keep final rows"] * (commit == OLDEST_PEER)
     assert follow(servers, "daily") == (False, WITHOUT_B)
     assert follow(servers, "mixed") == (True, WITH_MIXED_ROWS)
     # Before 0.28, an edit left no trace.
@@ -66,7 +67,7 @@ def test_an_erasure_of_a_key_whose_records_have_all_expired(servers):
     run_view(servers, "daily")
     with Admin(servers) as admin:
         admin.delete_records("ovens", 0, 6)
-    assert erase(servers) == ["is not running"]
+    assert erase(servers) == []
     assert follow(servers, "daily") == (False, WITHOUT_B)
 
 

@@ -16,7 +16,7 @@ import msgspec
 
 from zbroker.base.text import join_names
 from zbroker.client.admin import operations
-from zbroker.client.admin.requests import AdminRequest, GroupCoordinator
+from zbroker.client.admin.requests import GroupCoordinator
 from zbroker.client.admin.selected_records import list_ends, offsets_below, scan
 from zbroker.client.expiry import find_newest_before
 from zbroker.client.periods import EARLIEST, LATEST, Period
@@ -26,16 +26,15 @@ from zbroker.data.views.definition import Note, find_note
 from zbroker.data.views.final_rows import FinalRows, find_final_rows
 from zbroker.data.views.finality import Finality, decide
 from zbroker.data.views.grid import Grid, local_period_at
-from zbroker.errors import Forbidden, InvalidRequest, UnknownGroup, ZBrokerError
+from zbroker.errors import InvalidRequest, ZBrokerError
 from zbroker.formats.times import now_ms
 from zbroker.formats.zones import parse_zone
+from zbroker.operations.consequences.copies import fetch_offsets
 from zbroker.protocol import messages
 from zbroker.protocol.batch import PayloadRecord
 from zbroker.protocol.erasures import last_erasure_id
 from zbroker.protocol.unreadable import VOID
 from zbroker.protocol.view_notes import is_final_rows_note
-
-GROUPS_TOGETHER = 200
 
 
 class _View(NamedTuple):
@@ -73,6 +72,7 @@ class ErasedFinals:
         keys: the erased keys that final rows show.
         is_estimate: whether `deleted` may be too high, since a view has not stored which column has the key.
         has_hidden_views: whether views that the user may not see may have final rows.
+        view_ids: the topics of the views that read the erased topic, also through other views.
     """
 
     deleted: dict[str, int] = field(default_factory=dict)
@@ -81,6 +81,7 @@ class ErasedFinals:
     keys: set[bytes] = field(default_factory=set)
     is_estimate: bool = False
     has_hidden_views: bool = False
+    view_ids: Collection[str] = ()
 
 
 async def find_final_views(names: Collection[str]) -> list[str]:
@@ -114,6 +115,7 @@ async def find_erased_finals(topic: messages.Topic, erasure: messages.Erasure) -
     reached = {topic.topic_id}
     while more := {view.topic.topic_id for view in views if view.reads(reached)} - reached:
         reached |= more
+    found.view_ids = reached - {topic.topic_id}
     for view in views:
         may_lose = (erasure.reopens or erasure.is_whole_keys) and view.stored.splits_only(topic)
         if view.note is None:  # the input was deleted, and is restored
@@ -167,19 +169,13 @@ async def store_floors(names: Collection[str]) -> None:
 
 async def _fetch_views(topics: Iterable[messages.Topic]) -> tuple[list[_View], list[str]]:
     """Returns the views among some topics, and the topics whose groups do not answer."""
-    compacted = [topic for topic in topics if topic.settings.get("cleanup") == "compact"]
-    views, silent = [], []
-    for first in range(0, len(compacted), GROUPS_TOGETHER):
-        some = compacted[first : first + GROUPS_TOGETHER]
-        requests = [AdminRequest(messages.FetchOffsets(group=one.name), GroupCoordinator(one.name)) for one in some]
-        for topic, outcome in zip(some, await operations.send_all(requests), strict=True):
-            if isinstance(outcome, messages.FetchOffsetsReply):
-                offsets = [one for one in outcome.offsets if one.offset >= 0]
-                note = find_note(offsets)
-                if note is not None or any(is_final_rows_note(one.metadata) for one in offsets):
-                    views.append(_View(topic, note, find_final_rows(offsets), offsets))
-            elif not isinstance(outcome, Forbidden | UnknownGroup):  # whoever runs a view has the right to its group
-                silent.append(topic.name)
+    compacted = {topic.name: topic for topic in topics if topic.settings.get("cleanup") == "compact"}
+    groups, silent = await fetch_offsets(compacted)  # whoever runs a view has the right to its group
+    views = []
+    for name, offsets in groups.items():
+        note = find_note(offsets)
+        if note is not None or any(is_final_rows_note(one.metadata) for one in offsets):
+            views.append(_View(compacted[name], note, find_final_rows(offsets), offsets))
     return sorted(views, key=lambda view: view.topic.name), silent
 
 

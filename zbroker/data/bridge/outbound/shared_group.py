@@ -47,7 +47,7 @@ def client_id_of(settings: BridgeSettings) -> str:
 
 def describe_copy(settings: BridgeSettings) -> str:
     """Returns the name of a bridge's table, mirror or archive in findings. It has no password."""
-    return client_id_of(settings).removeprefix(BRIDGE_READER_PREFIX).removeprefix("table ")
+    return client_id_of(settings).removeprefix(BRIDGE_READER_PREFIX).removeprefix("table ").removeprefix("topic:")
 
 
 def _destination(settings: BridgeSettings) -> str:

@@ -21,8 +21,8 @@ from zbroker.data.archive.store import ArchiveError, Unreadable
 from zbroker.data.bridge.endpoint import BridgeRun, Stopped
 
 
-def erase_files(job: BridgeRun, archive: TopicArchive, found: Sequence[DataFile], erased: ErasedRows) -> Iterator[bool]:
-    """Yields after each file whether it is left for a later run. Such a file gets a warning, and holds up no other."""
+def erase_files(job: BridgeRun, archive: TopicArchive, found: Sequence[DataFile], erased: ErasedRows) -> Iterator[str]:
+    """Yields after each file why it is left for a later run, if it is. Such a file holds up no other."""
     partition = found[0].partition
     suspects = list(filter(erased.may_have, found))
     removed = 0
@@ -38,7 +38,7 @@ def erase_files(job: BridgeRun, archive: TopicArchive, found: Sequence[DataFile]
         for file in list(suspects):
             if job.stopping.is_set():
                 raise Stopped
-            is_left = False
+            problem = ""
             try:
                 if hits := erased.find_hits(file):
                     has_work = True
@@ -48,17 +48,18 @@ def erase_files(job: BridgeRun, archive: TopicArchive, found: Sequence[DataFile]
                     raise
                 suspects.remove(file)
             except (ArchiveError, Unreadable) as error:
-                is_left = isinstance(error, Unreadable)
-                if is_left and not is_archive(archive.store):
+                is_unreadable = isinstance(error, Unreadable)
+                if is_unreadable and not is_archive(archive.store):
                     raise  # the whole store is away, and the bridge waits for it
-                if is_rewritten(error) or (is_left and file not in failed_once):
+                if is_rewritten(error) or (is_unreadable and file not in failed_once):
                     failed_once.add(file)
                     has_work = True
                     continue
-                job.warn_seldom(f"erasing {archive.describe(file.name)}", f"erased records may stay, since {error}")
+                problem = f"erased records may stay, since {error}"
+                job.warn_seldom(f"erasing {archive.describe(file.name)}", problem)
                 suspects.remove(file)
                 is_whole = False
-            yield is_left
+            yield problem
         if not has_work:
             break
     for mark in erased.unfinished if is_whole else ():

@@ -19,6 +19,7 @@ from zbroker.base.wait_reasons import ARCHIVE, Reason
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import PartitionHistory
 from zbroker.client.lineage import Lineage
+from zbroker.client.outcomes import reportable
 from zbroker.client.positions import Position
 from zbroker.client.records import PartitionDescription, TopicPartition
 from zbroker.data.archive import files
@@ -43,13 +44,15 @@ from zbroker.data.archive.store import Store
 from zbroker.data.archive.void_rows import VoidRows, find_void_keys, last_compaction
 from zbroker.data.bridge.endpoint import BridgeRun, HeldBack, NeedsRepair, Stopped
 from zbroker.data.bridge.outbound.resuming import describe_loss, find_open_topic, resume
+from zbroker.data.bridge.outbound.shared_group import describe_copy
 from zbroker.data.bridge.outbound.topic_reader import report_deleted
 from zbroker.data.bridge.parquet.erasing import erase_files
 from zbroker.data.bridge.parquet.schedule import Limits, bytes_behind
 from zbroker.errors import UnknownGroup
 from zbroker.formats.times import now_ms
+from zbroker.protocol import copies
 from zbroker.protocol.erasures import Rule, last_erasure_id
-from zbroker.protocol.messages import Topic
+from zbroker.protocol.messages import Followed, Topic
 from zbroker.protocol.unreadable import VOID, describe_unreadable
 from zbroker.shared.schemas.foreign_values import ADVICE
 
@@ -126,10 +129,14 @@ class PartitionArchiver:
         self._log_size = 0
         self._grown = 0
         """Bytes that the log has got since the last file, as far as looks have shown."""
-        self._erasing: Iterator[bool] | None = None
+        self._erasing: Iterator[str] | None = None
         self._erased_for: object = None
-        self._erases_again_at = math.inf
         """The topic's erasures and the archive's end, when erased rows were last looked for."""
+        self._erases_again_at = math.inf
+        self._problem = ""
+        """Why that search has left a file as it was."""
+        self.followed: Followed | None = None
+        """How far the files have followed the topic's erasures; None until the bridge has looked."""
         self._wanted_end = 0
         """The records below this offset are due, since a view's void rows can go only once they are in the files."""
         self._warnings: set[str] = set()
@@ -188,11 +195,12 @@ class PartitionArchiver:
                 self._erased_for, self._erases_again_at = None, math.inf
             # Another bridge may add a file that it has read before an erasure, so the offset counts too.
             if not topic.erasures or self._erased_for == self._erasing_state(topic):
-                return True
-            self._erasing = self._erase_files()
+                return self._note_followed(topic)
+            self._erasing, self._problem = self._erase_files(), ""
         try:
-            for is_left in self._erasing:
-                if is_left:
+            for problem in self._erasing:
+                if problem:
+                    self._problem = problem
                     self._erases_again_at = time.monotonic() + UNREADABLE_RETRY_S
                 self._job.note_call_progress()
                 if time.monotonic() > deadline:
@@ -201,12 +209,20 @@ class PartitionArchiver:
             self._erasing = self._erased_for = None
             raise
         self._erasing = None
-        return self._erased_for == self._erasing_state(topic)
+        return self._erased_for == self._erasing_state(topic) and self._note_followed(topic)
+
+    def _note_followed(self, topic: Topic) -> bool:
+        if (self.offset or 0) >= self._wanted_end or self._problem:  # else a view's tombstones are yet to be archived
+            name = describe_copy(self._job.settings)
+            self.followed = Followed(
+                copies.ARCHIVE, name, last_erasure_id(topic.erasures), obstacle=reportable(self._problem)
+            )
+        return True
 
     def _erasing_state(self, topic: Topic) -> object:
         return topic.topic_id, last_erasure_id(topic.erasures), self.offset
 
-    def _erase_files(self) -> Iterator[bool]:
+    def _erase_files(self) -> Iterator[str]:
         topic_id, offset = self.topic.topic_id, self.offset
         planned = self._find_next_file()
         history, continuation = planned.history, planned.continuation

@@ -15,11 +15,14 @@ from functools import partial
 from math import inf
 from time import monotonic
 
+from msgspec.structs import replace
+
 from zbroker.base.wait_reasons import ARCHIVE, Reason, reason_in
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import PartitionHistory, find_topic
 from zbroker.client.consumer.consumer import Consumer
 from zbroker.client.consumer.late_records import LateRecordSearch
+from zbroker.client.network.request_size import split_list
 from zbroker.client.periods import Period
 from zbroker.client.records import PartitionDescription, TopicPartition
 from zbroker.client.topic_patterns import matches
@@ -143,6 +146,7 @@ class ParquetSink:
         self._archive_in_turns(ends)
         job.unfinished = ""
         job.persist(self._reset_group, "cluster")
+        job.persist(self._store_followed, "cluster")
         if job.settings.until is not None:
             for tp, end in ends.items():
                 job.persist(partial(self._warn_of_late_records, tp, end), "cluster")
@@ -189,6 +193,18 @@ class ParquetSink:
             with contextlib.suppress(GroupNotEmpty):  # its members commit for themselves
                 self._admin.reset_group(self._group, reached, list(reached))
             self._committed |= reached
+
+    def _store_followed(self) -> None:
+        """Tells the group how far the files have followed the erasures."""
+        followed = {tp: one.followed for tp, one in self._owned.items() if one.followed}
+        changed = [
+            replace(one, followed=state)
+            for one in self._admin.committed(self._group)
+            if (state := followed.get(TopicPartition(one.topic, one.partition))) not in (None, one.followed)
+        ]
+        with contextlib.suppress(GroupNotEmpty):  # its members commit for themselves
+            for part in split_list(changed):
+                self._admin.commit(self._group, part)
 
     def _warn_of_late_records(self, tp: TopicPartition, stop: int) -> None:
         topic = find_topic(self._admin, tp.topic)
@@ -311,10 +327,14 @@ class ParquetSink:
 
     def _erase(self, name: str, partitions: list[int]) -> bool:
         """Removes erased rows from some partitions' files for a while. Returns False if more has to follow at once."""
-        archivers = [self._owned[tp] for number in partitions if (tp := TopicPartition(name, number)) in self._owned]
+        owned = {tp: self._owned[tp] for number in partitions if (tp := TopicPartition(name, number)) in self._owned}
         topic = find_topic(self._admin, name)
         deadline = monotonic() + ERASING_S
-        return all(archiver.erase(topic, deadline) for archiver in archivers)
+        is_done = all(archiver.erase(topic, deadline) for archiver in owned.values())
+        for tp, archiver in owned.items():
+            if archiver.offset is not None and archiver.followed is not None:
+                self._commits.note_followed(tp, archiver.offset, archiver.followed)
+        return is_done
 
     def _archive_if_due(self, tp: TopicPartition, topic_id: str, part: PartitionDescription, limits: Limits) -> bool:
         """Writes a partition's next file if it is due. Returns False if a further file is due at once."""

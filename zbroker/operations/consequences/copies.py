@@ -1,0 +1,79 @@
+"""Which copies a topic has, as their readers have told their groups, and what an erasure does to them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import NamedTuple
+
+from zbroker.client.admin import group_operations
+from zbroker.client.admin.operations import send_all
+from zbroker.client.admin.requests import AdminRequest, GroupCoordinator
+from zbroker.errors import Forbidden
+from zbroker.operations.console.flow_notify import named_group
+from zbroker.protocol import messages
+from zbroker.protocol.copies import VIEW, concerns, would_stop
+from zbroker.protocol.view_notes import is_final_rows_note, is_view_note
+from zbroker.shared.lag import LOAD_PREFIX
+
+GROUPS_TOGETHER = 200
+
+
+class Copies(NamedTuple):
+    """The readers of a topic, for one erasure.
+
+    Attributes:
+        following: the copies that lose the records, such as `the view totals`.
+        stopping: the apps that stop.
+        keeping: the copies that the erasure does not concern.
+        others: the other groups that have read the topic.
+        silent: the groups whose coordinators do not answer.
+    """
+
+    following: Sequence[str] = ()
+    stopping: Sequence[str] = ()
+    keeping: Sequence[str] = ()
+    others: Sequence[str] = ()
+    silent: Sequence[str] = ()
+
+
+async def fetch_offsets(groups: Iterable[str]) -> tuple[dict[str, list[messages.GroupOffset]], list[str]]:
+    """Returns the offsets of those groups that the user may see, and the groups whose coordinators do not answer."""
+    names = list(groups)
+    offsets, silent = {}, []
+    for first in range(0, len(names), GROUPS_TOGETHER):
+        some = names[first : first + GROUPS_TOGETHER]
+        requests = [AdminRequest(messages.FetchOffsets(group=name), GroupCoordinator(name)) for name in some]
+        for name, outcome in zip(some, await send_all(requests), strict=True):
+            if isinstance(outcome, messages.FetchOffsetsReply):
+                offsets[name] = [one for one in outcome.offsets if one.offset >= 0]
+            elif not isinstance(outcome, Forbidden):
+                silent.append(name)
+    return offsets, silent
+
+
+async def find_copies(topic: messages.Topic, erasure: messages.Erasure) -> Copies:
+    """Returns what an erasure does to the readers of a topic."""
+    groups = (group.name for group in await group_operations.groups() if not group.name.startswith(LOAD_PREFIX))
+    offsets, silent = await fetch_offsets(groups)
+    return sort_readers(offsets, topic, erasure)._replace(silent=silent)
+
+
+def sort_readers(
+    groups: Mapping[str, Sequence[messages.GroupOffset]], topic: messages.Topic, erasure: messages.Erasure
+) -> Copies:
+    """Returns what an erasure does to those of some groups that have read a topic."""
+    following, stopping, keeping, others = [], [], [], []
+    for name, offsets in groups.items():
+        read = [one for one in offsets if one.topic_id == topic.topic_id and not is_final_rows_note(one.metadata)]
+        if not any(one.offset for one in read):
+            continue
+        copy = next((one.followed for one in read if one.followed), None)
+        if any(is_view_note(one.metadata) for one in read):
+            copy = messages.Followed(VIEW, name)
+        if copy is None:
+            others.append(named_group(name, groups))
+        elif would_stop(copy, erasure):
+            stopping.append(copy.name)
+        else:
+            (following if concerns(copy.kind, erasure) else keeping).append(f"the {copy.kind} {copy.name}")
+    return Copies(following, stopping, keeping, list(dict.fromkeys(others)))
