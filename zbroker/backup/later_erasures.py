@@ -13,7 +13,8 @@ from itertools import dropwhile
 from msgspec.structs import replace
 
 from zbroker.backup.manifest import SavedTopic
-from zbroker.base.text import format_count, format_timestamp
+from zbroker.base.iso_time import format_timestamp
+from zbroker.base.text import format_count
 from zbroker.client.lineage import ancestors_of, shared_ends
 from zbroker.protocol.batch import MAX_INT64
 from zbroker.protocol.erasures import carried_over

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 import shlex
 from collections.abc import Iterable
-from datetime import UTC, datetime, timedelta
 
 from zbroker.base.system import WINDOWS
 
@@ -79,19 +78,6 @@ def _escape_bytes(match: re.Match[str]) -> str:
     is_raw_byte = "\udc80" <= match[0] <= "\udcff"  # of a file name that is not UTF-8
     data = match[0].encode("utf-8", "surrogateescape" if is_raw_byte else "surrogatepass")
     return "".join(f"\\x{byte:02x}" for byte in data)
-
-
-def format_timestamp(milliseconds: int) -> str:
-    """A time in ms since the epoch as ISO 8601 in UTC, or the number itself if it is beyond the year 9999.
-
-    >>> format_timestamp(0), format_timestamp(-1), format_timestamp(2**62)
-    ('1970-01-01T00:00:00.000Z', '1969-12-31T23:59:59.999Z', '4611686018427387904')
-    """
-    try:
-        moment = datetime(1970, 1, 1, tzinfo=UTC) + timedelta(milliseconds=milliseconds)
-    except OverflowError:
-        return str(milliseconds)
-    return moment.replace(tzinfo=None).isoformat(timespec="milliseconds") + "Z"
 
 
 def command_line(command: str, /, *arguments: object, **options: object) -> str:

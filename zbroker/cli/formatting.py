@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, TypeVar
 
 import click
 
+from zbroker.base.iso_time import format_timestamp as format_timestamp
 from zbroker.base.text import escape_text as escape_text
 from zbroker.base.text import format_count as format_count
 from zbroker.base.text import format_size as format_size
-from zbroker.base.text import format_timestamp as format_timestamp
 
 if TYPE_CHECKING:
     from rich.table import Table
