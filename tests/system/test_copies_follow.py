@@ -4,7 +4,6 @@ import contextlib
 import io
 import json
 import random
-import re
 import sqlite3
 import subprocess
 import sys
@@ -20,8 +19,12 @@ from zbroker import Admin
 from zbroker.backup import backup, restore, restore_job
 from zbroker.cli.commands import view as view_commands
 from zbroker.cli.root import cli
+from zbroker.client.batch_records import records_of
 from zbroker.data.bridge.copy import erasing
 from zbroker.data.bridge.sql import erased_rows
+from zbroker.protocol.batch import iter_batches
+from zbroker.protocol.chunks import single_batches
+from zbroker.protocol.packs import rebuild
 from zbroker.testing.nodes import running_node, wait_for
 
 parquet = pytest.importorskip("pyarrow.parquet")
@@ -30,8 +33,15 @@ pytestmark = pytest.mark.processes
 TOPIC = "readings"
 COPIES = ("mirror", "table", "archive", "view")
 SQL = f"select _key as k, string_agg(n::bigint::text, ' ') as numbers from {TOPIC} group by all"
-FIRST = 7_000_000
-"""Each record has a number of its own from here on, which can also be found in a file's bytes."""
+
+
+def decode(chunk):
+    """Yields the numbers in the batches and packs of a backup's file."""
+    for batch in single_batches(chunk, iter_batches(chunk)):
+        if batch.header.is_pack:
+            yield from decode(rebuild(*batch))
+        else:
+            yield from (json.loads(record.value)["n"] for record in records_of(batch, TOPIC, 0, 0))
 
 
 class Plant:
@@ -62,7 +72,7 @@ class Plant:
     def write(self, key=None, day=None):
         for _ in range(self.random.randint(1, 4)):
             place = key or self.random.choice("abcd"), self.random.randrange(3) if day is None else day
-            number = FIRST + len(self.records)
+            number = len(self.records)
             send_readings(self.servers, TOPIC, (*place, number))
             self.records[number] = place
 
@@ -81,8 +91,8 @@ class Plant:
 
     def back_up(self):
         backup(self.servers, self.folder / "backup", topics=[TOPIC])
-        saved = b"".join(file.read_bytes() for file in (self.folder / "backup").rglob("*") if file.is_file())
-        assert sorted(map(int, re.findall(rb'{"n": ?(\d+)}', saved))) == self.kept, "the backup differs"
+        saved = {number for file in (self.folder / "backup").rglob("*.log") for number in decode(file.read_bytes())}
+        assert sorted(saved) == self.kept, "the backup differs"  # it also has the topic from before a restore
 
     def erase_and_restore(self):
         self.back_up()
@@ -158,29 +168,31 @@ class Plant:
 
 
 def live(folder, seed, rounds, *, kills=True):
-    with running_node(folder / "node", topics={"fsync": "never"}) as node:
-        with contextlib.closing(Plant(node.servers, folder, seed)) as plant:
-            for key in "abcd":
-                plant.write(key)
-            for copy in COPIES:
-                plant.run(copy)
-            events = [plant.write, plant.erase, plant.correct, plant.correct, plant.back_up, plant.erase_and_restore]
-            for_a_copy = [plant.run] * 4 + [plant.start_or_kill] * 4 * kills
-            # Without replacement, so that each seed has every kind of event.
-            for event in plant.random.sample((events + for_a_copy) * rounds, len(events + for_a_copy) * rounds):
-                arguments = [plant.random.choice(COPIES)] if event in for_a_copy else []
-                print(event.__name__, *arguments)
-                event(*arguments)
-                plant.check()
-            for copy in COPIES:
-                if kills and copy not in plant.running:
-                    plant.start(copy)
-            plant.erase()
-            plant.write()
-            for copy in COPIES:
-                plant.run(copy)
-            plant.back_up()
-            wait_for(lambda: not plant.admin.cluster().findings, PATIENCE, "the last finding to end")
+    with (
+        running_node(folder / "node", topics={"fsync": "never"}) as node,
+        contextlib.closing(Plant(node.servers, folder, seed)) as plant,
+    ):
+        for key in "abcd":
+            plant.write(key)
+        for copy in COPIES:
+            plant.run(copy)
+        events = [plant.write, plant.erase, plant.correct, plant.correct, plant.back_up, plant.erase_and_restore]
+        for_a_copy = [plant.run] * 4 + [plant.start_or_kill] * 4 * kills
+        # Without replacement, so that each seed has every kind of event.
+        for event in plant.random.sample((events + for_a_copy) * rounds, len(events + for_a_copy) * rounds):
+            arguments = [plant.random.choice(COPIES)] if event in for_a_copy else []
+            print(event.__name__, *arguments)
+            event(*arguments)
+            plant.check()
+        for copy in COPIES:
+            if kills and copy not in plant.running:
+                plant.start(copy)
+        plant.erase()
+        plant.write()
+        for copy in COPIES:
+            plant.run(copy)
+        plant.back_up()
+        wait_for(lambda: not plant.admin.cluster().findings, PATIENCE, "the last finding to end")
 
 
 @pytest.fixture(autouse=True)
