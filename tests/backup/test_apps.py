@@ -10,7 +10,9 @@ import pytest
 
 from zbroker import Admin, Consumer, InvalidApp, Producer
 from zbroker.backup import app_backup, backup, restore
+from zbroker.backup.app_logs import is_commit_log
 from zbroker.backup.partition_copier import PartitionCopier
+from zbroker.client.admin import erase_operations
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.errors import NotLeader
 from zbroker.streams import App, State, total
@@ -182,6 +184,15 @@ def test_an_app_that_was_once_reset_goes_on(shop, saves_writers, monkeypatch):
             patch.setattr(app_backup, "saved_writers", lambda *_: None)
         shop.back_up()
     assert restore(shop.new, shop.saved).apps == [shop.name]
+    shop.check_goes_on()
+
+
+def test_an_app_whose_commit_log_was_compacted_for_an_erased_key_goes_on(shop):
+    shop.run(shop.old)
+    with BatchClient(shop.old, 30) as client:
+        names = [one.name for one in client.metadata().topics if shop.name in one.name and is_commit_log(one.name)]
+        client._run(erase_operations.compact_topic(names[0]), timeout_each_step=True)
+    assert shop.back_up().apps == restore(shop.new, shop.saved).apps == [shop.name]
     shop.check_goes_on()
 
 

@@ -38,6 +38,10 @@ def erase_records(state: ClusterState, request: EraseRecords) -> list[MetadataRe
 
 
 def _check_selection(topic: TopicState, erasure: Erasure) -> None:
+    app = topic.name.removeprefix(topics.APP_TOPIC_PREFIX).rpartition(".")[0]
+    is_internal = topic.name.startswith(topics.APP_TOPIC_PREFIX) and topic.name != topics.app_errors(app)
+    if is_internal and not erasure.is_compaction:  # a compaction changes nothing that the app reads
+        raise InvalidTopic(f"topic {topic.name!r} is internal to a stream app; reset or delete the app instead")
     if erasure.since is not None and erasure.until is not None and erasure.since >= erasure.until:
         raise InvalidRequest("the period of an erasure must begin before it ends")
     if len(erasure.keys) > KEYS_MAX:
@@ -72,12 +76,7 @@ def _find(state: ClusterState, request: EraseRecords | CompactTopic) -> TopicSta
     topics.check_not_internal(request.name)
     if not request.topic_id:
         raise InvalidRequest("an erasure needs the id of the topic whose ends it has")
-    topic = find_topic(state, request.name, request.topic_id)
-    app = topic.name.removeprefix(topics.APP_TOPIC_PREFIX).rpartition(".")[0]
-    is_internal = topic.name.startswith(topics.APP_TOPIC_PREFIX) and topic.name != topics.app_errors(app)
-    if is_internal and isinstance(request, EraseRecords):  # a compaction changes nothing that the app reads
-        raise InvalidTopic(f"topic {topic.name!r} is internal to a stream app; reset or delete the app instead")
-    return topic
+    return find_topic(state, request.name, request.topic_id)
 
 
 def _add(state: ClusterState, topic: TopicState, erasures: Sequence[Erasure], *, share: float) -> list[MetadataRecord]:
