@@ -5,6 +5,7 @@ from core.broker.test_erased_bytes import Disks
 from core.broker.test_erasures import Meters, erased_batches_keep_their_identity  # noqa: F401
 from msgspec.structs import replace
 
+from zbroker.client.admin.operations import describe
 from zbroker.client.network.known_erasures import KnownErasures
 from zbroker.core.metadata import state as state_module
 from zbroker.core.metadata.controller.erasures import erase_records
@@ -69,6 +70,14 @@ def test_replies_carry_each_erasure_once_and_a_client_has_them_all(monkeypatch):
     meters.prober.network.erasures.are_needed = False
     sent.clear()
     assert look(["t"]) == sent == []
+
+
+def test_counts_are_bounds_after_a_mirrors_erasures():
+    first = replace(make_erasure("e1", [(0, 0)] * 2, [b"ann"], 0), ranges=((2, 3), (0, 9)))
+    second = replace(first, id="e2", ranges=((4, 3), (0, 0)))
+    partitions = [messages.Partition(partition=number) for number in range(3)]
+    topic = messages.Topic(name="t", partitions=partitions, erasures=(first, second, make_erasure("e3", [(20, 0)])))
+    assert [part.erased_below for part in describe(topic, {}).partitions] == [7, 9, 0]
 
 
 def test_a_request_for_all_topics_fits_however_many_have_erasures():
