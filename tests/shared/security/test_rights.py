@@ -194,6 +194,23 @@ def test_a_pattern_matches_only_topics_that_the_user_may_read(lab: Lab, group: s
         consumer.poll(PATIENCE)
 
 
+def test_a_view_names_only_the_inputs_that_the_user_may_know(lab: Lab) -> None:
+    secret, own, view = lab.topic("secret"), lab.topic("own"), lab.topic("view")
+    lab.admin.alter_topic(view, cleanup="compact")
+    lab.raw(lab.key).ask(m.SetViewOutline(name=view, inputs=(own, secret)))
+    assert lab.admin.describe_topic(view).view == m.ViewOutline((own, secret))
+    with Admin(None, key=lab.user(read=[view, own]), timeout=PATIENCE) as reader:
+        assert reader.describe_topic(view).view == m.ViewOutline((own,))
+
+
+def test_a_deleted_topics_erasures_need_a_right_on_its_name(lab: Lab) -> None:
+    topic = lab.topic("erased")
+    lab.admin.erase_records(topic, keys=[b"ann"])
+    lab.admin.delete_topic(topic)
+    keys = [lab.user(read=topic), lab.user(read=lab.topic())]
+    assert [len(lab.raw(key).ask(m.Metadata(deleted_names=[topic])).deleted_topics) for key in keys] == [1, 0]
+
+
 def test_refused_mqtt_messages_have_the_rights_of_their_topic(lab: Lab) -> None:
     topic = lab.topic("badges")
     refused = lab.admin.create_topic(f"_mqtt.refused.{topic}", 1).name
