@@ -14,6 +14,7 @@ from zbroker.client.admin.partition_history import find_topic
 from zbroker.errors import BackupError, InvalidRequest
 from zbroker.protocol.batch import iter_batches
 from zbroker.protocol.chunks import single_batches
+from zbroker.protocol.copies import erased_ends
 from zbroker.protocol.erasures import KEYS_MAX, carried_over, make_erasure
 from zbroker.protocol.messages import Ancestor, DeletedTopic, MetadataReply
 from zbroker.testing.nodes import running_node
@@ -59,6 +60,16 @@ def test_an_erasure_in_a_restored_topic_counts_for_the_same_backup_again(saved):
     assert (keys(saved.restored()), erasure_ids(saved)) == ([b"b"], ids)
 
 
+def test_an_erasure_between_two_restores_reaches_the_first_topics_copies(saved):
+    first = find_topic(saved.admin, saved.topic).topic_id
+    saved.restored()
+    saved.erase()
+    saved.restored()
+    topic = find_topic(saved.admin, saved.topic)
+    assert erased_ends(topic.erasures[-1], topic, 0)[first] == 2**63 - 1
+    assert (saved.back_up().problems, saved.files_with_name()) == ([], [])
+
+
 def test_many_erasures_are_restored_in_few_requests(saved, monkeypatch):
     saved.admin.erase_records(saved.topic, keys=[b"%d" % number for number in range(KEYS_MAX)])
     saved.back_up()
@@ -88,7 +99,10 @@ def test_too_many_keys_are_refused_with_the_way_out(saved, monkeypatch):
 
 def test_an_erasure_that_is_undone_stays_undone(saved):
     saved.erase()
-    assert (keys(saved.restored(undo_erasures=True)), erasure_ids(saved)) == ([NAME, b"a", b"b"], [])
+    saved.admin.delete_topic(saved.topic)
+    listed, advice = restore(saved.servers, saved.folder, [saved.topic], undo_erasures=True).notes
+    assert ("whose records are back" in listed, "do not get its records back" in advice) == (True, True)
+    assert (keys(saved.records()), erasure_ids(saved)) == ([NAME, b"a", b"b"], [])
     saved.back_up()
     assert keys(saved.restored()) == [NAME, b"a", b"b"]
 

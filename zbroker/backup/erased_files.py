@@ -145,10 +145,8 @@ class _Eraser:
         self._erase_in_topic(topic, erasures)
         if compacts(topic.settings):
             self._remove_old_versions(topic)
-        for ancestor in filter(None, (self._manifest.topic(one.topic_id) for one in topic.ancestors)):
-            if ancestor.deleted:  # it had its last record before the restore, and so before the erasure
-                everything = ((MAX_INT64, MAX_INT64),) * len(ancestor.partitions)
-                self._erase_in_topic(ancestor, [replace(one, ends=everything) for one in erasures if one.ends])
+        for ancestor, reaching in self._manifest.reached_ancestors(topic, erasures):
+            self._erase_in_topic(ancestor, reaching)
         if len(self.problems) == problems_before:
             topic.erased = last_erasure_id(topic.erasures)
             self._has_changes = True

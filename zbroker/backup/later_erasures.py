@@ -47,6 +47,9 @@ def later_erasures(saved: SavedTopic, successors: Sequence[DeletedTopic], *, is_
                 found.append(erasure)
                 continue
             carried = carried_over(erasure, topic.topic_id)
+            assert carried.made_in is not None
+            if is_same_cluster and carried.made_in.topic_id not in _ids_of(saved):  # copies may never have seen it
+                carried = replace(carried, made_in=replace(carried.made_in, came_after=saved.topic_id))
             ends = (_end_in(saved, number, carried, topic, is_same_cluster) for number in range(len(saved.partitions)))
             found.append(replace(carried, ends=tuple((end, MAX_INT64) for end in ends)))
     return found

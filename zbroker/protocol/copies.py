@@ -11,7 +11,7 @@ from collections.abc import Sequence
 
 import msgspec
 
-from zbroker.protocol.erasures import FOLLOWING_PREFIX, last_erasure_id, short_digest
+from zbroker.protocol.erasures import FOLLOWING_PREFIX, last_erasure_id, short_digest, topics_before
 from zbroker.protocol.messages import Erasure, Followed, Topic
 
 TABLE, MIRROR, ARCHIVE, VIEW, APP = "table", "mirror", "archive", "view", "app"
@@ -59,13 +59,13 @@ def erased_ends(erasure: Erasure, topic: Topic, partition: int) -> dict[str, int
 
     It reaches all records of the topics before the one in which it was made, also those that a restore has lost.
     """
-    oldest_first = [*(one.topic_id for one in topic.ancestors), topic.topic_id]
-    if topic.restored_from and not topic.ancestors:
-        oldest_first.insert(0, topic.restored_from)
+    ancestor_ids = [one.topic_id for one in topic.ancestors]
+    if topic.restored_from and not ancestor_ids:
+        ancestor_ids = [topic.restored_from]
     made_in, ends = topic.topic_id, erasure.end_offsets
     if erasure.made_in is not None:
         made_in, ends = erasure.made_in.topic_id, erasure.made_in.end_offsets
-    earlier = oldest_first[: oldest_first.index(made_in)] if made_in in oldest_first else []
+    earlier = topics_before(erasure, ancestor_ids)
     return dict.fromkeys(earlier, 2**63 - 1) | {made_in: ends[partition] if partition < len(ends) else 0}
 
 
@@ -83,7 +83,7 @@ def compaction_id(erasure: Erasure) -> str:
 
 def is_views_compaction(erasure: Erasure) -> bool:
     """Returns whether a view has had its topic compacted, since it has followed an erasure of an input."""
-    return erasure.is_compaction and erasure.id.startswith("follows-")
+    return erasure.is_compaction and erasure.id.startswith(FOLLOWING_PREFIX)
 
 
 def applied_by_view(source: Sequence[Erasure], own: Sequence[Erasure]) -> str:

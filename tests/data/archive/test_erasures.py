@@ -8,6 +8,7 @@ from datetime import UTC, datetime
 
 import pyarrow.parquet as pq
 import pytest
+from msgspec.structs import replace
 from support.archives import Archive, archived, change_a_bit, data_files
 from support.bridges import stored
 from support.patience import PATIENCE
@@ -22,7 +23,7 @@ from zbroker.data.archive.folders import TopicArchive, is_rewritten
 from zbroker.data.archive.store import ArchiveError, FolderStore
 from zbroker.data.bridge.parquet import partition, schedule
 from zbroker.protocol.erasures import carried_over, make_erasure
-from zbroker.protocol.messages import Topic
+from zbroker.protocol.messages import Ancestor, Topic
 
 START = 1_772_496_000_000
 NO_END = erased_rows.NO_END
@@ -373,3 +374,5 @@ def test_how_far_an_erasure_reaches_in_each_generation():
     restored = Generation(3, 30, 99, {"t": 30, "new": NO_END})
     found = ends_by_generation(carried_over(erasure, "t"), 0, [older, one, unrelated, restored], {})
     assert found == {0: NO_END, 1: 50, 3: 30}
+    between = replace(erasure, ends=(), made_in=Ancestor("never archived", end_offsets=(50,), came_after="t"))
+    assert ends_by_generation(between, 0, [older, one, restored], {}) == {0: NO_END, 1: NO_END, 3: 30}

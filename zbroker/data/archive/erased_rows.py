@@ -206,9 +206,13 @@ def ends_by_generation(
         # If the log went on elsewhere before it had passed the end, all rows behind that point are older.
         return {one.number: end if end < lost.get(one.number, NO_END) else NO_END for one in generations}
     end = made_in.end_offsets[partition] if partition < len(made_in.end_offsets) else 0
-    sharing = {
-        one.number: one.shared_ends[made_in.topic_id] for one in generations if made_in.topic_id in one.shared_ends
-    }
+    own, before = _ends_in(generations, made_in.topic_id, end), _ends_in(generations, made_in.came_after, NO_END)
+    return {number: max(own.get(number, 0), before.get(number, 0)) for number in own | before}
+
+
+def _ends_in(generations: Sequence[Generation], topic_id: str, end: int) -> dict[int, int]:
+    """Returns, by generation, the offset below which its rows are from before an offset of a topic."""
+    sharing = {one.number: one.shared_ends[topic_id] for one in generations if topic_id in one.shared_ends}
     earlier = {one.number: NO_END for one in generations if one.number < min(sharing, default=0)}
     return earlier | {number: min(end, shared_end) for number, shared_end in sharing.items()}
 
