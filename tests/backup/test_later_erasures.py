@@ -51,6 +51,14 @@ def test_a_restore_applies_and_lists_the_erasures_since_the_backup_and_they_keep
     assert NAME in keys(saved.records())
 
 
+def test_the_backup_after_a_restore_removes_the_records_from_the_deleted_topics_files(saved):
+    saved.erase()
+    saved.restored()
+    assert saved.files_with_name()
+    saved.back_up()
+    assert not saved.files_with_name()
+
+
 def test_an_erasure_in_a_restored_topic_counts_for_the_same_backup_again(saved):
     saved.erase()
     assert keys(saved.restored()) == [b"a", b"b"]

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from zbroker.backup.backup_folder import FILE_SIZE, BackupFolder
 from zbroker.backup.holes import compacts
+from zbroker.backup.later_erasures import for_ancestor
 from zbroker.backup.manifest import Manifest, SavedFile, SavedPartition, SavedTopic
 from zbroker.backup.old_versions import OldVersions, find_old_versions
 from zbroker.backup.partition_copier import CHUNK, forced_end, next_folder
@@ -146,9 +147,8 @@ class _Eraser:
         if compacts(topic.settings):
             self._remove_old_versions(topic)
         for ancestor in filter(None, (self._manifest.topic(one.topic_id) for one in topic.ancestors)):
-            if ancestor.deleted:  # it had its last record before the restore, and so before the erasure
-                everything = ((MAX_INT64, MAX_INT64),) * len(ancestor.partitions)
-                self._erase_in_topic(ancestor, [replace(one, ends=everything) for one in erasures if one.ends])
+            if ancestor.deleted:
+                self._erase_in_topic(ancestor, for_ancestor(ancestor, topic, erasures))
         if len(self.problems) == problems_before:
             topic.erased = last_erasure_id(topic.erasures)
             self._has_changes = True

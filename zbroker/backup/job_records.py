@@ -11,10 +11,9 @@ from collections.abc import Iterable, Iterator, Sequence
 from functools import cache, partial
 
 import msgspec
-from msgspec.structs import replace
 
+from zbroker.backup.later_erasures import for_ancestor
 from zbroker.backup.manifest import Manifest, SavedJobs
-from zbroker.protocol.batch import MAX_INT64
 from zbroker.protocol.erasures import rules_for
 from zbroker.protocol.messages import Erasure, JobListing
 
@@ -82,9 +81,8 @@ def erase_in_jobs(manifest: Manifest) -> None:
     erasures = {topic.topic_id: list(topic.erasures) for topic in manifest.topics}
     for topic in manifest.topics:
         for ancestor in filter(None, (manifest.topic(one.topic_id) for one in topic.ancestors)):
-            if ancestor.deleted:  # it had its last record before the restore, and so before the erasure
-                everything = ((MAX_INT64, MAX_INT64),) * len(ancestor.partitions)
-                erasures[ancestor.topic_id] += [replace(one, ends=everything) for one in topic.erasures if one.ends]
+            if ancestor.deleted:
+                erasures[ancestor.topic_id] += for_ancestor(ancestor, topic, topic.erasures)
     for topic in (one for one in manifest.topics if erasures[one.topic_id]):
         for copy in topic.partitions:
             notes = [(old.seen, old.seen.reaching(erasures[topic.topic_id])) for old in copy.earlier]

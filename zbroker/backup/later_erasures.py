@@ -7,7 +7,7 @@ earlier topics never count: the saved topic has them, unless its own restore has
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from itertools import dropwhile
 
 from msgspec.structs import replace
@@ -63,6 +63,23 @@ def _end_in(saved: SavedTopic, number: int, erasure: Erasure, holder: DeletedTop
         return MAX_INT64
     # The saved topic may have gone on in its own cluster.
     return min(end, shared_ends(holder.ancestors, number).get(saved.topic_id, 0))
+
+
+def for_ancestor(ancestor: SavedTopic, topic: SavedTopic, erasures: Iterable[Erasure]) -> list[Erasure]:
+    """Returns a restored topic's erasures as they reach a deleted topic that it continues, apart from that topic's own.
+
+    That topic had its last record before any later topic was made, so a later topic's erasure reaches all its offsets.
+    """
+    known = {erasure.id for erasure in ancestor.erasures}
+    later = set(dropwhile(ancestor.topic_id.__ne__, _ids_of(topic))) - {ancestor.topic_id}
+    found = []
+    for erasure in erasures:
+        made_in = carried_over(erasure, topic.topic_id).made_in
+        assert made_in is not None
+        if erasure.id not in known and (made_in.topic_id in later or made_in.topic_id == ancestor.topic_id):
+            ends = (MAX_INT64,) * len(ancestor.partitions) if made_in.topic_id in later else made_in.end_offsets
+            found.append(replace(erasure, ends=tuple((end, MAX_INT64) for end in ends)))
+    return found
 
 
 def describe_erasures(erasures: Sequence[Erasure]) -> str:
