@@ -96,7 +96,7 @@ class Worker:
         for record in log.read(self.offsets):
             schedule.touch(record.time, record.time)
         self.offsets = dict(enumerate(map(len, log.records)))
-        schedule.touch_shrunk(grid.present(now))
+        schedule.touch_shrunk(grid.present(now), lambda period: any(one.time in period for one in log.read({})))
         for period in list(schedule.due):
             self._compute(period, log)
             schedule.finish(period)
