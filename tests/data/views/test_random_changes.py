@@ -15,6 +15,7 @@ import pytest
 from support.view_checks import AUTUMN, DAY, HOUR, MINUTE, SPRING, ZONE, Sent, ViewProcess, computed, create_table, now
 
 from zbroker import Consumer
+from zbroker.client.admin import erase_operations
 from zbroker.testing.nodes import running_node
 
 pytestmark = pytest.mark.timeout(900)
@@ -255,7 +256,9 @@ def keys_of(servers, view):
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_views_equal_duckdb_over_what_was_sent(seed, tmp_path, state):
+def test_views_equal_duckdb_over_what_was_sent(seed, tmp_path, state, monkeypatch):
+    # As before `finish-upgrade`: an erased key's final rows go, and none is reopened. `test_life` has the other case.
+    monkeypatch.setattr(erase_operations, "REOPEN_LEVEL", 1000)
     state.set_records(8 + seed)
     with running_node(tmp_path / "node", topics={"fsync": "never"}) as node, Sent(node.servers) as sent:
         sent.create("readings", 3, retention="30d")
