@@ -9,6 +9,7 @@ from support.patience import PATIENCE
 from support.sql import rows_of
 
 from zbroker import Admin, Producer
+from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import find_topic
 from zbroker.shared.security.keys import cluster_key
 from zbroker.testing.nodes import running_node, wait_for
@@ -87,6 +88,51 @@ def test_what_has_expired_in_the_mirror_is_reached_only_if_it_was_all_the_source
     copy(topic, sink)
     assert run(*load)[0] == 0
     assert [row["n"] for row in rows_of(sqlite_url, "t")] == ([100, 1, 2] if has_other_site else [2])
+
+
+def test_a_source_with_higher_offsets_erases_no_expired_record_of_another_site(
+    servers, admin, topic, copy, run, sqlite_url
+):
+    sink = admin.create_topic(f"{topic}.copy").name
+    load = (f"topic:{sink}", f"sql:{sqlite_url}", "--table", "t", "--group", sink, "--until-end")
+    send_readings(servers, topic, *[("a", 0, 0)] * 3, ("a", 1, 1), ("a", 2, 2))
+    admin.delete_records(topic, 0, 3)
+    send_readings(servers, sink, ("b", 1, 100))
+    copy(topic, sink)
+    send_readings(servers, sink, ("b", 2, 200))
+    assert run(*load)[0] == 0
+    admin.delete_records(sink, 0, 2)
+    admin.erase_records(topic, **one_day(1))
+    copy(topic, sink)
+    assert run(*load)[0] == 0
+    assert 100 in [row["n"] for row in rows_of(sqlite_url, "t")]
+
+
+def test_a_mirror_with_times_of_arrival_objects_only_to_a_period_that_it_has(servers, admin, topic, copy, run):
+    sink = admin.create_topic(f"{topic}.copy", timestamp="append").name
+    send_readings(servers, topic, ("a", 0, 1), ("a", 1, 2), ("b", 2, 3), ("c", 2, 4))
+    admin.erase_records(topic, **one_day(0))
+    copy(topic, sink)
+    admin.erase_records(topic, keys=["a"], **one_day(2))
+    copy(topic, sink)
+    admin.erase_records(topic, **one_day(1))
+    admin.erase_records(topic, keys=["b"])
+    status, said = run(f"topic:{topic}", f"topic:{sink}", "--group", f"{topic}-{sink}", "--until-end")
+    assert (status, "time of their arrival" in said, numbers_in(servers, sink)) == (1, True, [2, 4])
+
+
+def test_a_cluster_that_would_ignore_the_offsets_is_an_obstacle(servers, admin, topic, copy, run, monkeypatch):
+    sink = admin.create_topic(f"{topic}.copy").name
+    send_readings(servers, sink, ("a", 0, 100))
+    send_readings(servers, topic, ("a", 0, 1))
+    copy(topic, sink)
+    admin.erase_records(topic, keys=["a"])
+    with monkeypatch.context() as patch:
+        patch.setattr(BatchClient, "feature_level", lambda _: 18)
+        status, said = run(f"topic:{topic}", f"topic:{sink}", "--group", f"{topic}-{sink}", "--until-end")
+    assert (status, "finish-upgrade" in said, numbers_in(servers, sink)) == (1, True, [100, 1])
+    copy(topic, sink)
+    assert numbers_in(servers, sink) == [100]
 
 
 def test_an_erasure_does_not_go_round_a_circle(servers, admin, topic, run):

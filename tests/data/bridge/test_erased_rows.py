@@ -4,12 +4,15 @@ import re
 from pathlib import Path
 
 import pytest
-from support.bridges import fill, query, row_count
+from support.bridges import count, fill, query, row_count
 from support.copies import DAY, MARCH, one_day, send_readings, wait_for_lagging
 from support.patience import PATIENCE
 from support.sql import rows_of
 
 from zbroker import InvalidRequest
+from zbroker.client.admin.admin import run_operation
+from zbroker.client.admin.batch_client import BatchClient
+from zbroker.client.admin.erase_operations import compact_topic
 from zbroker.testing.nodes import wait_for
 
 READINGS = [("a", 0, 4), ("a", 1, 5000), ("b", 1, 6)]
@@ -72,12 +75,70 @@ def test_an_upsert_goes_back_to_the_value_before_an_erased_period(servers, admin
     assert (status, "warning" in said, numbers_in(url, topic)) == (0, False, [4, 6]), said
 
 
-def test_a_dropped_table_gets_all_records_again(servers, topic, url, load):
+def test_an_upsert_follows_an_erasure_while_it_reads_its_topic_again(servers, admin, topic, url, load):
     send_readings(servers, topic, *READINGS)
-    assert load()[0] == 0
+    assert load("--upsert")[0] == 0
+    query(url, f"update zbroker_positions set next_offset = 0 where table_name = '{topic}'")
+    admin.erase_records(topic, keys=["b"])
+    assert (load("--upsert")[0], numbers_in(url, topic)) == (0, [5000])
+
+
+def test_a_table_that_no_record_has_created_yet_keeps_its_position(servers, admin, topic, url, load):
+    errors = admin.create_topic(f"{topic}.errors").name
+    fill(servers, topic, [b'{"without": "key"}'])
+    for _ in range(2):
+        assert "fills a new one" not in load("--errors-to", errors, "--upsert")[1]
+    assert count(admin, errors) == 1
+
+
+def test_a_retry_repeats_no_row_of_a_refill(servers, admin, topic, url, load):
+    options = ("--errors-to", admin.create_topic(f"{topic}.errors").name)
+    query(url, f'create table "{topic}" (n bigint check (n < 100))')
+    send_readings(servers, topic, *READINGS)
+    load(*options)
+    query(url, f'drop table "{topic}"')
+    status, said = load(*options, "--retry")
+    assert (status, "without --retry" in said) == (1, True)
+    query(url, f'create table "{topic}" (n bigint)')
+    assert (load(*options, "--retry")[0], numbers_in(url, topic)) == (0, [5000])
+    query(url, f'drop table "{topic}"')
+    assert (load(*options)[0], load(*options, "--retry")[0], numbers_in(url, topic)) == (0, 0, [4, 6, 5000])
+
+
+@pytest.mark.long
+def test_an_idle_bridge_refills_a_table_that_another_has_created_again(servers, admin, topic, sqlite_url, bridge, run):
+    other = admin.create_topic(f"{topic}.other").name
+    send_readings(servers, topic, ("a", 0, 1))
+    send_readings(servers, other, ("b", 0, 2))
+    idle = bridge(f"topic:{topic}", f"sql:{sqlite_url}", "--table", topic, "--group", topic).ready()
+    wait_for(lambda: row_count(sqlite_url, topic) == 1, PATIENCE, "the row")
+    query(sqlite_url, f'drop table "{topic}"')
+    assert run(f"topic:{other}", f"sql:{sqlite_url}", "--table", topic, "--group", other, "--until-end")[0] == 0
+    wait_for(lambda: numbers_in(sqlite_url, topic) == [1, 2], PATIENCE, "both rows")
+    assert idle.stop() == 0
+
+
+def test_a_restore_without_a_later_compaction_is_no_obstacle(site, name, sqlite_url, run):
+    command = (f"topic:{name}", f"sql:{sqlite_url}", "--table", "t", "--group", "db", "--until-end")
+    command += ("--servers", site.servers)
+    send_readings(site.servers, name, *READINGS)
+    site.back_up()
+    with BatchClient(site.servers, PATIENCE) as admin:
+        admin.alter_topic(name, cleanup="compact")
+        run_operation(admin, lambda: compact_topic(name))
+    assert run(*command)[0] == 0
+    site.restore()
+    status, said = run(*command)
+    assert (status, "warning" in said) == (0, False), said
+
+
+@pytest.mark.parametrize(("options", "numbers"), [((), [4, 6, 5000]), (("--from", "2026-03-01T12:00Z"), [6, 5000])])
+def test_a_dropped_table_gets_all_records_again(servers, topic, url, load, options, numbers):
+    send_readings(servers, topic, *READINGS)
+    assert load(*options)[0] == 0
     query(url, f'drop table "{topic}"')
     for _ in range(2):
-        assert (load()[0], numbers_in(url, topic)) == (0, [4, 6, 5000])
+        assert (load(*options)[0], numbers_in(url, topic)) == (0, numbers)
 
 
 def test_a_table_of_two_topics_stops_only_if_a_row_may_be_the_others(servers, admin, topic, url, load, run):

@@ -118,12 +118,16 @@ def test_a_running_bridge_follows_changes_of_the_database(servers, topic, url, b
     fill(servers, topic, as_json({"v": 0}, {"v": 1}))
     wait_for(lambda: row_count(url, topic) == 2, PATIENCE)
     # As after a restore of the database from an older backup.
-    query(url, f"drop table {topic}")
+    query(url, f"delete from {topic}")
     query(url, f"update zbroker_positions set next_offset = 1 where table_name = '{topic}'")
     fill(servers, topic, as_json({"v": 2}))
     wait_for(lambda: row_count(url, topic) == 2, PATIENCE)
-    assert sink.stop() == 0
     assert query(url, f"select v from {topic} order by v") == [(1,), (2,)]
+    query(url, f"drop table {topic}")
+    fill(servers, topic, as_json({"v": 3}))
+    wait_for(lambda: row_count(url, topic) == 4, PATIENCE)
+    assert sink.stop() == 0
+    assert query(url, f"select v from {topic} order by v") == [(0,), (1,), (2,), (3,)]
 
 
 def test_a_transaction_of_a_frozen_bridge_does_not_hold_up_the_next(servers, admin, topic, postgres, run):
@@ -181,11 +185,12 @@ def test_a_table_has_one_position_however_its_name_is_written(servers, topic, sq
     assert query(sqlite_url, "select n from ovens order by n") == [(0,), (1,), (2,)]
 
 
-def test_a_dropped_table_does_not_lack_its_earlier_rows_in_silence(servers, topic, sqlite_url, into):
+def test_a_bridge_says_that_it_refills_a_dropped_table(servers, topic, sqlite_url, into):
     fill(servers, topic, as_json({"n": 0}))
-    assert "zbroker_positions" not in into("ovens")[1] + into("ovens")[1]
+    assert "fills a new one" not in into("ovens")[1] + into("ovens")[1]
     query(sqlite_url, "drop table ovens")
-    assert "delete its rows in zbroker_positions" in into("ovens")[1]
+    assert "fills a new one" in into("ovens")[1]
+    assert query(sqlite_url, "select n from ovens") == [(0,)]
 
 
 @pytest.mark.parametrize("table", ["ovens.", "x" * 10_000, "ZBROKER_positions"], ids=["empty", "long", "own"])

@@ -329,7 +329,7 @@ def test_a_plain_number_is_a_row_of_a_table_with_an_index_on_time(servers, topic
     query(url, f"alter table {topic} rename to {topic}_old")
     fill(servers, topic, [b"182"])
     assert load()[0] == 0
-    assert row_count(url, topic) == 1
+    assert (row_count(url, f"{topic}_old"), row_count(url, topic)) == (2, 3)
 
 
 def test_flatten_makes_columns_of_nested_fields(servers, topic, url, load):

@@ -1,6 +1,7 @@
 """What `--upsert` and a mirror do about the keys whose tombstones they have missed."""
 
 from support.bridges import fill, query, stored
+from support.copies import MARCH
 from support.patience import PATIENCE
 from support.sql import connect, rows_of
 
@@ -52,6 +53,19 @@ def test_a_bridge_stops_rather_than_keep_or_delete_a_row_of_a_users_table(server
     query(url, f'delete from "{topic}" where _key = 1')
     assert load("--upsert")[0] == 0
     assert [row["_key"] for row in rows_of(url, topic)] == [2, 3]
+
+
+def test_a_first_fill_that_was_interrupted_has_missed_no_tombstone(servers, admin, topic, url, load, run):
+    other = admin.create_topic(f"{topic}.other").name
+    fill(servers, other, [b"9"], [b"foreign"])
+    assert run(f"topic:{other}", f"sql:{url}", "--table", topic, "--group", other, "--upsert", "--until-end")[0] == 0
+    admin.alter_topic(topic, cleanup="compact", segment_age="1ms", min_dirty=1, tombstone_grace="0s")
+    fill(servers, topic, [b"1"], [b"first"], timestamp=MARCH)
+    fill(servers, topic, [None, b"2"], [b"deleted", b"last"])
+    wait_until_tombstone_is_gone(servers, topic, 1)
+    assert (load("--upsert", "--until", "2026-03-05")[0], len(rows_of(url, topic))) == (0, 2)
+    status, said = load("--upsert")
+    assert (status, "warning" in said, len(rows_of(url, topic))) == (0, False, 3), said
 
 
 def test_a_mirror_deletes_its_own_keys_whose_tombstones_are_gone(servers, admin, topic, run):

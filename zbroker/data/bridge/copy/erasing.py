@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cache, partial
 
@@ -21,9 +22,10 @@ from zbroker.data.bridge.copy.erased_copies import Reach, erasure_of_copies
 from zbroker.data.bridge.copy.labels import Label, original_label
 from zbroker.data.bridge.endpoint import BridgeRun, NotFollowed, PositionsMoved, Stopped
 from zbroker.data.bridge.outbound.resuming import find_open_topic
-from zbroker.errors import Forbidden, OffsetOutOfRange, ZBrokerError
+from zbroker.errors import Forbidden, OffsetOutOfRange, UnsupportedVersion, ZBrokerError
 from zbroker.protocol.copies import MIRROR, concerns, erased_ends, pending_erasures
 from zbroker.protocol.erasures import Rule, make_erasure, short_digest
+from zbroker.protocol.features import level_of
 from zbroker.protocol.messages import Erasure, Topic
 from zbroker.protocol.unreadable import find_gap
 
@@ -49,10 +51,25 @@ def erase_copies(
     present = find_open_topic(client, sink.name)
     if present.topic_id != sink.topic_id:
         raise PositionsMoved
-    try:
+    with _as_obstacle(sink):
         mirror = _Mirror(job, source_client, client, source, present)
-        for erasure, reaches in zip(erasures, mirror.search(erasures), strict=True):
-            mirror.erase(erasure, reaches)
+        found = mirror.search(erasures)
+    obstacles = []
+    for erasure, reaches in zip(erasures, found, strict=True):
+        try:
+            with _as_obstacle(sink):
+                mirror.erase(erasure, reaches)
+        except NotFollowed as obstacle:  # it holds up no later erasure
+            obstacles.append(obstacle)
+    if obstacles:
+        raise obstacles[0]
+
+
+@contextlib.contextmanager
+def _as_obstacle(sink: Topic) -> Iterator[None]:
+    """Turns a lasting refusal of the sink's cluster into `NotFollowed`."""
+    try:
+        yield
     except Forbidden as error:
         grant = f"`zbroker user allow NAME --manage {sink.name}`"
         raise NotFollowed(f"{error}; to let the bridge erase its copies, run {grant} on the sink's cluster") from None
@@ -99,28 +116,35 @@ class _Mirror:
         self._numbers = range(min(len(source.partitions), len(sink.partitions)))
         self._history = cache(partial(PartitionHistory, source_client, source))
         self._has_other_writers = False
-        self._oldest: dict[int, Label | None] = {}
+        self._oldest: dict[int, Label] = {}
         """In the partitions that have lost old records: the label of the first record, if all before it were copies."""
 
     def search(self, erasures: Sequence[Erasure]) -> list[dict[int, Reach]]:
         """Returns what each erasure reaches in each partition."""
-        periods = [Period.between(("time", one.since), ("time", one.until)) for one in erasures]
+        periods = list(map(self._period_of, erasures))
         period = Period(min(one.since for one in periods), max(one.until for one in periods))
-        if stamps_records(self._sink) and any(one != ALWAYS for one in periods):
-            way = command_line("topic alter", self._sink.name, set="timestamp=create")
-            raise NotFollowed(
-                f"the copies in {self._sink.name} have the time of their arrival, so an erased period cannot be found. "
-                f"Erase them there, and run `{way}`, {NEW_MIRROR}"
-            )
         found: list[dict[int, Reach]] = [{} for _ in erasures]
         for number in self._numbers:
             for reaches, reach in zip(found, self._search_partition(number, erasures, period), strict=True):
                 reaches[number] = reach
         return found
 
+    def _hides_times(self, erasure: Erasure) -> bool:
+        """Returns whether an erasure has a period, and the copies have other times than their originals."""
+        return stamps_records(self._sink) and (bool(erasure.since) or erasure.until is not None)
+
+    def _period_of(self, erasure: Erasure) -> Period:
+        """Returns the times that the copies of an erasure's records may have."""
+        return (
+            ALWAYS if self._hides_times(erasure) else Period.between(("time", erasure.since), ("time", erasure.until))
+        )
+
     def _search_partition(self, number: int, erasures: Sequence[Erasure], period: Period) -> list[Reach]:
         lineage = Lineage(self._source, number)
-        searches = [(Rule(one, number), one, erased_ends(one, self._source, number), Reach()) for one in erasures]
+        searches = [
+            (one, Rule(one, number), self._period_of(one), erased_ends(one, self._source, number), Reach())
+            for one in erasures
+        ]
 
         def own_label(record: Record) -> Label | None:
             label = original_label(record)
@@ -130,25 +154,27 @@ class _Mirror:
 
         if self._ends[number].log_start_offset:
             first = next(self._records(number, ALWAYS), None)
-            label = first and own_label(first)
-            # A sink that has had other records has used more offsets than the source.
-            self._oldest[number] = label if first and label and first.offset <= label.offset else None
+            # A sink that has had other records has used more offsets than the source, unless the source had a lead.
+            if first and (label := own_label(first)) and first.offset <= label.offset:
+                self._oldest[number] = label
+                if first.offset < label.offset:
+                    period = ALWAYS  # so only the other writers' present records can show them
         for record in self._records(number, period):
             label = own_label(record)
-            for rule, erasure, ends, reach in searches:
-                if rule.since <= record.timestamp < rule.until and rule.has_key(record.key):
-                    is_erased = label is not None and label.offset < ends.get(label.topic_id, 0)
-                    is_erased = is_erased and label is not None and self._has_gone(erasure, rule, label)
+            for erasure, rule, times, ends, reach in searches:
+                if record.timestamp in times and rule.has_key(record.key):
+                    is_erased = label is not None and self._is_erased(erasure, rule, ends, label)
                     reach.add(record.offset, record.key, is_erased=is_erased)
         return [reach for *_, reach in searches]
 
-    def _has_gone(self, erasure: Erasure, rule: Rule, label: Label) -> bool:
-        """Returns False for an original below the erasure's end that the source has kept."""
-        if not rule.has_offset(label.offset):
+    def _is_erased(self, erasure: Erasure, rule: Rule, ends: Mapping[str, int], label: Label) -> bool:
+        """Returns whether an erasure has removed the original of a copy that has its keys and times."""
+        if label.offset >= ends.get(label.topic_id, 0) or not rule.has_offset(label.offset):
             return False
-        if erasure.made_in is not None or self._source.partitions[label.partition].leader_epoch <= rule.epoch:
-            return True
         # After an unclean election, later records get offsets below the end.
+        may_be_later = erasure.made_in is None and self._source.partitions[label.partition].leader_epoch > rule.epoch
+        if not (may_be_later or self._hides_times(erasure)):
+            return True
         history = self._history(label.partition)
         is_in_log = history.lineage.first_written_in(label.offset) == label.topic_id
         return not (is_in_log and isinstance(history.record_at(label.offset), Record))
@@ -174,9 +200,17 @@ class _Mirror:
 
     def erase(self, erasure: Erasure, reaches: Mapping[int, Reach]) -> None:
         """Commits an erasure of the mirror, unless it would reach nothing."""
+        count = sum(reach.count for reach in reaches.values())
+        if self._hides_times(erasure):
+            if not count:
+                return
+            way = command_line("topic alter", self._sink.name, set="timestamp=create")
+            raise NotFollowed(
+                f"the copies in {self._sink.name} have the time of their arrival, so an erased period cannot be found. "
+                f"Erase them there, and run `{way}`, {NEW_MIRROR}"
+            )
         firsts = {number: self._first_reached(erasure, number) for number in reaches}
         reaches_expired = any(firsts[number] < self._ends[number].log_start_offset for number in reaches)
-        count = sum(reach.count for reach in reaches.values())
         is_known = any(one.id == erasure.id or (one.once and one.once == erasure.once) for one in self._sink.erasures)
         if not count and (is_known or not reaches_expired):
             return
@@ -184,6 +218,10 @@ class _Mirror:
         own = erasure_of_copies(erasure, bounds, [end.leader_epoch for end in self._ends])
         if is_known:  # copies have arrived since, or another site has chosen the same --once
             own = self._rename(own, reaches)
+        if own.ranges and self._client.feature_level() < level_of(
+            own
+        ):  # a node of 0.28 would take it, and erase nothing
+            raise UnsupportedVersion("its cluster needs an upgrade, and then `zbroker cluster finish-upgrade`")
         if "compact" in str(self._sink.settings["cleanup"]) and "compact" not in str(self._source.settings["cleanup"]):
             run_operation(self._client, lambda: erase_operations.validate(self._sink, own))
             newest = {number: set(filter(one.keys.get, one.keys)) for number, one in reaches.items()}

@@ -9,7 +9,7 @@ from zbroker.client.lineage import NO_END
 from zbroker.client.positions import Position, digest_of
 from zbroker.data.bridge.copy.labels import source_label
 from zbroker.data.bridge.endpoint import BridgeRun, Stopped
-from zbroker.data.bridge.outbound.resuming import resume
+from zbroker.data.bridge.outbound.resuming import offset_of_start, resume
 
 SEARCHED_FOR_NEW_SOURCE = 10_000
 """How many other records in a row end the search for the copies of a source that seems to be new."""
@@ -103,11 +103,7 @@ class CopyPosition:
             if self._has_progress:
                 self._job.warn(f"{problem}; it gets only later records, and with `--from earliest` all")
             return None
-        offset = self._source.start
-        if isinstance(start, int):
-            offset = max(offset, start)
-        elif isinstance(start, tuple):
-            offset = self._source.first_newer(start[1] - 1)
+        offset = offset_of_start(start, self._source)
         if offset >= self._committed:
             return None
         self._job.warn(f"{problem}; it gets the records from offset {offset} on")

@@ -62,6 +62,13 @@ def resume(job: BridgeRun, source: PartitionHistory, positions: Iterable[Positio
     return found.offset
 
 
+def offset_of_start(start: object, source: PartitionHistory) -> int:
+    """Returns the offset to which `--from` points, unless it is `latest`."""
+    if isinstance(start, tuple):
+        return source.first_newer(start[1] - 1)
+    return max(source.start, start) if isinstance(start, int) else source.start
+
+
 def describe_loss(job: BridgeRun, source: PartitionHistory, offset: int, *, is_restore: bool) -> str:
     """Returns the warning that the sink has records which the source lacks from an offset on."""
     cause = "was restored from a backup that lacks" if is_restore else "has lost"

@@ -20,13 +20,13 @@ from zbroker.client.topic_patterns import is_pattern
 from zbroker.data.bridge.endpoint import BridgeRun, CannotFollow, NotFollowed, PositionsMoved
 from zbroker.data.bridge.sql.added import AddedColumns
 from zbroker.data.bridge.sql.database import Database, lacks_right, may_pass, reason_of
-from zbroker.data.bridge.sql.positions import Positions
+from zbroker.data.bridge.sql.positions import Positions, last_to_apply
 from zbroker.data.bridge.sql.removals import VERSIONS, Removals
 from zbroker.data.bridge.sql.row_origins import Reached, find_reached
 from zbroker.data.bridge.sql.rows import EPOCH, KEY, OFFSET, PARTITION, TIMESTAMP, TOPIC, Column, fold, keys_of_text
 from zbroker.data.bridge.sql.table import KEYS_AT_ONCE, TYPES, Table
 from zbroker.protocol.copies import TABLE, concerns, erased_ends, pending_erasures
-from zbroker.protocol.erasures import Rule, last_erasure_id
+from zbroker.protocol.erasures import Rule
 from zbroker.protocol.messages import Erasure, Topic
 
 LAST_TIME = 253_402_300_798_000
@@ -83,8 +83,9 @@ class _Rows:
         """Yields conditions that together find the rows of some keys, or of any key."""
         if keys is None:
             yield sa.true()
-        for at in range(0, len(keys or ()), KEYS_AT_ONCE):
-            yield self._columns[KEY].in_((keys or ())[at : at + KEYS_AT_ONCE])
+            return
+        for at in range(0, len(keys), KEYS_AT_ONCE):
+            yield self._columns[KEY].in_(keys[at : at + KEYS_AT_ONCE])
 
     def has_any(self, connection: sa.Connection, rows: Condition) -> bool:
         """Returns whether a row meets a condition."""
@@ -112,15 +113,15 @@ class ErasedRows:
         for number, noted_id in noted.items():
             tp = TopicPartition(topic.name, number)
             if self._positions.next_offset(tp) is None:
-                self._positions.applied[tp] = last_erasure_id(topic.erasures)
+                self._positions.applied[tp] = last_to_apply(topic)
                 continue
             applied_id = self._positions.applied[tp] if self._positions.has_fingerprints else noted_id
             pending = pending_erasures(TABLE, topic.erasures, applied_id)
             if pending is None:
                 is_ahead = True
                 self._erase(topic, tp, [one for one in topic.erasures if concerns(TABLE, one)], applied_id)
-            elif pending:
-                self._erase(topic, tp, pending, last_erasure_id(topic.erasures))
+            elif not all(one.is_compaction for one in pending):
+                self._erase(topic, tp, pending, last_to_apply(topic))
         if is_ahead:
             raise NotFollowed(
                 f"table {self._table.name!r} has followed an erasure that {topic.name} no longer has, as after a "

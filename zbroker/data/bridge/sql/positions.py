@@ -4,8 +4,9 @@ A position only changes if it still has the value that this bridge has read. So 
 records, one commits and the other rolls back. That also settles a commit whose answer was lost.
 
 A table has a position for each topic in which its records were first written; see `zbroker.client.positions`. The
-column `fingerprint` names its own offset, since people change `next_offset` alone. It also names the last erasure that
-the table has applied. A missing table has no position: what is stored for it is deleted with the next position.
+column `fingerprint` names its own offset, since people change `next_offset` alone. It also has the `_Notes`.
+
+A dropped table has no position: what is stored for it is deleted with the next position.
 """
 
 from __future__ import annotations
@@ -24,12 +25,11 @@ from zbroker.client.lineage import NO_END, Lineage
 from zbroker.client.positions import Position, furthest, position_after
 from zbroker.client.records import Record, TopicPartition
 from zbroker.data.bridge.endpoint import BridgeRun, PositionsMoved
-from zbroker.data.bridge.outbound.resuming import find_open_topic, resume
+from zbroker.data.bridge.outbound.resuming import find_open_topic, offset_of_start, resume
 from zbroker.data.bridge.set_aside.own_topic import own_topic
 from zbroker.data.bridge.sql.database import create_if_missing
 from zbroker.data.bridge.sql.row_origins import Origin
-from zbroker.protocol.copies import TABLE, pending_erasures
-from zbroker.protocol.erasures import last_erasure_id
+from zbroker.protocol.copies import TABLE, concerns, pending_erasures
 from zbroker.protocol.messages import Topic
 from zbroker.shared.topics import TopicIdPartition
 
@@ -47,8 +47,23 @@ ADD_FINGERPRINT = f"ALTER TABLE {POSITIONS.name} ADD COLUMN fingerprint TEXT"
 REFILL = "to refill the table, drop it"
 
 
-class _Applied(msgspec.Struct):
+class _Notes(msgspec.Struct, omit_defaults=True):
+    """What a position says about its table, so that a restore of the database takes it back too.
+
+    Attributes:
+        erasure: see `Positions.applied`.
+        checked: see `Positions.checked`.
+        lacks_table: no record had made a row yet, so a missing table was not dropped.
+    """
+
     erasure: str = ""
+    checked: tuple[str, int] | None = None
+    lacks_table: bool = False
+
+
+def last_to_apply(topic: Topic) -> str:
+    """Returns the id of the last erasure that can delete rows. A restored topic may lack a later compaction."""
+    return next((one.id for one in reversed(topic.erasures) if concerns(TABLE, one) and not one.is_compaction), "")
 
 
 class Positions:
@@ -56,7 +71,9 @@ class Positions:
 
     Attributes:
         applied: by partition, the id of the last erasure that the table has applied. Each position is written with it.
-        has_fingerprints: whether the database can store that.
+        checked: by partition, a topic's id, and the offset below which its removed tombstones have left no rows.
+        has_fingerprints: whether the database can store these.
+        lacks_table: the positions that are written next belong to a table that has yet to be created.
         topics: by name, as `starts` has last found them.
     """
 
@@ -76,12 +93,16 @@ class Positions:
         """The positions that it has deleted."""
         self._topic_names: dict[str, str] = {}
         """Of the loaded positions, by topic id."""
-        self._loaded_erasures: dict[TopicIdPartition, str] = {}
+        self._loaded_notes: dict[TopicIdPartition, _Notes] = {}
+        self._watched: set[tuple[str, int]] = set()
+        """The partitions that `have_gone_back` compares."""
         self._void: dict[TopicIdPartition, Position] = {}
-        """What is stored for a table that is missing."""
+        """What is stored for a table that was dropped."""
         self._erased: tuple[TopicPartition, str] | None = None
         """What the last `note_erasure` has written."""
         self.applied: dict[tuple[str, int], str] = {}
+        self.checked: dict[tuple[str, int], tuple[str, int] | None] = {}
+        self.lacks_table = False
         self.topics: dict[str, Topic] = {}
 
     def create(self, connection: sa.Connection) -> None:
@@ -115,9 +136,18 @@ class Positions:
         query = sa.select(columns.topic_id, columns.partition_number, columns.next_offset, fingerprint, columns.topic)
         rows = connection.execute(query.where(columns.table_name == self._stored_name)).all()
         found = {(topic_id, number): _decode(topic_id, offset, text) for topic_id, number, offset, text, _ in rows}
-        self._loaded, self._void = (found, {}) if exists else ({}, found)
-        self._topic_names = {row.topic_id: row.topic for row in rows if exists}
-        self._loaded_erasures = {(topic_id, number): _erasure_in(text) for topic_id, number, _, text, _ in rows}
+        self._loaded_notes = {(topic_id, number): _notes_in(text) for topic_id, number, _, text, _ in rows}
+        self.lacks_table = not exists
+        is_dropped = not exists and not all(notes.lacks_table for notes in self._loaded_notes.values())
+        # A retry's positions stay, or the next retry would repeat what the refill writes.
+        names = {row.topic_id: row.topic for row in rows if not is_dropped or self._is_for_errors(row.topic)}
+        self._topic_names = names
+        self._loaded = {place: position for place, position in found.items() if place[0] in names}
+        self._void = {place: position for place, position in found.items() if place[0] not in names}
+
+    def _is_for_errors(self, topic: str) -> bool:
+        """Returns whether a topic is the bridge's topic for errors, in which a retry has its positions."""
+        return topic in (self._job.settings.errors_to, own_topic(self._job.settings))
 
     def lost_from(self, tp: TopicPartition, lineage: Lineage) -> int | None:
         """Returns the offset from which the table has records that a restore has lost.
@@ -140,11 +170,11 @@ class Positions:
 
     @property
     def are_void(self) -> bool:
-        """Whether positions are stored for a table that was missing."""
+        """Whether positions are stored for a table that was dropped."""
         return bool(self._void)
 
     def remove_void(self, connection: sa.Connection) -> None:
-        """Deletes the positions of a missing table, or raises `PositionsMoved` if another bridge was faster."""
+        """Deletes the positions of a dropped table, or raises `PositionsMoved` if another bridge was faster."""
         for (_, partition), position in self._void.items():
             self._delete(connection, position, partition)
 
@@ -166,20 +196,25 @@ class Positions:
         """
         topics = {name: find_open_topic(self._admin, name) for name in sorted({tp.topic for tp in partitions})}
         self.topics |= topics
+        self._watched.update(partitions)
         starts: dict[TopicPartition, int | Literal["earliest"]] = {}
         for tp in partitions:
             lineage = self._lineages[tp] = Lineage(topics[tp.topic], tp.partition)
             places = [(topic_id, tp.partition) for topic_id in lineage.shared_ends]
             stored = self._stored[tp] = {place[0]: self._loaded[place] for place in places if place in self._loaded}
+            self.checked[tp] = None
             if stored:
-                self.applied[tp] = self._loaded_erasures[furthest(stored, lineage).topic_id, tp.partition]
+                notes = self._loaded_notes[furthest(stored, lineage).topic_id, tp.partition]
+                self.applied[tp], self.checked[tp] = notes.erasure, notes.checked
                 history = PartitionHistory(self._admin, topics[tp.topic], tp.partition)
                 advice = f"; {REFILL}" if self._job.settings.upsert_key else ""
                 offset = resume(self._job, history, [furthest(stored, lineage)], advice)
                 assert offset is not None
                 starts[tp] = offset
-            elif self._job.settings.start in (None, "earliest"):
+            elif (start := self._job.settings.start) in (None, "earliest"):
                 starts[tp] = "earliest"
+            elif self._void and start != "latest":  # the group's offset was reached with the dropped table
+                starts[tp] = offset_of_start(start, PartitionHistory(self._admin, topics[tp.topic], tp.partition))
         return starts
 
     def next_offset(self, tp: TopicPartition) -> int | None:
@@ -194,9 +229,7 @@ class Positions:
 
     def has_other_topic(self, topic: str) -> bool:
         """Returns whether the loaded positions show that a topic with another name has filled the table too."""
-        settings = self._job.settings
-        own = (topic, settings.errors_to, own_topic(settings))  # a retry has its position in the topic for errors
-        return any(name not in own for name in self._topic_names.values())
+        return any(name != topic and not self._is_for_errors(name) for name in self._topic_names.values())
 
     def has_only(self, tp: TopicPartition, *, with_topic: bool) -> bool:
         """Returns whether no other topic has written rows that look like a partition's, as far as positions show."""
@@ -204,10 +237,11 @@ class Positions:
         is_alone = with_topic or not self.has_other_topic(tp.topic)
         return is_alone and all(one.topic_id == topic_id for one in self._loaded_of(tp))
 
-    def have_gone_back(self, connection: sa.Connection) -> bool:
-        """Returns whether the database has an earlier position than this bridge knows, as after its restore.
+    def have_gone_back(self, connection: sa.Connection, *, has_lost_table: bool) -> bool:
+        """Returns whether the table has less than this bridge knows. `starts` must then be asked for all partitions.
 
-        A position that is missing or cannot be read does not count, since the restore may still be under way.
+        The database was restored, or the table was dropped, and another bridge may have created it again. Nothing
+        counts while no position of the table can be read, since a restore may still be under way.
         """
         columns = POSITIONS.c
         fingerprint = columns.fingerprint if self.has_fingerprints else sa.null()
@@ -219,19 +253,21 @@ class Positions:
             if error.connection_invalidated:
                 raise
             return False
-        known = {(one.topic_id, tp[1]): one.offset for tp, stored in self._stored.items() for one in stored.values()}
-        if any(offset < known.get((topic_id, number), 0) for topic_id, number, offset, _ in rows):
-            return True
-        erasures = {(topic_id, number): _erasure_in(text) for topic_id, number, _, text in rows}
-        return self.has_fingerprints and any(self._lacks_erasure(tp, erasures) for tp in self._stored)
-
-    def _lacks_erasure(self, tp: tuple[str, int], erasures: Mapping[TopicIdPartition, str]) -> bool:
-        """Returns whether a position names an earlier erasure than this bridge has applied."""
-        if not self._stored[tp] or tp not in self.applied:
+        found = {(topic_id, number): (offset, _notes_in(text).erasure) for topic_id, number, offset, text in rows}
+        if not found or not (has_lost_table or any(self._has_gone_back(tp, found) for tp in self._watched)):
             return False
-        place = furthest(self._stored[tp], self._lineages[tp]).topic_id, tp[1]
-        pending = pending_erasures(TABLE, self.topics[tp[0]].erasures, erasures.get(place, self.applied[tp])) or []
-        return len(pending) > len(pending_erasures(TABLE, self.topics[tp[0]].erasures, self.applied[tp]) or ())
+        self._watched.clear()  # some may be another bridge's by now
+        return True
+
+    def _has_gone_back(self, tp: tuple[str, int], found: Mapping[TopicIdPartition, tuple[int, str]]) -> bool:
+        """Returns whether a partition's stored offset or erasure is earlier than the one that this bridge knows."""
+        if not (known := self._stored.get(tp)):
+            return False
+        position = furthest(known, self._lineages[tp])
+        offset, erasure_id = found.get((position.topic_id, tp[1]), (0, ""))
+        erasures = self.topics[tp[0]].erasures
+        there, here = (pending_erasures(TABLE, erasures, one) or () for one in (erasure_id, self.applied.get(tp, "")))
+        return offset < position.offset or (self.has_fingerprints and len(there) > len(here))
 
     def origins(self, tp: TopicPartition, erased_ends: Mapping[str, int], *, with_topic: bool) -> list[Origin]:
         """Returns the topics that have written rows which look like a partition's, as far as positions show.
@@ -239,18 +275,21 @@ class Positions:
         Args:
             erased_ends: by topic id, where an erasure ends.
         """
-        settings, shared_ends = self._job.settings, self._lineages[tp].shared_ends
+        shared_ends = self._lineages[tp].shared_ends
         firsts = dict(zip(shared_ends, (0, *shared_ends.values()), strict=False))
         found = []
         for (topic_id, number), position in self._loaded.items():
             name = self._topic_names[topic_id]
-            is_alike = name == tp.topic or not (with_topic or name in (settings.errors_to, own_topic(settings)))
+            is_alike = name == tp.topic or not (with_topic or self._is_for_errors(name))
             if number == tp.partition and is_alike:
                 first = firsts.get(topic_id, 0)
                 found.append(
                     Origin(range(0 if first == NO_END else first, position.offset), erased_ends.get(topic_id, 0))
                 )
-        return found
+        # A position that has gone back, as for an upsert that reads its topic again, has rows beyond it.
+        end = max((one.offsets.stop for one in found), default=0)
+        topic_id = furthest(self._stored[tp], self._lineages[tp]).topic_id
+        return [*found, Origin(range(end, NO_END), erased_ends.get(topic_id, 0))]
 
     def note_erasure(self, connection: sa.Connection, tp: TopicPartition, erasure_id: str, start: int | None) -> None:
         """Writes an erasure into a partition's positions, or raises `PositionsMoved` if another bridge was faster.
@@ -267,13 +306,15 @@ class Positions:
         offset = max(start, min(position.since for position in stored.values()))
         for position in stored.values():
             self._delete(connection, position, tp.partition)
-        self._write(connection, tp, None, Position(self._lineages[tp].first_written_in(offset), offset), erasure_id)
+        position = Position(self._lineages[tp].first_written_in(offset), offset, since=offset)
+        self._write(connection, tp, None, position, erasure_id)
 
     def statement_to_skip(self, topic: Topic) -> str:
         """Returns the SQL with which a user says that the table has applied a topic's erasures."""
-        applied = msgspec.json.encode(_Applied(last_erasure_id(topic.erasures))).decode()
+        applied = msgspec.json.encode(_Notes(last_to_apply(topic))).decode()
         texts = ("'" + text.replace("'", "''") + "'" for text in (applied, self._stored_name, topic.name))
-        return "update {} set fingerprint = {} where table_name = {} and topic = {}".format(POSITIONS.name, *texts)
+        update = "update {} set fingerprint = {} where table_name = {} and topic = {}".format(POSITIONS.name, *texts)
+        return update if self.has_fingerprints else f"{ADD_FINGERPRINT}; {update}"
 
     def move(self, connection: sa.Connection, records: Sequence[Record]) -> None:
         """Moves the positions past the records, or raises `PositionsMoved` if another bridge was faster."""
@@ -317,7 +358,8 @@ class Positions:
         place = {"table_name": self._stored_name, "topic_id": after.topic_id, "partition_number": tp.partition}
         values: dict[str, object] = {"next_offset": after.offset}
         if self.has_fingerprints:
-            fields = msgspec.structs.asdict(after) | ({"erasure": erasure_id} if erasure_id else {})
+            notes = _Notes(erasure_id, self.checked.get(tp), self.lacks_table)
+            fields = msgspec.structs.asdict(after) | msgspec.to_builtins(notes)
             values["fingerprint"] = msgspec.json.encode(fields).decode()
         if before is None:
             try:
@@ -352,10 +394,10 @@ def _decode(topic_id: str, offset: int, fingerprint: str | None) -> Position:
     return Position(topic_id, offset)
 
 
-def _erasure_in(fingerprint: str | None) -> str:
+def _notes_in(fingerprint: str | None) -> _Notes:
     with contextlib.suppress(msgspec.MsgspecError):
-        return msgspec.json.decode(fingerprint or "", type=_Applied).erasure
-    return ""
+        return msgspec.json.decode(fingerprint or "", type=_Notes)
+    return _Notes()
 
 
 def _stored_name(connection: sa.Connection, written: str) -> str:

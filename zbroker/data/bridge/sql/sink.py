@@ -198,6 +198,8 @@ class SqlSink(CopySink):
         if self._key:
             with self._database.transaction(changes_table=True) as connection:
                 self._filled.prepare(connection)
+        if self._positions.are_void and self._is_retry:
+            raise BridgeError(f"there is no table {self._table.name!r}; to refill it, run the bridge without --retry")
         if self._positions.are_void:
             self._job.say(f"there is no table {self._table.name!r}, so the bridge fills a new one")
         if not self._is_retry:
@@ -228,7 +230,8 @@ class SqlSink(CopySink):
             return
         self._compare_at = monotonic() + COLUMNS_KEPT_S
         with suppress(Away, BridgeError), self._database.transaction() as connection:  # a write reports an outage
-            if self._positions.have_gone_back(connection) or (self._has_table and not self._table.find(connection)):
+            has_lost_table = self._has_table and not self._table.find(connection)
+            if self._positions.have_gone_back(connection, has_lost_table=has_lost_table):
                 raise PositionsMoved
 
     def write(self, records: Sequence[Record]) -> int:
@@ -511,6 +514,7 @@ class SqlSink(CopySink):
                 if self._table.find(connection):
                     raise PositionsMoved
                 self._positions.remove_void(connection)
+            self._positions.lacks_table = not (self._has_table or batch.added)
             if batch.added:
                 self._change_table(connection, batch.rows[0], columns)
                 if in_share:

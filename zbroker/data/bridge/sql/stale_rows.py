@@ -41,8 +41,6 @@ class StaleRows:
         self._positions = positions
         self._with_topic = is_pattern(job.settings.source.address)
         self._checked_at: dict[tuple[str, int], float] = {}
-        self._removed_below: dict[tuple[str, int], tuple[int, int]] = {}
-        """By topic id and partition: the tombstones that have left no rows, and the table's position at that time."""
 
     def check_starts(self, partitions: Sequence[TopicPartition]) -> None:
         """Checks what has happened while no bridge was reading these partitions."""
@@ -71,12 +69,11 @@ class StaleRows:
         except ZBrokerError:
             return  # the bridge's consumer reports a partition that cannot be read
         position = self._positions.next_offset(tp) or 0
-        known, known_at = self._removed_below.get((topic.topic_id, tp.partition), (0, 0))
-        if position < known_at:  # the database was restored
-            known = 0
+        checked = self._positions.checked[tp]
+        known = checked[1] if checked and checked[0] == topic.topic_id else 0
         if position and reply.tombstones_removed_below > max(position, known):
             self._delete_stale(tp, range(reply.log_start_offset, position))
-        self._removed_below[topic.topic_id, tp.partition] = max(known, reply.tombstones_removed_below), position
+        self._positions.checked[tp] = topic.topic_id, max(known, reply.tombstones_removed_below)
 
     def _delete_stale(self, tp: TopicPartition, offsets: range) -> None:
         """Deletes the rows from some offsets whose keys the partition lacks. Retention has not reached these."""
