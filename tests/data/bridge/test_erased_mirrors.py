@@ -93,7 +93,7 @@ def test_what_has_expired_in_the_mirror_is_reached_only_if_it_was_all_the_source
 def test_a_source_with_higher_offsets_erases_no_expired_record_of_another_site(
     servers, admin, topic, copy, run, sqlite_url
 ):
-    sink = admin.create_topic(f"{topic}.copy").name
+    sink = admin.create_topic(f"{topic}.copy", segment_age="1ms").name  # so that a search passes over segments
     load = (f"topic:{sink}", f"sql:{sqlite_url}", "--table", "t", "--group", sink, "--until-end")
     send_readings(servers, topic, *[("a", 0, 0)] * 3, ("a", 1, 1), ("a", 2, 2))
     admin.delete_records(topic, 0, 3)
