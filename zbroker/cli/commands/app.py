@@ -188,6 +188,7 @@ def _admin_of(program: App, servers: str | None) -> AppAdmin:
 
 
 def _discard_results(program: App, servers: str | None, *, yes: bool) -> None:
+    from zbroker.operations.consequences.final_views import store_floors
     from zbroker.streams.afresh import FreshStart
 
     with _admin_of(program, servers) as admin:
@@ -201,6 +202,7 @@ def _discard_results(program: App, servers: str | None, *, yes: bool) -> None:
         if plan.changes() and not yes:
             confirm(lambda: "discard these for good, and compute the results again?")
             plan = FreshStart(admin, program.pipelines())  # the answer may have taken any time
+        admin._run(store_floors({topic for pipeline in program.pipelines() for topic in pipeline.outputs}))
         plan.apply()
 
 
@@ -467,8 +469,9 @@ def skip(servers: str, timeout: float, name: str, yes: bool) -> None:
     """Skip the records that have stopped an app.
 
     This skips an input record that raises an exception, input that is deleted or damaged, or a batch of results that
-    the output topic refuses. Deleted input is skipped in all partitions at once. The change takes effect when the app
-    next starts. On a terminal, the command asks first.
+    the output topic refuses. Deleted input is skipped in all partitions at once. After an erasure that the app cannot
+    follow, this accepts its present results. The change takes effect when the app next starts. On a terminal, the
+    command asks first.
     """
     with _open_admin(servers, timeout) as admin:
         errors = admin.skip(name, dry_run=True)

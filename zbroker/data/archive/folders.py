@@ -25,7 +25,7 @@ import itertools
 import re
 import secrets
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
@@ -395,6 +395,12 @@ class TopicArchive(TopicFiles):
         """Stores that a partition's files up to one have no row of an erasure, so that nobody searches them again."""
         self.store.make_folder(f"{self._own}/erased")
         self.store.set_once(f"{self._own}/erased/{last.partition}-{last.number}-{mark}", files.encode({}))
+
+    def forget_erasures(self, partition: int, marks: Collection[str]) -> None:
+        """Removes the notes of some finished erasures."""
+        for mark in filter(None, map(_ERASURE_MARK.fullmatch, self.store.names(f"{self._own}/erased"))):
+            if int(mark[1]) == partition and mark[3] in marks:
+                self.store.unset(f"{self._own}/erased/{mark[0]}")
 
     def replace_file(self, file: DataFile, footer: bytes, write: Callable[[Any], None]) -> bool:
         """Gives a file other content, if it still has a footer. Returns False if another bridge was faster."""

@@ -24,8 +24,8 @@ from zbroker.data.bridge.endpoint import BridgeRun, NotFollowed, PositionsMoved,
 from zbroker.data.bridge.outbound.resuming import find_open_topic
 from zbroker.errors import Forbidden, OffsetOutOfRange, UnsupportedVersion, ZBrokerError
 from zbroker.protocol.copies import MIRROR, concerns, erased_ends, pending_erasures
-from zbroker.protocol.erasures import Rule, make_erasure, short_digest
-from zbroker.protocol.features import level_of
+from zbroker.protocol.erasures import Rule, make_erasure, rules_for, short_digest
+from zbroker.protocol.features import MANY_ERASURES_LEVEL, level_of
 from zbroker.protocol.messages import Erasure, Topic
 from zbroker.protocol.unreadable import find_gap
 
@@ -141,10 +141,11 @@ class _Mirror:
 
     def _search_partition(self, number: int, erasures: Sequence[Erasure], period: Period) -> list[Reach]:
         lineage = Lineage(self._source, number)
-        searches = [
-            (one, Rule(one, number), self._period_of(one), erased_ends(one, self._source, number), Reach())
-            for one in erasures
-        ]
+        rules = rules_for(erasures, number)
+        searches = {
+            rule: (self._period_of(rule.erasure), erased_ends(rule.erasure, self._source, number), Reach())
+            for rule in rules
+        }
 
         def own_label(record: Record) -> Label | None:
             label = original_label(record)
@@ -161,16 +162,18 @@ class _Mirror:
                     period = ALWAYS  # so only the other writers' present records can show them
         for record in self._records(number, period):
             label = own_label(record)
-            for erasure, rule, times, ends, reach in searches:
-                if record.timestamp in times and rule.has_key(record.key):
-                    is_erased = label is not None and self._is_erased(erasure, rule, ends, label)
+            for rule in rules.with_key(record.key):
+                times, ends, reach = searches[rule]
+                if record.timestamp in times:
+                    is_erased = label is not None and self._is_erased(rule, ends, label)
                     reach.add(record.offset, record.key, is_erased=is_erased)
-        return [reach for *_, reach in searches]
+        return [reach for *_, reach in searches.values()]
 
-    def _is_erased(self, erasure: Erasure, rule: Rule, ends: Mapping[str, int], label: Label) -> bool:
+    def _is_erased(self, rule: Rule, ends: Mapping[str, int], label: Label) -> bool:
         """Returns whether an erasure has removed the original of a copy that has its keys and times."""
         if label.offset >= ends.get(label.topic_id, 0) or not rule.has_offset(label.offset):
             return False
+        erasure = rule.erasure
         # After an unclean election, later records get offsets below the end.
         may_be_later = erasure.made_in is None and self._source.partitions[label.partition].leader_epoch > rule.epoch
         if not (may_be_later or self._hides_times(erasure)):
@@ -216,11 +219,10 @@ class _Mirror:
             return
         bounds = {number: one.bounds(firsts[number], self._ends[number].offset) for number, one in reaches.items()}
         own = erasure_of_copies(erasure, bounds, [end.leader_epoch for end in self._ends])
-        if is_known:  # copies have arrived since, or another site has chosen the same --once
+        # Known: copies have arrived since, or another site has chosen the same --once.
+        if is_known or (erasure.name is not None and count and not reaches_expired and not self._shares_salts()):
             own = self._rename(own, reaches)
-        if own.ranges and self._client.feature_level() < level_of(
-            own
-        ):  # a node of 0.28 would take it, and erase nothing
+        if self._client.feature_level() < level_of(own):  # a node of 0.28 would take it, and erase nothing
             raise UnsupportedVersion("its cluster needs an upgrade, and then `zbroker cluster finish-upgrade`")
         if "compact" in str(self._sink.settings["cleanup"]) and "compact" not in str(self._source.settings["cleanup"]):
             run_operation(self._client, lambda: erase_operations.validate(self._sink, own))
@@ -238,11 +240,15 @@ class _Mirror:
         is_older = label.offset <= erased_ends(erasure, self._source, number).get(label.topic_id, -1)
         return 0 if is_older else self._ends[number].log_start_offset
 
+    def _shares_salts(self) -> bool:
+        return self._client.feature_level() >= MANY_ERASURES_LEVEL
+
     def _rename(self, erasure: Erasure, reaches: Mapping[int, Reach]) -> Erasure:
-        """Returns an erasure under an id of its own. The id salts the keys' digests, so these are made again."""
+        """Returns an erasure under an id of its own. The id may salt the keys' digests, so these are made again."""
         keys = {key for reach in reaches.values() for key in reach.keys} if erasure.keys else ()
         name = short_digest(repr((erasure.id, erasure.ends, erasure.ranges)).encode())
         new = make_erasure(
-            f"copies-{name}", erasure.ends, keys, erasure.since, erasure.until, name if erasure.once else None
-        )
+            f"copies-{name}", erasure.ends, keys, erasure.since, erasure.until, name if erasure.once else None,
+            salt=self._sink.topic_id if self._shares_salts() else "",
+        )  # fmt: skip
         return replace(new, ranges=erasure.ranges)
