@@ -104,7 +104,9 @@ class Plant:
     def run(self, copy):
         """Lets a copy catch up. It then has to equal the model, whatever the findings say."""
         if copy in self.running:
-            wait_for(lambda: self.numbers_in(copy) == self.kept, PATIENCE, f"the running {copy}")
+            process = self.running[copy]
+            wait_for(lambda: process.poll() or self.numbers_in(copy) == self.kept, PATIENCE, f"the running {copy}")
+            assert process.poll() is None, f"the {copy} has ended by itself"
         else:
             done = CliRunner().invoke(cli, [*self.command(copy), "--until-end"], catch_exceptions=False)
             assert done.exit_code == 0, done.output

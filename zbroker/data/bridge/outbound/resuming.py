@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import contextlib
+from collections.abc import Collection, Iterable, Iterator
 
 from zbroker.base.wait_reasons import Reason
 from zbroker.client.admin.admin import Admin
@@ -14,13 +15,23 @@ from zbroker.errors import UnknownTopic
 from zbroker.protocol import messages
 
 
-def find_open_topic(client: Admin, name: str) -> messages.Topic:
-    """Returns a topic that the bridge has used before. Raises `Away` while it is missing or being restored."""
+@contextlib.contextmanager
+def waiting_for_deleted(names: Collection[str]) -> Iterator[None]:
+    """Raises `Away` if one of the topics that the bridge has used before is deleted, even during the block."""
     try:
-        topic = find_topic(client, name)
-    except UnknownTopic:
+        yield
+    except UnknownTopic as error:
+        name = str(error.details.get("topic") or min(names))
+        if name not in names:
+            raise
         sentence = f"topic {name!r} is gone, and has to be restored or created again"
         raise NeedsRepair(sentence, Reason("no_topic", name)) from None
+
+
+def find_open_topic(client: Admin, name: str) -> messages.Topic:
+    """Returns a topic that the bridge has used before. Raises `Away` while it is missing or being restored."""
+    with waiting_for_deleted([name]):
+        topic = find_topic(client, name)
     if topic.restoring:
         raise Away(f"a backup is being restored into topic {name!r}", Reason("restoring", name))
     return topic

@@ -26,6 +26,7 @@ from zbroker.data.bridge.endpoint import TICK_S, Away, BridgeError, BridgeRun, C
 from zbroker.data.bridge.outbound.delivered_positions import DeliveredPositions
 from zbroker.data.bridge.outbound.following import Following
 from zbroker.data.bridge.outbound.gathering import Gathering
+from zbroker.data.bridge.outbound.resuming import waiting_for_deleted
 from zbroker.data.bridge.outbound.shared_group import client_id_of
 from zbroker.data.bridge.reasons import takes_nothing
 from zbroker.data.bridge.settings import BridgeSettings
@@ -495,9 +496,10 @@ class TopicReader:
             if (topics := self._following.find_topics(self._consumer, self._unplaced)) is None:
                 self._job.stopping.wait(TICK_S)
                 return
-            with self._job.calling("sink"):
-                starts = self._sink.starts(sorted(self._unplaced))
-            self._following.apply(topics, sorted(self._unplaced))
+            with waiting_for_deleted(topics):
+                with self._job.calling("sink"):
+                    starts = self._sink.starts(sorted(self._unplaced))
+                self._following.apply(topics, sorted(self._unplaced))
         else:
             assert self._delivered is not None
             starts = self._delivered.starts(sorted(self._unplaced), read_positions(self._consumer))
