@@ -12,6 +12,7 @@ from functools import cache, partial
 
 import msgspec
 
+from zbroker.backup.later_erasures import for_ancestor
 from zbroker.backup.manifest import Manifest, SavedJobs
 from zbroker.protocol.erasures import rules_for
 from zbroker.protocol.messages import Erasure, JobListing
@@ -79,8 +80,9 @@ def erase_in_jobs(manifest: Manifest) -> None:
     """Removes the jobs whose copies are erased. All erasures count each time, since a listing may be older than any."""
     erasures = {topic.topic_id: list(topic.erasures) for topic in manifest.topics}
     for topic in manifest.topics:
-        for ancestor, reaching in manifest.reached_ancestors(topic, topic.erasures):
-            erasures[ancestor.topic_id] += reaching
+        for ancestor in filter(None, (manifest.topic(one.topic_id) for one in topic.ancestors)):
+            if ancestor.deleted:
+                erasures[ancestor.topic_id] += for_ancestor(ancestor, topic, topic.erasures)
     for topic in (one for one in manifest.topics if erasures[one.topic_id]):
         for copy in topic.partitions:
             notes = [(old.seen, old.seen.reaching(erasures[topic.topic_id])) for old in copy.earlier]
