@@ -55,8 +55,9 @@ def test_a_restore_applies_and_lists_the_erasures_since_the_backup_and_they_keep
 def test_the_backup_after_a_restore_removes_the_records_from_the_deleted_topics_files(saved):
     saved.erase()
     saved.restored()
+    saved.admin.erase_records(saved.topic, keys=[b"a"])
     assert saved.files_with_name()
-    saved.back_up()
+    assert not saved.back_up().problems
     assert not saved.files_with_name()
 
 

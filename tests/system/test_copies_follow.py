@@ -90,7 +90,7 @@ class Plant:
         self.erase(is_correction=True)
 
     def back_up(self):
-        backup(self.servers, self.folder / "backup", topics=[TOPIC])
+        assert not backup(self.servers, self.folder / "backup", topics=[TOPIC]).problems
         saved = {number for file in (self.folder / "backup").rglob("*.log") for number in decode(file.read_bytes())}
         assert sorted(saved) == self.kept, "the backup differs"  # it also has the topic from before a restore
 

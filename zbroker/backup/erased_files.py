@@ -148,6 +148,7 @@ class _Eraser:
             self._remove_old_versions(topic)
         for ancestor in filter(None, (self._manifest.topic(one.topic_id) for one in topic.ancestors)):
             if ancestor.deleted:
+                self.save()  # this run may have written its files again, and new files can be read only then
                 self._erase_in_topic(ancestor, for_ancestor(ancestor, topic, erasures))
         if len(self.problems) == problems_before:
             topic.erased = last_erasure_id(topic.erasures)

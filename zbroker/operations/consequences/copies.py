@@ -9,11 +9,11 @@ from zbroker.client.admin import group_operations
 from zbroker.client.admin.operations import send_all
 from zbroker.client.admin.requests import AdminRequest, GroupCoordinator
 from zbroker.errors import Forbidden
-from zbroker.operations.console.flow_notify import named_group
 from zbroker.protocol import messages
 from zbroker.protocol.copies import VIEW, concerns, would_stop
 from zbroker.protocol.view_notes import is_final_rows_note, is_view_note
 from zbroker.shared.lag import LOAD_PREFIX
+from zbroker.shared.notify_groups import named_group
 
 GROUPS_TOGETHER = 200
 
