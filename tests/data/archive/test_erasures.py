@@ -376,3 +376,5 @@ def test_how_far_an_erasure_reaches_in_each_generation():
     assert found == {0: NO_END, 1: 50, 3: 30}
     between = replace(erasure, ends=(), made_in=Ancestor("never archived", end_offsets=(50,), came_after="t"))
     assert ends_by_generation(between, 0, [older, one, restored], {}) == {0: NO_END, 1: NO_END, 3: 30}
+    in_second = carried_over(erasure, "second")
+    assert ends_by_generation(in_second, 0, [one], {}, ["t", "second"]) == {1: NO_END}, "no file is from that topic"

@@ -25,7 +25,7 @@ from zbroker.data.archive.continuation import generations_of
 from zbroker.data.archive.coverage import lost_by_topic
 from zbroker.data.archive.files import DataFile, Generation
 from zbroker.data.archive.folders import TopicFiles
-from zbroker.protocol.erasures import Rule, erasure_mark
+from zbroker.protocol.erasures import Rule, erasure_mark, topics_before
 from zbroker.protocol.messages import Erasure, Topic
 
 _ESCAPE = re.compile(rb"\\x([89a-f][0-9a-f])")
@@ -111,7 +111,8 @@ class ErasedRows:
         finished = folder.finished_erasures(partition)
 
         def pending(erasure: Erasure, unlisted: int) -> _Pending:
-            mark, ends = erasure_mark(erasure.id), ends_by_generation(erasure, partition, generations, lost)
+            mark = erasure_mark(erasure.id)
+            ends = ends_by_generation(erasure, partition, generations, lost, list(lineage.shared_ends)[:-1])
             return _Pending(mark, Rule(erasure, partition), finished.get(mark, unlisted), ends)
 
         count = count_implied(topic.erasures, finished)
@@ -194,20 +195,26 @@ def count_implied(
 
 
 def ends_by_generation(
-    erasure: Erasure, partition: int, generations: Sequence[Generation], lost: dict[int, int]
+    erasure: Erasure,
+    partition: int,
+    generations: Sequence[Generation],
+    lost: dict[int, int],
+    ancestor_ids: Sequence[str] = (),
 ) -> dict[int, int]:
     """Returns, by generation, the offset below which an erasure reaches rows.
 
     Args:
         lost: from `lost_by_topic`.
+        ancestor_ids: of the topic, the oldest first. The files may have no record of the topic that had the erasure.
     """
     if (made_in := erasure.made_in) is None:
         end = Rule(erasure, partition).end
         # If the log went on elsewhere before it had passed the end, all rows behind that point are older.
         return {one.number: end if end < lost.get(one.number, NO_END) else NO_END for one in generations}
     end = made_in.end_offsets[partition] if partition < len(made_in.end_offsets) else 0
-    own, before = _ends_in(generations, made_in.topic_id, end), _ends_in(generations, made_in.came_after, NO_END)
-    return {number: max(own.get(number, 0), before.get(number, 0)) for number in own | before}
+    found = [_ends_in(generations, made_in.topic_id, end)]
+    found += [_ends_in(generations, one, NO_END) for one in (made_in.came_after, *topics_before(erasure, ancestor_ids))]
+    return {number: max(ends.get(number, 0) for ends in found) for number in set().union(*found)}
 
 
 def _ends_in(generations: Sequence[Generation], topic_id: str, end: int) -> dict[int, int]:
