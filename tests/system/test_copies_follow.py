@@ -203,7 +203,9 @@ def _quiet(monkeypatch):
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize(("seed", "rounds"), [(0, 1), *(pytest.param(n, 3, marks=pytest.mark.long) for n in (1, 2, 3))])
+@pytest.mark.parametrize(
+    ("seed", "rounds"), [(0, 1), *(pytest.param(n, 3, marks=pytest.mark.long) for n in range(1, 7))]
+)
 def test_each_copy_equals_the_model_or_is_named(tmp_path, seed, rounds):
     live(tmp_path, seed, rounds)
 
