@@ -6,14 +6,17 @@ from functools import partial
 
 import pytest
 from click.testing import CliRunner
+from msgspec.structs import replace
 
 from zbroker import InvalidRequest, Producer
 from zbroker.cli.root import cli
 from zbroker.client.consumer.offset_committer import OffsetCommitter
 from zbroker.client.records import APP_NOTE
-from zbroker.protocol.messages import GroupOffset
+from zbroker.protocol.features import FOLLOW_LEVEL
+from zbroker.protocol.messages import CommitOffsets, FetchOffsets, GroupOffset, Status
 from zbroker.shared.lag import BY_HAND_NOTE
 from zbroker.streams import App, count, tumbling
+from zbroker.streams.task.scheduler import Scheduler
 from zbroker.streams.worker import lag_reporter
 from zbroker.streams.worker.host import ClusterHost
 from zbroker.streams.worker.membership import Membership
@@ -95,6 +98,54 @@ def test_an_idle_app_commits_no_offsets(deployment, monkeypatch):
     with app.started():
         wait_for(lambda: 4 in commits, 60)
         assert notes(deployment) == {APP_NOTE}
+
+
+def test_an_idle_app_commits_again_only_when_the_upgrade_is_finished(deployment, monkeypatch):
+    level, commits, comparisons = FOLLOW_LEVEL - 1, [], []
+    request = Scheduler.request
+
+    async def as_at_that_level(self, message):
+        if isinstance(message, CommitOffsets):
+            commits.extend(one.offset for one in message.offsets)
+            if level < FOLLOW_LEVEL:
+                message = replace(message, offsets=[replace(one, followed=None) for one in message.offsets])
+        reply = await request(self, message)
+        if isinstance(message, FetchOffsets):
+            comparisons.append(reply)
+        return replace(reply, cluster_feature_level=level) if isinstance(message, Status) else reply
+
+    monkeypatch.setattr(Scheduler, "request", as_at_that_level)
+    for interval in "REPORT_INTERVAL", "WRITE_INTERVAL", "COMPARE_INTERVAL":
+        monkeypatch.setattr(lag_reporter, interval, 0.01)
+    deployment.create("in", "out")
+    deployment.send(range(3))
+    app = App("app")
+    app.stream("in").to("out")
+    with app.started():
+        wait_for(lambda: 3 in commits, 60)
+        written, seen = len(commits), len(comparisons)
+        wait_for(lambda: len(comparisons) > seen + 5, 60)
+        assert len(commits) == written
+        level = FOLLOW_LEVEL
+        wait_for(lambda: comparisons[-1].offsets[0].followed, 60)
+
+
+def test_a_report_survives_a_task_that_ends_meanwhile(deployment, monkeypatch):
+    compare = lag_reporter.LagReporter._compare
+
+    async def lose_the_tasks(self):
+        await compare(self)
+        self._tasks = {}
+
+    monkeypatch.setattr(lag_reporter.LagReporter, "_compare", lose_the_tasks)
+    monkeypatch.setattr(lag_reporter, "COMPARE_INTERVAL", 0.0)
+    deployment.create("in", "out")
+    deployment.send(range(3))
+    app = App("app")
+    app.stream("in").to("out")
+    with app.started():
+        deployment.wait_for_workers(1)
+        wait_for(lambda: offsets(deployment) == {"in": 3}, 60)
 
 
 def test_the_slowest_reader_of_a_partition_counts_on_whichever_worker_it_runs(deployment):

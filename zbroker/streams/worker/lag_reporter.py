@@ -19,6 +19,7 @@ from zbroker.client.network.request_size import split_list
 from zbroker.client.records import APP_NOTE
 from zbroker.errors import ZBrokerError
 from zbroker.protocol import messages
+from zbroker.protocol.features import FOLLOW_LEVEL
 from zbroker.streams.task.commit_log import read_progress
 from zbroker.streams.task.erasures import followed_at, least_followed
 from zbroker.streams.task.late_keys import LateKeys
@@ -83,6 +84,8 @@ class LagReporter:
         """The group's offsets, and their notes."""
         self._erasures: dict[str, tuple[messages.Erasure, ...]] = {}
         """Those of the inputs, by topic id."""
+        self._stores_followed = False
+        """Until the upgrade is finished, nodes drop `Followed`, which is no reason to commit it again."""
         self._compared_at = -inf
         self._has_warned = False
         self._has_dropped_late = False
@@ -134,22 +137,21 @@ class LagReporter:
 
     async def _report(self, *, is_last: bool) -> bool:
         """Commits the offsets that have changed, and returns whether there were any."""
-        own = {task_id: places for task_id, task in self._tasks.items() if (places := task.committed_places())}
+        # `_tasks` may change at each `await`.
+        own = {task_id: task for task_id, task in self._tasks.items() if task.committed_places()}
         if not own:
             return False
-        for task_id in own:
-            processor = self._tasks[task_id].processor
+        for task in own.values():
+            processor = task.processor
             self._has_dropped_late |= processor.has_dropped_late
             processor.has_dropped_late = False
             self._count_dropped(processor.late.take_dropped())
         if self._host.clock() >= self._compared_at + COMPARE_INTERVAL:
             await self._compare()
-        inputs = [source for task_id in own for source in self._tasks[task_id].inputs]
+        inputs = [source for task in own.values() for source in task.inputs]
         self._erasures = {source.position.topic_id: source.partition.topic.erasures for source in inputs}
         slowest = self._lowest(
-            (place, self._tasks[task_id].followed.get(name))
-            for task_id, places in own.items()
-            for name, place in places.items()
+            (place, task.followed.get(name)) for task in own.values() for name, place in task.committed_places().items()
         )
         fresh_from = self._host.clock() - (0.0 if is_last else REREAD_INTERVAL)
         for place in slowest:
@@ -173,17 +175,25 @@ class LagReporter:
 
     async def _compare(self) -> None:
         """Reads the group's offsets. The first time, deletes those in topics that the program no longer reads."""
+        if not self._stores_followed:
+            self._stores_followed = await self._feature_level() >= FOLLOW_LEVEL
         reply = await self._scheduler.request(messages.FetchOffsets(group=self._app))
-        self._reported = {
-            InputPartition(one.topic, one.topic_id, one.partition): (Reached(one.offset, one.followed), one.metadata)
-            for one in reply.offsets
-        }
+        sent = {place: reached.followed for place, (reached, _) in self._reported.items()}
+        self._reported = {}
+        for one in reply.offsets:
+            place = InputPartition(one.topic, one.topic_id, one.partition)
+            followed = one.followed if self._stores_followed else sent.get(place)
+            self._reported[place] = Reached(one.offset, followed), one.metadata
         if not self._logs:
             inputs = {planned.topic for stage in self._stages for planned in stage.inputs}
             await self._commit({place: Reached(-1) for place in self._reported if place.topic not in inputs})
         # Each time, because a restore gives the commit logs new ids.
         self._logs = await describe(self._scheduler, [stage.commit_log for stage in self._stages])
         self._compared_at = self._host.clock()
+
+    async def _feature_level(self) -> int:
+        status: messages.StatusReply = await self._scheduler.request(messages.Status())
+        return status.cluster_feature_level
 
     def _readers(self, place: InputPartition) -> Iterator[TaskId]:
         """Yields the app's tasks that read a partition."""
