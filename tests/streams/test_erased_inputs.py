@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+from contextlib import ExitStack
 from pathlib import Path
+from typing import Any
 
 import pytest
 from streams.deployment import Deployment
 from support.patience import PATIENCE
 
-from zbroker import AppFailed
+from zbroker import AppFailed, Producer
 from zbroker.formats.row_versions import newest_versions
 from zbroker.protocol import messages
 from zbroker.protocol.copies import ALWAYS, EXCEPT_KEYS
 from zbroker.streams import App, count, tumbling
+from zbroker.streams.task.partition import RemotePartition
 from zbroker.streams.worker.host import ClusterHost
 from zbroker.testing.nodes import wait_for
 
@@ -75,3 +78,42 @@ def test_an_app_that_cannot_follow_is_named_until_its_results_are_accepted(deplo
     app.run(until_end=True)
     wait_for(lambda: not findings(deployment), PATIENCE, "the end of the finding")
     assert newest_versions(deployment.read())[0].value == {"n": 3}
+
+
+def copying(topic: str) -> App:
+    app = App("app")
+    app.stream(topic).to("out")
+    return app
+
+
+def test_results_of_a_discarded_pipeline_with_another_input_are_not_erased(deployment: Deployment) -> None:
+    fill(deployment)
+    deployment.create("other", "out")
+    deployment.producer.send("other", 9, NAME).result(PATIENCE)
+    copying("other").run(until_end=True)
+    deployment.admin.reset_app("app")
+    copying("in").run(until_end=True)
+    deployment.admin.erase_records("in", keys=[NAME])
+    with pytest.raises(AppFailed, match="other writers"):
+        copying("in").run(until_end=True)
+    assert 9 in deployment.values()
+
+
+def test_results_behind_an_open_transaction_are_erased_too(deployment: Deployment, monkeypatch) -> None:
+    fill(deployment)
+    deployment.create("out")
+    with Producer(deployment.servers, serializer="json", transactional_id="other") as other, ExitStack() as held:
+        held.enter_context(other.transaction(timeout=PATIENCE)).send("out", 9, b"eve")
+        deployment.wait_for_results(1)
+        copying("in").run(until_end=True)
+        deployment.admin.erase_records("in", keys=[NAME])
+        read = RemotePartition.read
+
+        async def read_after_the_commit(partition: RemotePartition, *arguments: Any) -> bool:
+            if partition.topic.name == "out":
+                held.close()
+            return await read(partition, *arguments)
+
+        monkeypatch.setattr(RemotePartition, "read", read_after_the_commit)
+        copying("in").run(until_end=True)
+    assert deployment.values() == [1, 3, 9]

@@ -168,6 +168,8 @@ def test_an_output_without_compaction_loses_the_keys_records() -> None:
     fill(erasing.test, KEYS, range(3))
     erasing.erase(NAME)
     assert {one.key for one in erasing.test.read("out")} == {"ann", "bob"}
+    output = erasing.test.broker.topics["out"]
+    assert [(one.salt, one.is_whole_keys) for one in output.erasures] == [(output.topic_id, True)]
 
 
 def test_rows_of_a_table_follow_with_their_tombstone() -> None:
@@ -404,7 +406,7 @@ def test_without_the_right_to_erase_plain_results_stop_the_app_until_it_has_the_
     erasing = simulated(stateless)
     erasing.refuses = (messages.EraseRecords,)
     fill(erasing.test, KEYS, range(1))
-    with pytest.raises(AppFailed, match="`manage`"):
+    with pytest.raises(AppFailed, match=r"`manage`\. Give its user that right"):
         erasing.erase(NAME)
     erasing.refuses = ()
     erasing.test.crash()
@@ -421,6 +423,61 @@ def test_an_erasure_that_a_restore_has_carried_over_is_followed() -> None:
     test.broker.topics["in"] = msgspec.structs.replace(topic, erasures=(carried_over(topic.erasures[0], "earlier"),))
     erasing.settle()
     assert [key for key, _ in rows(test)] == ["ann", "bob"]
+
+
+def undo_erasures(erasing: Erasing) -> None:
+    """Changes the metadata as `restore --undo-erasures` does, and starts the app again."""
+    broker = erasing.test.broker
+    broker.topics["in"] = msgspec.structs.replace(broker.topics["in"], erasures=())
+    erasing.test.crash()
+    erasing.test.advance("11s")
+    erasing.settle()
+
+
+def test_an_app_that_has_forgotten_a_key_stops_if_the_erasure_is_undone() -> None:
+    erasing = simulated(running)
+    fill(erasing.test, KEYS, range(2))
+    erasing.erase(NAME)
+    with pytest.raises(AppFailed, match=r"has got them back.* --afresh"):
+        undo_erasures(erasing)
+    assert skip(erasing.test)
+    undo_erasures(erasing)
+    assert erasing.followed() == {messages.Followed("app", "app", stops=EXCEPT_KEYS)}
+
+
+@pytest.mark.parametrize("is_purge", [False, True])
+def test_undoing_an_erasure_that_the_app_has_not_followed_leaves_no_finding(is_purge: bool) -> None:
+    erasing = simulated(running)
+    fill(erasing.test, KEYS, range(2))
+    if is_purge:
+        erasing.erase(until=START + MINUTE)
+    else:
+        with pytest.raises(AppFailed):
+            erasing.erase(since=START)
+    undo_erasures(erasing)
+    assert erasing.followed() == {messages.Followed("app", "app", stops=EXCEPT_KEYS)}
+
+
+def test_erasing_the_whole_key_mends_the_erasure_of_its_period() -> None:
+    erasing = simulated(running)
+    fill(erasing.test, KEYS, range(2))
+    with pytest.raises(AppFailed):
+        erasing.erase(NAME, since=START + MINUTE)
+    erasing.commit("in", erasing.prepare(NAME))
+    erasing.test.crash()
+    erasing.settle()
+    assert [key for key, _ in rows(erasing.test)] == ["ann", "bob"]
+    assert erasing.followed() == {messages.Followed("app", "app", "e1", stops=EXCEPT_KEYS)}
+
+
+def test_a_later_result_without_state_is_written_again_once() -> None:
+    erasing = simulated(stateless)
+    fill(erasing.test, KEYS, range(1))
+    erasure = erasing.prepare(NAME)
+    erasing.test.send("in", {"n": 70}, NAME)
+    erasing.commit("in", erasure)
+    erasing.settle()
+    assert [one.value for one in erasing.test.read("out") if one.key == NAME] == [{"n": 70}]
 
 
 def test_a_partition_counts_as_its_slowest_and_most_fragile_reader() -> None:

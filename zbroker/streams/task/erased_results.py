@@ -37,7 +37,8 @@ class ErasedResults:
         self.own: set[bytes] = set()
         self.foreign: set[bytes] = set()
         self.is_compacted = topic.settings["cleanup"] != "delete"
-        self.takes_withdrawals = self.is_compacted or bool(kind)
+        self.is_table = bool(kind)
+        self.takes_withdrawals = self.is_compacted or self.is_table
         self._scheduler = scheduler
         self._kind = kind
         self.partitions = [RemotePartition(scheduler, topic, one.partition) for one in topic.partitions]
@@ -47,7 +48,10 @@ class ErasedResults:
     async def find_own(
         self, writers: Collection[int], numbers: Collection[int], is_erased: Callable[[bytes], object]
     ) -> None:
-        """Reads the records of some producer ids in some partitions."""
+        """Reads the records of some producer ids in some partitions.
+
+        Like `find_rows`, it waits for other writers' open transactions, since results may lie behind them.
+        """
 
         def take(batch: Batch) -> None:
             if writer_of(batch.header) in writers:
@@ -55,13 +59,13 @@ class ErasedResults:
 
         for number in numbers:
             ends = await self.partitions[number].offsets()
-            await self.partitions[number].read(ends.log_start_offset, ends.high_watermark, take)
+            await self.partitions[number].read(ends.log_start_offset, ends.offset, take)
 
     async def find_rows(self, writers: Collection[int]) -> Ends:
         """Reads the records with `own` keys since the last call, from all writers. Returns the ends it has reached.
 
         Args:
-            writers: the ids under which the task and its predecessors have written.
+            writers: the ids whose records count as the task's own.
         """
 
         def take(number: int, batch: Batch) -> None:
@@ -78,9 +82,9 @@ class ErasedResults:
         for number, partition in enumerate(self.partitions):
             ends = await partition.offsets()
             first = max(self._checked[number], ends.log_start_offset)
-            await partition.read(first, ends.high_watermark, partial(take, number))
-            self._checked[number] = ends.high_watermark
-            reached.append((ends.high_watermark, ends.leader_epoch))
+            await partition.read(first, ends.offset, partial(take, number))
+            self._checked[number] = ends.offset
+            reached.append((ends.offset, ends.leader_epoch))
         return tuple(reached)
 
     def _note(self, record: Record, rows: dict[bytes, Row]) -> None:
@@ -105,7 +109,7 @@ class ErasedResults:
         if self.is_compacted:
             await compact(self._scheduler, self.topic, ends)
             return
-        erasure = make_erasure(self._scheduler.host.new_nonce().hex(), ends, keys)
+        erasure = make_erasure(self._scheduler.host.new_nonce().hex(), ends, keys, salt=self.topic.topic_id)
         await self._scheduler.request(
             messages.EraseRecords(name=self.topic.name, topic_id=self.topic.topic_id, erasure=erasure)
         )

@@ -63,11 +63,6 @@ class ErasedState:
             parcel = self._parcels[stored] = msgspec.msgpack.decode(packed, type=Parcel)
             self.keys.update(event.key for _, event in parcel.events if event.key is not None and is_erased(event.key))
 
-    @property
-    def has_parcels(self) -> bool:
-        """Whether records wait for a retry."""
-        return bool(self._parcels)
-
     def deletions(self, keys: Collection[bytes], counts: Counts) -> Iterator[Changes]:
         """Yields the changes that delete some keys. The store must have each of them before the next is made."""
         store = StateStore(self._local, 0)

@@ -16,14 +16,15 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from zbroker.base.text import command_line
-from zbroker.protocol.copies import ALWAYS, APP, EXCEPT_KEYS, pending_erasures
-from zbroker.protocol.erasures import Rule
+from zbroker.protocol.copies import ALWAYS, APP, EXCEPT_KEYS, concerns, pending_erasures
+from zbroker.protocol.erasures import Rule, erasures_after
 from zbroker.protocol.messages import OUTCOME_ERROR_MAX, Erasure, Followed, Topic
 from zbroker.streams.operators.process import ProcessFunction
 from zbroker.streams.task.progress import Position, Progress, Unfollowed
 from zbroker.streams.topology import Pipeline, Stage
 
 CANNOT_SUBTRACT = "it cannot take some of a key's records back"
+UNDONE = "the topic has got them back since it followed that erasure"
 
 
 class Obstacle(NamedTuple):
@@ -31,11 +32,13 @@ class Obstacle(NamedTuple):
 
     Attributes:
         stops: False if the results are right, and the erased key only stays on a disk.
+        lacks_right: whether the cause names a right that mends it. `--afresh` would need that right too.
     """
 
     erasure: Erasure
     cause: str
     stops: bool = True
+    lacks_right: bool = False
 
 
 def keeps_keys(stage: Stage) -> bool:
@@ -88,6 +91,17 @@ def unapplied(position: Position, topic: Topic) -> list[Erasure]:
     return pending or []
 
 
+def last_loss(topic: Topic) -> str:
+    """Returns `Position.last_loss` for a task that has applied all of a topic's erasures."""
+    return next((one.id for one in reversed(topic.erasures) if concerns(APP, one)), "")
+
+
+def undone(positions: Iterable[Position], topic: Topic) -> list[Erasure]:
+    """Returns stand-ins for the erasures that a task has followed, and that a restore has left out of their topic."""
+    ids = {one.last_loss for one in positions if one.offset > one.first}
+    return [Erasure(one, ()) for one in sorted(ids) if one and erasures_after(topic.erasures, one) is None]
+
+
 def next_compaction(position: Position, pending: Iterable[Erasure]) -> int:
     """Returns `Position.compact_at` after some erasures. A view or an app has its table compacted for an erased key."""
     ends = [Rule(erasure, position.partition).end for erasure in pending if erasure.is_compaction]
@@ -133,10 +147,12 @@ def describe_obstacles(stage: Stage, topic: str, obstacles: Sequence[Obstacle]) 
     worst = max(obstacles, key=lambda one: one.stops)
     skip = command_line("app skip", stage.pipeline.app)
     if worst.stops:
-        advice = f"Run the app with --afresh, or accept the present results with `{skip}` and start it again"
+        way = "Give its user that right" if worst.lacks_right else "Run the app with --afresh"
+        advice = f"{way}, or accept the present results with `{skip}`, and start it again"
         sentence = f"pipeline {stage.pipeline.name} may have processed records that were erased from {topic}"
     else:
-        advice = f"Afterwards, run `{skip}` and start the app again"
+        way = "Erase the key there too" if worst.lacks_right else "When it is gone"
+        advice = f"{way}, run `{skip}`, and start the app again"
         sentence = f"pipeline {stage.pipeline.name} has forgotten a key that was erased from {topic}"
     cause = f"{sentence}, and {worst.cause}"[: OUTCOME_ERROR_MAX - len(advice) - 2]
     return Unfollowed(obstacles[-1].erasure.id, f"{cause}. {advice}", worst.stops)
@@ -152,6 +168,7 @@ def followed_at(app: str, progress: Progress, position: Position) -> Followed:
 
 def least_followed(readers: Collection[Followed], erasures: Sequence[Erasure]) -> Followed:
     """Returns what the app's group says of a partition that several tasks read."""
-    slowest = max(readers, key=lambda one: len(pending_erasures(APP, erasures, one.erasure) or ()))
+    # Workers must agree on a tie, or each would commit its own choice again and again.
+    slowest = max(readers, key=lambda one: (len(pending_erasures(APP, erasures, one.erasure) or ()), one.erasure))
     stops = max((one.stops for one in readers), key=lambda stops: (stops == ALWAYS, stops))
     return Followed(APP, slowest.name, slowest.erasure, obstacle=max(one.obstacle for one in readers), stops=stops)

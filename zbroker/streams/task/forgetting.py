@@ -18,7 +18,6 @@ other, so once it has passed that compaction's end, it repeats step 4 for its co
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
-from functools import lru_cache
 from typing import Literal
 
 import msgspec
@@ -29,13 +28,13 @@ from zbroker.protocol import messages
 from zbroker.protocol.batch import NO_PRODUCER
 from zbroker.protocol.chunks import Batch
 from zbroker.protocol.copies import APP, pending_erasures
-from zbroker.protocol.erasures import KEYS_MAX, Rule, last_erasure_id
+from zbroker.protocol.erasures import KEYS_MAX, last_erasure_id, rules_for
 from zbroker.protocol.messages import Erasure
 from zbroker.shared.topics import app_registry
 from zbroker.streams.events import Events, Origin
 from zbroker.streams.state_store import Changes
 from zbroker.streams.task import erasures
-from zbroker.streams.task.commit_log import ACCEPTED, FORMER_IDENTITY, CommitLog, TaskMigrated
+from zbroker.streams.task.commit_log import ACCEPTED, FORMER_IDENTITY, RETRY, CommitLog, TaskMigrated
 from zbroker.streams.task.erased_results import ErasedResults, compact
 from zbroker.streams.task.erased_state import ErasedState
 from zbroker.streams.task.erasures import Obstacle
@@ -44,7 +43,7 @@ from zbroker.streams.task.former_writers import former_writers
 from zbroker.streams.task.input import Input
 from zbroker.streams.task.outbox import Outputs
 from zbroker.streams.task.partition import RemotePartition, describe
-from zbroker.streams.task.progress import Progress, failure
+from zbroker.streams.task.progress import Progress, Unfollowed, failure
 from zbroker.streams.task.rejected_keys import shown_key
 from zbroker.streams.task.retries import Parcel
 from zbroker.streams.task.scheduler import Scheduler
@@ -53,7 +52,6 @@ from zbroker.streams.topology import Stage
 
 METADATA_TRIES = 10
 """A node may lack the newest erasure for a moment. After so many seconds, the topic is taken to have lost it."""
-KEYS_REMEMBERED = 100_000
 LATER_BYTES_MAX = 1 << 20
 """The later records of erased keys have to fit into one commit."""
 LATER = "erased/"
@@ -95,12 +93,8 @@ class Forgetting:
 
     async def follow(self, inputs: Sequence[Input]) -> None:
         """Follows all erasures that the inputs' topics had when the task opened. Raises `AppFailed` at an obstacle."""
-        progress = self._progress
-        progress.unfollowed = {
-            topic: one
-            for topic, one in progress.unfollowed.items()
-            if not (one.erasure in self._accepted or (one.is_wrong and self._on_obstacle == "accept"))
-        }
+        progress, unfollowed = self._progress, self._progress.unfollowed
+        progress.unfollowed = {topic: one for topic, one in unfollowed.items() if self._still_stands(one)}
         sources = [source for source in inputs if source.planned.source is not None]
         behind = [one for one in sources if one.position.erasure != last_erasure_id(one.partition.topic.erasures)]
         for name in sorted({source.position.topic for source in behind}):
@@ -113,35 +107,45 @@ class Forgetting:
             source.position.compact_at = 0
         for source in behind:
             source.position.erasure = last_erasure_id(source.partition.topic.erasures)
-        if behind or due or self._accepted:
+            source.position.last_loss = erasures.last_loss(source.partition.topic)
+        if behind or due or self._accepted or progress.unfollowed != unfollowed:
             await self._commit(self._parcels | dict.fromkeys([ACCEPTED] if self._accepted else []), {})
+
+    def _still_stands(self, earlier: Unfollowed) -> bool:
+        """Returns whether an earlier owner's finding stays. One that has stopped it comes again unless it is mended."""
+        is_accepted = earlier.erasure in self._accepted or (earlier.is_wrong and self._on_obstacle == "accept")
+        return not (is_accepted or earlier.has_stopped)
 
     async def _follow_topic(self, topic: messages.Topic, inputs: Sequence[Input]) -> None:
         await self._check_metadata(topic, {source.position.erasure for source in inputs})
         pending = [erasures.unapplied(source.position, topic) for source in inputs]
         for source, own in zip(inputs, pending, strict=True):
             source.position.compact_at = erasures.next_compaction(source.position, own)
+        if erasures.keeps_nothing(self._stage):
+            return
         reached = {
             erasure.id
             for source, own in zip(inputs, pending, strict=True)
             for erasure in own
-            if erasures.may_have_processed(source.position, erasure) and not erasures.keeps_nothing(self._stage)
+            if erasures.may_have_processed(source.position, erasure)
         }
-        in_order = max(pending, key=len)
-        if (earlier := self._progress.unfollowed.get(topic.name)) and any(
-            one.id == earlier.erasure for one in in_order
-        ):
-            del self._progress.unfollowed[topic.name]  # it comes again unless it is mended
+        undone = erasures.undone([source.position for source in inputs], topic)
+        in_order = undone + max(pending, key=len)
+        obstacles = [Obstacle(one, erasures.UNDONE) for one in undone]
         by_key = erasures.has_kept_keys(self._stage, self._progress)
-        searched = [one for one in in_order if one.id in reached and one.keys and by_key]
-        reached.difference_update(one.id for one in searched)
-        obstacles = [Obstacle(one, erasures.why_not_by_key(self._stage, one)) for one in in_order if one.id in reached]
+        searched = []
+        for erasure in (one for one in in_order if one.id in reached):
+            if erasure.keys and by_key:
+                searched.append(erasure)
+            else:
+                obstacles.append(Obstacle(erasure, erasures.why_not_by_key(self._stage, erasure)))
         naming = _naming(searched)
         if searched:
             obstacles += await self._search(searched, naming, inputs)
         await self._face(topic, erasures.unaccepted(obstacles, in_order, self._accepted))
         blocked = {one.erasure.id for one in obstacles}
-        keys = {key for key in self._found_keys() if any(one.id not in blocked for one in naming(key))}
+        followable = {one.id for one in searched if one.is_whole_keys} - blocked
+        keys = {key for key in self._found_keys() if any(one.id in followable for one in naming(key))}
         if keys or (in_order and self._progress.has_erased_traces):
             obstacles = await self._forget(keys, searched[-1] if searched else in_order[-1])
             await self._face(topic, erasures.unaccepted(obstacles, in_order, self._accepted))
@@ -165,10 +169,11 @@ class Forgetting:
         if not obstacles:
             return
         unfollowed = erasures.describe_obstacles(self._stage, topic.name, obstacles)
+        stops = unfollowed.is_wrong and self._on_obstacle == "stop"
         earlier = self._progress.unfollowed.get(topic.name)
         if earlier is None or unfollowed.is_wrong or not earlier.is_wrong:  # wrong results weigh more
-            self._progress.unfollowed[topic.name] = unfollowed
-        if self._on_obstacle == "stop" and any(one.stops for one in obstacles):
+            self._progress.unfollowed[topic.name] = unfollowed._replace(has_stopped=stops)
+        if stops:
             await self._commit({}, {})
             raise failure(unfollowed.sentence)
         self._scheduler.host.warn(unfollowed.sentence)
@@ -197,15 +202,18 @@ class Forgetting:
             try:
                 await self._search_output(results, naming)
             except Forbidden:
-                return [Obstacle(one, f"it needs the right to read {name} to find their results") for one in searched]
+                cause = f"it needs the right `read` on {name} to find their results"
+                return [Obstacle(one, cause, lacks_right=True) for one in searched]
             obstacles += of_keys(results.foreign, _mixed_writers(name))
-        found = self._found_keys()
-        partly = {one.id: one for key in found for one in naming(key) if not one.is_whole_keys}
-        obstacles += [Obstacle(one, erasures.CANNOT_SUBTRACT) for one in partly.values()]
+
+        def is_whole(key: bytes) -> bool:
+            return any(one.is_whole_keys for one in naming(key))
+
+        obstacles += of_keys([key for key in self._found_keys() if not is_whole(key)], erasures.CANNOT_SUBTRACT)
         whole = [one for one in searched if one.is_whole_keys]
         for source in inputs if whole else ():
             first = min(erasures.first_spared(source.position, one) for one in whole)
-            mixed = await self._search_input(source, first, lambda key: any(one.is_whole_keys for one in naming(key)))
+            mixed = await self._search_input(source, first, is_whole)
             obstacles += of_keys(mixed, "it cannot tell them from the later records of their key")
         return obstacles
 
@@ -220,10 +228,15 @@ class Forgetting:
         # Without state, the task may once have written at least once, and so without its id.
         await results.find_own(self._writers | (set() if self._stage.has_state else {NO_PRODUCER}), written, naming)
         if results.own:
-            await results.find_rows(await self._known_writers())
+            await results.find_rows(await self._own_writers(results))
 
-    async def _known_writers(self) -> set[int]:
-        """Returns the task's ids, and those of the tasks that a reset has replaced."""
+    async def _own_writers(self, results: ErasedResults) -> set[int]:
+        """Returns the ids whose records the task may remove from an output.
+
+        The app's discarded pipelines may have had other inputs. Only in a table have their results been replaced.
+        """
+        if not results.is_table:
+            return self._writers
         registry = app_registry(self._stage.pipeline.app)
         return self._writers.union((await former_writers(registry, self._scheduler)).ids)
 
@@ -279,31 +292,32 @@ class Forgetting:
         await self._commit({}, {})  # deletes the delivered withdrawals from the commit log
         obstacles = []
         for results in self._results:
-            if cause := await self._remove_results(results, keys & results.own):
-                obstacles.append(Obstacle(erasure, cause, stops=not results.takes_withdrawals))
+            if obstacle := await self._remove_results(results, keys & results.own, erasure):
+                obstacles.append(obstacle)
         if cause := await self._compact([self._log.partition]):
             obstacles.append(Obstacle(erasure, cause, stops=False))
         self._log.local.scrub()
         progress.has_erased_traces = False
         return obstacles
 
-    async def _remove_results(self, results: ErasedResults, keys: set[bytes]) -> str:
+    async def _remove_results(self, results: ErasedResults, keys: set[bytes], erasure: Erasure) -> Obstacle | None:
         """Has some keys removed from an output's files. Returns why they stay, if they do."""
         if not keys:
-            return ""
-        name = results.topic.name
-        ends = await results.find_rows(await self._known_writers())
+            return None
+        name, stops = results.topic.name, not results.takes_withdrawals
+        ends = await results.find_rows(await self._own_writers(results))
         if not (results.is_compacted or keys.isdisjoint(results.foreign)):
-            return _mixed_writers(name)
+            return Obstacle(erasure, _mixed_writers(name), stops)
         listed = sorted(keys)
         try:
             for first in range(0, 1 if results.is_compacted else len(listed), KEYS_MAX):
                 await results.remove(listed[first : first + KEYS_MAX], ends)
         except Forbidden:
-            return f"the key stays in {name}, where the app lacks the right `manage`; erase the key there too"
+            cause = f"the key stays in {name}, where the app lacks the right `manage`"
+            return Obstacle(erasure, cause, stops, lacks_right=True)
         except InvalidRequest as error:
-            return f"the key stays in {name}: {error}"
-        return ""
+            return Obstacle(erasure, f"the key stays in {name}: {error}", stops)
+        return None
 
     async def _compact(self, partitions: Sequence[RemotePartition]) -> str:
         """Has some partitions of a topic compacted up to their present ends. Returns why that is refused, if it is."""
@@ -332,7 +346,7 @@ class Forgetting:
     def _give_again(self, keys: Collection[bytes], erasure_id: str) -> None:
         """Makes parcels of the later records of forgotten keys."""
         progress = self._progress
-        if not self._state.has_parcels:
+        if not _keys_under(self._log, RETRY):
             progress.retried = {name: at for name, at in progress.retried.items() if not name.startswith(LATER)}
         for name, origins in self._later.items():
             events = [(one.offset, InputEvent(name, one.key, one.timestamp, one)) for one in origins if one.key in keys]
@@ -344,8 +358,8 @@ class Forgetting:
 
 def _naming(searched: Sequence[Erasure]) -> Callable[[bytes], list[Erasure]]:
     """Returns a function that finds the erasures of a key among some erasures."""
-    rules = [(Rule(erasure, 0), erasure) for erasure in searched]
-    return lru_cache(KEYS_REMEMBERED)(lambda key: [erasure for rule, erasure in rules if rule.has_key(key)])
+    rules = rules_for(searched, 0)  # keys are the same in all partitions
+    return lambda key: [rule.erasure for rule in rules.with_key(key)]
 
 
 def _mixed_writers(topic: str) -> str:

@@ -113,6 +113,7 @@ class Position(msgspec.Struct, array_like=True):
         times: the oldest and the newest timestamp of the processed records. None if an earlier version has run.
         has_deletions: whether the task has taken a tombstone of a compacted topic since it last asked for compaction.
         compact_at: where the topic's last forced compaction ends, until the task has passed that on; else 0.
+        last_loss: the id of the last applied erasure that concerns apps. The results may lack its records.
     """
 
     topic: str
@@ -128,6 +129,7 @@ class Position(msgspec.Struct, array_like=True):
     times: tuple[int, int] | None = None
     has_deletions: bool = False
     compact_at: int = 0
+    last_loss: str = ""
 
     @property
     def needs_compaction(self) -> bool:
@@ -246,11 +248,13 @@ class Unfollowed(NamedTuple):
 
     Attributes:
         is_wrong: False if the results are right, and the erased key only stays on a disk.
+        has_stopped: whether the task has stopped in front of the erasure, and so meets it again when it next opens.
     """
 
     erasure: str
     sentence: str
     is_wrong: bool
+    has_stopped: bool = False
 
 
 class Counts(msgspec.Struct, array_like=True):

@@ -463,7 +463,7 @@ class Task:
         topic, position = partition.topic, self.progress.positions.get(name)
         at = partial(
             Position, topic.name, topic.topic_id, partition.number, erasure=last_erasure_id(topic.erasures),
-            times=(END_OF_TIME, NO_TIME),
+            times=(END_OF_TIME, NO_TIME), last_loss=erasures.last_loss(topic),
         )  # fmt: skip
         start = (self._log.get(DELETED, dict[str, InputOffset]) or {}).get(name)
         if start is not None and start.topic_id == topic.topic_id and position and position.is_before(start):
