@@ -30,8 +30,8 @@ def said(line: str) -> str:
             "list",
             (
                 "did you mean `zbroker topic list` or `zbroker table list` or `zbroker app list` "
-                "or `zbroker group list` or `zbroker queue list` or `zbroker transaction list` "
-                "or `zbroker service list` or `zbroker user list`?"
+                "or `zbroker view list` or `zbroker group list` or `zbroker queue list` "
+                "or `zbroker transaction list` or `zbroker service list` or `zbroker user list`?"
             ),
         ),
         ("status", "did you mean `zbroker mqtt status` or `zbroker cluster status`?"),

@@ -64,7 +64,7 @@ def test_a_commit_that_fails_is_reported_and_repeated(monkeypatch):
 
     def look():
         background.note(TopicPartition("t", 0), range(5, 8))
-        background.step(None)
+        background.step(Mock())
         return commits.commit_waiting.call_count
 
     assert [look(), look()] == [1, 1]

@@ -1,6 +1,7 @@
 """A mirror loses the copies of erased records, and no other record."""
 
 import json
+from unittest.mock import Mock
 
 import pytest
 from support.bridges import stored
@@ -11,6 +12,7 @@ from support.sql import rows_of
 from zbroker import Admin, Producer
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import find_topic
+from zbroker.data.bridge.outbound import following
 from zbroker.shared.security.keys import cluster_key
 from zbroker.testing.nodes import running_node, wait_for
 
@@ -192,3 +194,12 @@ def test_deleting_the_group_ends_the_finding_and_a_reset_does_not(servers, admin
     wait_for_lagging(admin, topic, group)
     admin.delete_group(group)
     wait_for_lagging(admin, topic)
+
+
+def test_a_quiet_bridge_notices_the_end_of_an_upgrade(monkeypatch):
+    clock, admin = Mock(return_value=0), Mock(**{"feature_level.side_effect": [18, 19]})
+    monkeypatch.setattr(following, "monotonic", clock)
+    watch = following.UpgradeWatch(admin)
+    assert [watch.is_finished(), watch.is_finished()] == [False, False]
+    clock.return_value = following.UPGRADE_LOOK_S
+    assert [watch.is_finished(), watch.is_finished()] == [True, True]

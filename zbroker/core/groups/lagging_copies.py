@@ -8,7 +8,7 @@ from typing import NamedTuple
 from zbroker.core.groups.records import OffsetValue
 from zbroker.core.groups.state import Group
 from zbroker.core.groups.topic_catalog import TopicCatalog
-from zbroker.protocol.copies import VIEW, applied_by_view, pending_erasures
+from zbroker.protocol.copies import APP, VIEW, applied_by_view, pending_erasures
 from zbroker.protocol.messages import Erasure, Followed
 from zbroker.protocol.view_notes import is_view_note
 
@@ -35,7 +35,9 @@ def find_lagging(
                 continue
             own = erasures.get(topic_id, ())
             copies = {value.followed for value in positions.values() if value.followed is not None}
-            if own and group.name in catalog.by_name and _is_view_input(positions):
+            if own and not copies and catalog.has_app(group.name):  # it has not run since the upgrade
+                copies = {Followed(APP, group.name)}
+            elif own and group.name in catalog.by_name and _is_view_input(positions):
                 output = erasures.get(catalog.by_name[group.name].topic_id, ())
                 copies = {Followed(VIEW, group.name, applied_by_view(own, output))}
             # A node's metadata may lack the newest erasure for a moment, so an unknown one is its reader's to report.

@@ -22,16 +22,35 @@ from zbroker.data.bridge.client_links import known_erasures, refresh_metadata
 from zbroker.data.bridge.endpoint import BridgeRun, CannotFollow, CopySink, NotFollowed
 from zbroker.data.bridge.outbound.resuming import find_open_topic
 from zbroker.data.bridge.outbound.shared_group import describe_copy
-from zbroker.errors import UnknownGroup
+from zbroker.errors import UnknownGroup, ZBrokerError
 from zbroker.protocol import messages
 from zbroker.protocol.copies import pending_erasures
 from zbroker.protocol.erasures import Rule, last_erasure_id
+from zbroker.protocol.features import FOLLOW_LEVEL
 
 WARNING_S = 3600.0
+UPGRADE_LOOK_S = 60.0
 RETRY_S = 10.0
 """The least time between two attempts of a sink that could not follow."""
 RETRY_FACTOR = 20
 """An attempt may read the whole sink, and must leave most of the time for copying."""
+
+
+class UpgradeWatch:
+    """Notices `finish-upgrade`, before which a group drops `Followed`. A quiet bridge has to commit it again then."""
+
+    def __init__(self, admin: BatchClient) -> None:
+        self._admin = admin
+        self._is_finished = False
+        self._look_at = -inf
+
+    def is_finished(self) -> bool:
+        """Returns whether groups store `Followed`. It asks the cluster once a minute until they do."""
+        if not self._is_finished and monotonic() >= self._look_at:
+            with contextlib.suppress(ZBrokerError):  # the work itself tells of an outage
+                self._is_finished = self._admin.feature_level() >= FOLLOW_LEVEL
+                self._look_at = monotonic() + UPGRADE_LOOK_S
+        return self._is_finished
 
 
 @dataclass
@@ -59,11 +78,13 @@ class Following:
         self._sink = sink
         self._partitions: dict[TopicPartition, _Partition] = {}
         self._retry_at = inf
+        self._upgrade = UpgradeWatch(admin)
+        self._is_stored = False
 
     @property
     def states(self) -> dict[TopicPartition, messages.Followed]:
         """What the group's offsets are to say."""
-        return {tp: one.state for tp, one in self._partitions.items()}
+        return {tp: one.state for tp, one in self._partitions.items() if self._is_stored}
 
     @property
     def obstacle(self) -> str:
@@ -101,6 +122,7 @@ class Following:
 
     def apply(self, topics: Mapping[str, messages.Topic], partitions: Sequence[TopicPartition]) -> None:
         """Has the sink apply the erasures in paused partitions, once it has said where they go on."""
+        self._is_stored = self._upgrade.is_finished()
         known = {tp: one.topic.topic_id for tp, one in self._partitions.items()}
         self._add(topics, [tp for tp in partitions if known.get(tp) != topics[tp.topic].topic_id])
         for name, topic in topics.items():
@@ -108,6 +130,7 @@ class Following:
 
     def advance(self, positions: Mapping[TopicPartition, int]) -> None:
         """Notes the erasures as followed where the sink has got the tombstones that came with them."""
+        self._is_stored = bool(self._partitions) and self._upgrade.is_finished()
         for tp, one in self._partitions.items():
             if not (one.awaits_tombstones and tp in positions):
                 continue

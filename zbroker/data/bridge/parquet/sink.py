@@ -29,6 +29,7 @@ from zbroker.client.topic_patterns import matches
 from zbroker.data.archive.folders import check_conditional_writes, create_archive, is_archive, open_store
 from zbroker.data.archive.log_reader import FETCH_BYTES
 from zbroker.data.bridge.endpoint import Away, BridgeError, BridgeRun, NeedsRepair, Stopped
+from zbroker.data.bridge.outbound.following import UpgradeWatch
 from zbroker.data.bridge.outbound.shared_group import client_id_of, watching_group
 from zbroker.data.bridge.outbound.topic_reader import COMMIT_INTERVAL_S, membership, wait_for_sink
 from zbroker.data.bridge.parquet.commits import BackgroundCommits
@@ -75,6 +76,7 @@ class ParquetSink:
         self._owned: dict[TopicPartition, PartitionArchiver] = {}
         self._committed: dict[TopicPartition, int | None] = {}
         self._commits = BackgroundCommits(job.settings.timeout)
+        self._upgrade = UpgradeWatch(admin)
         self._waiting: dict[TopicPartition, Waiting] = {}
         """These offsets outlast their topic's deletion."""
         self._look_at: dict[str, float] = {}
@@ -332,7 +334,7 @@ class ParquetSink:
         deadline = monotonic() + ERASING_S
         is_done = all(archiver.erase(topic, deadline) for archiver in owned.values())
         for tp, archiver in owned.items():
-            if archiver.offset is not None and archiver.followed is not None:
+            if archiver.offset is not None and archiver.followed is not None and self._upgrade.is_finished():
                 self._commits.note_followed(tp, archiver.offset, archiver.followed)
         return is_done
 
