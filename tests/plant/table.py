@@ -54,9 +54,9 @@ def verdict(outcome):
 
 
 def group_titles(key):
-    """Returns the parts' titles by their key, with bridges last."""
+    """Returns the parts' titles by their key, with bridges last, in whatever order their modules were imported."""
     titles = {}
-    for part in sorted(PARTS, key=lambda part: part.title.startswith("bridge")):
+    for part in sorted(PARTS, key=lambda part: (part.title.startswith("bridge"), part.__module__)):
         titles.setdefault(key(part), []).append(part.title)
     return {found: "; ".join(names) for found, names in titles.items()}
 
