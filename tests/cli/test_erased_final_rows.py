@@ -17,6 +17,7 @@ from zbroker.cli import terminal
 from zbroker.cli.commands import view as view_commands
 from zbroker.cli.root import cli
 from zbroker.client.admin import erase_operations
+from zbroker.client.admin.partition_history import find_topic
 from zbroker.errors import Forbidden, InvalidRequest, UnsupportedVersion
 from zbroker.operations.consequences import final_views
 from zbroker.testing.nodes import running_node
@@ -150,3 +151,12 @@ def test_a_load_for_final_rows_names_the_views_that_ignore_it(admin):
     assert (ignoring(14), ignoring(25)) == ([f"{topic.hourly} and {topic.totals}"], [])
     topic.erase("--record-key", "a", *PERIOD, "--yes")
     assert ignoring(14) == [topic.totals]
+
+
+def test_only_an_answer_or_yes_reopens_the_rows_of_a_mirrors_views(admin):
+    topic = Ovens(admin)
+    admin.create_topic(f"{topic.name}_copy", 1)
+    run(admin, "bridge", f"topic:{topic.name}", f"topic:{topic.name}_copy", "--group", topic.name, "--until-end")
+    assert "final rows" not in topic.erase("--record-key", "a", *PERIOD)
+    assert "any views of the mirror" in topic.erase(*PERIOD, "--yes")
+    assert [one.reopens for one in find_topic(admin, topic.name).erasures] == [False, True]

@@ -62,6 +62,9 @@ class FinalRowsPlan(NamedTuple):
             )
         if self.found.has_hidden_views and self.selection.reopens:
             print_error("views that you may not see also delete the final rows that this covers", kind="warning")
+        if self.found.mirrors:
+            mirrors = ", ".join(f"the mirror {name}" for name in self.found.mirrors)
+            print_info(f"any views of {mirrors} also delete the final rows that this covers, which are not counted")
         if self.found.keeping:
             names = join_names(self.found.keeping)
             print_error(f"final rows that may also count other records stay, in {names}", kind="warning")
@@ -87,7 +90,8 @@ def plan_final_rows(admin: Admin, topic: messages.Topic, selection: Selection, *
     made = [one for one in topic.erasures if selection.once is not None and one.once == once_digest(selection.once)]
     reopens = made[0].reopens if made else selection.can_reopen and run(erase_operations.can_reopen())
     plan = _count(run, topic, selection._replace(reopens=reopens))
-    is_unasked = plan.found.has_hidden_views and not (made or yes or can_ask() or plan.rows)
+    is_uncounted = plan.found.has_hidden_views or bool(plan.found.mirrors)
+    is_unasked = is_uncounted and not (made or yes or can_ask() or plan.rows)
     if reopens and is_unasked and selection.period != ALWAYS:  # nobody has agreed to a loss that cannot be counted
         return _count(run, topic, selection)
     return plan

@@ -34,8 +34,12 @@ class Log:
     floor: int = EARLIEST
     emptyings: int = 0
     archive: str = ""
-    is_replaced: bool = False
+    emptied: set[int] = field(default_factory=set)
     erased: list = field(default_factory=list)
+
+    @property
+    def is_replaced(self):
+        return bool(self.topic.ancestors or self.emptied)
 
     @property
     def erasure(self):
@@ -56,6 +60,7 @@ class View:
     def __init__(self):
         self.rows = {}
         self.end = 0
+        self.committed = {}
         self.topic = Topic(name="view")
         self.note = msgspec.json.encode(FinalRows())
 
@@ -90,6 +95,11 @@ class Worker:
             self.schedule, self.offsets, self.copied = Schedule(grid), {}, copied
         schedule = self.schedule
         schedule.follow(decided)
+        may_have_lost_periods = is_new and (
+            finality.may_have_emptied(log, stored, view.committed.get(log.topic.topic_id, {}))
+            or unfollowed(log.topic, view.topic)
+            or decided.lost_ahead()
+        )
         if is_new:
             self._take_over(log)
         self.early = self._with_early(decided.early, log.read(self.offsets))
@@ -100,7 +110,7 @@ class Worker:
         for period in list(schedule.due):
             self._compute(period, log)
             schedule.finish(period)
-        for row in self._rows() if is_new else ():
+        for row in self._rows() if may_have_lost_periods else ():
             if row.is_own and not decided.is_final(row.time) and grid.period_at(row.time) not in schedule.periods:
                 view.write((row.key.decode(), row.time // DAY), None)
         if decided.lost_ahead():
@@ -109,6 +119,7 @@ class Worker:
         if unfollowed(log.topic, view.topic):
             view.topic.erasures += (Erasure(compaction_id(log.topic.erasures[-1]), ()),)
         self._commit(log, early=self.early)
+        view.committed = {log.topic.topic_id: self.offsets}
 
     def _with_early(self, known, records):
         found = [Early(one.time, one.time + 1, one.time - one.arrival) for one in records if one.time > one.arrival]
@@ -183,6 +194,7 @@ class SimulatedSite:
         log = self._log
         gone = log.records[number][log.log_starts[number] :][:count]
         log.log_starts[number] += count
+        log.emptied.discard(number)
         log.floor = max(log.floor, min(max(one.time for one in gone), gone[-1].arrival) + 1)
 
     def erase(self, erased):
@@ -209,6 +221,7 @@ class SimulatedSite:
         for view in self._views.values():
             view.note = msgspec.json.encode(view.stored.with_floor(log.topic, log.floor))
         log.log_starts = dict(enumerate(map(len, log.records)))
+        log.emptied = {number for number, start in log.log_starts.items() if start}
         log.floor = EARLIEST
         log.emptyings += 1
 

@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+from unittest import mock
+
 import pyarrow.parquet
 import pytest
 from data.views.test_reopened_rows import DAILY, FIRST, correct, expire
 from support.archives import Archive
 from support.patience import PATIENCE
 
+from zbroker.backup import backup, restore
 from zbroker.client.admin import erase_operations
 from zbroker.client.admin.partition_history import find_topic
+from zbroker.data.bridge.parquet import partition
+from zbroker.data.views.output import Output
 from zbroker.shared.topics import DAY
 from zbroker.testing.nodes import wait_for
 
@@ -20,9 +25,10 @@ SUMS = "select _key as k, sum(n)::int as n from T group by all having sum(n) < 1
 def archived(site, servers, run, tmp_path):
     """Brings a view's archive up to date, and returns each key's first letter and its `n`, in the log's order."""
 
-    def archived(view="V"):
+    def archived(view="V", *, is_restored=False):
         archive = Archive(servers, run, site.named(view), tmp_path / "archive", group=site.named(view) + "-archive")
-        assert not archive.catch_up()
+        said = archive.catch_up()
+        assert "was restored" in said if is_restored else not said
         rows = [
             row for file in archive.folder.glob("*.parquet") for row in pyarrow.parquet.read_table(file).to_pylist()
         ]
@@ -101,3 +107,47 @@ def test_the_archive_of_a_view_of_a_view_follows(site, archived):
     site.admin.erase_records(site.t, keys=["a"])
     running.until(lambda: find_topic(site.admin, site.u).erasures)
     assert archived("U") == [("b", 10)]
+
+
+def test_a_row_goes_whose_tombstone_only_the_archive_has(site, archived, monkeypatch):
+    site.create(retention="forever")
+    send_and_refresh(site, SUMS, ("a", 1), ("b", 10))
+    archived()
+    site.admin.erase_records(site.t, keys=["a"])
+    with mock.patch.object(Output, "compact"):
+        site.refresh(SUMS)
+    assert archived() == [("a", 1), ("b", 10), ("a", None)]
+    site.refresh(SUMS)
+    monkeypatch.setattr(partition, "find_void_keys", lambda _pieces: {})  # as after `tombstone_grace`
+    assert archived() == [("b", 10)]
+
+
+def test_a_restore_of_the_view_neither_keeps_erased_rows_nor_takes_corrected_ones(site, archived, tmp_path):
+    site.create(retention="forever")
+    send_and_refresh(site, SUMS, ("a", 50), ("b", 10), ("c", 20))
+    site.admin.erase_records(site.t, keys=["a"])
+    send_and_refresh(site, SUMS)
+    send_and_refresh(site, SUMS, ("a", 5))
+    archived()
+    site.admin.erase_records(site.t, keys=["b"])
+    site.refresh(SUMS)
+    backup(site.servers, tmp_path / "saved", [site.v])
+    send_and_refresh(site, SUMS, ("a", 1))
+    with mock.patch.object(partition, "last_compaction", return_value=None):  # the bridge is stopped too early
+        archived()
+    site.admin.delete_topic(site.v)
+    restore(site.servers, tmp_path / "saved", [site.v])
+    site.admin.erase_records(site.t, keys=["c"])
+    site.refresh(SUMS)
+    assert sorted(archived(is_restored=True)) == [("a", 5), ("a", 6), ("a", 6)]
+
+
+def test_the_archive_keeps_the_note_of_only_the_last_compaction(site, archived, tmp_path):
+    """With a hundred notes, the archive would take them for those of the topic's own erasures."""
+    site.create(retention="forever")
+    send_and_refresh(site, SUMS, ("a", 1), ("b", 10), ("c", 20))
+    for key in "ab":
+        site.admin.erase_records(site.t, keys=[key])
+        site.refresh(SUMS)
+        archived()
+    assert len(list((tmp_path / "archive").glob("**/erased/*"))) == 1

@@ -9,6 +9,7 @@ from support.views import TODAY
 
 from zbroker.client.admin.admin import run_operation
 from zbroker.client.admin.operations import delete_records
+from zbroker.data.views.feed import Feed
 from zbroker.operations.consequences.final_views import store_floors
 from zbroker.protocol.unreadable import VOID
 from zbroker.shared.topics import DAY
@@ -86,3 +87,16 @@ def test_final_rows_stay_when_the_emptied_topic_loses_records(site):
         site.admin.delete_records(site.t, 0, start)
         site.refresh(DAILY, each="day")
         assert [row["x"] for row in site.rows()] == [2, 7]
+
+
+def test_the_former_rows_go_if_the_emptied_topic_has_lost_records_since(site, monkeypatch):
+    site.create(retention="forever")
+    send(site, 1, 9, 5, 0)
+    site.refresh(DAILY, each="day")
+    run_operation(site.admin, partial(delete_records, site.t, 0, 3, VOID))
+    send(site, 7, 8, 0)
+    site.admin.delete_records(site.t, 0, 4)
+    # A node reports this floor only if the former records were in earlier segments.
+    monkeypatch.setattr(Feed, "_raise_floor", lambda feed, *_: setattr(feed, "floor", TODAY - 8 * DAY + 1))
+    site.refresh(DAILY, each="day")
+    assert [row["x"] for row in site.rows()] == [1, 7]

@@ -50,6 +50,7 @@ MISTAKES = {
     "an erasure covers the rows that it only cuts": (Grid, "rows_within", Grid.rows_seeing),
     "rows stay reopened after later records have expired": (covered_rows, "_has_all_since", lambda *_: True),
     "only the topic knows what has expired": (FinalRows, "lost_until", lambda _, inputs: inputs[0].floor),
+    "an expiry hides --afresh": (finality, "may_have_emptied", lambda source, *_: source.is_replaced),
 }
 
 

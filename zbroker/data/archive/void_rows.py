@@ -1,24 +1,30 @@
 """Decides which rows of a view's archive are void, because an erasure of the view's input has deleted their rows.
 
 The view marks such keys in its topic (`ERASED_HEADER`), and then has that topic compacted. Each key's newest record has
-the mark, so the log shows all void keys, even if the archive has never seen their tombstones.
+the mark, and the bridge's group holds a tombstone in the log until a file has it. So the log and the files together
+show all void keys.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import cached_property
 
 from msgspec.structs import replace
 
-from zbroker.client.lineage import NO_END
+from zbroker.client.lineage import NO_END, Lineage
 from zbroker.client.periods import ALWAYS
 from zbroker.client.records import Record
+from zbroker.data.archive.continuation import generations_of
+from zbroker.data.archive.coverage import lost_by_topic
 from zbroker.data.archive.erased_rows import ErasedRows, Hit
 from zbroker.data.archive.files import DataFile, Generation
 from zbroker.data.archive.folders import TopicFiles
-from zbroker.formats.row_versions import void_below
+from zbroker.data.archive.store import ArchiveError, Unreadable
+from zbroker.formats.row_versions import ERASED_HEADER, void_below
 from zbroker.protocol.copies import is_views_compaction
+from zbroker.protocol.erasures import erasure_mark
 from zbroker.protocol.messages import Erasure, Topic
 
 
@@ -51,23 +57,57 @@ class VoidRows(ErasedRows):
         super().__init__(folder, replace(topic, erasures=(replace(compaction, since=0),)), files, present)
         self.marks = ()  # a footer lists only erasures that select records
         self.keys: Mapping[bytes, int] = {}
+        self._mark = erasure_mark(compaction.id)
+        self._is_incomplete = False
+        """Whether a file that may have marks could not be read."""
+        if not self.unfinished:
+            return
+        partition = files[0].partition
+        self._lost = lost_by_topic(generations_of(folder, files, Lineage(topic, partition)), present)
+        finished = folder.finished_erasures(partition)
+        earlier = {erasure_mark(one.id) for one in topic.erasures if is_views_compaction(one)} & finished.keys()
+        # So many notes would pass for those of the topic's own erasures. See `count_implied`.
+        self.outdated = sorted(earlier - {self._mark})
+        searched = max((finished[mark] for mark in earlier), default=0)
+        self._unsearched = [one for one in files if one.number > searched and one.generation not in self._lost]
 
-    def may_have(self, file: DataFile) -> bool:
-        return bool(self.keys) and super().may_have(file)
+    @cached_property
+    def _void(self) -> dict[bytes, int]:
+        """`keys`, with those whose tombstones have left the log since the files got them."""
+        found = dict(self.keys)
+        for file in self._unsearched:
+            try:
+                for key, below in self._marks_in(file):
+                    found[key] = max(below, found.get(key, 0))
+            except (ArchiveError, Unreadable, FileNotFoundError):  # it holds up no other file
+                self._is_incomplete = True
+        return found
+
+    def _marks_in(self, file: DataFile) -> Iterator[tuple[bytes, int]]:
+        """Yields the key of each marked tombstone in a file, and the offset behind it."""
+        with self._folder.reading(file.name) as source:
+            for group in range(source.num_row_groups):
+                rows = source.read_row_group(group, ["_key", "_offset", "_headers", "_tombstone"], use_threads=False)
+                for row in rows.filter(rows["_tombstone"]).to_pylist():
+                    if {"name": ERASED_HEADER, "value": b""} in (row["_headers"] or ()):
+                        yield (row["_key"] or "").encode(), row["_offset"] + 1
+
+    def may_have(self, file: DataFile) -> bool:  # noqa: ARG002
+        return bool(self.unfinished) and (bool(self._void) or self._is_incomplete)
 
     def find_hits(self, file: DataFile) -> list[Hit]:
         if not self.may_have(file):
             return []
-        [(reach, _)] = self._reaching(file)
+        shared_end = self._lost.get(file.generation, NO_END)
         last_void: dict[bytes, int] = {}
         ends: dict[bytes, int] = defaultdict(lambda: NO_END)
         for rows in self._read(file):
             for text, offset in zip(rows["_key"].to_pylist(), rows["_offset"].to_pylist(), strict=True):
                 key = (text or "").encode()
-                if key not in self.keys:
+                if (below := self._void.get(key)) is None:
                     continue
-                # The log has gone on elsewhere since such a file, so its offsets say nothing, and its rows are older.
-                if offset < self.keys[key] or reach.end == NO_END:
+                # If the log had gone on elsewhere before the key was marked, all rows of this file are older.
+                if offset < below or below > shared_end:
                     last_void[key] = offset
                 else:
                     ends[key] = min(offset, ends[key])
@@ -77,4 +117,4 @@ class VoidRows(ErasedRows):
         for key in sorted(last_void, key=ends.__getitem__):
             end = end if last_void[key] < end else ends[key]
             by_end[end] |= {key, key.decode()}
-        return [Hit(reach.mark, end, ALWAYS, frozenset(keys)) for end, keys in by_end.items()]
+        return [Hit(self._mark, end, ALWAYS, frozenset(keys)) for end, keys in by_end.items()]

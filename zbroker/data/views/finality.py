@@ -12,7 +12,7 @@ worker remembers, so a restart changes nothing. `Schedule` makes a period due on
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Literal, NamedTuple
 
 from zbroker.client.periods import EARLIEST, Period
@@ -111,3 +111,16 @@ def decide(
         final.append(grid.rows_seeing(Period(until=lost_until)) & Period(present.until - grid.margin))
     shrunk = join_periods(one & Period(present.since) for one in (Period(until=lost_until), *lost))
     return Finality(grid, floor, join_periods(final), shrunk, reopened, lost_until, early, over.until + grid.margin)
+
+
+def may_have_emptied(source: Input, stored: FinalRows, read: Mapping[int, int]) -> bool:
+    """Returns whether an input's open periods may have lost all their records since the view's last commit.
+
+    The next expiry hides an `--afresh`, so any records count that have gone unread. Version 0.28 has not stored which
+    rows rest on expired records of a clock that was ahead, so its rows stay.
+
+    Args:
+        read: by partition, the view's committed offset.
+    """
+    has_missed = any(read.get(number, start) < start for number, start in source.log_starts.items())
+    return source.is_replaced or (has_missed and not source.archive and stored.erasure is not None)

@@ -15,7 +15,7 @@ from typing import NamedTuple
 import msgspec
 
 from zbroker.base.text import join_names
-from zbroker.client.admin import operations
+from zbroker.client.admin import group_operations, operations
 from zbroker.client.admin.requests import GroupCoordinator
 from zbroker.client.admin.selected_records import list_ends, offsets_below, scan
 from zbroker.client.expiry import find_newest_before
@@ -32,9 +32,11 @@ from zbroker.formats.zones import parse_zone
 from zbroker.operations.consequences.copies import fetch_offsets
 from zbroker.protocol import messages
 from zbroker.protocol.batch import PayloadRecord
+from zbroker.protocol.copies import MIRROR
 from zbroker.protocol.erasures import last_erasure_id
 from zbroker.protocol.unreadable import VOID
 from zbroker.protocol.view_notes import is_final_rows_note
+from zbroker.shared.lag import LOAD_PREFIX
 
 
 class _View(NamedTuple):
@@ -72,6 +74,7 @@ class ErasedFinals:
         keys: the erased keys that final rows show.
         is_estimate: whether `deleted` may be too high, since a view has not stored which column has the key.
         has_hidden_views: whether views that the user may not see may have final rows.
+        mirrors: the topic's mirrors, whose views may be in another cluster.
         view_ids: the topics of the views that read the erased topic, also through other views.
     """
 
@@ -81,6 +84,7 @@ class ErasedFinals:
     keys: set[bytes] = field(default_factory=set)
     is_estimate: bool = False
     has_hidden_views: bool = False
+    mirrors: Sequence[str] = ()
     view_ids: Collection[str] = ()
 
 
@@ -112,6 +116,8 @@ async def find_erased_finals(topic: messages.Topic, erasure: messages.Erasure) -
     found = ErasedFinals()
     if (silent or (cluster.user and not cluster.is_admin)) and await _has_lost_records(topic):
         found.uncounted, found.has_hidden_views = silent, bool(cluster.user and not cluster.is_admin)
+    if erasure.reopens and topic.settings["cleanup"] == "delete":
+        found.mirrors = await _find_mirrors(topic)
     reached = {topic.topic_id}
     while more := {view.topic.topic_id for view in views if view.reads(reached)} - reached:
         reached |= more
@@ -177,6 +183,13 @@ async def _fetch_views(topics: Iterable[messages.Topic]) -> tuple[list[_View], l
         if note is not None or any(is_final_rows_note(one.metadata) for one in offsets):
             views.append(_View(compacted[name], note, find_final_rows(offsets), offsets))
     return sorted(views, key=lambda view: view.topic.name), silent
+
+
+async def _find_mirrors(topic: messages.Topic) -> list[str]:
+    names = (group.name for group in await group_operations.groups() if not group.name.startswith(LOAD_PREFIX))
+    groups, _ = await fetch_offsets(names)
+    copies = (one.followed for offsets in groups.values() for one in offsets if one.topic_id == topic.topic_id)
+    return sorted({copy.name for copy in copies if copy and copy.kind == MIRROR})
 
 
 async def _has_lost_records(topic: messages.Topic) -> bool:
