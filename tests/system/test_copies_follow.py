@@ -216,7 +216,11 @@ def keeps_rows(monkeypatch):
 
 def forgets_the_period(monkeypatch):
     right = erasing.erasure_of_copies
-    monkeypatch.setattr(erasing, "erasure_of_copies", lambda *given: replace(right(*given), since=0, until=None))
+
+    def wrong(*arguments, **options):
+        return replace(right(*arguments, **options), since=0, until=None)
+
+    monkeypatch.setattr(erasing, "erasure_of_copies", wrong)
 
 
 def restores_erased_records(monkeypatch):

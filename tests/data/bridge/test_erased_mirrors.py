@@ -19,9 +19,9 @@ from zbroker.testing.nodes import running_node, wait_for
 
 @pytest.fixture
 def copy(run):
-    def copy(source, sink, *more):
+    def copy(source, sink, *more, warns=False):
         status, said = run(f"topic:{source}", f"topic:{sink}", "--group", f"{source}-{sink}", "--until-end", *more)
-        assert (status, "warning" in said) == (0, False), said
+        assert (status, "warning" in said) == (0, warns), said
         return said
 
     return copy
@@ -87,7 +87,7 @@ def test_what_has_expired_in_the_mirror_is_reached_only_if_it_was_all_the_source
     assert run(*load)[0] == 0
     admin.delete_records(sink, 0, 1 + has_other_site)
     admin.erase_records(topic, keys=["a"])
-    copy(topic, sink)
+    copy(topic, sink, warns=has_other_site)
     assert run(*load)[0] == 0
     assert [row["n"] for row in rows_of(sqlite_url, "t")] == ([100, 1, 2] if has_other_site else [2])
 
@@ -101,13 +101,24 @@ def test_a_source_with_higher_offsets_erases_no_expired_record_of_another_site(
     admin.delete_records(topic, 0, 3)
     send_readings(servers, sink, ("b", 1, 100))
     copy(topic, sink)
-    send_readings(servers, sink, ("b", 2, 200))
     assert run(*load)[0] == 0
     admin.delete_records(sink, 0, 2)
     admin.erase_records(topic, **one_day(1))
-    copy(topic, sink)
+    assert "repeat the erasure" in copy(topic, sink, warns=True)
     assert run(*load)[0] == 0
     assert 100 in [row["n"] for row in rows_of(sqlite_url, "t")]
+
+
+@pytest.mark.parametrize("partition", [0, 1])
+def test_a_key_that_another_site_shares_is_not_erased_whole(servers, admin, topic, copy, partition):
+    sink = admin.create_topic(f"{topic}.copy", partitions=2).name
+    send_readings(servers, topic, ("a", 0, 1))
+    copy(topic, sink)
+    send_readings(servers, sink, ("a", 0, 100), partition=partition)
+    admin.erase_records(topic, keys=["a"])
+    copy(topic, sink)
+    [erasure] = find_topic(admin, sink).erasures
+    assert (numbers_in(servers, sink), erasure.is_whole_keys, erasure.reopens) == ([100], False, False)
 
 
 def test_a_mirror_with_times_of_arrival_objects_only_to_a_period_that_it_has(servers, admin, topic, copy, run):

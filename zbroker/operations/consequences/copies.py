@@ -51,10 +51,15 @@ async def fetch_offsets(groups: Iterable[str]) -> tuple[dict[str, list[messages.
     return offsets, silent
 
 
+async def fetch_all_offsets() -> tuple[dict[str, list[messages.GroupOffset]], list[str]]:
+    """Returns what `fetch_offsets` does, for the groups of all readers."""
+    groups = await group_operations.groups()
+    return await fetch_offsets(group.name for group in groups if not group.name.startswith(LOAD_PREFIX))
+
+
 async def find_copies(topic: messages.Topic, erasure: messages.Erasure) -> Copies:
     """Returns what an erasure does to the readers of a topic."""
-    groups = (group.name for group in await group_operations.groups() if not group.name.startswith(LOAD_PREFIX))
-    offsets, silent = await fetch_offsets(groups)
+    offsets, silent = await fetch_all_offsets()
     return sort_readers(offsets, topic, erasure)._replace(silent=silent)
 
 

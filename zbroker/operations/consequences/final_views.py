@@ -15,7 +15,7 @@ from typing import NamedTuple
 import msgspec
 
 from zbroker.base.text import join_names
-from zbroker.client.admin import group_operations, operations
+from zbroker.client.admin import operations
 from zbroker.client.admin.requests import GroupCoordinator
 from zbroker.client.admin.selected_records import list_ends, offsets_below, scan
 from zbroker.client.expiry import find_newest_before
@@ -29,14 +29,13 @@ from zbroker.data.views.grid import Grid, local_period_at
 from zbroker.errors import InvalidRequest, ZBrokerError
 from zbroker.formats.times import now_ms
 from zbroker.formats.zones import parse_zone
-from zbroker.operations.consequences.copies import fetch_offsets
+from zbroker.operations.consequences.copies import fetch_all_offsets, fetch_offsets
 from zbroker.protocol import messages
 from zbroker.protocol.batch import PayloadRecord
 from zbroker.protocol.copies import MIRROR
 from zbroker.protocol.erasures import last_erasure_id
 from zbroker.protocol.unreadable import VOID
 from zbroker.protocol.view_notes import is_final_rows_note
-from zbroker.shared.lag import LOAD_PREFIX
 
 
 class _View(NamedTuple):
@@ -186,8 +185,7 @@ async def _fetch_views(topics: Iterable[messages.Topic]) -> tuple[list[_View], l
 
 
 async def _find_mirrors(topic: messages.Topic) -> list[str]:
-    names = (group.name for group in await group_operations.groups() if not group.name.startswith(LOAD_PREFIX))
-    groups, _ = await fetch_offsets(names)
+    groups, _ = await fetch_all_offsets()
     copies = (one.followed for offsets in groups.values() for one in offsets if one.topic_id == topic.topic_id)
     return sorted({copy.name for copy in copies if copy and copy.kind == MIRROR})
 

@@ -21,10 +21,12 @@ class Reach:
     Attributes:
         count: how many erased copies the partition has.
         keys: their keys, each with whether its newest record is such a copy.
+        is_shared: whether another writer's record has these keys and times.
     """
 
     def __init__(self) -> None:
         self.count = 0
+        self.is_shared = False
         self.keys: dict[bytes, bool] = {}
         self._bounds = [0]
         """Where the reached offsets begin, end, begin again, and so on."""
@@ -42,17 +44,21 @@ class Reach:
         return [first, *self._bounds[1:], *([end] if len(self._bounds) % 2 else [])]
 
 
-def erasure_of_copies(erasure: Erasure, bounds: Mapping[int, Sequence[int]], epochs: Sequence[int]) -> Erasure:
+def erasure_of_copies(
+    erasure: Erasure, bounds: Mapping[int, Sequence[int]], epochs: Sequence[int], *, is_shared: bool
+) -> Erasure:
     """Returns an erasure as a mirror takes it.
 
     Args:
         bounds: from `Reach.bounds`, for the partitions that the source has.
         epochs: the leader epoch of each partition of the mirror.
+        is_shared: other writers may have records with these keys and times, which the mirror's final rows count too.
     """
     runs = [bounds.get(number, (0, 0)) for number in range(len(epochs))]
     erasure = replace(erasure, made_in=None, reaches_copies=False, ranges=())
-    if all(len(one) == 2 and one[0] == 0 for one in runs):
+    if not is_shared and all(len(one) == 2 and one[0] == 0 for one in runs):
         return replace(erasure, ends=tuple((one[1], epoch) for one, epoch in zip(runs, epochs, strict=True)))
     ranges = tuple(tuple(after - before for before, after in pairwise((0, *one))) for one in runs)
     # Views of 0.28 take keys without a period for whole keys, and would delete final rows that count other sites.
-    return replace(erasure, ends=tuple((0, epoch) for epoch in epochs), ranges=ranges, since=erasure.since or 0)
+    ends = tuple((0, epoch) for epoch in epochs)
+    return replace(erasure, ends=ends, ranges=ranges, since=erasure.since or 0, reopens=False)

@@ -155,11 +155,8 @@ class _Mirror:
 
         if self._ends[number].log_start_offset:
             first = next(self._records(number, ALWAYS), None)
-            # A sink that has had other records has used more offsets than the source, unless the source had a lead.
-            if first and (label := own_label(first)) and first.offset <= label.offset:
+            if first and (label := own_label(first)) and first.offset == label.offset:  # so it had no room for others
                 self._oldest[number] = label
-                if first.offset < label.offset:
-                    period = ALWAYS  # so only the other writers' present records can show them
         for record in self._records(number, period):
             label = own_label(record)
             for rule in rules.with_key(record.key):
@@ -167,6 +164,7 @@ class _Mirror:
                 if record.timestamp in times:
                     is_erased = label is not None and self._is_erased(rule, ends, label)
                     reach.add(record.offset, record.key, is_erased=is_erased)
+                    reach.is_shared |= label is None
         return [reach for *_, reach in searches.values()]
 
     def _is_erased(self, rule: Rule, ends: Mapping[str, int], label: Label) -> bool:
@@ -214,11 +212,19 @@ class _Mirror:
             )
         firsts = {number: self._first_reached(erasure, number) for number in reaches}
         reaches_expired = any(firsts[number] < self._ends[number].log_start_offset for number in reaches)
+        if any(self._may_keep_expired(erasure, number, first) for number, first in firsts.items()):
+            self._job.warn_seldom(
+                f"expired in {self._sink.name}",
+                f"{self._sink.name} has deleted old records, and cannot show which were copies of {self._source.name}. "
+                f"If it has archives, tables or final rows, repeat the erasure in {self._sink.name} for those",
+            )
         is_known = any(one.id == erasure.id or (one.once and one.once == erasure.once) for one in self._sink.erasures)
         if not count and (is_known or not reaches_expired):
             return
         bounds = {number: one.bounds(firsts[number], self._ends[number].offset) for number, one in reaches.items()}
-        own = erasure_of_copies(erasure, bounds, [end.leader_epoch for end in self._ends])
+        has_other_partitions = any(end.offset for end in self._ends[len(self._numbers) :])
+        is_shared = has_other_partitions or any(reach.is_shared for reach in reaches.values())
+        own = erasure_of_copies(erasure, bounds, [end.leader_epoch for end in self._ends], is_shared=is_shared)
         # Known: copies have arrived since, or another site has chosen the same --once.
         if is_known or (erasure.name is not None and count and not reaches_expired and not self._shares_salts()):
             own = self._rename(own, reaches)
@@ -239,6 +245,11 @@ class _Mirror:
             return self._ends[number].log_start_offset
         is_older = label.offset <= erased_ends(erasure, self._source, number).get(label.topic_id, -1)
         return 0 if is_older else self._ends[number].log_start_offset
+
+    def _may_keep_expired(self, erasure: Erasure, number: int, first: int) -> bool:
+        """Returns whether an erasure from an offset on misses expired records of its period."""
+        newest = self._ends[number].removed_until
+        return first > 0 and (newest is None or newest >= (erasure.since or 0))
 
     def _shares_salts(self) -> bool:
         return self._client.feature_level() >= MANY_ERASURES_LEVEL
