@@ -67,7 +67,9 @@ def sort_readers(
     groups: Mapping[str, Sequence[messages.GroupOffset]], topic: messages.Topic, erasure: messages.Erasure
 ) -> Copies:
     """Returns what an erasure does to those of some groups that have read a topic."""
-    following, stopping, keeping, others = [], [], [], []
+    following: list[str] = []
+    keeping: list[str] = []
+    stopping, others = [], []
     for name, offsets in groups.items():
         read = [one for one in offsets if one.topic_id == topic.topic_id and not is_final_rows_note(one.metadata)]
         if not any(one.offset for one in read):
