@@ -64,6 +64,18 @@ def test_a_running_app_forgets_a_key_in_its_tables_and_on_its_disk(deployment: D
     assert not any(NAME in content for content in files)
 
 
+def test_a_run_with_an_end_tells_its_group_that_it_has_forgotten_a_key(deployment: Deployment) -> None:
+    fill(deployment)
+    app = App("app")
+    app.stream("in").aggregate(n=count()).to_table("totals")
+    app.run(until_end=True)
+    deployment.admin.erase_records("in", keys=[NAME])
+    app.run(until_end=True)
+    done = {messages.Followed("app", "app", erasures(deployment, "in")[-1].id, stops=EXCEPT_KEYS)}
+    # The last report gives up soon, and a busy machine then leaves it to the next run.
+    wait_for(lambda: followed(deployment) == done or app.run(until_end=True), PATIENCE, "the group to know")
+
+
 def test_an_app_that_cannot_follow_is_named_until_its_results_are_accepted(deployment: Deployment) -> None:
     fill(deployment)
     app = App("app")

@@ -45,6 +45,7 @@ class TaskManager:
         self.tasks: dict[TaskId, Task] = {}
         self.error: AppFailed | None = None
         self.stopping = False
+        self.has_reached_end = False
         self.halt = Halt()
         self.backfills: Mapping[str, Offsets] = {}
         self.outcomes = {pipeline.name: Outcomes() for pipeline in pipelines}
@@ -169,6 +170,7 @@ class TaskManager:
             left = [task_id for task_id in left if task_id not in free]
         for watch in self._join_watches:
             await watch.warn_if_unmatched()
+        self.has_reached_end = True
         self.stop()
 
     async def _run_to_end(self, pipeline: Pipeline) -> None:

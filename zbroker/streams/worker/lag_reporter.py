@@ -11,7 +11,7 @@ topic's erasures, for `erasure_pending`.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from math import inf
 from typing import NamedTuple
 
@@ -28,7 +28,7 @@ from zbroker.streams.task.progress import InputOffset, Position
 from zbroker.streams.task.scheduler import TOPIC_GONE, Host, Scheduler
 from zbroker.streams.task.task import Task
 from zbroker.streams.task.task_manager import TaskId, TaskManager
-from zbroker.streams.topology import Pipeline
+from zbroker.streams.topology import Pipeline, is_app_topic
 
 REPORT_INTERVAL = 1.0
 WRITE_INTERVAL = 5.0
@@ -58,6 +58,7 @@ class Reached(NamedTuple):
 
 
 Offsets = dict[InputPartition, Reached]
+_Followed = tuple[Position | InputOffset, messages.Followed | None]
 
 
 class LagReporter:
@@ -139,7 +140,8 @@ class LagReporter:
         """Commits the offsets that have changed, and returns whether there were any."""
         # `_tasks` may change at each `await`.
         own = {task_id: task for task_id, task in self._tasks.items() if task.committed_places()}
-        if not own:
+        is_at_end = is_last and self._manager.has_reached_end
+        if not (own or is_at_end):
             return False
         for task in own.values():
             processor = task.processor
@@ -150,9 +152,10 @@ class LagReporter:
             await self._compare()
         inputs = [source for task in own.values() for source in task.inputs]
         self._erasures = {source.position.topic_id: source.partition.topic.erasures for source in inputs}
-        slowest = self._lowest(
+        positions: list[_Followed] = [
             (place, task.followed.get(name)) for task in own.values() for name, place in task.committed_places().items()
-        )
+        ]
+        slowest = self._lowest([*positions, *(await self._read_others(own) if is_at_end else ())])
         fresh_from = self._host.clock() - (0.0 if is_last else REREAD_INTERVAL)
         for place in slowest:
             for task_id in self._readers(place):
@@ -164,6 +167,19 @@ class LagReporter:
         has_news = bool(changed) or self._has_dropped_late
         await self._commit(changed)
         return has_news
+
+    async def _read_others(self, own: Container[TaskId]) -> list[_Followed]:
+        """Returns the other tasks' positions in the app's inputs.
+
+        A run with an end does not open a task that has finished, even if that has only just followed an erasure.
+        """
+        found: list[_Followed] = []
+        for name, log in self._logs.items():
+            for number in (one for one in range(len(log.partitions)) if (name, one) not in own):
+                progress = await read_progress(RemotePartition(self._scheduler, log, number))
+                inputs = (one for one in progress.positions.values() if not is_app_topic(one.topic))
+                found += [(one, followed_at(self._app, progress, one)) for one in inputs]
+        return found
 
     def _count_dropped(self, dropped: LateKeys) -> None:
         if not dropped.total:
@@ -214,7 +230,7 @@ class LagReporter:
             self._others[task_id] = (self._host.clock(), known)
         return self._lower(place, own, known.get(place, own))
 
-    def _lowest(self, positions: Iterable[tuple[Position | InputOffset, messages.Followed | None]]) -> Offsets:
+    def _lowest(self, positions: Iterable[_Followed]) -> Offsets:
         """Returns the lowest position in each partition."""
         lowest: Offsets = {}
         for position, followed in positions:
