@@ -13,6 +13,7 @@ from zbroker import Admin, Producer
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import find_topic
 from zbroker.data.bridge.outbound import following
+from zbroker.protocol.messages import Erasure, Topic
 from zbroker.shared.security.keys import cluster_key
 from zbroker.testing.nodes import running_node, wait_for
 
@@ -214,3 +215,10 @@ def test_a_quiet_bridge_notices_the_end_of_an_upgrade(monkeypatch):
     assert [watch.is_finished(), watch.is_finished()] == [False, False]
     clock.return_value = following.UPGRADE_LOOK_S
     assert [watch.is_finished(), watch.is_finished()] == [True, True]
+
+
+def test_an_erasure_that_reaches_copies_shows_the_end_of_an_upgrade_at_once():
+    watch = following.UpgradeWatch(Mock(**{"feature_level.return_value": 18}))
+    for reaches_copies in False, True:
+        watch.note(Topic(name="t", erasures=(Erasure("e", (), reaches_copies=reaches_copies),)))
+        assert watch.is_finished() == reaches_copies

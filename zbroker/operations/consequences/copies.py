@@ -8,9 +8,10 @@ from typing import NamedTuple
 from zbroker.client.admin import group_operations
 from zbroker.client.admin.operations import send_all
 from zbroker.client.admin.requests import AdminRequest, GroupCoordinator
+from zbroker.client.records import APP_NOTES
 from zbroker.errors import Forbidden
 from zbroker.protocol import messages
-from zbroker.protocol.copies import VIEW, concerns, would_stop
+from zbroker.protocol.copies import ALWAYS, APP, VIEW, concerns, would_stop
 from zbroker.protocol.view_notes import is_final_rows_note, is_view_note
 from zbroker.shared.lag import LOAD_PREFIX
 from zbroker.shared.notify_groups import named_group
@@ -77,6 +78,8 @@ def sort_readers(
         copy = next((one.followed for one in read if one.followed), None)
         if any(is_view_note(one.metadata) for one in read):
             copy = messages.Followed(VIEW, name)
+        elif copy is None and any(one.metadata in APP_NOTES for one in read):
+            copy = messages.Followed(APP, name, stops=ALWAYS)  # it has not run since the upgrade, so that is possible
         if copy is None:
             others.append(named_group(name, groups))
         elif would_stop(copy, erasure):

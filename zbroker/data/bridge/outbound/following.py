@@ -44,6 +44,10 @@ class UpgradeWatch:
         self._is_finished = False
         self._look_at = -inf
 
+    def note(self, topic: messages.Topic) -> None:
+        """Takes an erasure that reaches copies as proof, since the next look may come too late to report on it."""
+        self._is_finished |= bool(topic.erasures) and topic.erasures[-1].reaches_copies
+
     def is_finished(self) -> bool:
         """Returns whether groups store `Followed`. It asks the cluster once a minute until they do."""
         if not self._is_finished and monotonic() >= self._look_at:
@@ -122,6 +126,8 @@ class Following:
 
     def apply(self, topics: Mapping[str, messages.Topic], partitions: Sequence[TopicPartition]) -> None:
         """Has the sink apply the erasures in paused partitions, once it has said where they go on."""
+        for topic in topics.values():
+            self._upgrade.note(topic)
         self._is_stored = self._upgrade.is_finished()
         known = {tp: one.topic.topic_id for tp, one in self._partitions.items()}
         self._add(topics, [tp for tp in partitions if known.get(tp) != topics[tp.topic].topic_id])

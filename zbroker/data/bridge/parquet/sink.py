@@ -331,6 +331,7 @@ class ParquetSink:
         """Removes erased rows from some partitions' files for a while. Returns False if more has to follow at once."""
         owned = {tp: self._owned[tp] for number in partitions if (tp := TopicPartition(name, number)) in self._owned}
         topic = find_topic(self._admin, name)
+        self._upgrade.note(topic)
         deadline = monotonic() + ERASING_S
         is_done = all(archiver.erase(topic, deadline) for archiver in owned.values())
         for tp, archiver in owned.items():
