@@ -81,6 +81,16 @@ def test_a_new_request_is_refused_until_the_upgrade_is_finished(request_of):
 
 
 @pytest.mark.slow
+def test_a_copy_commits_its_offsets_before_the_cluster_can_store_what_it_has_followed(monkeypatch):
+    for name in "CommitOffsets", "OffsetRecord":
+        monkeypatch.delitem(features.ADDED, name)
+    scenario = upgraded("n1", "n2", "n3")
+    request = commit(scenario)
+    request.offsets[0].followed = messages.Followed("table")
+    assert not scenario.admin.call(request).refused
+
+
+@pytest.mark.slow
 def test_an_upgrade_is_not_finished_while_a_node_is_old():
     scenario = Scenario()
     restart(scenario, "n1", NEW)
