@@ -437,13 +437,16 @@ def test_an_erasure_is_killed_before_each_of_its_requests(admin, monkeypatch, cl
         with killed_before(monkeypatch, BaseAdmin, "_submit", call) as kills:
             topic.erase(*selection, "--once", "week.csv")
         topic.erase(*selection, "--once", "week.csv")
+        left, ends = [record for record in topic.records() if record.key == b"inv3"], admin.offsets(topic.name)
         topic.load(RIGHT, *READING, name="week.csv")
         topic.erase(*selection, "--once", "week.csv")
         if cleanup == "delete":
             assert readings(topic) == CORRECTED
         else:
-            values = [record.value for record in topic.records() if record.key == b"inv3"]
-            assert [value and b"1000" not in value for value in values] == [None, *[True] * 7]
+            assert [record.value for record in left] == [None]
+            # The erasure's compaction may already have left only the last of the seven rows, so its offset counts them.
+            *_, last = (record for record in topic.records() if record.key == b"inv3")
+            assert (last.offset - ends[last.partition], json.loads(last.value)["kwh"]) == (6, 1)
         admin.delete_topic(topic.name)
         if not kills:
             break
