@@ -357,4 +357,4 @@ def test_a_stream_app_goes_on_behind_an_erased_record(node, topic, tmp_path):
     node.admin.erase_records(topic, keys=["b"])
     send(node, topic, "a")
     run(node, "app", "run", "copying.py", "--until-end", cwd=tmp_path)
-    assert run(node, "consume", f"copy-{topic}", "--from", "earliest", "--until-end").split() == ["0", "1", "3"]
+    assert run(node, "consume", f"copy-{topic}", "--from", "earliest", "--until-end").split() == ["0", "3"]
