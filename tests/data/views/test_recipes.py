@@ -248,7 +248,9 @@ def test_a_join_equals_duckdb_in_postgresql_through_the_kill_of_a_worker_and_of_
 def test_each_view_waits_for_the_first_records(worker):
     first_lines = {view: re.search(rf" {view}: (.*)", worker.said)[1] for view in VIEWS}
     others = {view: line for view, line in first_lines.items() if not line.startswith("waiting for the first records")}
-    assert others == {"heard": "up to date, after writing 0 changes"}  # it reads no field
+    # `heard` reads no field. `silence` reads only `heard`, and waits at most until that has stored its columns.
+    assert others.pop("silence", others["heard"]) == "up to date, after writing 0 changes"
+    assert others == {"heard": "up to date, after writing 0 changes"}
 
 
 def test_joins_shares_rankings_and_idle_customers_follow_changing_tables(sent, worker, dice):
