@@ -274,7 +274,8 @@ def test_the_kafka_gateway_forgets_pushed_batches(node, topic):
         waits = {"max_wait_ms": 100, "min_bytes": 1}
         client.fetch(topic, 0, **waits)
         send(node, topic, "a", "b")
-        assert values_in(client.fetch(topic, 0, **waits)) == [b"0", b"1"]
+        # The gateway answers with what has been pushed so far, and a push may come after the acknowledgement.
+        wait_for(lambda: values_in(client.fetch(topic, 0, **waits)) == [b"0", b"1"], PATIENCE, "both batches")
         node.admin.erase_records(topic, keys=["a"])
         client.fetch(node.admin.create_topic(f"{topic}.later").name)  # it has heard of the erasure then
         assert values_in(client.fetch(topic, 0, **waits)) == [b"1"]

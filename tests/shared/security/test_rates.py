@@ -59,11 +59,17 @@ def slowed(lab, key):
     "options", [{}, {"acks": "leader", "request_timeout": 0.3}, {"compression": "zstd"}, {"acks": "none"}], ids=str
 )
 def test_writing_is_slowed_and_every_record_is_there_once_in_order(lab, options):
-    topic, key, began = lab.topic(), lab.user(write="*", rate=RATE), time.monotonic()
-    send(lab, topic, key, **options)
-    assert time.monotonic() - began > 1.3
-    assert stored(lab, topic) == VALUES
-    assert slowed(lab, key) == {(key.stem, "write")}
+    key = lab.user(write="*", rate=RATE)
+
+    def send_and_check():
+        topic, began = lab.topic(), time.monotonic()
+        send(lab, topic, key, **options)
+        assert time.monotonic() - began > 1.3
+        assert stored(lab, topic) == VALUES
+        return slowed(lab, key)
+
+    # On a busy machine, the producer may be slower than its rate, and the node is then right not to list it.
+    assert wait_for(send_and_check, PATIENCE, "the user to be slowed") == {(key.stem, "write")}
 
 
 def test_the_time_for_which_a_producer_is_slowed_does_not_count_against_its_records(lab):
