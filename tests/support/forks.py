@@ -24,7 +24,7 @@ from support import fork_client
 HERE = Path(__file__).parent
 PYTHON = sys.executable
 REAL_MARKERS = ("real_starts", "timed", "soak")
-REAL_FOLDERS = [HERE.parent / name for name in ("bench", "plant", "released")]
+REAL_FOLDERS = [HERE.parent / name for name in ("bench", "plant")]
 PLAIN_OPTIONS = {
     "executable": None, "preexec_fn": None, "close_fds": True, "shell": False,
     "gid": None, "gids": None, "uid": None, "umask": -1, "process_group": -1,
