@@ -60,10 +60,10 @@ class Table:
 
     def add_column(self, sql: str, sql_type: str) -> str:
         """Returns the name of a hidden column with an expression of the other columns."""
-        if sql.isidentifier() or next(tokens_in(sql), None) is None:
+        if sql.isidentifier() or (first := next(tokens_in(sql), None)) is None:
             return sql
         if sql not in self._added:
-            self._added[sql] = self._syntax.token(sql_type, next(tokens_in(sql)).split("_", 3)[3])
+            self._added[sql] = self._syntax.token(sql_type, first.split("_", 3)[3])
         return self._added[sql]
 
     def text(self) -> str:

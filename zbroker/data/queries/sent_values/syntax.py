@@ -154,7 +154,7 @@ def _remembered(question: str, ask: Callable[[], str]) -> str:
 
 def tokens_in(sql: str) -> Iterator[str]:
     """Yields the tokens in some SQL."""
-    return filter(None, _TOKEN.findall(sql))
+    return (found[1] for found in _TOKEN.finditer(sql) if found[1])
 
 
 def column(*names: str) -> Node:
