@@ -1,17 +1,23 @@
 """A mirror loses the copies of erased records, and no other record."""
 
+import contextlib
 import json
-from unittest.mock import Mock
+import re
+from unittest.mock import Mock, patch
 
 import pytest
+from click.testing import CliRunner
 from support.bridges import stored
-from support.copies import one_day, send_readings, wait_for_lagging
+from support.copies import lagging, one_day, send_readings, wait_for_lagging
 from support.patience import PATIENCE
 from support.sql import rows_of
 
 from zbroker import Admin, Producer
+from zbroker.cli.root import cli
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import find_topic
+from zbroker.data.bridge.copy.sink import TopicSink
+from zbroker.data.bridge.endpoint import NotFollowed
 from zbroker.data.bridge.outbound import following
 from zbroker.protocol.messages import Erasure, Topic
 from zbroker.shared.security.keys import cluster_key
@@ -20,9 +26,9 @@ from zbroker.testing.nodes import running_node, wait_for
 
 @pytest.fixture
 def copy(run):
-    def copy(source, sink, *more, warns=False):
+    def copy(source, sink, *more):
         status, said = run(f"topic:{source}", f"topic:{sink}", "--group", f"{source}-{sink}", "--until-end", *more)
-        assert (status, "warning" in said) == (0, warns), said
+        assert (status, "warning" in said) == (0, False), said
         return said
 
     return copy
@@ -76,38 +82,168 @@ def test_a_running_mirror_follows_a_correction_in_each_partition(servers, admin,
     assert (running.stop(), "warning" in running.said) == (0, False)
 
 
+class Site:
+    """A topic, its mirror, and the mirror's table. Other sites send numbers from 100 on."""
+
+    def __init__(self, servers, admin, topic, run, url):
+        self.servers, self.admin, self.topic, self.run, self.url = servers, admin, topic, run, url
+        self.mirror = admin.create_topic(f"{topic}.copy").name
+        self.said = ""
+
+    def send(self, *readings):
+        send_readings(self.servers, self.topic, *readings)
+
+    def send_from_elsewhere(self, *readings):
+        send_readings(self.servers, self.mirror, *readings)
+
+    def copy(self):
+        status, self.said = self.run(
+            f"topic:{self.topic}", f"topic:{self.mirror}", "--group", self.topic, "--until-end"
+        )
+        return status
+
+    def rows(self):
+        load = (f"topic:{self.mirror}", f"sql:{self.url}", "--table", "t", "--group", self.mirror, "--until-end")
+        assert self.run(*load)[0] == 0
+        return sorted(row["n"] for row in rows_of(self.url, "t"))
+
+    def expire(self, keep=0):
+        """Has all but the mirror's last records left only in its table."""
+        self.rows()
+        self.admin.delete_records(self.mirror, 0, self.admin.offsets(self.mirror)[0] - keep)
+
+    def erase(self, key="a", **period):
+        """Returns the bridge's status and the table's rows after an erasure."""
+        self.admin.erase_records(self.topic, keys=[key], **period)
+        return self.copy(), self.rows()
+
+    def settle(self, key):
+        """Runs the command that the bridge has named."""
+        command = re.findall(r"`zbroker (topic erase .*?)`", self.said)[-1].split()
+        done = CliRunner().invoke(cli, [*command, "--record-key", key, "--yes", "--servers", self.servers])
+        assert done.exit_code == 0, done.output
+
+
+@pytest.fixture
+def pair(servers, admin, topic, run, sqlite_url):
+    return Site(servers, admin, topic, run, sqlite_url)
+
+
+@contextlib.contextmanager
+def storing_no_proof():
+    """As in 0.28, or if the bridge is killed before its commit."""
+    with patch.object(TopicSink, "proof", return_value=None):
+        yield
+
+
+@pytest.mark.parametrize("keep", [0, 1])
+def test_expired_copies_are_reached_whatever_their_offsets(pair, admin, keep):
+    pair.send(("a", 0, 0))
+    admin.delete_records(pair.topic, 0, 1)
+    with Producer(pair.servers, serializer="json", transactional_id=pair.topic) as producer:
+        for key, number in ("a", 1), ("b", 2):
+            with producer.transaction() as transaction:
+                transaction.send(pair.topic, {"n": number}, key)
+    pair.copy()
+    pair.expire(keep)
+    assert pair.erase() == (0, [2])
+    assert [one.is_whole_keys for one in find_topic(admin, pair.mirror).erasures] == [True]  # so an app forgets
+
+
+def test_equal_offsets_erase_no_row_of_another_site_and_the_mirror_is_named(pair, admin):
+    pair.send_from_elsewhere(("a", 0, 100))
+    pair.send(("a", 0, 0), ("a", 0, 1), ("b", 0, 2))
+    admin.delete_records(pair.topic, 0, 1)
+    pair.copy()
+    pair.expire(keep=2)
+    assert pair.erase() == (1, [2, 100])
+    pair.send(("c", 0, 3))
+    assert pair.erase("b") == (1, [3, 100])
+    wait_for(lambda: "2 erasures" in lagging(admin, pair.topic).get(pair.topic, ""), PATIENCE, "the finding")
+    assert len(find_topic(admin, pair.mirror).erasures) == 2
+    pair.settle("unused")
+    assert (pair.copy(), pair.rows()) == (0, [3, 100])
+    wait_for_lagging(admin, pair.topic)
+
+
+def test_copies_that_expired_without_a_proof_go_by_the_named_command(pair):
+    pair.send(("a", 0, 1), ("b", 1, 2), ("c", 2, 3))
+    with storing_no_proof():
+        pair.copy()
+    pair.expire(keep=1)
+    assert pair.erase("c", **one_day(2)) == (0, [1, 2])  # nothing of that day has expired
+    assert pair.erase() == (1, [1, 2])
+    pair.settle("a")
+    assert (pair.copy(), pair.rows()) == (0, [2])
+
+
+def test_labels_make_up_for_a_lost_proof(pair, admin):
+    pair.send(("a", 0, 1), ("b", 0, 2), ("c", 0, 3))
+    with storing_no_proof():
+        pair.copy()
+        pair.erase("b")
+    pair.copy()
+    pair.expire()
+    assert pair.erase() == (0, [3])
+
+
+def test_another_site_ends_the_proof_and_counts_once_its_record_has_expired(pair):
+    pair.send(("a", 0, 1), ("b", 0, 2))
+    pair.copy()
+    pair.send_from_elsewhere(("a", 0, 100), ("b", 0, 200))
+    pair.send(("c", 0, 3))
+    pair.copy()
+    pair.expire(keep=3)
+    assert pair.erase() == (0, [2, 3, 100, 200])
+    pair.expire(keep=1)
+    assert pair.erase("b") == (1, [2, 3, 100, 200])
+
+
+def test_an_erasure_that_comes_late_spares_an_expired_correction(pair, admin):
+    pair.send(("a", 0, 5000))
+    pair.copy()
+    admin.erase_records(pair.topic, keys=["a"], **one_day(0))
+    pair.send(("a", 0, 5))
+    with patch.object(TopicSink, "follow", side_effect=NotFollowed("no right")):
+        pair.copy()
+    pair.expire()
+    assert (pair.copy(), pair.rows()) == (1, [5, 5000])
+
+
 @pytest.mark.parametrize("has_other_site", [False, True])
-def test_what_has_expired_in_the_mirror_is_reached_only_if_it_was_all_the_sources(
-    servers, admin, topic, copy, run, sqlite_url, has_other_site
-):
-    sink = admin.create_topic(f"{topic}.copy").name
-    load = (f"topic:{sink}", f"sql:{sqlite_url}", "--table", "t", "--group", sink, "--until-end")
-    send_readings(servers, sink, *[("a", 0, 100)] * has_other_site)
-    send_readings(servers, topic, ("a", 0, 1), ("b", 1, 2))
-    copy(topic, sink)
-    assert run(*load)[0] == 0
-    admin.delete_records(sink, 0, 1 + has_other_site)
-    admin.erase_records(topic, keys=["a"])
-    copy(topic, sink, warns=has_other_site)
-    assert run(*load)[0] == 0
-    assert [row["n"] for row in rows_of(sqlite_url, "t")] == ([100, 1, 2] if has_other_site else [2])
+def test_what_a_purge_has_taken_from_the_mirror_counts_as_expired(pair, admin, has_other_site):
+    pair.send(("a", 1, 1), ("a", 0, 2))
+    pair.copy()
+    pair.send_from_elsewhere(*[("a", 0, 100)] * has_other_site)
+    pair.rows()
+    admin.erase_records(pair.mirror, until=one_day(0)["until"])
+    assert pair.erase() == ((1, [2, 100]) if has_other_site else (0, []))
+    assert pair.copy() == has_other_site
 
 
-def test_a_source_with_higher_offsets_erases_no_expired_record_of_another_site(
-    servers, admin, topic, copy, run, sqlite_url
-):
-    sink = admin.create_topic(f"{topic}.copy", segment_age="1ms").name  # so that a search passes over segments
-    load = (f"topic:{sink}", f"sql:{sqlite_url}", "--table", "t", "--group", sink, "--until-end")
-    send_readings(servers, topic, *[("a", 0, 0)] * 3, ("a", 1, 1), ("a", 2, 2))
-    admin.delete_records(topic, 0, 3)
-    send_readings(servers, sink, ("b", 1, 100))
-    copy(topic, sink)
-    assert run(*load)[0] == 0
-    admin.delete_records(sink, 0, 2)
-    admin.erase_records(topic, **one_day(1))
-    assert "repeat the erasure" in copy(topic, sink, warns=True)
-    assert run(*load)[0] == 0
-    assert 100 in [row["n"] for row in rows_of(sqlite_url, "t")]
+def test_a_new_bridge_has_missed_no_earlier_erasure(pair):
+    pair.send_from_elsewhere(("a", 0, 100))
+    pair.expire()
+    pair.send(("a", 0, 1), ("b", 0, 2))
+    assert (pair.erase(), pair.copy()) == ((0, [2, 100]), 0)
+
+
+def test_a_deleted_group_hides_no_expired_copy_and_repeats_no_erasure(pair, admin):
+    pair.send(("a", 0, 1), ("b", 0, 2), ("c", 0, 3))
+    pair.copy()
+    pair.expire(keep=1)
+    assert pair.erase() == (0, [2, 3])
+    admin.delete_group(pair.topic)
+    assert pair.erase("b") == (1, [2, 3])
+    assert "1 erasure cannot" in pair.said
+
+
+def test_an_expired_period_in_a_mirror_with_times_of_arrival_is_named(pair, admin):
+    admin.alter_topic(pair.mirror, timestamp="append")
+    pair.send(("a", 0, 1))
+    pair.copy()
+    pair.expire()
+    assert pair.erase(**one_day(0)) == (1, [1])
 
 
 @pytest.mark.parametrize("partition", [0, 1])
@@ -135,14 +271,13 @@ def test_a_mirror_with_times_of_arrival_objects_only_to_a_period_that_it_has(ser
     assert (status, "time of their arrival" in said, numbers_in(servers, sink)) == (1, True, [2, 4])
 
 
-def test_a_cluster_that_would_ignore_the_offsets_is_an_obstacle(servers, admin, topic, copy, run, monkeypatch):
+def test_a_cluster_that_would_ignore_the_offsets_is_an_obstacle(servers, admin, topic, copy, run):
     sink = admin.create_topic(f"{topic}.copy").name
     send_readings(servers, sink, ("a", 0, 100))
     send_readings(servers, topic, ("a", 0, 1))
     copy(topic, sink)
     admin.erase_records(topic, keys=["a"])
-    with monkeypatch.context() as patch:
-        patch.setattr(BatchClient, "feature_level", lambda _: 18)
+    with patch.object(BatchClient, "feature_level", return_value=18):
         status, said = run(f"topic:{topic}", f"topic:{sink}", "--group", f"{topic}-{sink}", "--until-end")
     assert (status, "finish-upgrade" in said, numbers_in(servers, sink)) == (1, True, [100, 1])
     copy(topic, sink)

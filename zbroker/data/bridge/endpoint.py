@@ -353,3 +353,7 @@ class CopySink(Sink):
     def copy_id(self, topic: str) -> str:  # noqa: ARG002
         """Returns `Followed.copy_id`, for a sink that relies on what the group has noted."""
         return ""
+
+    def proof(self, tp: TopicPartition) -> str | None:  # noqa: ARG002
+        """Returns `Followed.proof`, or None to leave it as the group has it."""
+        return None

@@ -1,9 +1,14 @@
-"""Applies a source's erasures to its mirror: reads the mirror, and has its cluster erase the copies."""
+"""Applies a source's erasures to its mirror: reads the mirror, and has its cluster erase the copies.
+
+Records that have expired in the mirror have no label to read, and its own copies may still have them. An erasure
+reaches them if the `OwnPrefix` shows that all were copies from before the erasure. Otherwise it reaches none of them,
+and counts as not followed until the user has made an erasure with a certain name in the mirror.
+"""
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from functools import cache, partial
 
 from msgspec.structs import replace
@@ -19,15 +24,16 @@ from zbroker.client.lineage import Lineage
 from zbroker.client.periods import ALWAYS, Period, stamps_records
 from zbroker.client.records import Record
 from zbroker.data.bridge.copy.erased_copies import Reach, erasure_of_copies
-from zbroker.data.bridge.copy.labels import Label, original_label
+from zbroker.data.bridge.copy.labels import Label, original_label, source_label
+from zbroker.data.bridge.copy.own_prefix import OwnPrefix
 from zbroker.data.bridge.endpoint import BridgeRun, NotFollowed, PositionsMoved, Stopped
 from zbroker.data.bridge.outbound.resuming import find_open_topic
 from zbroker.errors import Forbidden, OffsetOutOfRange, UnsupportedVersion, ZBrokerError
 from zbroker.protocol.copies import MIRROR, concerns, erased_ends, pending_erasures
-from zbroker.protocol.erasures import Rule, make_erasure, rules_for, short_digest
+from zbroker.protocol.erasures import Rule, make_erasure, once_digest, rules_for, short_digest
 from zbroker.protocol.features import MANY_ERASURES_LEVEL, level_of
 from zbroker.protocol.messages import Erasure, Topic
-from zbroker.protocol.unreadable import find_gap
+from zbroker.protocol.unreadable import VOID, find_gap
 
 FETCH_BYTES = 1 << 20
 NEW_MIRROR = "or copy the topic into a new topic with a new --group"
@@ -35,24 +41,30 @@ NEW_MIRROR = "or copy the topic into a new topic with a new --group"
 
 def erase_copies(
     job: BridgeRun,
-    source_client: BatchClient,
-    client: BatchClient,
+    clients: tuple[BatchClient, BatchClient],
     source: Topic,
     sink: Topic,
     noted: Mapping[int, str],
+    new: Container[int],
+    prefix_of: Callable[[int], OwnPrefix],
 ) -> None:
-    """Applies the erasures that some partitions have not noted. Raises `NotFollowed` if the mirror refuses one.
+    """Applies the erasures that some partitions have not noted. Raises `NotFollowed` if erased records may stay.
 
     It looks at all partitions, also those of the group's other bridges, so that the mirror's views see one erasure.
     Applying an erasure again removes nothing more.
+
+    Args:
+        clients: of the source's cluster, and of the sink's.
+        new: the partitions that have not been copied before.
     """
-    if not (erasures := _unapplied(source, noted)):
+    unapplied = {applied_id: _unapplied(source, applied_id) for applied_id in noted.values()}
+    if not (erasures := max(unapplied.values(), key=len, default=[])):
         return
-    present = find_open_topic(client, sink.name)
+    present = find_open_topic(clients[1], sink.name)
     if present.topic_id != sink.topic_id:
         raise PositionsMoved
     with _as_obstacle(sink):
-        mirror = _Mirror(job, source_client, client, source, present)
+        mirror = _Mirror(job, clients, source, present, prefix_of)
         found = mirror.search(erasures)
     obstacles = []
     for erasure, reaches in zip(erasures, found, strict=True):
@@ -63,6 +75,38 @@ def erase_copies(
             obstacles.append(obstacle)
     if obstacles:
         raise obstacles[0]
+    missed = {
+        erasure.id
+        for number, applied_id in noted.items()
+        for erasure in unapplied[applied_id]
+        if number not in new and mirror.misses_expired(erasure, number)
+    }
+    _check_settled(present, erasures, missed)
+
+
+def _check_settled(sink: Topic, erasures: Sequence[Erasure], missed: Container[str]) -> None:
+    """Raises `NotFollowed` for the erasures that have missed expired copies, unless the user has settled them.
+
+    The user does so with an erasure in the mirror, whose name stands for one of them and all before it. Its keys cannot
+    show that, since their digests have another salt.
+    """
+    first_id = next(iter(Lineage(sink, 0).shared_ends))
+    made = {one.once for one in sink.erasures}
+    names = []
+    for erasure in erasures:
+        name = f"expired-{short_digest(f'{erasure.id}/{first_id}'.encode())}"
+        if once_digest(name) in made:
+            names.clear()
+        elif erasure.id in missed:
+            names.append(name)
+    if names:
+        way = command_line("topic erase", sink.name, once=names[-1])
+        raise NotFollowed(
+            f"{format_count(len(names), 'erasure')} cannot reach the mirror's expired records, which may be another "
+            "writer's, so its archives, tables and views keep them. Erase the same keys and times on the sink's "
+            f"cluster, ending with `{way}`. That also takes other sites' and corrected records; to erase nothing, "
+            "give it an unused key"
+        )
 
 
 @contextlib.contextmanager
@@ -92,22 +136,21 @@ def compact_copies(job: BridgeRun, client: BatchClient, sink: Topic, partition: 
         job.warn(f"earlier versions stay in {sink.name} until its next compaction, since {error}")
 
 
-def _unapplied(source: Topic, noted: Mapping[int, str]) -> list[Erasure]:
-    longest: Sequence[Erasure] = ()
-    for applied_id in set(noted.values()):
-        pending = pending_erasures(MIRROR, source.erasures, applied_id)
-        if pending is None:
-            pending = [one for one in source.erasures if concerns(MIRROR, one)]
-        longest = max(longest, pending, key=len)
-    return [one for one in longest if not one.is_compaction]
+def _unapplied(source: Topic, applied_id: str) -> list[Erasure]:
+    pending = pending_erasures(MIRROR, source.erasures, applied_id)
+    if pending is None:
+        pending = [one for one in source.erasures if concerns(MIRROR, one)]
+    return [one for one in pending if not one.is_compaction]
 
 
 class _Mirror:
     """A sink, up to the ends that it has now."""
 
     def __init__(
-        self, job: BridgeRun, source_client: BatchClient, client: BatchClient, source: Topic, sink: Topic
-    ) -> None:
+        self, job: BridgeRun, clients: tuple[BatchClient, BatchClient], source: Topic, sink: Topic,
+        prefix_of: Callable[[int], OwnPrefix],
+    ) -> None:  # fmt: skip
+        source_client, client = clients
         self._job = job
         self._client = client
         self._source = source
@@ -115,9 +158,19 @@ class _Mirror:
         self._ends: Ends = run_operation(client, lambda: list_ends(sink))
         self._numbers = range(min(len(source.partitions), len(sink.partitions)))
         self._history = cache(partial(PartitionHistory, source_client, source))
-        self._has_other_writers = False
-        self._oldest: dict[int, Label] = {}
-        """In the partitions that have lost old records: the label of the first record, if all before it were copies."""
+        self._newest_expired = {number: self._bound_expired(number, prefix_of) for number in self._numbers}
+
+    def _bound_expired(self, number: int, prefix_of: Callable[[int], OwnPrefix]) -> Label | None:
+        """Returns a label that no expired record of a partition comes after, if they were all the source's copies."""
+        start = self._ends[number].log_start_offset
+        if not start or (prefix := prefix_of(number)).end < start:
+            return None
+        for record in self._records(number, ALWAYS):
+            if record.offset >= prefix.end:
+                break
+            if label := source_label(record):
+                return label._replace(offset=label.offset - 1)
+        return prefix.last
 
     def search(self, erasures: Sequence[Erasure]) -> list[dict[int, Reach]]:
         """Returns what each erasure reaches in each partition."""
@@ -150,13 +203,8 @@ class _Mirror:
         def own_label(record: Record) -> Label | None:
             label = original_label(record)
             is_own = label is not None and label.partition == number and label.topic_id in lineage.shared_ends
-            self._has_other_writers |= not is_own
             return label if is_own else None
 
-        if self._ends[number].log_start_offset:
-            first = next(self._records(number, ALWAYS), None)
-            if first and (label := own_label(first)) and first.offset == label.offset:  # so it had no room for others
-                self._oldest[number] = label
         for record in self._records(number, period):
             label = own_label(record)
             for rule in rules.with_key(record.key):
@@ -210,15 +258,10 @@ class _Mirror:
                 f"the copies in {self._sink.name} have the time of their arrival, so an erased period cannot be found. "
                 f"Erase them there, and run `{way}`, {NEW_MIRROR}"
             )
-        firsts = {number: self._first_reached(erasure, number) for number in reaches}
-        reaches_expired = any(firsts[number] < self._ends[number].log_start_offset for number in reaches)
-        if any(self._may_keep_expired(erasure, number, first) for number, first in firsts.items()):
-            self._job.warn_seldom(
-                f"expired in {self._sink.name}",
-                f"{self._sink.name} has deleted old records, and cannot show which were copies of {self._source.name}. "
-                f"If it has archives, tables or final rows, repeat the erasure in {self._sink.name} for those",
-            )
-        is_known = any(one.id == erasure.id or (one.once and one.once == erasure.once) for one in self._sink.erasures)
+        starts = {number: self._ends[number].log_start_offset for number in reaches}
+        firsts = {number: 0 if self._reaches_expired(erasure, number) else start for number, start in starts.items()}
+        reaches_expired = firsts != starts
+        is_known = bool(self._known_as(erasure))
         if not count and (is_known or not reaches_expired):
             return
         bounds = {number: one.bounds(firsts[number], self._ends[number].offset) for number, one in reaches.items()}
@@ -238,18 +281,28 @@ class _Mirror:
         if count:
             self._job.say(f"erased {format_count(count, 'record')} in {self._sink.name}, as in {self._source.name}")
 
-    def _first_reached(self, erasure: Erasure, number: int) -> int:
-        """Returns 0 if the records that the log has lost were all older copies, which its archive has to lose too."""
-        label = self._oldest.get(number)
-        if label is None or self._has_other_writers or erasure.ranges:
-            return self._ends[number].log_start_offset
-        is_older = label.offset <= erased_ends(erasure, self._source, number).get(label.topic_id, -1)
-        return 0 if is_older else self._ends[number].log_start_offset
+    def _known_as(self, erasure: Erasure) -> list[Erasure]:
+        """Returns the mirror's erasures that have the id or the name of one."""
+        return [one for one in self._sink.erasures if one.id == erasure.id or (one.once and one.once == erasure.once)]
 
-    def _may_keep_expired(self, erasure: Erasure, number: int, first: int) -> bool:
-        """Returns whether an erasure from an offset on misses expired records of its period."""
-        newest = self._ends[number].removed_until
-        return first > 0 and (newest is None or newest >= (erasure.since or 0))
+    def _reaches_expired(self, erasure: Erasure, number: int) -> bool:
+        """Returns whether a partition's expired records were all copies from offsets that an erasure reaches."""
+        label, bounds = self._newest_expired[number], Rule(erasure, number).bounds
+        if label is None or self._hides_times(erasure) or (bounds and (bounds[0] or label.offset >= bounds[1])):
+            return False
+        ends = erased_ends(erasure, self._source, number)
+        return label.topic_id in ends and label.offset < ends[label.topic_id]
+
+    def misses_expired(self, erasure: Erasure, number: int) -> bool:
+        """Returns whether erased copies may have expired in a partition, and `erase` does not reach them."""
+        end = self._ends[number]
+        if not end.log_start_offset or not any(erased_ends(erasure, self._source, number).values()):
+            return False
+        if end.removed_until is not None and end.removed_until < max(erasure.since or 0, VOID + 1):
+            return False
+        if known := self._known_as(erasure):  # the first application has decided
+            return not any(one.id == erasure.id and Rule(one, number).bounds[:1] in ((), (0,)) for one in known)
+        return not self._reaches_expired(erasure, number)
 
     def _shares_salts(self) -> bool:
         return self._client.feature_level() >= MANY_ERASURES_LEVEL

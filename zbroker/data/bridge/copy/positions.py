@@ -54,6 +54,11 @@ class CopyPosition:
         self._warn_of_no_copy()
         return None
 
+    @property
+    def is_first_run(self) -> bool:
+        """After `find`: whether neither the group nor the sink shows that the partition has been copied before."""
+        return self._committed is None and self._newest_copy < 0
+
     def _may_have_erased_copies(self) -> bool:
         """Returns whether erased records follow the newest copy. After a restore, the sink may also lack copies."""
         erased = max(self._sink.last_erased.values(), default=-1)

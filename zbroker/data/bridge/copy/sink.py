@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Mapping, Sequence
-from functools import partial
+from functools import cache, partial
 from itertools import compress, groupby
 from math import inf
 from operator import attrgetter
@@ -32,11 +32,12 @@ from zbroker.client.topic_patterns import matches
 from zbroker.data.bridge.client_links import Upload, disconnects
 from zbroker.data.bridge.copy.circles import CircleGuard, check_name_circle
 from zbroker.data.bridge.copy.erasing import compact_copies, erase_copies
-from zbroker.data.bridge.copy.labels import SOURCE_HEADER, inherited_headers, label_prefix
+from zbroker.data.bridge.copy.labels import SOURCE_HEADER, Label, inherited_headers, label_prefix
 from zbroker.data.bridge.copy.misfits import CopyMisfits
+from zbroker.data.bridge.copy.own_prefix import OwnPrefix
 from zbroker.data.bridge.copy.positions import CopyPosition
 from zbroker.data.bridge.copy.stale_keys import delete_stale_keys
-from zbroker.data.bridge.endpoint import TICK_S, Away, BridgeError, BridgeRun, CopySink, PositionsMoved
+from zbroker.data.bridge.endpoint import TICK_S, Away, BridgeError, BridgeRun, CopySink, PositionsMoved, Stopped
 from zbroker.data.bridge.inbound.topic_writer import (
     describe_for_writing,
     open_producer,
@@ -50,6 +51,7 @@ from zbroker.errors import (
     Forbidden,
     InvalidTimestamp,
     MessageTooLarge,
+    NotReady,
     OutOfOrderSequence,
     TopicExists,
     UnknownGroup,
@@ -75,6 +77,7 @@ class _Route(NamedTuple):
     sink: messages.Topic
     lineage: Lineage
     guard: CircleGuard
+    is_first_run: bool
 
 
 class TopicSink(CopySink):
@@ -95,6 +98,7 @@ class TopicSink(CopySink):
         self._prepared: set[str] = set()
         """The ids of the source topics whose sink has existed. A new sink would be in the way of its restore."""
         self._routes: dict[tuple[str, int], _Route] = {}
+        self._prefixes: dict[tuple[str, int], OwnPrefix] = {}
         self._ends: dict[tuple[str, int], int] = {}
         """By source partition: an offset that its sink has reached."""
         self._copied: dict[tuple[str, int], int] = {}
@@ -207,14 +211,19 @@ class TopicSink(CopySink):
                 sink = PartitionHistory(self._admin, sink_topic, tp.partition)
                 sink_end = self._gaps.get(tp, sink.end)
                 source_key = (source_topic.topic_id, tp.partition)
-                group_offset = committed.get(source_key)
+                stored = committed.get(source_key)
+                group_offset = None if stored is None else stored.offset
                 if source_key in self._copied:
                     # The group's offset trails the consumer, which would otherwise skip these records silently.
                     group_offset = max(group_offset or 0, self._copied[source_key])
-                if (offset := CopyPosition(self._job, source, sink, group_offset, sink_end).find()) is not None:
+                position = CopyPosition(self._job, source, sink, group_offset, sink_end)
+                if (offset := position.find()) is not None:
                     starts[tp] = offset
                     delete_stale_keys(self._job, (self._source, self._admin), source, sink, offset)
-                self._routes[tp] = _Route(source_topic.topic_id, sink_topic, source.lineage, guard)
+                self._prefixes[tp] = self._find_prefix(source_topic, sink, stored)
+                self._routes[tp] = _Route(
+                    source_topic.topic_id, sink_topic, source.lineage, guard, position.is_first_run
+                )
                 self._ends[tp] = sink.end
                 self._unwritten.add(tp)
             assert self._misfits is not None
@@ -223,13 +232,13 @@ class TopicSink(CopySink):
         self._postpone_check()
         return starts
 
-    def _committed(self) -> dict[tuple[str, int], int]:
+    def _committed(self) -> dict[tuple[str, int], messages.GroupOffset]:
         """Returns the group's offsets by topic id and partition."""
         try:
             offsets = self._source.committed(self._job.settings.group or "")
         except UnknownGroup:
             return {}
-        return {(one.topic_id, one.partition): one.offset for one in offsets if one.offset >= 0}
+        return {(one.topic_id, one.partition): one for one in offsets if one.offset >= 0}
 
     def _check_committed(self, name: str, partitions: Sequence[TopicPartition]) -> None:
         """Raises `Away` while the sink has uncommitted records, which the bridge before may have sent.
@@ -261,6 +270,9 @@ class TopicSink(CopySink):
         if not all(self._has_reached(name, topic_id, ends) for (name, topic_id), ends in sinks.items()):
             self._start_again()
         self._check_connections()
+        for tp, route in self._routes.items():
+            if not (prefix := self._prefixes[tp]).is_final and prefix.end < self._ends[tp]:
+                self._extend(prefix, PartitionHistory(self._admin, route.sink, tp[1]))
         self._postpone_check()
 
     def _check_connections(self) -> None:
@@ -315,7 +327,40 @@ class TopicSink(CopySink):
         return self._sink_of(topic).topic_id
 
     def follow(self, topic: messages.Topic, noted: Mapping[int, str]) -> None:
-        erase_copies(self._job, self._source, self._admin, topic, self._sink_of(topic.name), noted)
+        sink, committed = self._sink_of(topic.name), cache(self._committed)
+
+        def prefix_of(number: int) -> OwnPrefix:
+            if number in noted:
+                return self._prefixes[topic.name, number]
+            stored = committed().get((topic.topic_id, number))
+            return self._find_prefix(topic, PartitionHistory(self._admin, sink, number), stored)
+
+        new = {number for number in noted if self._routes[topic.name, number].is_first_run}
+        erase_copies(self._job, (self._source, self._admin), topic, sink, noted, new, prefix_of)
+
+    def proof(self, tp: TopicPartition) -> str | None:
+        return self._prefixes[tp].proof if tp in self._prefixes else None
+
+    def _find_prefix(
+        self, source: messages.Topic, sink: PartitionHistory, stored: messages.GroupOffset | None
+    ) -> OwnPrefix:
+        """Returns what the group, this run and the sink's labels prove."""
+        proofs = [self.proof(TopicPartition(source.name, sink.partition)) or ""]
+        if stored is not None and stored.followed is not None:
+            proofs.append(stored.followed.proof)
+        prefix = OwnPrefix(source, sink.topic, sink.partition, proofs)
+        prefix.verify(sink)
+        self._extend(prefix, sink)
+        return prefix
+
+    def _extend(self, prefix: OwnPrefix, sink: PartitionHistory) -> None:
+        def on_progress() -> None:
+            if self._job.stopping.is_set():
+                raise Stopped
+            self._job.note_call_progress()
+
+        with contextlib.suppress(NotReady, Stopped):  # what it has read so far counts
+            prefix.read_on(sink, sink.end, on_progress)
 
     def follow_compaction(self, topic: messages.Topic, partition: int, compaction: messages.Erasure) -> None:
         compact_copies(self._job, self._admin, self._sink_of(topic.name), partition, compaction)
@@ -367,7 +412,7 @@ class TopicSink(CopySink):
             if not copies:
                 continue
             self._job.messages += len(copies)
-            copied = compress(records[start:end], self._deliveries[start:end])
+            copied = list(compress(records[start:end], self._deliveries[start:end]))
             self._job.tally.on_processed(record.key for record in copied)
             self._job.note_progress(monotonic())
             self._begun.add(tp[0])
@@ -384,6 +429,9 @@ class TopicSink(CopySink):
                 self._gaps[tp] = offset
                 has_gap = True
             self._ends[tp] = copies[-1].result().offset + 1
+            id_at = self._routes[tp].lineage.first_written_in
+            first, last = (Label(id_at(one.offset), one.partition, one.offset) for one in (copied[0], copied[-1]))
+            self._prefixes[tp].note_written(range(offset, self._ends[tp]), len(copies), first, last)
         if has_gap:
             self._start_again()
 
@@ -408,7 +456,7 @@ class TopicSink(CopySink):
                     return
                 if record.offset >= label_end or record.partition != partition or record.topic != topic:
                     topic, partition = _place_of(record)
-                    _, sink, lineage, guard = self._routes[topic, partition]
+                    _, sink, lineage, guard, _ = self._routes[topic, partition]
                     name = sink.name
                     topic_id = lineage.first_written_in(record.offset)
                     label_end = lineage.shared_ends[topic_id]

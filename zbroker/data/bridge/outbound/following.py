@@ -88,7 +88,11 @@ class Following:
     @property
     def states(self) -> dict[TopicPartition, messages.Followed]:
         """What the group's offsets are to say."""
-        return {tp: one.state for tp, one in self._partitions.items() if self._is_stored}
+        return {
+            tp: one.state if (proof := self._sink.proof(tp)) is None else replace(one.state, proof=proof)
+            for tp, one in self._partitions.items()
+            if self._is_stored
+        }
 
     @property
     def obstacle(self) -> str:
