@@ -18,30 +18,39 @@ from zbroker.protocol.messages import Erasure
 class Reach:
     """The offsets in one partition of a mirror at which an erasure's keys and times select only erased copies.
 
+    Args:
+        first: below this offset, only the erased copies that `add` gets are reached. Other records may have gone there.
+
     Attributes:
         count: how many erased copies the partition has.
         keys: their keys, each with whether its newest record is such a copy.
         is_shared: whether another writer's record has these keys and times.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, first: int) -> None:
+        self._first = first
         self.count = 0
         self.is_shared = False
         self.keys: dict[bytes, bool] = {}
-        self._bounds = [0]
+        self._bounds = [first]
         """Where the reached offsets begin, end, begin again, and so on."""
 
     def add(self, offset: int, key: bytes | None, *, is_erased: bool) -> None:
         """Takes the next record that has one of the erasure's keys and times."""
-        if is_erased != bool(len(self._bounds) % 2):
+        if offset < self._first:
+            if is_erased and self._bounds[-2:-1] == [offset]:
+                self._bounds[-2] += 1
+            elif is_erased:
+                self._bounds[-1:-1] = offset, offset + 1
+        elif is_erased != bool(len(self._bounds) % 2):
             self._bounds.append(offset)
         self.count += is_erased
         if key is not None and (is_erased or key in self.keys):
             self.keys[key] = is_erased
 
-    def bounds(self, first: int, end: int) -> list[int]:
-        """Returns where the reached offsets begin and end, given the first that may be reached, and the log's end."""
-        return [first, *self._bounds[1:], *([end] if len(self._bounds) % 2 else [])]
+    def bounds(self, end: int) -> list[int]:
+        """Returns where the reached offsets begin and end, given the log's end."""
+        return [*self._bounds, *([end] if len(self._bounds) % 2 else [])]
 
 
 def erasure_of_copies(

@@ -1,7 +1,7 @@
 """Applies a source's erasures to its mirror: reads the mirror, and has its cluster erase the copies.
 
-Records that have expired in the mirror have no label to read, and its own copies may still have them. An erasure
-reaches them if the `OwnPrefix` shows that all were copies from before the erasure. Otherwise it reaches none of them,
+Records that have expired in the mirror, or were purged, have no label to read, and its own copies may still have them.
+An erasure reaches them if the `OwnPrefix` shows that all were copies from before it. Otherwise it reaches none of them,
 and counts as not followed until the user has made an erasure with a certain name in the mirror.
 """
 
@@ -158,19 +158,9 @@ class _Mirror:
         self._ends: Ends = run_operation(client, lambda: list_ends(sink))
         self._numbers = range(min(len(source.partitions), len(sink.partitions)))
         self._history = cache(partial(PartitionHistory, source_client, source))
-        self._newest_expired = {number: self._bound_expired(number, prefix_of) for number in self._numbers}
-
-    def _bound_expired(self, number: int, prefix_of: Callable[[int], OwnPrefix]) -> Label | None:
-        """Returns a label that no expired record of a partition comes after, if they were all the source's copies."""
-        start = self._ends[number].log_start_offset
-        if not start or (prefix := prefix_of(number)).end < start:
-            return None
-        for record in self._records(number, ALWAYS):
-            if record.offset >= prefix.end:
-                break
-            if label := source_label(record):
-                return label._replace(offset=label.offset - 1)
-        return prefix.last
+        self._prefix_of = cache(prefix_of)
+        self._newest_below = cache(self._find_newest_below)
+        self._purges = [one for one in sink.erasures if one.is_purge]
 
     def search(self, erasures: Sequence[Erasure]) -> list[dict[int, Reach]]:
         """Returns what each erasure reaches in each partition."""
@@ -196,7 +186,11 @@ class _Mirror:
         lineage = Lineage(self._source, number)
         rules = rules_for(erasures, number)
         searches = {
-            rule: (self._period_of(rule.erasure), erased_ends(rule.erasure, self._source, number), Reach())
+            rule: (
+                self._period_of(rule.erasure),
+                erased_ends(rule.erasure, self._source, number),
+                Reach(self._first_reached(rule.erasure, number)),
+            )
             for rule in rules
         }
 
@@ -228,8 +222,8 @@ class _Mirror:
         is_in_log = history.lineage.first_written_in(label.offset) == label.topic_id
         return not (is_in_log and isinstance(history.record_at(label.offset), Record))
 
-    def _records(self, number: int, period: Period) -> Iterator[Record]:
-        offset, end = self._ends[number].log_start_offset, self._ends[number].offset
+    def _records(self, number: int, period: Period, first: int = 0) -> Iterator[Record]:
+        offset, end = max(first, self._ends[number].log_start_offset), self._ends[number].offset
         while offset < end:
             if self._job.stopping.is_set():
                 raise Stopped
@@ -258,13 +252,11 @@ class _Mirror:
                 f"the copies in {self._sink.name} have the time of their arrival, so an erased period cannot be found. "
                 f"Erase them there, and run `{way}`, {NEW_MIRROR}"
             )
-        starts = {number: self._ends[number].log_start_offset for number in reaches}
-        firsts = {number: 0 if self._reaches_expired(erasure, number) else start for number, start in starts.items()}
-        reaches_expired = firsts != starts
+        reaches_expired = any(self._reaches_expired(erasure, number) for number in reaches)
         is_known = bool(self._known_as(erasure))
         if not count and (is_known or not reaches_expired):
             return
-        bounds = {number: one.bounds(firsts[number], self._ends[number].offset) for number, one in reaches.items()}
+        bounds = {number: one.bounds(self._ends[number].offset) for number, one in reaches.items()}
         has_other_partitions = any(end.offset for end in self._ends[len(self._numbers) :])
         is_shared = has_other_partitions or any(reach.is_shared for reach in reaches.values())
         own = erasure_of_copies(erasure, bounds, [end.leader_epoch for end in self._ends], is_shared=is_shared)
@@ -285,9 +277,32 @@ class _Mirror:
         """Returns the mirror's erasures that have the id or the name of one."""
         return [one for one in self._sink.erasures if one.id == erasure.id or (one.once and one.once == erasure.once)]
 
+    def _purged_below(self, erasure: Erasure, number: int) -> int:
+        """Returns the offset below which purges may have taken records of an erasure's period from a partition."""
+        since = self._period_of(erasure).since
+        purges = ((one.made_in or one).end_offsets for one in self._purges if (one.until or 0) > since)
+        return min(max((ends[number] for ends in purges if number < len(ends)), default=0), self._ends[number].offset)
+
+    def _expired_below(self, erasure: Erasure, number: int) -> int:
+        return max(self._ends[number].log_start_offset, self._purged_below(erasure, number))
+
+    def _first_reached(self, erasure: Erasure, number: int) -> int:
+        return 0 if self._reaches_expired(erasure, number) else self._expired_below(erasure, number)
+
+    def _find_newest_below(self, number: int, offset: int) -> Label | None:
+        """Returns a label that no record below an offset comes after, if there are any, and all were own copies."""
+        if not offset or (prefix := self._prefix_of(number)).end < offset:
+            return None
+        for record in self._records(number, ALWAYS, offset):
+            if record.offset >= prefix.end:
+                break
+            if label := source_label(record):
+                return label._replace(offset=label.offset - 1)
+        return prefix.last
+
     def _reaches_expired(self, erasure: Erasure, number: int) -> bool:
-        """Returns whether a partition's expired records were all copies from offsets that an erasure reaches."""
-        label, bounds = self._newest_expired[number], Rule(erasure, number).bounds
+        """Returns whether a partition has expired records, and all were copies from offsets that an erasure reaches."""
+        label, bounds = self._newest_below(number, self._expired_below(erasure, number)), Rule(erasure, number).bounds
         if label is None or self._hides_times(erasure) or (bounds and (bounds[0] or label.offset >= bounds[1])):
             return False
         ends = erased_ends(erasure, self._source, number)
@@ -295,13 +310,14 @@ class _Mirror:
 
     def misses_expired(self, erasure: Erasure, number: int) -> bool:
         """Returns whether erased copies may have expired in a partition, and `erase` does not reach them."""
-        end = self._ends[number]
-        if not end.log_start_offset or not any(erased_ends(erasure, self._source, number).values()):
+        end, purged_below = self._ends[number], self._purged_below(erasure, number)
+        is_recent = end.removed_until is None or end.removed_until >= max(erasure.since or 0, VOID + 1)
+        has_lost = purged_below or (end.log_start_offset and is_recent)
+        if not (has_lost and any(erased_ends(erasure, self._source, number).values())):
             return False
-        if end.removed_until is not None and end.removed_until < max(erasure.since or 0, VOID + 1):
-            return False
-        if known := self._known_as(erasure):  # the first application has decided
-            return not any(one.id == erasure.id and Rule(one, number).bounds[:1] in ((), (0,)) for one in known)
+        if known := self._known_as(erasure):  # its first application has decided, and shows it by its first run
+            runs = (Rule(one, number).bounds for one in known if one.id == erasure.id)
+            return not any(not run or (run[0] == 0 and run[1] >= purged_below) for run in runs)
         return not self._reaches_expired(erasure, number)
 
     def _shares_salts(self) -> bool:

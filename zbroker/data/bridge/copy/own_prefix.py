@@ -14,7 +14,6 @@ from zbroker.client.lineage import NO_END, Lineage
 from zbroker.client.positions import History, Verdict, judge
 from zbroker.client.records import Record
 from zbroker.data.bridge.copy.labels import Label, original_label, source_label
-from zbroker.protocol.copies import MIRROR, concerns
 from zbroker.protocol.messages import Topic
 
 _PROOF = re.compile(r"(\w+)/([0-9]+) (\w+)/([0-9]+)")
@@ -78,7 +77,7 @@ class OwnPrefix:
     def read_on(self, sink: History, end: int, on_progress: Callable[[], None]) -> None:
         """Takes the mirror's further records up to an offset, for as long as they are the source's next copies."""
         # Otherwise no copy of the mirror keeps anything at an offset without a record.
-        hides_records = sink.compacts or not all(concerns(MIRROR, one) for one in self._sink.erasures)
+        hides_records = sink.compacts or any(one.is_purge for one in self._sink.erasures)
         for offset in range(self.end, end):
             if not offset % 1000:
                 on_progress()
