@@ -221,6 +221,18 @@ def test_what_a_purge_has_taken_from_the_mirror_counts_as_expired(pair, admin, h
     assert pair.copy() == has_other_site
 
 
+def test_a_bridge_takes_the_proof_of_another_members_partition_from_the_group(pair, admin):
+    for name in pair.mirror, pair.topic:
+        admin.alter_topic(name, partitions=2)
+    send_readings(pair.servers, pair.topic, ("a", 0, 1), ("b", 0, 2), partition=1)
+    pair.copy()
+    pair.rows()
+    admin.delete_records(pair.mirror, 1, 2)
+    follow = TopicSink.follow
+    with patch.object(TopicSink, "follow", lambda sink, topic, noted: follow(sink, topic, {0: noted[0]})):
+        assert pair.erase() == (0, [2])
+
+
 def test_a_new_bridge_has_missed_no_earlier_erasure(pair):
     pair.send_from_elsewhere(("a", 0, 100))
     pair.expire()
