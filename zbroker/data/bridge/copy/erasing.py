@@ -92,7 +92,7 @@ def _check_settled(sink: Topic, erasures: Sequence[Erasure], missed: Container[s
     """
     first_id = next(iter(Lineage(sink, 0).shared_ends))
     made = {one.once for one in sink.erasures}
-    names = []
+    names: list[str] = []
     for erasure in erasures:
         name = f"expired-{short_digest(f'{erasure.id}/{first_id}'.encode())}"
         if once_digest(name) in made:
