@@ -15,12 +15,15 @@ from typing import NamedTuple, TypeVar
 from zbroker.backup.manifest import SavedPartition
 from zbroker.backup.parallel import run_parallel
 from zbroker.backup.partition_copier import PartitionCopier, PartitionEnd, now_ms
+from zbroker.client.admin.admin import run_operation
 from zbroker.client.admin.batch_client import BatchClient
+from zbroker.client.admin.group_operations import list_groups
 from zbroker.client.admin.operations import Kind, expect_reply
 from zbroker.client.admin.requests import AdminRequest, target_of
 from zbroker.client.records import TopicPartition
 from zbroker.errors import TopicChanged, UnknownTopic, ZBrokerError
 from zbroker.protocol import messages
+from zbroker.shared.lag import LOAD_PREFIX
 from zbroker.shared.topics import TopicIdPartition
 
 RENEW_S = 0.2
@@ -53,9 +56,40 @@ class Cut(NamedTuple):
     omitted: dict[TopicIdPartition, list[tuple[int, int]]]
 
 
+class GroupOffsets:
+    """The offsets of all groups. Of the many loads of `produce --once`, only those that have changed are read again."""
+
+    def __init__(self, client: BatchClient) -> None:
+        self.by_group: dict[str, list[messages.GroupOffset]] = {}
+        self._client = client
+        self._versions: dict[int, str] = {}
+        self._readers: list[str] = []
+
+    def prepare(self) -> None:
+        """Reads the offsets while commits go on, so that little is left for the pause."""
+        if self.update(lambda: None) > REQUESTS_TOGETHER and any(self._versions.values()):
+            self.update(lambda: None)  # further loads have changed meanwhile
+
+    def update(self, renew: Callable[[], None]) -> int:
+        """Brings the offsets up to date, and returns how many groups it has read. Calls `renew` after each step.
+
+        A load that was deleted stays, as if it had been deleted after the backup.
+        """
+        lists = run_operation(self._client, partial(list_groups, self._versions))
+        requests = {one.group: messages.FetchOffsets(group=one.group) for each in lists.values() for one in each.groups}
+        replies = _ask(self._client, requests, messages.FetchOffsetsReply, renew)
+        for name in self._readers:
+            del self.by_group[name]
+        self.by_group |= {name: reply.offsets for name, reply in replies.items()}
+        self._readers = [name for name in replies if not name.startswith(LOAD_PREFIX)]
+        self._versions = {number: reply.version for number, reply in lists.items()}
+        return len(replies)
+
+
 def take_cut(
     client: BatchClient,
     coordinators: messages.Topic,
+    offsets: GroupOffsets,
     is_chosen: Callable[[messages.Topic], bool],
     copy_apps: Callable[[Callable[[], None]], None],
 ) -> Cut:
@@ -63,6 +97,7 @@ def take_cut(
 
     Args:
         coordinators: the topic `__transactions`.
+        offsets: should be prepared.
         copy_apps: copies the stream apps' newest commits, and calls its argument after each step.
 
     Raises:
@@ -73,14 +108,13 @@ def take_cut(
     before = pause.begin()
     # Readers come before what they read. A group has then read no result that a restore makes an app compute again,
     # and neither has read beyond an end.
-    groups = {group.name: messages.FetchOffsets(group=group.name) for group in client.groups()}
-    offsets = {name: reply.offsets for name, reply in pause.ask(groups, messages.FetchOffsetsReply).items()}
+    offsets.update(pause.renew)
     copy_apps(pause.renew)
     topics = list(filter(is_chosen, client.metadata().topics))
     ends = _read_ends(pause, topics)
     if pause.end() != before:
         raise CutSpoiled("a coordinator changed, or a node took more than a second to answer")
-    return Cut(now_ms(), topics, offsets, ends, {})
+    return Cut(now_ms(), topics, offsets.by_group, ends, {})
 
 
 def copy_to(
@@ -161,20 +195,27 @@ class _Pause:
 
     def ask(self, requests: Mapping[Key, messages.Request], kind: type[Kind]) -> dict[Key, Kind]:
         """Returns the replies to any number of requests, and keeps up the pause meanwhile."""
-        routed = [AdminRequest(request, target_of(request)) for request in requests.values()]
-        replies: list[Kind] = []
-        for start in range(0, len(routed), REQUESTS_TOGETHER):
-            self.renew()
-            for outcome in self._client.ask_all(routed[start : start + REQUESTS_TOGETHER]):
-                if isinstance(outcome, UnknownTopic | TopicChanged):
-                    raise CutSpoiled("a topic was deleted meanwhile")
-                replies.append(expect_reply(outcome, kind))
-        return dict(zip(requests, replies, strict=True))
+        return _ask(self._client, requests, kind, self.renew)
 
     def _send(self, *, resume: bool = False) -> list[messages.PauseCommitsReply]:
         self._renewed_at = time.monotonic()
         requests = [AdminRequest(messages.PauseCommits(leader.partition, resume), leader) for leader in self._leaders]
         return [expect_reply(outcome, messages.PauseCommitsReply) for outcome in self._client.ask_all(requests)]
+
+
+def _ask(
+    client: BatchClient, requests: Mapping[Key, messages.Request], kind: type[Kind], renew: Callable[[], None]
+) -> dict[Key, Kind]:
+    """Returns the replies to any number of requests, and calls `renew` before each part of them."""
+    routed = [AdminRequest(request, target_of(request)) for request in requests.values()]
+    replies: list[Kind] = []
+    for start in range(0, len(routed), REQUESTS_TOGETHER):
+        renew()
+        for outcome in client.ask_all(routed[start : start + REQUESTS_TOGETHER]):
+            if isinstance(outcome, UnknownTopic | TopicChanged):
+                raise CutSpoiled("a topic was deleted meanwhile")
+            replies.append(expect_reply(outcome, kind))
+    return dict(zip(requests, replies, strict=True))
 
 
 def _counters(replies: list[messages.PauseCommitsReply]) -> list[tuple[int, int]]:

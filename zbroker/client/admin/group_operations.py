@@ -61,17 +61,25 @@ TopicsOrPartitions = Iterable[TopicPartition | str] | None
 
 
 async def groups() -> list[GroupSummary]:
-    """See `Admin.groups`. Each partition of the internal topic has a coordinator, which lists its groups."""
+    """See `Admin.groups`."""
+    found = [group for reply in (await list_groups({})).values() for group in reply.groups]
+    return [GroupSummary(one.group, one.state, one.members) for one in sorted(found, key=lambda one: one.group)]
+
+
+async def list_groups(since: Mapping[int, str], containing: str = "") -> dict[int, messages.ListGroupsReply]:
+    """Returns the coordinators' lists, by partition of the internal topic. `ListGroups` explains the arguments."""
     try:
         _, topic = await find_topic(GROUPS_TOPIC)
     except (UnknownTopic, Forbidden):
-        return []  # there has been no group yet, or the user has a right on none
+        return {}  # there has been no group yet, or the user has a right on none
+    numbers = [part.partition for part in topic.partitions]
     outcomes = await send_all(
-        AdminRequest(messages.ListGroups(partition=part.partition), TopicPartition(GROUPS_TOPIC, part.partition))
-        for part in topic.partitions
+        AdminRequest(
+            messages.ListGroups(number, since.get(number, ""), containing), TopicPartition(GROUPS_TOPIC, number)
+        )
+        for number in numbers
     )
-    found = [group for outcome in outcomes for group in expect_reply(outcome, messages.ListGroupsReply).groups]
-    return [GroupSummary(one.group, one.state, one.members) for one in sorted(found, key=lambda one: one.group)]
+    return {number: expect_reply(one, messages.ListGroupsReply) for number, one in zip(numbers, outcomes, strict=True)}
 
 
 async def describe_group(name: str) -> GroupDescription:

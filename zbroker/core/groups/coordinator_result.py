@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
+from zbroker.core.groups.changes import GroupChanges
 from zbroker.core.groups.records import ExpiredRecord, MemberKey, MemberRecord, MemberValue, OffsetRecord, Record
 from zbroker.core.groups.state import Group, GroupsState
 from zbroker.errors import ZBrokerError
@@ -23,12 +24,14 @@ class CoordinatorResult:
 
     Attributes:
         state: the state to which the records are applied.
+        changes: which groups the records have changed.
         refusal: the error that explains why no record can be appended for now, or None.
         events: the name and the fields of each event for the node's log. The coordinator's owner clears the list.
     """
 
-    def __init__(self, state: GroupsState) -> None:
+    def __init__(self, state: GroupsState, term: str) -> None:
         self.state = state
+        self.changes = GroupChanges(state, term)
         self.refusal: ZBrokerError | None = None
         self.events: list[tuple[str, dict[str, Any]]] = []
         self._records: list[Record] = []
@@ -49,6 +52,7 @@ class CoordinatorResult:
         """Queues a record to be appended, and applies it to the state at once."""
         self._records.append(record)
         self.state.apply(record)
+        self.changes.note(record.key.group)
 
     def write_commit(self, records: Iterable[Record]) -> None:
         """Writes the records of an offset commit. An offset that is set or deleted no longer counts as expired."""
