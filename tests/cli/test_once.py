@@ -197,6 +197,7 @@ def test_another_path_of_a_loaded_file_is_refused_after_a_restore(admin, topic, 
     topic.load("1\n", name="./a.csv")
     if not has_group:
         monkeypatch.setattr(backup_job, "_add_offsets", lambda *_: None)
+        monkeypatch.setattr(backup_job, "note_counted", lambda *_: None)
     backup(admin.address, tmp_path, [topic.name])
     admin.delete_topic(topic.name)
     restore(admin.address, tmp_path, [topic.name])

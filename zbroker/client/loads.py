@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import msgspec
 
+from zbroker.client.lineage import NO_END, ancestors_of
 from zbroker.errors import InvalidRequest
+from zbroker.protocol.messages import Ancestor, Topic
 from zbroker.shared.lag import LOAD_PREFIX
 
 LABEL = "zbroker-once"
@@ -33,6 +35,30 @@ def read_label(text: bytes | None) -> tuple[bytes, int] | None:
     """
     name, _, row = (text or b"").rpartition(b":")
     return (name, int(row)) if row.isdigit() and len(row) < 20 else None
+
+
+def uncounted_offsets(topic: Topic, partition: int) -> list[range]:
+    """Returns where restores may have brought rows that no checkpoint counts: separate ranges, the newest first.
+
+    >>> restores = Ancestor("a", end_offsets=(5,)), Ancestor("b", uncounted=((3, 7),))
+    >>> restores += Ancestor("c", uncounted=((8, 8),)), Ancestor("d", uncounted=((9, 12),))
+    >>> uncounted_offsets(Topic(name="t", ancestors=restores), 0)
+    [range(9, 12), range(0, 7)]
+    """
+    merged: list[range] = []
+    for first, end in sorted(_uncounted_after(ancestor, partition) for ancestor in ancestors_of(topic)):
+        if merged and first <= merged[-1].stop:
+            merged[-1] = range(merged[-1].start, max(end, merged[-1].stop))
+        elif first < end:
+            merged.append(range(first, end))
+    return merged[::-1]
+
+
+def _uncounted_after(ancestor: Ancestor, partition: int) -> tuple[int, int]:
+    ranges = ancestor.uncounted or [(0, end) for end in ancestor.end_offsets]
+    if not ranges:
+        return 0, NO_END
+    return ranges[partition] if partition < len(ranges) else (0, 0)
 
 
 def loaded_rows(metadata: str) -> int:

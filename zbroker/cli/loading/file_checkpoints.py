@@ -2,13 +2,14 @@
 
 A checkpoint is the metadata of a group's offset, and is committed in one transaction with its rows. So it ends with its
 topic, and is in every backup. But a backup without a cut saves groups before records, and each partition at another
-moment. Hence each record also has a label, which tells what a restored topic has beyond the restored checkpoint.
+moment. Hence each record also has a label, which tells what a restored topic has beyond the restored checkpoint. The
+topic's ancestors say where such rows may be, so a load reads no other records.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
@@ -20,12 +21,13 @@ from zbroker.base.text import quote_word
 from zbroker.cli.loading.key_spelling import Spelling
 from zbroker.client.admin.admin import run_operation
 from zbroker.client.admin.batch_client import BatchClient
+from zbroker.client.admin.group_operations import list_groups
 from zbroker.client.admin.operations import ask
 from zbroker.client.admin.partition_history import PartitionHistory, find_topic
 from zbroker.client.admin.requests import GroupCoordinator
 from zbroker.client.consumer.offset_committer import Transaction
-from zbroker.client.lineage import ancestors_of
-from zbroker.client.loads import LABEL, group_of, read_label
+from zbroker.client.lineage import NO_END, ancestors_of
+from zbroker.client.loads import LABEL, group_of, read_label, uncounted_offsets
 from zbroker.client.producer.partitioner import partition_of
 from zbroker.client.records import Record
 from zbroker.errors import InvalidRequest, error_from_code
@@ -118,9 +120,12 @@ def may_be_same_file(name: str, other: str) -> bool:
     >>> may_be_same_file("./a.csv", "/data/a.csv"), may_be_same_file("room1/a.csv", "room2/a.csv")
     (True, False)
     """
-    parts = [[part for part in re.split(r"[/\\]", one) if part not in ("", ".", "..")] for one in (name, other)]
-    shorter, longer = sorted(parts, key=len)
+    shorter, longer = sorted(map(_path_parts, (name, other)), key=len)
     return name != other and longer[-len(shorter) :] == shorter
+
+
+def _path_parts(name: str) -> list[str]:
+    return [part for part in re.split(r"[/\\]", name) if part not in ("", ".", "..")]
 
 
 def key_and_time_crc(key: bytes | None, timestamp: int | None) -> int:
@@ -133,13 +138,11 @@ def label(name: str, row: int) -> tuple[str, bytes]:
     return LABEL, f"{name}:{row}".encode()
 
 
-def find_last_run(name: str, newest_first: Iterable[Record], lowest_offset: int, others: set[bytes]) -> LastRun | None:
+def find_last_run(name: str, newest_first: Iterable[Record], others: set[bytes]) -> LastRun | None:
     """Returns an input's last rows among a partition's records. Adds the names of inputs that it passes to `others`."""
     run = None
     wanted = name.encode()
     for record in newest_first:
-        if record.offset < lowest_offset:
-            break
         found = read_label(dict(record.headers).get(LABEL)) if record.headers else None
         if found is None:
             continue
@@ -185,8 +188,12 @@ class Checkpoints:
         if ancestors and not has_expired:
             count = len(ancestors[-1].end_offsets) or count  # partitions may have been added since
         if checkpoint.topic_id and sum(offsets.values()) >= checkpoint.offsets_sum:
-            return Start(checkpoint, checkpoint.rows, self._last_runs(offsets, checkpoint), count)
-        runs = self._last_runs({}, checkpoint)
+            return Start(checkpoint, checkpoint.rows, self._last_runs(self._uncounted(offsets), checkpoint), count)
+        if has_expired or offsets:  # the name had a checkpoint that is of no use now, so its rows may be anywhere
+            places = {part.partition: [range(NO_END)] for part in self.topic.partitions}
+        else:
+            places = self._uncounted({})
+        runs = self._last_runs(places, checkpoint)
         if not (runs or has_expired or offsets):
             self._refuse_other_spelling()
         return Start(checkpoint, 0, runs, count, has_expired)
@@ -222,7 +229,9 @@ class Checkpoints:
     def _refuse_other_spelling(self) -> None:
         """Raises if a new name looks like another path of a loaded file, whose rows it would store again."""
         prefix = group_of(self.topic.name, "")
-        names = [group.name.removeprefix(prefix) for group in self._client.groups() if group.name.startswith(prefix)]
+        lists = run_operation(self._client, partial(list_groups, {}, "".join(_path_parts(self.name)[-1:])))
+        groups = (one.group for each in lists.values() for one in each.groups)
+        names = [group.removeprefix(prefix) for group in groups if group.startswith(prefix)]
         labelled = {name.decode(errors="replace") for name in self._labelled}
         for other in sorted({*names, *labelled}):
             if may_be_same_file(self.name, other) and (other in labelled or self._client.committed(prefix + other)):
@@ -239,13 +248,24 @@ class Checkpoints:
         fetch = partial(ask, request, messages.FetchOffsetsReply, GroupCoordinator(self.group))
         return run_operation(self._client, fetch)
 
-    def _last_runs(self, lowest_offsets: dict[int, int], checkpoint: Checkpoint) -> dict[int, LastRun]:
-        """Returns the rows beyond some offsets, by their labels. Raises if an erasure has removed such labels."""
+    def _uncounted(self, lowest_offsets: dict[int, int]) -> dict[int, list[range]]:
+        """Returns where each partition may have restored rows beyond a checkpoint's offsets, the newest first."""
+        places = {}
+        for number in range(len(self.topic.partitions)):
+            lowest = lowest_offsets.get(number, 0)
+            ranges = uncounted_offsets(self.topic, number)
+            places[number] = [range(max(lowest, one.start), one.stop) for one in ranges if one.stop > lowest]
+        return places
+
+    def _last_runs(self, places: dict[int, list[range]], checkpoint: Checkpoint) -> dict[int, LastRun]:
+        """Returns the last rows at some offsets, by their labels. Raises if an erasure has removed such labels."""
         runs = {}
         writers, erased = {checkpoint.writer}, set()
         for partition, end in self._client.offsets(self.topic.name, isolation="committed").items():
-            history, lowest = PartitionHistory(self._client, self.topic, partition), lowest_offsets.get(partition, 0)
-            if run := find_last_run(self.name, history.records_before(end), lowest, self._labelled):
+            if not (ranges := places.get(partition)):
+                continue
+            history, lowest = PartitionHistory(self._client, self.topic, partition), ranges[-1].start
+            if run := find_last_run(self.name, _records_in(history, ranges, end), self._labelled):
                 runs[partition] = run
                 writers.add(history.writer_at(run.offset))
             erased |= {writer for writer, offset in history.last_erased.items() if offset >= lowest}
@@ -256,6 +276,15 @@ class Checkpoints:
                 "name"
             )
         return runs
+
+
+def _records_in(history: PartitionHistory, newest_first: list[range], end: int) -> Iterator[Record]:
+    """Yields the records of some ranges of offsets that are below `end`, the newest first."""
+    for offsets in newest_first:
+        for record in history.records_before(min(end, offsets.stop)):
+            if record.offset < offsets.start:
+                break
+            yield record
 
 
 def _decode(metadata: str) -> Checkpoint:
