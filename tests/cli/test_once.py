@@ -2,22 +2,30 @@
 
 import itertools
 import json
+import os
 import random
+import re
+import subprocess
+import sys
 from functools import partial
 
 import pytest
 from click.testing import CliRunner
+from docs.pages import DOCS
 from support.loading import Topic
 from support.patience import PATIENCE
 
 from zbroker import Admin, Producer, ProducerFenced, UnknownPartition
 from zbroker.backup import backup, backup_job, restore
 from zbroker.backup.transaction_watch import TransactionWatch
+from zbroker.cli.commands import group as group_commands
 from zbroker.cli.commands import produce as command
 from zbroker.cli.loading import file_checkpoints, file_loading, file_once, load_transactions
 from zbroker.cli.loading.file_checkpoints import LABEL, Checkpoint, Checkpoints
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.producer.transaction import Transaction
+from zbroker.core.metadata.health.limit_checks import loads_filling
+from zbroker.core.metadata.health.node_checks import NodeFacts
 from zbroker.formats import csv_input
 from zbroker.formats.growing import TEXT_ENDS, whole_lines
 from zbroker.shared.security.rights import forbidden
@@ -205,6 +213,35 @@ def test_another_path_of_a_loaded_file_is_refused_after_a_restore(admin, topic, 
     topic.load("1\n2\n", name="./a.csv")
     topic.load("3\n", name="b.csv")
     assert topic.values() == [1, 2, 3]
+
+
+def advised_commands(topic):
+    (problem,) = loads_filling(NodeFacts(node="node1", crowding_loads={topic: 0.81}))
+    return f"{problem.command}\n{re.findall('`(tr .*?)`', problem.sentence)[0]}\n"
+
+
+def test_the_finding_and_the_manual_delete_only_the_names_of_files_that_are_gone(admin, tmp_path):
+    assert advised_commands("meter") in (DOCS / "reference/files.md").read_text()
+    kept = ["once:lab.a:it's here.csv", "once:lab-a:gone.csv"]
+    for name in "lab.a", "lab-a":
+        admin.create_topic(name)
+    for group in *kept, "once:lab.a:gone.csv", "once:lab.a:-old\\n 'a' $b:c.csv":
+        admin.reset_group(group, "earliest", [group.split(":")[1]])
+    (tmp_path / "it's here.csv").touch()
+    path = f"{os.path.dirname(sys.executable)}{os.pathsep}{os.environ['PATH']}"
+    env = os.environ | {"PATH": path, "ZBROKER_SERVERS": admin.address}
+    subprocess.run(["sh", "-ec", advised_commands("lab.a")], cwd=tmp_path, env=env, check=True, timeout=PATIENCE)
+    assert {group.name for group in admin.groups() if group.name.startswith("once:lab")} == set(kept)
+
+
+def test_an_unknown_name_does_not_keep_the_others_from_being_deleted(admin, topic, monkeypatch):
+    monkeypatch.setattr(group_commands, "DELETED_TOGETHER", 2)
+    names = [f"once:{topic.name}:{number}" for number in range(3)]
+    for name in names[1:]:
+        admin.reset_group(name, "earliest", [topic.name])
+    done = CliRunner().invoke(group_commands.group, ["delete", *names, "--servers", admin.address])
+    assert (done.exit_code, "deleted 2 of 3 groups" in done.output) == (1, True)
+    assert not {group.name for group in admin.groups()} & set(names)
 
 
 def test_a_recreated_topic_starts_afresh(admin, topic):

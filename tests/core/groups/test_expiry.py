@@ -86,6 +86,22 @@ def test_at_their_limit_only_loads_whose_records_have_expired_make_room(monkeypa
     commit_as(harness, "reader")
 
 
+@pytest.mark.parametrize(("limit", "size"), [("SHARD_LOADS_MAX", 10), ("SHARD_BYTES_MAX", 2000)])
+def test_loads_are_reported_beyond_four_fifths_of_a_limit_unless_they_expire(monkeypatch, limit, size):
+    monkeypatch.setattr(coordinator, limit, size)
+    harness = unused_group(a=30, b=None)
+    for number in range(8):
+        commit_as(harness, f"once:a:{number}")
+    wait(harness, 0)
+    assert harness.coordinator.crowding_loads() is None
+    commit_as(harness, "once:a:8")
+    wait(harness, 0)
+    assert harness.coordinator.crowding_loads() == ("a", 0.9)
+    wait(harness, 90 * DAY)
+    commit_as(harness, "once:a:9")  # the next expiry will make room again
+    assert harness.coordinator.crowding_loads() is None
+
+
 def test_a_group_whose_first_commit_is_not_stored_counts_as_a_reader_of_long_standing(monkeypatch):
     monkeypatch.setattr(coordinator, "SHARD_GROUPS_MAX", 2)
     harness = unused_group(a=None)

@@ -25,10 +25,10 @@ def site(monkeypatch, nodes=1):
     return scenario, user
 
 
-def findings(scenario):
+def findings(scenario, code="limit_used_up"):
     scenario.cluster.run(2)
     found = scenario.admin.call(m.Metadata(include_findings=True)).findings
-    return [each for each in found if each.code == "limit_used_up"]
+    return [each for each in found if each.code == code]
 
 
 def answers(scenario, client, requests, node):
@@ -75,6 +75,18 @@ def test_partitions_have_a_reserve(monkeypatch):
 
 def commit(name):
     return m.CommitOffsets(group=name, offsets=[m.GroupOffset(topic="t", offset=0)])
+
+
+@pytest.mark.slow
+def test_names_of_loads_are_a_finding_before_they_are_refused(monkeypatch):
+    monkeypatch.setattr("zbroker.core.groups.coordinator.SHARD_LOADS_MAX", 1)
+    monkeypatch.setattr("zbroker.core.broker.coordinator.group_shard.EXPIRE_OFFSETS_MS", 500)
+    scenario = Scenario(nodes=1)
+    scenario.admin.call(commit("once:t:a.csv"))
+    (finding,) = findings(scenario, "loads_filling")
+    assert (finding.subject, finding.unhealthy) == ("t", False)
+    scenario.admin.call(m.DeleteGroup(group="once:t:a.csv"))
+    assert findings(scenario, "loads_filling") == []
 
 
 def init(name):

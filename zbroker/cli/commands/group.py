@@ -40,6 +40,7 @@ from zbroker.cli.terminal import (
 from zbroker.client.catch_up import CatchUpEstimate, estimate_catch_up
 from zbroker.client.held_back import open_transaction
 from zbroker.formats.times import Start
+from zbroker.shared.lag import LOAD_PREFIX
 
 if TYPE_CHECKING:
     from zbroker.client.admin.admin import Admin
@@ -47,6 +48,7 @@ if TYPE_CHECKING:
 
 SAMPLE_PAUSE_S = 2.0
 """Seconds between the two looks from which rates are computed. Members commit every second."""
+DELETED_TOGETHER = 200
 
 _NUMBERS = ("partition", "offset", "end", "lag", "rate", "members", "partitions", "from", "to", "by", "heard")
 
@@ -342,31 +344,52 @@ def _print_changes(changes: list[OffsetChange]) -> None:
 
 
 @group.command(epilog=epilog("zbroker group delete invoices", "zbroker group delete invoices --topic sales --yes"))
-@_group_argument
+@click.argument("groups", metavar="GROUP...", type=GroupName(), nargs=-1, required=True)
 @click.option(
     "--topic", "topics", type=TopicName(), multiple=True, help="Delete only the offsets in this topic. Can be repeated."
 )
 @yes_option
 @with_admin
-def delete(admin: Admin, name: str, topics: tuple[str, ...], yes: bool) -> None:
-    """Delete a group and its offsets.
+def delete(admin: Admin, groups: tuple[str, ...], topics: tuple[str, ...], yes: bool) -> None:
+    """Delete groups and their offsets.
 
-    The group must not have members. The command warns if it belongs to a view or an app. On a terminal, it asks first.
+    A group must not have members. The command warns if it belongs to a view or an app. On a terminal, it asks first.
     Without a terminal, the group of a view that has final rows needs --yes.
     """
     from zbroker.operations.consequences.final_views import final_loss, find_final_views
     from zbroker.operations.consequences.groups import group_deletion_warnings
 
-    for sentence in () if topics else group_deletion_warnings(admin.describe_group(name)):
-        print_error(sentence, "warning")
-    what = f"offsets of group {name} in {', '.join(topics)}" if topics else f"group {name}"
-    loss = "" if yes else final_loss(admin._run(find_final_views([name])))
+    names = list(dict.fromkeys(groups))
+    readers = [name for name in names if not name.startswith(LOAD_PREFIX)]
+    for name in () if topics else readers:
+        for sentence in group_deletion_warnings(admin.describe_group(name)):
+            print_error(sentence, "warning")
+    which = f"group {names[0]}" if len(names) == 1 else format_count(len(names), "group")
+    what = f"offsets of {which} in {', '.join(topics)}" if topics else which
+    effect = f"Consumers that join {'it' if len(names) == 1 else 'them'} later would start without offsets"
+    loss = "" if yes else final_loss(admin._run(find_final_views(readers)))
     confirm(
-        lambda: f"delete {what}? Consumers that join it later would start without offsets", yes=yes, unnamed_loss=loss
+        lambda: f"delete {what}? {effect if readers else 'The files would be loaded again'}", yes=yes, unnamed_loss=loss
     )
     if topics:
-        gone = admin.delete_offsets(name, topics)
-        print_info(f"group {name}: offsets of {format_count(len(gone), 'partition')} deleted")
+        for name in names:
+            gone = admin.delete_offsets(name, topics)
+            print_info(f"group {name}: offsets of {format_count(len(gone), 'partition')} deleted")
     else:
-        admin.delete_group(name)
-        print_info(f"deleted group {name}")
+        _delete_groups(admin, names)
+        print_info(f"deleted {which}")
+
+
+def _delete_groups(admin: Admin, names: list[str]) -> None:
+    """Deletes all groups that can be deleted, and then raises the first error."""
+    from zbroker.client.admin.group_operations import delete_groups
+
+    errors = []
+    for start in range(0, len(names), DELETED_TOGETHER):
+        errors += admin._run(delete_groups(names[start : start + DELETED_TOGETHER]))
+        if any(error.retriable for error in errors):
+            raise next(error for error in errors if error.retriable)  # the others would wait as long
+    if errors:
+        if len(names) > 1:
+            print_info(f"deleted {len(names) - len(errors):,} of {len(names):,} groups")
+        raise errors[0]

@@ -5,7 +5,7 @@ A group's offsets can be changed only while it has no members, because members w
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Literal, cast
 
@@ -161,6 +161,15 @@ async def delete_group(name: str) -> None:
     await _describe(name)
     with suppress(UnknownGroup):  # an earlier attempt without an answer has deleted the group
         await ask(messages.DeleteGroup(group=name), messages.DeleteGroupReply, GroupCoordinator(name))
+
+
+async def delete_groups(names: Sequence[str]) -> list[ZBrokerError]:
+    """Deletes groups side by side, as `delete_group` does. Returns the errors of those that it could not delete."""
+    described = await send_all(AdminRequest(messages.DescribeGroup(group=one), GroupCoordinator(one)) for one in names)
+    known = [name for name, outcome in zip(names, described, strict=True) if not isinstance(outcome, ZBrokerError)]
+    deleted = await send_all(AdminRequest(messages.DeleteGroup(group=one), GroupCoordinator(one)) for one in known)
+    outcomes = [*described, *(one for one in deleted if not isinstance(one, UnknownGroup))]
+    return [one for one in outcomes if isinstance(one, ZBrokerError)]
 
 
 # Parts of these ---

@@ -30,6 +30,7 @@ MEMORY_S = {
     "queue_without_workers": 60, "bridge_dropping": 60, "certificate_ending": 60, "mqtt_filling": 60,
     "queue_stalled": 60, "app_drops_late": 7200, "outbox_clock_differs": 3600, "gateway_failing": 60, "node_busy": 60,
     "app_without_workers": 60, "app_may_be_wrong": 60, "view_failing": 60, "view_may_be_wrong": 60,
+    "loads_filling": 60,
 }  # fmt: skip
 """The seconds that a restarted node needs to notice these findings again."""
 RECOVERED_STATES = {"service_failing": ("running", "waiting"), "service_waiting": ("running",)}

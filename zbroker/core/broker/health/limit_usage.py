@@ -1,4 +1,4 @@
-"""Measures how much of the limits that all users share is in use, for the finding `limit_used_up`."""
+"""Measures how much of the limits that all users share is in use, for `limit_used_up` and `loads_filling`."""
 
 from __future__ import annotations
 
@@ -60,6 +60,11 @@ class LimitUsage:
             self._found = [_attribute(state, each) for each in high]
             self._found_at = now
         return self._found
+
+    def crowding_loads(self) -> dict[str, float]:
+        """Returns the topics whose names of `produce --once` nearly fill a limit, each with the highest used share."""
+        found = (shard.coordinator.crowding_loads() for shard in self.group_shards() if shard.coordinator is not None)
+        return dict(sorted(filter(None, found)))
 
     def _usages(self, state: ClusterState) -> Iterator[_Usage]:
         yield _Usage("queues", len(state.queues), QUEUES_MAX, "zbroker queue list", state.queues)

@@ -1,4 +1,4 @@
-"""The check of the limits that all users share. `checks` has its row.
+"""The checks of the limits that all users share. `checks` has their rows.
 
 The cluster does not store who has made a queue, topic, group or transactional id. So a name counts for the user whose
 right fits it most closely: `robot7-12` for the user with `robot7*`, and not for a user with `*`.
@@ -13,6 +13,7 @@ from zbroker.core.admin_reserve import users_share
 from zbroker.core.metadata.health.node_checks import NodeFacts
 from zbroker.core.metadata.health.problem import Problem
 from zbroker.protocol.messages import User
+from zbroker.shared.lag import LOAD_PREFIX
 from zbroker.shared.security.rights import Right
 
 USERS_NAMED_MAX = 3
@@ -26,6 +27,22 @@ def limit_used_up(facts: NodeFacts) -> Iterator[Problem]:
             f"{each.what}: {each.used:,} of {each.limit:,} are in use, and from {users_share(each.limit):,} on only "
             f"administrators get more; {each.largest_user}. Delete what is not needed, or take the right away",
             each.command,
+        )
+
+
+def loads_filling(facts: NodeFacts) -> Iterator[Problem]:
+    """Yields the topics whose names of `produce --once` will soon keep new files out."""
+    for topic, share in facts.crowding_loads.items():
+        prefix = f"{LOAD_PREFIX}{topic}:"
+        pattern = prefix.replace(".", "[.]")
+        yield Problem(
+            topic,
+            f"the names of `produce --once`, mostly of topic {topic}, have used {share:.0%} of their limit, at which "
+            "new files are refused. In the folder where the loads run, the command below lists the names of files that "
+            "are gone. Check that list, and delete them with `tr '\\n' '\\0' < gone.txt | xargs -0 zbroker group "
+            "delete`. If such a file comes back, it is loaded again",
+            f"zbroker group list | sed -n 's/^{pattern}//p' | while IFS= read -r file; "
+            f"""do [ -e "$file" ] || printf '%s\\n' "{prefix}$file"; done > gone.txt""",
         )
 
 
