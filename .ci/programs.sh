@@ -2,7 +2,8 @@
 
 # The programs and headers that tests need, each with its Debian package. A test fails without its program.
 programs=(
-    ip:iproute2 chromium:chromium curl:curl openssl:openssl prometheus:prometheus mosquitto_passwd:mosquitto
+    ip:iproute2 curl:curl openssl:openssl prometheus:prometheus mosquitto_passwd:mosquitto
+    chromium-headless-shell:chromium-headless-shell
     mosquitto_pub:mosquitto-clients pg_lsclusters:postgresql /usr/sbin/pgbouncer:pgbouncer /usr/sbin/nginx:nginx-light
     psql:postgresql-client c++:g++ /usr/include/zmq.h:libzmq3-dev /usr/include/zmq_addon.hpp:cppzmq-dev
     protoc:protobuf-compiler /usr/include/google/protobuf/timestamp.proto:libprotobuf-dev

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
-from support import collection_order, forks, marker_index, needs, platforms
+from support import collection_order, forks, marker_index, needs, platforms, temp_in_memory
 from support.earlier_clients import EarlierClients
 from support.patience import PATIENCE
 from support.seeds import mark_repeated_seeds
@@ -61,6 +61,7 @@ def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginMa
     parser.addoption("--real-starts", action="store_true", help="start a new Python for every node and command")
     platforms.add_option(parser)
     pluginmanager.register(marker_index)
+    pluginmanager.register(temp_in_memory)
 
 
 def pytest_configure(config: pytest.Config) -> None:

@@ -57,8 +57,9 @@ class ConsoleProcess:
 
 
 def find_chromium() -> str | None:
-    """The path of the machine's Chromium or Chrome."""
-    return next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
+    """The path of the machine's Chromium or Chrome. The headless shell comes first, since it draws no toolbars."""
+    names = ("chromium-headless-shell", "chromium", "chromium-browser", "google-chrome")
+    return next(filter(None, map(shutil.which, names)), None)
 
 
 @contextlib.contextmanager
