@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import random
+from unittest.mock import Mock
 
 import pytest
 from client.table.simulated_table import SimulatedTable
@@ -130,6 +131,35 @@ def test_in_a_recreated_topic_the_number_rises_and_the_old_holder_has_lost():
     assert new.lease.fencing_number > old.lease.fencing_number
     assert not old.renew()
     assert new.renew()
+
+
+def test_taking_a_lock_again_and_releasing_it_sends_only_the_writes(monkeypatch):
+    program = Program(one_node()[0])
+    assert program.acquire()
+    assert program.release()
+    program.new_lease()
+    submit = Mock(wraps=program.table.requests.submit)
+    monkeypatch.setattr(program.table.requests, "submit", submit)
+    assert program.acquire()
+    assert program.release()
+    assert submit.call_count == 3
+
+
+@pytest.mark.parametrize("is_recreated", [False, True])
+def test_a_lock_that_was_free_at_the_last_look_is_not_taken_from_its_holder(is_recreated):
+    cluster, admin = one_node()
+    old, new = Program(cluster), Program(cluster)
+    assert old.acquire()
+    assert old.release()
+    old.new_lease()
+    if is_recreated:
+        admin.delete_topic("t")
+        admin.create_topic("t", partitions=1, cleanup="compact")
+    assert new.acquire()
+    assert new.renew()  # in the new topic, at the offset of the release
+    assert not old.acquire()
+    assert new.release()
+    assert old.acquire()
 
 
 @pytest.mark.parametrize("value", [b"", b"line-1", b"{}", b"\xff", b'{"holder": "\xff"}', b"[" * 100_000])
