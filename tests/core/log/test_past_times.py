@@ -8,6 +8,7 @@ from core.log.world import SMALL, World
 from msgspec.structs import replace
 
 from zbroker.protocol.batch import TRANSACTIONAL, read_header, stamp
+from zbroker.protocol.unreadable import VOID
 
 NOW = 1_800_000_000_000
 DAY = 86_400_000
@@ -40,6 +41,23 @@ def test_the_removed_time_is_that_of_the_newest_removed_record(seed):
         if rng.random() < 0.5 or world.log.state == "closed":
             world.crash()
         assert world.log.removed_until == max(times[:start])
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_records_that_afresh_has_removed_never_count(seed):
+    rng = random.Random(seed)
+    world = World(None, seed)
+    world.open()
+    void = rng.randrange(1, 90)
+    times = [NOW if offset < void else NOW - DAY + rng.randrange(1000 * offset) for offset in range(120)]
+    for offset in range(0, 120, 3):
+        world.fill(1, timestamps=times[offset : offset + 3], wall=NOW)
+    world.log.retention.copy_removed_until(VOID)
+    world.log.retention.delete_before("token", void, is_copied=True)
+    world.run()
+    for start in sorted(rng.sample(range(void + 1, 121), 1 + seed)):
+        assert delete_before(world, start) == max(times[void:start])
+        world.crash()
 
 
 def test_a_deletion_within_a_transactions_batch_knows_its_time(simulated):

@@ -9,7 +9,6 @@ from support.views import TODAY
 
 from zbroker.client.admin.admin import run_operation
 from zbroker.client.admin.operations import delete_records
-from zbroker.data.views.feed import Feed
 from zbroker.operations.consequences.final_views import store_floors
 from zbroker.protocol.unreadable import VOID
 from zbroker.shared.topics import DAY
@@ -89,14 +88,21 @@ def test_final_rows_stay_when_the_emptied_topic_loses_records(site):
         assert [row["x"] for row in site.rows()] == [2, 7]
 
 
-def test_the_former_rows_go_if_the_emptied_topic_has_lost_records_since(site, monkeypatch):
+@pytest.mark.parametrize("state", ["watching", "busy", "stopped"])
+def test_open_periods_stay_open_when_the_emptied_topic_loses_records(site, state):
     site.create(retention="forever")
-    send(site, 1, 9, 5, 0)
-    site.refresh(DAILY, each="day")
-    run_operation(site.admin, partial(delete_records, site.t, 0, 3, VOID))
-    send(site, 7, 8, 0)
-    site.admin.delete_records(site.t, 0, 4)
-    # A node reports this floor only if the former records were in earlier segments.
-    monkeypatch.setattr(Feed, "_raise_floor", lambda feed, *_: setattr(feed, "floor", TODAY - 8 * DAY + 1))
-    site.refresh(DAILY, each="day")
-    assert [row["x"] for row in site.rows()] == [1, 7]
+    send(site, 1, 9, 5, 3, 0)
+    running = site.start(DAILY, each="day")
+    running.settle()
+    if state == "stopped":
+        running.worker.close()
+    run_operation(site.admin, partial(delete_records, site.t, 0, 4, VOID))
+    send(site, 7, 8, 3, 0)
+    if state == "watching":
+        running.until(lambda: [row["x"] for row in site.rows()] == [7, 7, 7])
+    site.admin.delete_records(site.t, 0, 5)
+    send(site, 2, 3, 0)
+    running = site.start(DAILY, each="day") if state == "stopped" else running
+    running.until(lambda: site.rows()[-1]["x"] == 9)
+    running.settle()
+    assert [row["x"] for row in site.rows()] == [7 if state == "watching" else 1, 9, 9]

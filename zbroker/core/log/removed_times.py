@@ -4,13 +4,17 @@ A reader of a period compares that time with the period's start, and so knows wh
 time may be too late, which costs a needless warning, but is never too early. A device's clock that is years ahead would
 keep the time in the future, so no record counts as newer than the arrival of the last removed batch.
 
-Runs inside a storage request, and reads only the end of what is removed.
+A move measures only the records that it removes. Its first segment may still have those of earlier moves, which must
+not count again: `--afresh` has declared them void, or their time was cut to their arrival.
+
+Runs inside a storage request. It reads only the two ends of what is removed, unless those records hide the answer.
 """
 
 from __future__ import annotations
 
 import contextlib
-from itertools import chain
+from itertools import chain, islice
+from typing import NamedTuple
 
 import msgspec
 
@@ -28,17 +32,24 @@ from zbroker.protocol.timestamps import CLOCK_SET_MS
 from zbroker.protocol.unreadable import VOID
 
 
+class _Found(NamedTuple):
+    """The newest timestamp among some records, and the arrival of the last of them."""
+
+    newest: int
+    arrival: int
+
+
 class Removal(msgspec.Struct, frozen=True):
-    """The records below a new log start offset.
+    """The records between the old and the new log start offset.
 
     Attributes:
-        start: the new log start offset.
-        segments: the segments that begin below it.
+        offsets: those of the records.
+        segments: the segments that begin below the new log start offset.
         index: a copy of the last segment's index, if the log has that index in memory.
         earlier: the time of the records that were removed before; None if it is not known.
     """
 
-    start: int
+    offsets: range
     segments: list[Segment]
     index: Index | None
     interval: int
@@ -52,35 +63,58 @@ class Removal(msgspec.Struct, frozen=True):
 
     def _measure(self, files: Files, folder: str) -> int | None:
         *whole, last = self.segments
-        path = file_names.path(folder, last.base_offset, file_names.LOG)
-        index = self.index or load_or_build_index(files, folder, last, last.size, self.interval)
-        position, offset, newest = index.entry_before(self.start)
+        if (end := self._read(files, folder, last, range(self.offsets.stop))) is None:
+            return None
+        is_clock_set = end.arrival >= CLOCK_SET_MS
+        if self.earlier is None:
+            return end.arrival if is_clock_set else None
+        times = [*(segment.max_timestamp for segment in whole), end.newest]
+        if max([self.earlier, *times[1:]]) < times[0]:
+            times[0] = self._newest_in_first(files, folder, times[0])
+        # Records with the timestamp 0 must not look void.
+        return max(VOID + 1, self.earlier, min(max(times), end.arrival) if is_clock_set else max(times))
+
+    def _newest_in_first(self, files: Files, folder: str, bound: int) -> int:
+        """Returns the newest timestamp that the first segment loses now, given the newest of all that it has lost."""
+        first = self.segments[0]
+        if first.base_offset >= self.offsets.start:
+            return bound
+        former = self._read(files, folder, first, range(self.offsets.start))
+        if former is not None and former.newest < bound:
+            return bound
+        found = self._read(files, folder, first, self.offsets)
+        return bound if found is None else found.newest
+
+    def _read(self, files: Files, folder: str, segment: Segment, offsets: range) -> _Found | None:
+        """Measures a segment's records at some offsets. Returns None if it meets damage."""
+        path = file_names.path(folder, segment.base_offset, file_names.LOG)
+        index = self.index if segment is self.segments[-1] else None
+        index = index or load_or_build_index(files, folder, segment, segment.size, self.interval)
+        if offsets.start <= segment.base_offset:
+            position, offset, newest = index.entry_before(offsets.stop)
+        else:  # the index only has the newest time since the segment's beginning
+            (position, offset, _), newest = index.entry_before(offsets.start), -1
         arrival = -1
-        for found in scan(files, path, position, last.size, ScanCursor(offset), payloads=False):
+        for found in scan(files, path, position, segment.size, ScanCursor(offset), payloads=False):
             if isinstance(found, DamagedRange):
                 return None
             at, header = found
             arrival = header.append_time
-            if header.base_offset < self.start:
-                newest = max(newest, self._newest_in_batch(files, path, at, header))
-            if header.next_offset >= self.start:
+            newest = max(newest, _newest_in_batch(files, path, at, header, offsets))
+            if header.next_offset >= offsets.stop:
                 break
-        is_clock_set = arrival >= CLOCK_SET_MS
-        if self.earlier is None:
-            return arrival if is_clock_set else None
-        newest = max([newest, *(segment.max_timestamp for segment in whole)])
-        # Records with the timestamp 0 must not look void.
-        return max(VOID + 1, self.earlier, min(newest, arrival) if is_clock_set else newest)
+        return _Found(newest, arrival)
 
-    def _newest_in_batch(self, files: Files, path: str, position: int, header: BatchHeader) -> int:
-        """Returns the newest timestamp among a batch's removed records."""
-        if header.is_control:
-            return -1
-        if header.next_offset <= self.start:
-            return header.visible_max_timestamp
-        data = files.read(path, position, header.size)
-        if not payload_intact(data, 0, header):
-            return header.visible_max_timestamp
-        records = chain.from_iterable(iter_records(data, plain_header(header)))
-        removed = zip(range(header.base_offset, self.start), records, strict=False)
-        return max((header.timestamp_of(record.timestamp_delta) for _, record in removed if record), default=-1)
+
+def _newest_in_batch(files: Files, path: str, position: int, header: BatchHeader, offsets: range) -> int:
+    """Returns the newest timestamp among a batch's records at some offsets."""
+    if header.is_control or header.next_offset <= offsets.start or header.base_offset >= offsets.stop:
+        return -1
+    if offsets.start <= header.base_offset and header.next_offset <= offsets.stop:
+        return header.visible_max_timestamp
+    data = files.read(path, position, header.size)
+    if not payload_intact(data, 0, header):
+        return header.visible_max_timestamp
+    records = chain.from_iterable(iter_records(data, plain_header(header)))
+    removed = islice(records, max(0, offsets.start - header.base_offset), offsets.stop - header.base_offset)
+    return max((header.timestamp_of(record.timestamp_delta) for record in removed if record), default=-1)
