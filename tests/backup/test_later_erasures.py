@@ -214,6 +214,23 @@ def test_a_view_does_not_count_as_having_followed_what_its_saved_rows_have_not()
     assert [erasure.id for erasure in erased_files._erasures_to_restore(topic)] == ["follows-1", "random"]
 
 
+@pytest.mark.parametrize(
+    ("end", "epoch", "erased", "omitted", "counts"),
+    [
+        pytest.param(5, 1, "follows-1", [], True, id="the backup has removed the old rows"),
+        pytest.param(10, 2, "follows-1", [], True, id="no row since an election"),
+        pytest.param(5, 1, "", [], False, id="the backup was interrupted"),
+        pytest.param(11, 1, "follows-1", [], False, id="the new rows are not saved"),
+        pytest.param(9, 1, "follows-1", [(8, 10)], False, id="the new rows lie behind the cut"),
+        pytest.param(5, 2, "follows-1", [], False, id="the cluster has lost saved rows"),
+    ],
+)
+def test_a_view_counts_as_having_followed_before_the_nodes_have_compacted(end, epoch, erased, omitted, counts):
+    topic = saved_topic("a", erasures=(make_erasure("follows-1", [(end, epoch)]),))
+    topic.erased, topic.partitions[0].epoch, topic.partitions[0].omitted = erased, 1, omitted
+    assert bool(erased_files._erasures_to_restore(topic)) == counts
+
+
 def test_the_list_of_erasures_stays_short():
     customers = [make_erasure(str(number), (), [b"%d" % number]) for number in range(1000)]
     assert describe_erasures([*customers, make_erasure("e", (), since=0, once="fix")]) == (

@@ -25,8 +25,9 @@ from zbroker.client.network.request_size import split_list
 from zbroker.errors import BackupError, Forbidden, InvalidRequest
 from zbroker.protocol import messages
 from zbroker.protocol.batch import MAX_INT64, iter_batches
+from zbroker.protocol.copies import is_views_compaction
 from zbroker.protocol.erasures import (
-    FOLLOWING_PREFIX,
+    Rule,
     Rules,
     carried_over,
     erase_in_batch,
@@ -95,15 +96,27 @@ def _erasures_to_restore(saved: SavedTopic) -> list[Erasure]:
     """Returns a restored topic's erasures.
 
     A view's compaction says that its old rows are gone, so it is left out if the files may have them. The view then
-    follows its input's erasures once more.
+    follows its input's erasures once more. The rows have left the files if either the nodes or the backup have
+    removed them. The nodes may need half an hour for that.
     """
     places = {erasure.id: place for place, erasure in enumerate(saved.erasures)}
     compacted = min((places.get(copy.compacted, -1) for copy in saved.partitions), default=-1)
+    applied = places.get(saved.erased, -1)
     return [
         Erasure(erasure.id, ()) if erasure.is_compaction else carried_over(erasure, saved.topic_id)
         for place, erasure in enumerate(saved.erasures)
-        if place <= compacted or not (erasure.is_compaction and erasure.id.startswith(FOLLOWING_PREFIX))
+        if not is_views_compaction(erasure)
+        or place <= compacted
+        or (place <= applied and all(_reaches_end(copy, erasure) for copy in saved.partitions))
     ]
+
+
+def _reaches_end(copy: SavedPartition, compaction: Erasure) -> bool:
+    """Returns whether a restore gives a partition all records that it had when a compaction was asked for."""
+    rule = Rule(compaction, copy.partition)
+    whole_until = min([copy.shared_end, *(first for first, _ in (*copy.omitted, *(copy.holes or ())))])
+    # Behind that end, records of an earlier epoch are from a history that the cluster has lost.
+    return rule.end <= whole_until and (rule.end == copy.end_offset or rule.epoch <= copy.epoch)
 
 
 def erase_in_files(folder: BackupFolder, manifest: Manifest) -> list[str]:
