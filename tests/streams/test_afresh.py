@@ -65,6 +65,8 @@ def test_a_run_that_finds_nothing_new_says_so(counted):
     assert counted.command("run", "program", "--until-end", "--workers", "2").count("nothing new") == 1
     counted.send([1])
     assert counted.command("run", "program", "--until-end") == ""
+    counted.admin.erase_records("in", keys=["0"])
+    assert counted.command("run", "program", "--until-end") == ""
 
 
 def test_it_works_at_the_first_start_repeatedly_and_after_a_reset(deployment):

@@ -30,7 +30,7 @@ from zbroker.protocol.unreadable import VOID
 from zbroker.streams.reset_risks import Footprint, describe_risks
 from zbroker.streams.retrying import POLL_INTERVAL, Retry, StageName, UnusableRecords
 from zbroker.streams.skipping import find_skips
-from zbroker.streams.task.commit_log import read_progress_as
+from zbroker.streams.task.commit_log import read_progress, read_progress_as
 from zbroker.streams.task.partition import RemotePartition, describe, partitions_of
 from zbroker.streams.task.progress import Destination, InputOffset, Offsets, ProgressSummary
 from zbroker.streams.task.restored_inputs import carry_offsets
@@ -227,6 +227,16 @@ class AppAdmin(StreamsClient):
             return await scheduler.gather(partial(describe_task, scheduler, log) for log in logs)
 
         return AppDescription(name, _workers(group), tuple(registry), tuple(ClusterHost(self).call(describe_tasks)))
+
+    def _applied_erasures(self, name: str) -> list[str]:
+        """Returns the id of the last erasure that each task has applied in each of its inputs, if there is any."""
+        names = list(_stages(name, self._registry(name)))
+
+        async def read(scheduler: Scheduler) -> list[str]:
+            tasks = await scheduler.gather(partial(read_progress, log) for log in await partitions_of(scheduler, names))
+            return sorted(one.erasure for progress in tasks for one in progress.positions.values() if one.erasure)
+
+        return ClusterHost(self).call(read)
 
     def skip(self, name: str, *, dry_run: bool = False) -> list[str]:
         """Makes each failed task skip the record that caused its failure, when the task next starts.

@@ -208,33 +208,37 @@ def _discard_results(program: App, servers: str | None, *, yes: bool) -> None:
 
 @contextlib.contextmanager
 def _saying_if_nothing_is_new(program: App, servers: str | None) -> Iterator[None]:
-    """Says so if no worker processes or writes a record during a block. After an edit, that looks like success."""
+    """Says so if no worker meets a record or an erasure during a block. After an edit, that looks like success."""
     with _admin_of(program, servers) as admin:
         with advising_to_wait(is_waiting=False):
             before = _work_done(admin, program)
         yield
         with contextlib.suppress(ZBrokerError):  # the run has succeeded all the same
             after = _work_done(admin, program)
-            if after == (0, 0):
+            if after is not None and after[:2] == (0, 0):
                 print_info(f"app {program.name} has found no records to process")
             elif after is not None and after == before:
                 advice = "" if os.environ.get(NAME_VARIABLE) else "; to compute its results again, add --afresh"
                 print_info(f"app {program.name} has found nothing new{advice}")
 
 
-def _work_done(admin: AppAdmin, program: App) -> tuple[int, int] | None:
-    """Returns how many records a program has read and written in all; None if that is unknown, or records wait."""
+def _work_done(admin: AppAdmin, program: App) -> tuple[int, int, list[str]] | None:
+    """Returns how many records a program has read and written in all, and which erasures it has applied last.
+
+    Returns None if that is unknown, or records wait.
+    """
     from zbroker.streams.topology import is_app_topic
 
     stages = {stage.name for pipeline in program.pipelines() for stage in pipeline.stages}
     try:
         tasks = [task for task in admin.describe_app(program.name).tasks if task.stage in stages]
+        erasures = admin._applied_erasures(program.name)
     except (InvalidApp, Forbidden):  # the app has never run, or its worker will say what is wrong
         return None
     if any(task.lag for task in tasks):
         return None
     readers = [task for task in tasks if not all(map(is_app_topic, task.inputs))]
-    return sum(task.processed for task in readers), sum(task.written for task in tasks)
+    return sum(task.processed for task in readers), sum(task.written for task in tasks), erasures
 
 
 def load_app(target: str) -> App:
