@@ -27,7 +27,8 @@ def commit(coordinator, group, followed=None, partition=0):
 
 
 def named(coordinator, *erasures):
-    return [one.group for one in find_lagging(coordinator.state.groups.values(), CATALOG, {"t": erasures})]
+    by_topic = {"t": erasures} if erasures else {}
+    return [one.group for one in find_lagging(coordinator.state, CATALOG, by_topic)]
 
 
 def test_a_copy_is_named_until_each_partition_has_followed():
@@ -50,3 +51,12 @@ def test_nothing_is_stored_before_the_upgrade_is_finished_but_an_app_is_known_an
     commit(groups, "sums", Followed("app"))
     assert not any(group.offsets["t"][0].followed for group in groups.state.groups.values())
     assert (named(groups, EARLIER), named(groups, EARLIER, LATER)) == ([], ["sums"])
+
+
+def test_without_erasures_only_a_copy_with_an_obstacle_is_looked_at():
+    groups = coordinator()
+    groups.state.groups["reader"] = None  # a look at it would raise
+    commit(groups, "db", Followed("table", erasure="undone", obstacle="the records are back"))
+    assert named(groups) == ["db"]
+    commit(groups, "db", Followed("table"))
+    assert (named(groups), groups.state.obstructed) == ([], set())

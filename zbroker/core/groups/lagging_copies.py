@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from zbroker.core.groups.records import OffsetValue
-from zbroker.core.groups.state import Group
+from zbroker.core.groups.state import GroupsState
 from zbroker.core.groups.topic_catalog import TopicCatalog
 from zbroker.protocol.copies import APP, VIEW, applied_by_view, pending_erasures
 from zbroker.protocol.messages import Erasure, Followed
@@ -22,14 +22,16 @@ class LaggingCopy(NamedTuple):
 
 
 def find_lagging(
-    groups: Iterable[Group], catalog: TopicCatalog, erasures: Mapping[str, Sequence[Erasure]]
+    state: GroupsState, catalog: TopicCatalog, erasures: Mapping[str, Sequence[Erasure]]
 ) -> Iterator[LaggingCopy]:
     """Yields each group's copy once for each topic, whether or not its reader runs.
 
     Args:
         erasures: by topic id; only the topics that have any.
     """
-    for group in groups:
+    # Without erasures, only a copy's own word counts, as after a restore has undone the one that it had followed.
+    names = state.groups if erasures else sorted({key.group for key in state.obstructed})
+    for group in (state.groups[name] for name in names):
         for topic_id, positions in group.offsets.items():
             if topic_id not in catalog.by_id or catalog.by_id[topic_id].restoring:
                 continue

@@ -115,6 +115,7 @@ class GroupsState:
         expired: when offsets expired, by the name of their group, which need not exist any more.
         loads: what the groups of `produce --once` use. They have limits of their own, and so push out no reader.
         readers: what all other groups use.
+        obstructed: the offsets whose copies say that they cannot follow their topics.
     """
 
     def __init__(self) -> None:
@@ -122,6 +123,7 @@ class GroupsState:
         self.expired: dict[str, dict[OffsetKey, int]] = {}
         self.loads = Usage()
         self.readers = Usage()
+        self.obstructed: set[OffsetKey] = set()
 
     def usage_of(self, group: str) -> Usage:
         """Returns the usage in which a group counts."""
@@ -159,6 +161,10 @@ class GroupsState:
         match record:
             case OffsetRecord():
                 _put(group.offsets, record.key.topic_id, record.key.partition, record.value)
+                if record.value is not None and record.value.followed is not None and record.value.followed.obstacle:
+                    self.obstructed.add(record.key)
+                else:
+                    self.obstructed.discard(record.key)
             case PendingRecord():
                 _put(group.pending, record.key[1:3], record.key.producer_id, record.value)
             case MemberRecord():
