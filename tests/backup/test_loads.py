@@ -9,12 +9,13 @@ from support.loading import Topic
 from support.patience import PATIENCE
 
 from zbroker.backup import backup, backup_job, cut, restore
-from zbroker.backup.load_checkpoints import note_counted
-from zbroker.backup.manifest import SavedPartition, SavedTopic
+from zbroker.backup.load_checkpoints import check_resumable, note_counted
+from zbroker.backup.manifest import Manifest, SavedOffset, SavedPartition, SavedTopic
 from zbroker.cli.commands import produce as command
 from zbroker.cli.loading import file_checkpoints
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.group_operations import list_groups
+from zbroker.errors import InvalidRequest
 from zbroker.protocol import messages
 from zbroker.protocol.features import UNCOUNTED_LEVEL
 
@@ -169,6 +170,19 @@ def test_rows_that_a_cut_has_omitted_stay_uncounted():
     copy = SavedPartition(0, "", end_offset=9, omitted=[(4, 6), (7, 8)])
     note_counted([SavedTopic("t", "id", {}, partitions=[copy])], None)
     assert copy.counted_end == 4
+
+
+def test_a_restore_is_not_resumed_from_a_backup_that_has_further_uncounted_rows():
+    copy = SavedPartition(0, "", end_offset=9, counted_end=4)
+    saved = SavedTopic("t", "id", {}, partitions=[copy])
+    manifest = Manifest("cluster", "name", topics=[saved], groups={"once:t:a": [SavedOffset("id", 0, 4)]})
+    begun = messages.Topic(name="t", ancestors=manifest.ancestors_of_restored(saved))
+    check_resumable(manifest, saved, begun)
+    copy.end_offset = copy.counted_end = 12
+    check_resumable(manifest, saved, begun)
+    copy.counted_end = 11
+    with pytest.raises(InvalidRequest, match="restore it again"):
+        check_resumable(manifest, saved, begun)
 
 
 def test_a_deleted_name_stays_deleted(site):

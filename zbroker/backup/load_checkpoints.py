@@ -8,15 +8,16 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from zbroker.backup.manifest import SavedTopic
+from zbroker.backup.manifest import Manifest, SavedTopic
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.log_ends import Ends
 from zbroker.client.admin.partition_history import find_topic
 from zbroker.client.admin.requests import AdminRequest, GroupCoordinator
-from zbroker.client.loads import group_of
+from zbroker.client.loads import group_of, uncounted_offsets
 from zbroker.client.records import TopicPartition
-from zbroker.errors import ZBrokerError
+from zbroker.errors import InvalidRequest, ZBrokerError
 from zbroker.protocol import messages
+from zbroker.shared.lag import LOAD_PREFIX
 from zbroker.shared.topics import GROUPS_TOPIC
 
 
@@ -40,3 +41,18 @@ def note_counted(topics: Iterable[SavedTopic], ends: Ends | None) -> None:
                 copy.counted_end = copy.omitted[0][0] if copy.omitted else copy.end_offset
             elif isinstance(unstable := ends.get(TopicPartition(topic.name, copy.partition)), range):
                 copy.counted_end = min(unstable.start, copy.end_offset)
+
+
+def check_resumable(manifest: Manifest, saved: SavedTopic, begun: messages.Topic) -> None:
+    """Raises if a later backup has uncounted rows where the loads of a topic that was begun before it will not look."""
+    loads = (offsets for name, offsets in manifest.groups.items() if name.startswith(LOAD_PREFIX))
+    if not any(one.topic_id == saved.topic_id for offsets in loads for one in offsets):
+        return
+    for copy in saved.partitions:
+        known = uncounted_offsets(begun, copy.partition)
+        is_known = any(one.start <= copy.counted_end and copy.end_offset <= one.stop for one in known)
+        if copy.counted_end < copy.end_offset and not is_known:
+            raise InvalidRequest(
+                f"the backup of {saved.name} has grown since its restore began, so `produce --once` might store rows "
+                "twice; delete the topic and restore it again"
+            )
