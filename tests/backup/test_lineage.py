@@ -49,8 +49,8 @@ def test_a_restore_of_a_restore_remembers_the_first_cluster_and_all_topics(node,
     assert len({first.cluster_id, second.cluster_id, cluster.id}) == 3
     assert cluster.origin == first.cluster_id
     assert topic.ancestors == (
-        Ancestor(first.topics[0].topic_id, first.cluster_id, (0, 2)),
-        Ancestor(second.topics[0].topic_id, first.cluster_id, (0, 4)),
+        Ancestor(first.topics[0].topic_id, first.cluster_id, (0, 2), uncounted=((0, 0), (2, 2))),
+        Ancestor(second.topics[0].topic_id, first.cluster_id, (0, 4), uncounted=((0, 0), (4, 4))),
     )
 
 
