@@ -87,7 +87,7 @@ def test_only_the_owner_can_read_a_backup(lab, tmp_path):
 
 
 def test_one_group_does_not_stop_the_offsets_of_the_others(lab, tmp_path, monkeypatch):
-    names, committed = fill(lab, lab.topic()), BatchClient.await_committed
+    names, committed = fill(lab, lab.topic()), BatchClient.committed
     for group in ("bad", "good"):
         lab.admin.reset_group(group, "latest", names)
 
@@ -96,7 +96,7 @@ def test_one_group_does_not_stop_the_offsets_of_the_others(lab, tmp_path, monkey
             raise NotReady("it is being loaded")
         return committed(client, group)
 
-    monkeypatch.setattr(BatchClient, "await_committed", fail_for_one)
+    monkeypatch.setattr(BatchClient, "committed", fail_for_one)
     report = backup(lab.servers, tmp_path, names)
     assert (report.groups, report.problems) == (1, ["the offsets of group bad were not saved: it is being loaded"])
 
