@@ -15,8 +15,7 @@ from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
-from support import collection_order, forks, marker_index, needs, platforms, temp_in_memory
-from support.earlier_clients import EarlierClients
+from support import collection_order, forks, left_clients, marker_index, needs, platforms, temp_in_memory
 from support.patience import PATIENCE
 from support.seeds import mark_repeated_seeds
 from support.transitions import check_transitions
@@ -72,7 +71,7 @@ def pytest_configure(config: pytest.Config) -> None:
     os.environ["_ZBROKER_PACK_REST_MS"] = "0"
     os.environ["XDG_CACHE_HOME"] = str(Path(folder.name, "cache"))  # the account's state folder stays untouched
     config.pluginmanager.register(Watchdog(grace=PATIENCE))
-    config.pluginmanager.register(EarlierClients())
+    config.pluginmanager.register(left_clients)
     if collection_order.is_due(config):
         config.pluginmanager.register(collection_order.Backwards())
     if forks.is_possible() and not (config.getoption("real_starts") or config.getoption("platform")):

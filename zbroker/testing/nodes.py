@@ -301,7 +301,7 @@ class NodeProcess:
         """An `Admin` client. It outlasts a restart of the node, and is closed by `close`."""
         from zbroker.client.admin.admin import Admin
 
-        if self._admin is None:
+        if self._admin is None or self._admin._closed_reason:
             self._admin = Admin(self.servers, key=self.key)
         return self._admin
 
