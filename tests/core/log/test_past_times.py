@@ -7,6 +7,7 @@ import pytest
 from core.log.world import SMALL, World
 from msgspec.structs import replace
 
+from zbroker.core.log import file_names, segment
 from zbroker.protocol.batch import TRANSACTIONAL, read_header, stamp
 from zbroker.protocol.unreadable import VOID
 
@@ -104,6 +105,22 @@ def test_an_unreadable_segment_is_deleted_and_its_time_is_not_known(simulated, m
 
     monkeypatch.setattr(simulated.files, "read", fail)
     assert delete_before(simulated, 20) is None
+
+
+def test_an_unreadable_first_segment_counts_with_its_newest_time(simulated, monkeypatch):
+    simulated.fill(1, timestamps=[NOW - 3 * DAY, NOW - DAY], wall=NOW)
+    simulated.fill(60, timestamps=[NOW - 2 * DAY], wall=NOW)
+    assert delete_before(simulated, 1) == NOW - 3 * DAY
+    read = simulated.files.read
+
+    def fail(path, *more):
+        if path.endswith(file_names.name(0, file_names.LOG)):
+            raise OSError(errno.EIO, "bad block", path)
+        return read(path, *more)
+
+    monkeypatch.setattr(simulated.files, "read", fail)
+    monkeypatch.setattr(segment, "read_leniently", lambda _, *where: read(*where))  # only the payloads fail
+    assert delete_before(simulated, 60) == NOW - DAY
 
 
 def past_end(world, *, ago, run_time, wall, limit=None):

@@ -7,7 +7,8 @@ keep the time in the future, so no record counts as newer than the arrival of th
 A move measures only the records that it removes. Its first segment may still have those of earlier moves, which must
 not count again: `--afresh` has declared them void, or their time was cut to their arrival.
 
-Runs inside a storage request. It reads only the two ends of what is removed, unless those records hide the answer.
+Runs inside a storage request, and as a rule reads only the two ends of what is removed. If the first segment's newest
+record is one of an earlier move, it also reads the headers of the batches that this segment loses now.
 """
 
 from __future__ import annotations
@@ -30,6 +31,8 @@ from zbroker.protocol.compacted_batch import iter_records
 from zbroker.protocol.markers import plain_header
 from zbroker.protocol.timestamps import CLOCK_SET_MS
 from zbroker.protocol.unreadable import VOID
+
+_UNREADABLE = (OSError, ReadFailed, ZBrokerError)
 
 
 class _Found(NamedTuple):
@@ -57,7 +60,7 @@ class Removal(msgspec.Struct, frozen=True):
 
     def newest_time(self, files: Files, folder: str) -> int | None:
         """Returns the newest timestamp of all removed records, or None if the disk does not tell."""
-        with contextlib.suppress(OSError, ReadFailed, ZBrokerError):  # an unreadable segment must still be deleted
+        with contextlib.suppress(*_UNREADABLE):  # an unreadable segment must still be deleted
             return self._measure(files, folder)
         return None
 
@@ -70,7 +73,8 @@ class Removal(msgspec.Struct, frozen=True):
             return end.arrival if is_clock_set else None
         times = [*(segment.max_timestamp for segment in whole), end.newest]
         if max([self.earlier, *times[1:]]) < times[0]:
-            times[0] = self._newest_in_first(files, folder, times[0])
+            with contextlib.suppress(*_UNREADABLE):  # the later time is still true
+                times[0] = self._newest_in_first(files, folder, times[0])
         # Records with the timestamp 0 must not look void.
         return max(VOID + 1, self.earlier, min(max(times), end.arrival) if is_clock_set else max(times))
 
