@@ -16,6 +16,8 @@ from zbroker import Admin, Producer
 from zbroker.cli.root import cli
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import find_topic
+from zbroker.data.bridge.copy import erasing
+from zbroker.data.bridge.copy.own_prefix import OwnPrefix
 from zbroker.data.bridge.copy.sink import TopicSink
 from zbroker.data.bridge.endpoint import NotFollowed
 from zbroker.data.bridge.outbound import following
@@ -185,6 +187,49 @@ def test_labels_make_up_for_a_lost_proof(pair, admin):
     pair.copy()
     pair.expire()
     assert pair.erase() == (0, [3])
+
+
+def test_labels_are_not_read_while_the_group_cannot_store_a_proof(pair):
+    pair.send(("a", 0, 1))
+    with patch.object(BatchClient, "feature_level", return_value=18), patch.object(OwnPrefix, "read_on") as read_on:
+        assert (pair.copy(), pair.copy(), read_on.call_count) == (0, 0, 0)
+    with patch("zbroker.data.bridge.copy.sink.LONG_READ_S", 0):
+        assert (pair.copy(), "copying waits" in pair.said) == (0, True)
+        assert (pair.copy(), "copying waits" in pair.said) == (0, False)
+
+
+def test_a_purge_while_the_bridge_runs_hides_no_other_site(pair, admin):
+    write = TopicSink.write
+
+    def write_behind_a_purge(sink, records):
+        if not admin.offsets(pair.mirror)[0]:
+            pair.send_from_elsewhere(("a", 0, 100))
+            pair.rows()
+            admin.erase_records(pair.mirror, until=one_day(0)["until"])
+        if done := write(sink, records):
+            sink._check_at = 0
+            sink.idle()
+        return done
+
+    pair.send(("a", 1, 1))
+    with patch.object(TopicSink, "write", write_behind_a_purge):
+        pair.copy()
+    assert pair.erase() == (1, [100])
+
+
+def test_another_sites_record_that_expires_during_the_search_keeps_its_row(pair, admin):
+    pair.send_from_elsewhere(("a", 0, 100))
+    pair.send(("a", 0, 1), ("b", 0, 2))
+    pair.copy()
+    pair.rows()
+    search = erasing._Mirror.search
+
+    def search_late(mirror, erasures):
+        admin.delete_records(pair.mirror, 0, 1)
+        return search(mirror, erasures)
+
+    with patch.object(erasing._Mirror, "search", search_late):
+        assert pair.erase() == (1, [2, 100])
 
 
 def test_another_site_ends_the_proof_and_counts_once_its_record_has_expired(pair):

@@ -34,7 +34,7 @@ def log(*entries, compacts=False):
 def prove(history, *stored, source=SOURCE, mirror=MIRROR):
     prefix = OwnPrefix(source, mirror, 0, stored)
     prefix.verify(history)
-    prefix.read_on(history, history.end, lambda: None)
+    prefix.read_on(history, mirror, history.end, lambda: None)
     return prefix
 
 
@@ -51,6 +51,13 @@ def prove(history, *stored, source=SOURCE, mirror=MIRROR):
 )
 def test_labels_prove_only_ascending_copies(entries, end):
     assert prove(log(*entries)).end == end
+
+
+def test_erased_offsets_at_the_end_are_read_once_and_writes_go_on_behind_them():
+    prefix = prove(log(3, "erased", "erased"))
+    prefix.read_on(log(3, "unreadable", "unreadable"), MIRROR, 3, lambda: None)
+    prefix.note_written(range(3, 4), 1, Label(SOURCE.topic_id, 0, 9), Label(SOURCE.topic_id, 0, 9))
+    assert (prefix.end, prefix.is_final) == (4, False)
 
 
 def test_a_record_that_only_the_mirrors_copies_have_may_be_another_sites():

@@ -18,7 +18,7 @@ from zbroker.client.admin import erase_operations
 from zbroker.client.admin.admin import run_operation
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.partition_history import PartitionHistory
-from zbroker.client.admin.selected_records import Ends, list_ends
+from zbroker.client.admin.selected_records import list_ends
 from zbroker.client.batch_records import records_of
 from zbroker.client.lineage import Lineage
 from zbroker.client.periods import ALWAYS, Period, stamps_records
@@ -155,7 +155,7 @@ class _Mirror:
         self._client = client
         self._source = source
         self._sink = sink
-        self._ends: Ends = run_operation(client, lambda: list_ends(sink))
+        self._ends = list(run_operation(client, lambda: list_ends(sink)))
         self._numbers = range(min(len(source.partitions), len(sink.partitions)))
         self._history = cache(partial(PartitionHistory, source_client, source))
         self._prefix_of = cache(prefix_of)
@@ -168,7 +168,12 @@ class _Mirror:
         period = Period(min(one.since for one in periods), max(one.until for one in periods))
         found: list[dict[int, Reach]] = [{} for _ in erasures]
         for number in self._numbers:
-            for reaches, reach in zip(found, self._search_partition(number, erasures, period), strict=True):
+            start = -1
+            # Records that expire before they are read may be another writer's, so the search then begins again.
+            while start < self._ends[number].log_start_offset:
+                start = self._ends[number].log_start_offset
+                searched = self._search_partition(number, erasures, period)
+            for reaches, reach in zip(found, searched, strict=True):
                 reaches[number] = reach
         return found
 
@@ -232,7 +237,8 @@ class _Mirror:
             except OffsetOutOfRange as error:
                 if (gap := find_gap(error, offset)) is None:
                     raise PositionsMoved from None
-                offset = gap.offsets.stop
+                offset = min(gap.offsets.stop, end)
+                self._ends[number] = replace(self._ends[number], log_start_offset=offset, removed_until=None)
                 continue
             if reply.next_offset <= offset:
                 raise NotFollowed(f"an open transaction in {self._sink.name} hides copies that may be erased")

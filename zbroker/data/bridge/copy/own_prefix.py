@@ -33,6 +33,7 @@ class OwnPrefix:
     Attributes:
         end: the offset after them.
         last: the label of the last of them; None without any.
+        checked_end: `end`, plus the following offsets that are known to hold no other writer's record.
         is_final: the next record cannot be shown to be such a copy.
     """
 
@@ -41,6 +42,7 @@ class OwnPrefix:
         self._partition = partition
         self._source_ids = list(Lineage(source, partition).shared_ends)
         self.end, self.last = max(map(self._parse, stored), key=lambda one: one.end, default=_Proof(0, None))
+        self.checked_end = self.end
         self.is_final = False
 
     @property
@@ -60,8 +62,9 @@ class OwnPrefix:
 
     def note_written(self, offsets: range, count: int, first: Label, last: Label) -> None:
         """Takes some copies that the bridge has written, given the offsets from the first of them to the last."""
-        if offsets.start == self.end and len(offsets) == count and self._is_next(first):
-            self.end, self.last = offsets.stop, last
+        if offsets.start == self.checked_end and len(offsets) == count and self._is_next(first):
+            self.end = self.checked_end = offsets.stop
+            self.last = last
 
     def verify(self, sink: History) -> None:
         """Falls back to the mirror's oldest record if it has lost the last copy. Others may have got those offsets."""
@@ -73,12 +76,17 @@ class OwnPrefix:
         oldest = sink.record_at(sink.start)
         label = source_label(oldest) if isinstance(oldest, Record) else None
         self.end, self.last = (sink.start + 1, label) if self._is_own(label) else (0, None)
+        self.checked_end = self.end
 
-    def read_on(self, sink: History, end: int, on_progress: Callable[[], None]) -> None:
-        """Takes the mirror's further records up to an offset, for as long as they are the source's next copies."""
-        # Otherwise no copy of the mirror keeps anything at an offset without a record.
-        hides_records = sink.compacts or any(one.is_purge for one in self._sink.erasures)
-        for offset in range(self.end, end):
+    def read_on(self, sink: History, topic: Topic, end: int, on_progress: Callable[[], None]) -> None:
+        """Takes the mirror's further records up to an offset, for as long as they are the source's next copies.
+
+        Args:
+            topic: the mirror's present metadata.
+        """
+        # The mirror's tables and archives may keep a record that compaction or a purge has removed.
+        hides_records = sink.compacts or any(one.is_purge for one in topic.erasures)
+        for offset in range(self.checked_end, end):
             if not offset % 1000:
                 on_progress()
             found = sink.record_at(offset)
@@ -92,6 +100,7 @@ class OwnPrefix:
             if not is_passed:
                 self.is_final = True
                 return
+            self.checked_end = offset + 1
 
     def _is_own(self, label: Label | None) -> bool:
         return label is not None and label.partition == self._partition and label.topic_id in self._source_ids

@@ -45,6 +45,7 @@ from zbroker.data.bridge.inbound.topic_writer import (
     sink_cluster,
     writer_id,
 )
+from zbroker.data.bridge.outbound.following import UpgradeWatch
 from zbroker.data.bridge.outbound.resuming import find_open_topic
 from zbroker.errors import (
     BufferFull,
@@ -66,6 +67,8 @@ from zbroker.protocol.copies import MIRROR
 COPIED_SETTINGS = ("cleanup", "max_batch")
 SINK_CHANGED = (OutOfOrderSequence, UnknownTopic)
 """The errors of a `GaplessProducer` whose sink may have lost records, or gained a late batch."""
+LONG_READ_S = 5.0
+"""After so long, the bridge says why it does not copy."""
 
 _place_of = attrgetter("topic", "partition")
 
@@ -99,6 +102,7 @@ class TopicSink(CopySink):
         """The ids of the source topics whose sink has existed. A new sink would be in the way of its restore."""
         self._routes: dict[tuple[str, int], _Route] = {}
         self._prefixes: dict[tuple[str, int], OwnPrefix] = {}
+        self._upgrade = UpgradeWatch(source)
         self._ends: dict[tuple[str, int], int] = {}
         """By source partition: an offset that its sink has reached."""
         self._copied: dict[tuple[str, int], int] = {}
@@ -271,8 +275,9 @@ class TopicSink(CopySink):
             self._start_again()
         self._check_connections()
         for tp, route in self._routes.items():
-            if not (prefix := self._prefixes[tp]).is_final and prefix.end < self._ends[tp]:
-                self._extend(prefix, PartitionHistory(self._admin, route.sink, tp[1]))
+            if self._can_extend(prefix := self._prefixes[tp], self._ends[tp]):
+                topic = self._find_sink(route.sink.name, route.sink.topic_id) or self._start_again()
+                self._extend(prefix, PartitionHistory(self._admin, topic, tp[1]))
         self._postpone_check()
 
     def _check_connections(self) -> None:
@@ -350,17 +355,30 @@ class TopicSink(CopySink):
             proofs.append(stored.followed.proof)
         prefix = OwnPrefix(source, sink.topic, sink.partition, proofs)
         prefix.verify(sink)
-        self._extend(prefix, sink)
+        self._upgrade.note(source)
+        if self._can_extend(prefix, sink.end):
+            self._extend(prefix, sink)
         return prefix
 
+    def _can_extend(self, prefix: OwnPrefix, end: int) -> bool:
+        """Returns whether to read labels. If the group stored no proof, each run would read the whole mirror."""
+        return not prefix.is_final and prefix.checked_end < end and self._upgrade.is_finished()
+
     def _extend(self, prefix: OwnPrefix, sink: PartitionHistory) -> None:
+        tell_at = monotonic() + LONG_READ_S
+
         def on_progress() -> None:
+            nonlocal tell_at
             if self._job.stopping.is_set():
                 raise Stopped
             self._job.note_call_progress()
+            if monotonic() >= tell_at:
+                tell_at = inf
+                place = f"{sink.topic.name}/{sink.partition}"
+                self._job.say(f"reading {place} once, so that erasures will reach its expired copies; copying waits")
 
         with contextlib.suppress(NotReady, Stopped):  # what it has read so far counts
-            prefix.read_on(sink, sink.end, on_progress)
+            prefix.read_on(sink, sink.topic, sink.end, on_progress)
 
     def follow_compaction(self, topic: messages.Topic, partition: int, compaction: messages.Erasure) -> None:
         compact_copies(self._job, self._admin, self._sink_of(topic.name), partition, compaction)
