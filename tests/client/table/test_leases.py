@@ -162,6 +162,24 @@ def test_a_lock_that_was_free_at_the_last_look_is_not_taken_from_its_holder(is_r
     assert old.acquire()
 
 
+@pytest.mark.slow
+def test_a_lock_that_was_free_in_a_lost_end_of_the_log_is_not_taken_from_its_holder():
+    cluster, _ = one_node()
+    machine, old, new = cluster.machines["n1"], Program(cluster), Program(cluster)
+    old.table.put(b"other", b"1")
+    image = machine.copy_folder()
+    assert old.acquire()
+    assert old.release()
+    old.new_lease()
+    machine.kill()
+    machine.restore_folder(image)
+    machine.start()
+    assert new.acquire()
+    assert new.renew()  # at the offset of the release
+    assert not old.acquire()
+    assert new.renew()
+
+
 @pytest.mark.parametrize("value", [b"", b"line-1", b"{}", b"\xff", b'{"holder": "\xff"}', b"[" * 100_000])
 def test_a_value_that_is_no_lock_is_never_overwritten(value):
     program = Program(one_node()[0])
