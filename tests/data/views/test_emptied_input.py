@@ -106,3 +106,13 @@ def test_open_periods_stay_open_when_the_emptied_topic_loses_records(site, state
     running.until(lambda: site.rows()[-1]["x"] == 9)
     running.settle()
     assert [row["x"] for row in site.rows()] == [7 if state == "watching" else 1, 9, 9]
+
+
+def test_a_worker_that_lags_until_its_input_is_empty_says_what_it_has_missed(site):
+    site.create(retention="forever")
+    send(site, 1, 5, 0)
+    running = site.start(DAILY, each="day")
+    running.settle()
+    send(site, 10, 0, 0)
+    site.admin.delete_records(site.t, 0, 4)
+    assert "before the view had counted them" in running.trouble(site.v).cause
