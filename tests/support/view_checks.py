@@ -193,9 +193,11 @@ class ViewProcess(contextlib.ExitStack):
 
     def expect(self, view, expected, tolerance=1e-9):
         """Waits until a view has some rows. For rows that depend on the clock, pass a function."""
-        deadline = time.monotonic() + PATIENCE
-        timeout = 0.0
+        deadline, done, timeout = 0.0, -1, 0.0
         while wrong := difference(self.rows(view, timeout), expected() if callable(expected) else expected, tolerance):
+            # A worker that has started takes its views in turn, and this one may be the last of many.
+            if (count := self.said.count("up to date, after")) != done:
+                deadline, done = time.monotonic() + PATIENCE, count
             assert time.monotonic() < deadline, f"{view}: {wrong}\n{self.said}"
             assert self._process.poll() is None, self.said
             timeout = 1.0
