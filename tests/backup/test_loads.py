@@ -15,6 +15,7 @@ from zbroker.cli.commands import produce as command
 from zbroker.cli.loading import file_checkpoints
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.group_operations import list_groups
+from zbroker.client.admin.partition_history import find_topic
 from zbroker.errors import InvalidRequest
 from zbroker.protocol import messages
 from zbroker.protocol.features import UNCOUNTED_LEVEL
@@ -137,17 +138,26 @@ def test_a_later_cut_does_not_hide_the_rows_that_an_earlier_restore_has_left_unc
     site.check_each_row_once()
 
 
-@pytest.mark.parametrize("cause", ["hidden name", "hanging commit", "unfinished upgrade"])
+@pytest.mark.parametrize("cause", ["hidden name", "hanging commit"])
 def test_if_checkpoints_may_be_missing_a_load_reads_the_restored_records_but_no_later_ones(site, monkeypatch, cause):
     site.load("a", "b")
     with monkeypatch.context() as patch:
         if cause == "hanging commit":
             patch.setattr(BatchClient, "await_committed", lambda *_: ([], False))
         site.back_up({"group": f"once:{site.topic.name}:{'a*' if cause == 'hidden name' else '*'}"})
-        if cause == "unfinished upgrade":
-            patch.setattr(BatchClient, "feature_level", lambda _: UNCOUNTED_LEVEL - 1)
         site.restore()
     assert [site.labels_read_by(name) for name in ("c", "d")] == [2, 2]
+    site.check_each_row_once()
+
+
+def test_rows_beyond_the_shared_offsets_are_found_after_a_restore_before_the_end_of_an_upgrade(site, monkeypatch):
+    site.load("old")
+    site.back_up({"group": "*"}, run_parallel=["old", "new"])
+    with monkeypatch.context() as patch:
+        patch.setattr(BatchClient, "feature_level", lambda _: UNCOUNTED_LEVEL - 1)
+        patch.setattr(SavedPartition, "shared_end", 1)  # as for copies that are joined after a loss
+        site.restore()
+    assert [one.uncounted for one in find_topic(site.lab.admin, site.topic.name).ancestors] == [()]
     site.check_each_row_once()
 
 

@@ -40,7 +40,7 @@ def read_label(text: bytes | None) -> tuple[bytes, int] | None:
 def uncounted_offsets(topic: Topic, partition: int) -> list[range]:
     """Returns where restores may have brought rows that no checkpoint counts: separate ranges, the newest first.
 
-    >>> restores = Ancestor("a", end_offsets=(5,)), Ancestor("b", uncounted=((3, 7),))
+    >>> restores = Ancestor("a", uncounted=((0, 5),)), Ancestor("b", uncounted=((3, 7),))
     >>> restores += Ancestor("c", uncounted=((8, 8),)), Ancestor("d", uncounted=((9, 12),))
     >>> uncounted_offsets(Topic(name="t", ancestors=restores), 0)
     [range(9, 12), range(0, 7)]
@@ -55,10 +55,9 @@ def uncounted_offsets(topic: Topic, partition: int) -> list[range]:
 
 
 def _uncounted_after(ancestor: Ancestor, partition: int) -> tuple[int, int]:
-    ranges = ancestor.uncounted or [(0, end) for end in ancestor.end_offsets]
-    if not ranges:
-        return 0, NO_END
-    return ranges[partition] if partition < len(ranges) else (0, 0)
+    if not ancestor.uncounted:
+        return 0, NO_END  # joined copies and a resumed restore bring records beyond its end offsets
+    return ancestor.uncounted[partition] if partition < len(ancestor.uncounted) else (0, 0)
 
 
 def loaded_rows(metadata: str) -> int:
