@@ -2,6 +2,8 @@
 
 import contextlib
 import itertools
+import shutil
+from functools import partial
 
 import pytest
 from shared.security.lab import Lab
@@ -9,8 +11,8 @@ from support.loading import Topic
 from support.patience import PATIENCE
 
 from zbroker.backup import backup, backup_job, cut, restore
-from zbroker.backup.load_checkpoints import check_resumable, note_counted
-from zbroker.backup.manifest import Manifest, SavedOffset, SavedPartition, SavedTopic
+from zbroker.backup.load_checkpoints import note_counted
+from zbroker.backup.manifest import SavedPartition, SavedTopic
 from zbroker.cli.commands import produce as command
 from zbroker.cli.loading import file_checkpoints
 from zbroker.client.admin.batch_client import BatchClient
@@ -84,6 +86,10 @@ class Site:
     def check_each_row_once(self):
         self.load(*self.files)
         assert sorted(self.topic.values()) == sorted(row for rows in self.files.values() for row in rows)
+
+
+def interrupt(*_):
+    raise KeyboardInterrupt
 
 
 @pytest.fixture
@@ -162,9 +168,6 @@ def test_rows_beyond_the_shared_offsets_are_found_after_a_restore_before_the_end
 
 
 def test_rows_that_an_interrupted_backup_has_added_are_found(site, monkeypatch):
-    def interrupt(*_):
-        raise KeyboardInterrupt
-
     site.load("old")
     site.back_up()
     with monkeypatch.context() as patch, contextlib.suppress(KeyboardInterrupt):
@@ -182,17 +185,29 @@ def test_rows_that_a_cut_has_omitted_stay_uncounted():
     assert copy.counted_end == 4
 
 
-def test_a_restore_is_not_resumed_from_a_backup_that_has_further_uncounted_rows():
-    copy = SavedPartition(0, "", end_offset=9, counted_end=4)
-    saved = SavedTopic("t", "id", {}, partitions=[copy])
-    manifest = Manifest("cluster", "name", topics=[saved], groups={"once:t:a": [SavedOffset("id", 0, 4)]})
-    begun = messages.Topic(name="t", ancestors=manifest.ancestors_of_restored(saved))
-    check_resumable(manifest, saved, begun)
-    copy.end_offset = copy.counted_end = 12
-    check_resumable(manifest, saved, begun)
-    copy.counted_end = 11
-    with pytest.raises(InvalidRequest, match="restore it again"):
-        check_resumable(manifest, saved, begun)
+@pytest.mark.parametrize("growth", ["plain records", "rows with a cut", "rows of hidden names"])
+def test_a_restore_is_resumed_unless_its_backup_has_further_uncounted_rows(site, monkeypatch, tmp_path_factory, growth):
+    site.load("old")
+    site.back_up({})
+    earlier = shutil.copytree(site.folder, tmp_path_factory.mktemp("earlier") / "backup")
+    if growth == "plain records":
+        site.topic.load("-1\n", name=None)
+    else:
+        site.load("old", "new")
+    site.back_up(None if growth == "rows with a cut" else {})
+    site.lab.admin.delete_topic(site.topic.name)
+    with monkeypatch.context() as patch, contextlib.suppress(KeyboardInterrupt):
+        patch.setattr(BatchClient, "end_restore", interrupt)
+        restore(site.lab.servers, earlier, [site.topic.name], timeout=PATIENCE)
+    resume = partial(restore, site.lab.servers, site.folder, [site.topic.name], timeout=PATIENCE)
+    if growth == "rows of hidden names":
+        with pytest.raises(InvalidRequest, match="restore it again"):
+            resume()
+        site.restore()
+    else:
+        assert [one.state for one in resume().topics] == ["begun"]
+    if growth != "plain records":
+        site.check_each_row_once()
 
 
 def test_a_deleted_name_stays_deleted(site):

@@ -8,16 +8,21 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from zbroker.backup.manifest import Manifest, SavedTopic
+from zbroker.backup.backup_folder import BackupFolder
+from zbroker.backup.joined_copies import READ_BYTES, read_batches
+from zbroker.backup.manifest import SavedPartition, SavedTopic
 from zbroker.client.admin.batch_client import BatchClient
 from zbroker.client.admin.log_ends import Ends
 from zbroker.client.admin.partition_history import find_topic
 from zbroker.client.admin.requests import AdminRequest, GroupCoordinator
-from zbroker.client.loads import group_of, uncounted_offsets
+from zbroker.client.batch_records import records_of
+from zbroker.client.loads import LABEL, group_of, uncounted_offsets
 from zbroker.client.records import TopicPartition
 from zbroker.errors import InvalidRequest, ZBrokerError
 from zbroker.protocol import messages
-from zbroker.shared.lag import LOAD_PREFIX
+from zbroker.protocol.batch import iter_batches
+from zbroker.protocol.chunks import single_batches
+from zbroker.protocol.markers import is_blank
 from zbroker.shared.topics import GROUPS_TOPIC
 
 
@@ -43,16 +48,25 @@ def note_counted(topics: Iterable[SavedTopic], ends: Ends | None) -> None:
                 copy.counted_end = min(unstable.start, copy.end_offset)
 
 
-def check_resumable(manifest: Manifest, saved: SavedTopic, begun: messages.Topic) -> None:
+def check_resumable(folder: BackupFolder, saved: SavedTopic, begun: messages.Topic) -> None:
     """Raises if a later backup has uncounted rows where the loads of a topic that was begun before it will not look."""
-    loads = (offsets for name, offsets in manifest.groups.items() if name.startswith(LOAD_PREFIX))
-    if not any(one.topic_id == saved.topic_id for offsets in loads for one in offsets):
-        return
     for copy in saved.partitions:
-        known = uncounted_offsets(begun, copy.partition)
-        is_known = any(one.start <= copy.counted_end and copy.end_offset <= one.stop for one in known)
-        if copy.counted_end < copy.end_offset and not is_known:
+        known = (one.stop for one in uncounted_offsets(begun, copy.partition) if copy.counted_end in one)
+        first = next(known, copy.counted_end)
+        if first < copy.end_offset and _has_label_from(folder, copy, first):
             raise InvalidRequest(
                 f"the backup of {saved.name} has grown since its restore began, so `produce --once` might store rows "
                 "twice; delete the topic and restore it again"
             )
+
+
+def _has_label_from(folder: BackupFolder, copy: SavedPartition, first: int) -> bool:
+    """Returns whether a load has written a record from an offset on. The backup may lack that load's group."""
+    return any(
+        name == LABEL
+        for piece, _ in read_batches(folder, copy, first, READ_BYTES)
+        for batch in single_batches(piece, iter_batches(piece))
+        if batch.header.next_offset > first and not is_blank(batch.header) and not copy.omits(batch.header.base_offset)
+        for record in records_of(batch, "", copy.partition, first)
+        for name, _ in record.headers
+    )
