@@ -25,12 +25,21 @@ class Headroom:
         self._limit = cache.memory
 
     @contextlib.contextmanager
-    def raised(self) -> Iterator[None]:
-        """Raises the limit during a block, and then lowers it as far as the running queries allow."""
-        self._set(self._limit + HEADROOM_BYTES)
+    def raised(self, *, is_needed: bool) -> Iterator[None]:
+        """Raises the limit during a block, and then lowers it as far as the running queries allow.
+
+        Args:
+            is_needed: if False, the limit rises only once the block creates a table.
+        """
+        higher = self._limit + HEADROOM_BYTES
+        if is_needed:
+            self._set(higher)
+        else:
+            self._cache.on_new_table = lambda: self._set(higher)
         try:
             yield
         finally:
+            self._cache.on_new_table = lambda: None
             for limit in range(self._cache.memory, self._limit, _STEP_BYTES):
                 with contextlib.suppress(duckdb.OutOfMemoryException):
                     self._set(limit)
