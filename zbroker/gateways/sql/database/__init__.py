@@ -6,6 +6,7 @@
 | `answers` | a question's steps, and the choice between the topics and the catalog |
 | `guard` | the check that a statement only reads topics |
 | `topic_query` | a query over the copies, bound by the code of `zbroker query` |
+| `plans`, `unbound` | how a query was rewritten, for its later calls, and a result that needs no binding |
 | `copies`, `keeper` | how far each copy reaches, and the one thread that changes the copies |
 | `headroom` | the memory for those changes |
 | `rights` | the topics that the user may read |

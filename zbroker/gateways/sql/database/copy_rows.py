@@ -15,6 +15,7 @@ from zbroker.data.queries.statement import literal
 from zbroker.gateways.sql import pg_types, wire
 from zbroker.gateways.sql.copy_statement import CopyFormat
 from zbroker.gateways.sql.database import rows
+from zbroker.gateways.sql.database.unbound import Result
 from zbroker.gateways.sql.pg_types import BY_OID, Column, PgType
 from zbroker.gateways.sql.sql_error import CHANGED_TYPES, SqlError, State
 
@@ -75,7 +76,7 @@ def _keys_of(sql: str) -> tuple[int, int]:
 
 
 def messages(
-    connection: duckdb.DuckDBPyConnection, result: duckdb.DuckDBPyRelation, names: Sequence[str], form: CopyFormat
+    connection: duckdb.DuckDBPyConnection, result: Result, names: Sequence[str], form: CopyFormat
 ) -> Iterator[rows.Piece]:
     """Computes a result, and yields a message for each row. Raises `SqlError`."""
     if form.kind == "binary":
@@ -86,14 +87,14 @@ def messages(
     kinds = [BY_OID[column.oid] for column in rows.columns_of(result)]
     if form.has_header:
         header = connection.sql(f"select {', '.join(map(literal, names))}")
-        [(line,)] = _lines(header, [pg_types.TEXT] * len(names), form, [False] * len(names)).fetchall()
+        [(line,)] = _lines(header, [pg_types.TEXT] * len(names), form, [False] * len(names)).iter_rows()
         yield 0, wire.copy_data([line])
     quoted = [form.quotes_all or name in form.quoted for name in names]
     for batch in rows.batches(_lines(result, kinds, form, quoted)):
         yield len(batch), wire.copy_data(line for (line,) in batch)
 
 
-def _binary_messages(result: duckdb.DuckDBPyRelation) -> Iterator[rows.Piece]:
+def _binary_messages(result: Result) -> Iterator[rows.Piece]:
     """Drivers expect the signature in the message of the first row."""
     first = _SIGNATURE
     width = len(result.columns).to_bytes(2)
@@ -104,9 +105,7 @@ def _binary_messages(result: duckdb.DuckDBPyRelation) -> Iterator[rows.Piece]:
     yield 0, wire.copy_data([first + _END])
 
 
-def _lines(
-    result: duckdb.DuckDBPyRelation, kinds: Sequence[PgType], form: CopyFormat, quoted: Sequence[bool]
-) -> duckdb.DuckDBPyRelation:
+def _lines(result: Result, kinds: Sequence[PgType], form: CopyFormat, quoted: Sequence[bool]) -> Result:
     texts = (f"{_text_of(kind, f'#{number}')} as c{number}" for number, kind in enumerate(kinds, 1))
     cells = [
         _in_csv(f"c{number}", form, is_quoted=is_quoted, is_alone=len(kinds) == 1)

@@ -11,6 +11,7 @@ import duckdb
 from zbroker.base.units import format_size
 from zbroker.data.queries.statement import identifier, literal
 from zbroker.gateways.sql import pg_types, wire
+from zbroker.gateways.sql.database.unbound import Result, Unbound
 from zbroker.gateways.sql.pg_types import BY_OID, Column, PgType
 from zbroker.gateways.sql.sql_error import CHANGED_TYPES, SqlError, State
 
@@ -68,7 +69,7 @@ Piece = tuple[int, bytes]
 """A number of rows, and their messages."""
 
 
-def columns_of(result: duckdb.DuckDBPyRelation, names: Sequence[str] = ()) -> list[Column]:
+def columns_of(result: Result, names: Sequence[str] = ()) -> list[Column]:
     """Returns a result's columns as a client sees them, with other names if there are any."""
     names = names or result.columns
     if len(names) > COLUMNS_MAX:
@@ -77,7 +78,7 @@ def columns_of(result: duckdb.DuckDBPyRelation, names: Sequence[str] = ()) -> li
     return [Column(name, kind.oid) for name, kind in zip(names, kinds, strict=True)]
 
 
-def as_described(result: duckdb.DuckDBPyRelation, described: Sequence[Column]) -> duckdb.DuckDBPyRelation:
+def as_described(result: Result, described: Sequence[Column]) -> Result:
     """Returns a result with the types that its client was told. It fails instead of changing a value.
 
     A field whose numbers are all whole is an integer in some periods, and a double in others.
@@ -96,16 +97,16 @@ def as_described(result: duckdb.DuckDBPyRelation, described: Sequence[Column]) -
             is_exact = f"try_cast({cell}::double as {kind}) is not distinct from {cell}"
             cell = f"if({is_exact}, {cell}::double, error({literal(CHANGED_TYPES)}))"
         cells.append(f"{cell} as {identifier(column.name)}")
-    return result.project(", ".join(cells))
+    return (result.bound() if isinstance(result, Unbound) else result).project(", ".join(cells))
 
 
-def messages(result: duckdb.DuckDBPyRelation, binary: Sequence[bool]) -> Iterator[Piece]:
+def messages(result: Result, binary: Sequence[bool]) -> Iterator[Piece]:
     """Computes a result, and yields a message for each row. Raises `SqlError`."""
     width = len(result.columns)
     return ((len(rows), wire.data_rows(rows, width)) for rows in cells_of(result, binary))
 
 
-def cells_of(result: duckdb.DuckDBPyRelation, binary: Sequence[bool]) -> Iterator[Sequence[Sequence[bytes]]]:
+def cells_of(result: Result, binary: Sequence[bool]) -> Iterator[Sequence[Sequence[bytes]]]:
     """Computes a result, and yields some rows at a time. Each value follows its length."""
     kinds = [BY_OID[column.oid] for column in columns_of(result)]
     formats = list(zip(kinds, wire.each_format(binary, len(kinds)), strict=True))
@@ -130,7 +131,7 @@ def send_within_limits(pieces: Iterable[Piece], size_max: int, send: Callable[[b
     return count
 
 
-def batches(encoded: duckdb.DuckDBPyRelation) -> Iterator[list[tuple[bytes, ...]]]:
+def batches(encoded: Result) -> Iterator[list[tuple[bytes, ...]]]:
     """Computes a result whose values are bytes, and yields some rows at a time."""
     try:
         rows = iter(encoded.iter_rows())
