@@ -7,6 +7,7 @@
 | `guard` | the check that a statement only reads topics |
 | `topic_query` | a query over the copies, bound by the code of `zbroker query` |
 | `plans`, `unbound` | how a query was rewritten, for its later calls, and a result that needs no binding |
+| `one_key` | the queries that take one key's rows from memory |
 | `copies`, `keeper` | how far each copy reaches, and the one thread that changes the copies |
 | `headroom` | the memory for those changes |
 | `rights` | the topics that the user may read |
