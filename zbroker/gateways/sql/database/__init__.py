@@ -4,6 +4,7 @@
 |---|---|
 | `__main__`, `runner`, `job` | the process, a thread for each question, and the limits on time and memory |
 | `answers` | a question's steps, and the choice between the topics and the catalog |
+| `connections` | DuckDB's connections, which serve again if a statement has left nothing on them |
 | `guard` | the check that a statement only reads topics |
 | `topic_query` | a query over the copies, bound by the code of `zbroker query` |
 | `plans`, `unbound` | how a query was rewritten, for its later calls, and a result that needs no binding |
