@@ -41,6 +41,7 @@ ON_THE_SOURCE = {
     "benchmarks.md",
     "glossary.md",
     "packs.md",
+    "panels.md",
     "performance.md",
     "replication.md",
     "test-suite.md",
