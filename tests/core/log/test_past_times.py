@@ -7,7 +7,9 @@ import pytest
 from core.log.world import SMALL, World
 from msgspec.structs import replace
 
+from zbroker.core.log import file_names, segment
 from zbroker.protocol.batch import TRANSACTIONAL, read_header, stamp
+from zbroker.protocol.unreadable import VOID
 
 NOW = 1_800_000_000_000
 DAY = 86_400_000
@@ -40,6 +42,23 @@ def test_the_removed_time_is_that_of_the_newest_removed_record(seed):
         if rng.random() < 0.5 or world.log.state == "closed":
             world.crash()
         assert world.log.removed_until == max(times[:start])
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_records_that_afresh_has_removed_never_count(seed):
+    rng = random.Random(seed)
+    world = World(None, seed)
+    world.open()
+    void = rng.randrange(1, 90)
+    times = [NOW if offset < void else NOW - DAY + rng.randrange(1000 * offset) for offset in range(120)]
+    for offset in range(0, 120, 3):
+        world.fill(1, timestamps=times[offset : offset + 3], wall=NOW)
+    world.log.retention.copy_removed_until(VOID)
+    world.log.retention.delete_before("token", void, is_copied=True)
+    world.run()
+    for start in sorted(rng.sample(range(void + 1, 121), 1 + seed)):
+        assert delete_before(world, start) == max(times[void:start])
+        world.crash()
 
 
 def test_a_deletion_within_a_transactions_batch_knows_its_time(simulated):
@@ -86,6 +105,22 @@ def test_an_unreadable_segment_is_deleted_and_its_time_is_not_known(simulated, m
 
     monkeypatch.setattr(simulated.files, "read", fail)
     assert delete_before(simulated, 20) is None
+
+
+def test_an_unreadable_first_segment_counts_with_its_newest_time(simulated, monkeypatch):
+    simulated.fill(1, timestamps=[NOW - 3 * DAY, NOW - DAY], wall=NOW)
+    simulated.fill(60, timestamps=[NOW - 2 * DAY], wall=NOW)
+    assert delete_before(simulated, 1) == NOW - 3 * DAY
+    read = simulated.files.read
+
+    def fail(path, *more):
+        if path.endswith(file_names.name(0, file_names.LOG)):
+            raise OSError(errno.EIO, "bad block", path)
+        return read(path, *more)
+
+    monkeypatch.setattr(simulated.files, "read", fail)
+    monkeypatch.setattr(segment, "read_leniently", lambda _, *where: read(*where))  # only the payloads fail
+    assert delete_before(simulated, 60) == NOW - DAY
 
 
 def past_end(world, *, ago, run_time, wall, limit=None):
