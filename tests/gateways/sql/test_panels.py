@@ -3,6 +3,7 @@
 import itertools
 import json
 import random
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 from unittest import mock
@@ -260,6 +261,18 @@ def test_an_erasure_empties_the_caches_of_an_idle_database(database, monkeypatch
     monkeypatch.setattr(copies, "UPKEEP_S", 0.05)
     database.sizes()
     wait_for(lambda: not database.copies.plans.size + database.copies.key_rows.size, PATIENCE, "empty caches")
+
+
+def test_the_last_query_keeps_no_erased_record_in_an_idle_database(database, monkeypatch):
+    monkeypatch.setattr(copies, "UPKEEP_S", 0.05)
+    database.ask(database.sql(MEANS))
+    [feed] = (copy.feed for copy in database.copies._copies.values())
+    parts = weakref.WeakSet(feed.copy._parts())
+    del feed
+    database.ask(database.sql(MEANS))  # the keeper refers to its last work until it gets further work
+    assert parts
+    database.admin.erase_records(database.name, keys=["k1"])
+    wait_for(lambda: not parts, PATIENCE, "the end of the parts")
 
 
 def test_twenty_panels_at_once_get_their_answers_although_only_some_keys_fit(database):
