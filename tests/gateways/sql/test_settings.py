@@ -57,6 +57,34 @@ def test_a_setting_lasts_as_in_postgresql(db, real, messages):
     assert outcomes(db, messages) == outcomes(real, messages)
 
 
+@pytest.mark.parametrize(("mending", "tag", "zone"), [("", "ROLLBACK", "UTC"), ("rollback to a", "COMMIT", "Asia/Tokyo")])
+def test_the_commit_of_a_failed_transaction_takes_a_set_back(db, mending, tag, zone):
+    db.execute(f"begin; set {TOKYO}; savepoint a")
+    with pytest.raises(psycopg.errors.UndefinedTable):
+        db.execute("select * from nothing")
+    db.execute(mending)
+    assert db.execute("commit").statusmessage == tag
+    assert db.execute("show timezone").fetchall() == [(zone,)]
+    db.execute("begin; set timezone = 'Asia/Kolkata'; commit")
+    assert db.execute("show timezone").fetchall() == [("Asia/Kolkata",)]
+
+
+def test_a_rollback_to_a_savepoint_closes_the_later_cursors(db):
+    rows = "cursor for select * from range(3)"
+    db.execute(f"begin; declare early {rows}; savepoint a; savepoint b; declare late {rows}; release b; rollback to a")
+    tags = [db.execute(f"fetch {count} from early").statusmessage for count in ("next", "all", "")]
+    assert tags == ["FETCH 1", "FETCH 2", "FETCH 0"]
+    with pytest.raises(psycopg.errors.InvalidCursorName):
+        db.execute("fetch late")
+
+
+@pytest.mark.parametrize("zone", ["Mars/Olympus", "+01:00", "UTC+77"])
+def test_a_refused_zone_gets_advice_that_works(db, zone):
+    with pytest.raises(psycopg.errors.InvalidParameterValue, match=r"expected a name such as Europe/Berlin$") as caught:
+        db.execute(f"set timezone = '{zone}'")
+    assert repr(zone) in str(caught.value)
+
+
 def test_set_local_lasts_for_a_batch_and_is_told_that_it_ends(port):
     with Raw(port) as client:
         steps = [parse(f"set local {TOKYO}"), bind(), execute(), parse("show timezone"), bind(), execute(), SYNC]

@@ -68,6 +68,8 @@ class _Portal:
     parameters: list[wire.Parameter] = field(default_factory=list)
     binary: list[bool] = field(default_factory=list)
     result: Result | None = None
+    savepoint_count: int = 0
+    """The session's count when the portal was opened."""
 
 
 class Conversation:
@@ -209,6 +211,7 @@ class Conversation:
             raise SqlError(State.DUPLICATE_PORTAL, f"the portal {name!r} exists already")
         if len(self._portals) >= PORTALS_MAX and name:
             raise SqlError(State.TOO_LARGE, f"a connection has at most {PORTALS_MAX} open results; close one of them")
+        portal.savepoint_count = self._session.savepoint_count
         self._portals[name] = portal
 
     async def _describe_statement(self, statement: _Statement) -> None:
@@ -247,10 +250,11 @@ class Conversation:
         elif command.word == "fetch":
             await self._fetch(command, portal.binary)
         else:
+            tag = self._session.tag_of(command)
             await self._run_command(command, portal)
             if command.is_local and is_alone and not self._session.is_in_transaction:
                 self._output += wire.notice("`set local` ends with its transaction; send `begin` first, or use `set`")
-            self._output += wire.completion(command.tag)
+            self._output += wire.completion(tag)
 
     async def _send_rows(self, result: Result, rows_max: int) -> int:
         """Sends all rows that are left, unless `rows_max` is positive, and returns their number."""
@@ -273,7 +277,8 @@ class Conversation:
         width = len(result.answer.columns)
         if wire.each_format(binary, width) != wire.each_format(cursor.binary, width):
             raise SqlError(State.NOT_SUPPORTED, "a cursor keeps the format, text or binary, that its `declare` had")
-        count = await self._send_rows(result, int(command.rest) if command.rest.isdigit() else not command.is_for_all)
+        rows_max = int(command.rest) if command.rest.isdigit() else 0 if command.is_for_all else 1
+        count = await self._send_rows(result, rows_max)
         self._output += wire.completion(f"{command.tag} {count}")
 
     async def _run_command(self, command: Command, portal: _Portal) -> None:
@@ -291,6 +296,8 @@ class Conversation:
             self._statements.pop(command.name, None)
         if command.ends_transaction or (command.word in ("close", "discard") and command.is_for_all):
             self._close_portals()
+        elif command.word == "rollback":
+            self._close_portals(since=self._session.roll_back_to(command.name))
         elif command.word == "close":
             self._close_portal(command.name)
 
@@ -353,8 +360,9 @@ class Conversation:
         if portal is not None and portal.result is not None:
             portal.result.close()
 
-    def _close_portals(self) -> None:
-        for name in list(self._portals):
+    def _close_portals(self, since: int = 0) -> None:
+        """Closes all portals, or those that were opened after the savepoint with a number."""
+        for name in [name for name, portal in self._portals.items() if portal.savepoint_count >= since]:
             self._close_portal(name)
 
     async def _send_ready(self) -> None:

@@ -40,6 +40,8 @@ class Session:
 
     def __init__(self, ask: Ask, options: Mapping[str, str], zones: dict[str, str]) -> None:
         self.is_in_transaction = False
+        self._has_failed = False
+        """Whether the transaction has had an error that no rollback to a savepoint has taken back."""
         self._ask = ask
         self._options = options
         self._zones = zones
@@ -86,17 +88,32 @@ class Session:
         result.add(wire.data_rows([[wire.cell(self._settings.current.get(command.name, value).encode())]], 1))
         return result.finish(Answer(columns=command.columns, row_count=1))
 
+    @property
+    def savepoint_count(self) -> int:
+        """How many savepoints the connection has ever made."""
+        return self._settings.savepoint_count
+
+    def roll_back_to(self, savepoint: str) -> int:
+        """Returns to a savepoint, and returns the `savepoint_count` that it has set. Raises `SqlError`."""
+        count = self._settings.roll_back_to(savepoint)
+        self._has_failed = False
+        return count
+
+    def tag_of(self, command: Command) -> str:
+        """Returns what the client is told for the next command. A `commit` that has to take a `set` back says so."""
+        is_undone = command.tag == "COMMIT" and self._has_failed and self._settings.is_changed
+        return "ROLLBACK" if is_undone else command.tag
+
     async def run(self, command: Command) -> None:
         """Changes the settings or the state of the transaction, as far as a command does. Raises `SqlError`."""
         if command.word in ("begin", "start"):
             self.is_in_transaction = True
         elif command.ends_transaction:
             self.is_in_transaction = command.rest.lower().endswith("and chain")
-            self._settings.end_transaction(commits=command.tag == "COMMIT")
+            self._settings.end_transaction(commits=command.tag == "COMMIT" and not self._has_failed)
+            self._has_failed = False
         elif command.word == "savepoint":
             self._settings.save(command.name)
-        elif command.word == "rollback":
-            self._settings.roll_back_to(command.name)
         elif command.word == "release":
             self._settings.release(command.name)
         elif command.word == "set":
@@ -122,7 +139,9 @@ class Session:
 
     def end_batch(self, *, has_failed: bool) -> None:
         """Ends the transaction of a message or a batch, unless the client has begun a longer one."""
-        if not self.is_in_transaction:
+        if self.is_in_transaction:
+            self._has_failed |= has_failed
+        else:
             self._settings.end_transaction(commits=not has_failed)
 
     async def _set(self, command: Command) -> str:
@@ -140,11 +159,14 @@ class Session:
         """Returns a client's value for a setting as `show` gives it."""
         if name == "statement_timeout":
             return settings.format_timeout(settings.parse_timeout_ms(value))
-        if offset := _POSIX_OFFSET.fullmatch(value):  # for PostgreSQL, UTC+1 lies west of Greenwich
-            value = ("-" if offset[1] == "+" else "+") + offset[2]
-        elif not value[:1].isalpha():  # PostgreSQL reads +1 and +01:00 with opposite signs
-            raise SqlError(State.INVALID_VALUE, f"found the time zone {value!r}, expected a name such as Europe/Berlin")
-        return await self._find_zone(value)
+        if value[:1].isalpha():  # PostgreSQL reads +1 and +01:00 with opposite signs
+            offset = _POSIX_OFFSET.fullmatch(value)  # for PostgreSQL, UTC+1 lies west of Greenwich
+            try:
+                return await self._find_zone(("-" if offset[1] == "+" else "+") + offset[2] if offset else value)
+            except SqlError as error:
+                if error.state != State.INVALID_QUERY:  # that error's advice has offsets, as `--time-zone` takes them
+                    raise
+        raise SqlError(State.INVALID_VALUE, f"found the time zone {value!r}, expected a name such as Europe/Berlin")
 
     async def _find_zone(self, name: str) -> str:
         if name.lower() not in self._zones:

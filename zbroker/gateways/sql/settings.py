@@ -112,11 +112,18 @@ class Settings:
     Attributes:
         first: those with which the connection has begun.
         current: those that hold now.
+        savepoint_count: how many savepoints the connection has ever made.
     """
 
     def __init__(self, first: Values) -> None:
         self.first = self.current = self._committed = self._after_commit = first
-        self._savepoints: deque[tuple[str, Values, Values]] = deque(maxlen=SAVEPOINTS_MAX)
+        self.savepoint_count = 0
+        self._savepoints: deque[tuple[str, int, Values, Values]] = deque(maxlen=SAVEPOINTS_MAX)
+
+    @property
+    def is_changed(self) -> bool:
+        """Whether a commit would leave other values than a rollback."""
+        return self._after_commit != self._committed
 
     def set(self, name: str, value: str, *, is_local: bool = False) -> None:
         """Changes a value."""
@@ -131,12 +138,14 @@ class Settings:
 
     def save(self, savepoint: str) -> None:
         """Notes the values for `roll_back_to`."""
-        self._savepoints.append((savepoint, self.current, self._after_commit))
+        self.savepoint_count += 1
+        self._savepoints.append((savepoint, self.savepoint_count, self.current, self._after_commit))
 
-    def roll_back_to(self, savepoint: str) -> None:
-        """Restores the values of a savepoint. Raises `SqlError`."""
+    def roll_back_to(self, savepoint: str) -> int:
+        """Restores the values of a savepoint, and returns the `savepoint_count` that it has set. Raises `SqlError`."""
         self._forget_after(savepoint)
-        _, self.current, self._after_commit = self._savepoints[-1]
+        _, count, self.current, self._after_commit = self._savepoints[-1]
+        return count
 
     def release(self, savepoint: str) -> None:
         """Forgets a savepoint. Raises `SqlError`."""
@@ -144,7 +153,7 @@ class Settings:
         self._savepoints.pop()
 
     def _forget_after(self, savepoint: str) -> None:
-        if all(name != savepoint for name, _, _ in self._savepoints):
+        if all(name != savepoint for name, *_ in self._savepoints):
             raise SqlError(State.UNKNOWN_SAVEPOINT, f"the transaction has no savepoint {savepoint!r}")
         while self._savepoints[-1][0] != savepoint:
             self._savepoints.pop()
