@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import uuid
+
 import pytest
 from celery import chord
 from support.celery_shop import Shop
@@ -66,3 +68,16 @@ def test_only_a_revocation_for_all_workers_is_stored(node, tmp_path, serializer)
         assert not client.queue_cursors(shop.queue).revoked
         reminder.revoke()
         assert len(client.queue_cursors(shop.queue).revoked) == 1
+
+
+def test_an_id_may_be_a_uuid(node, tmp_path):
+    with Shop(node.servers, tmp_path) as shop:
+        ids = [uuid.uuid4(), uuid.uuid4()]
+        for task_id in (ids[0], str(ids[1])):
+            shop.press.apply_async(("reminder",), countdown=DAY, task_id=task_id)
+        for task_id in ids:
+            shop.app.control.revoke(task_id)
+        shop.worker("first", "--pool=solo", ALONE)
+        wait_for(lambda: shop.said("first").count("Discarding revoked task") == 2, PATIENCE)
+        wait_until_nothing_is_left(node, shop)
+        assert not shop.diary()

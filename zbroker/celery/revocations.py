@@ -10,6 +10,7 @@ import logging
 import threading
 from collections.abc import Iterable, Mapping
 from typing import Any
+from uuid import UUID
 
 from celery.worker import state as worker_state
 from kombu.exceptions import KombuError
@@ -50,7 +51,7 @@ def _revoked_by(command: object) -> list[str]:
             rest.get("destination") or rest.get("pattern")
         ):
             listed = task_ids if isinstance(task_ids, Iterable) and not isinstance(task_ids, str) else [task_ids]
-            return [task_id for task_id in listed if isinstance(task_id, str)]
+            return [str(task_id) for task_id in listed if isinstance(task_id, str | UUID)]
     return []
 
 
@@ -71,9 +72,12 @@ class Repeater:
         """Notes a message that Celery has got from a mailbox."""
         if _is_for_commands(str(message.delivery_info.get("exchange"))):
             try:
-                self._heard.update(_revoked_by(message.payload))
+                task_ids = _revoked_by(message.payload)
             except KombuError:
                 return  # Celery could not decode it either, and has said so
+            self._heard.update(task_ids)
+            for task_id in task_ids:  # Celery notes a UUID as it is, which equals no id of a task that it holds
+                worker_state.revoked.add(task_id)
 
     def repeat(self) -> None:
         """Sends the revocations whose tasks have ended, unless earlier ones are still on their way."""

@@ -16,8 +16,21 @@ REVOKED_HEADER = "zbroker-revoked"
 """A coordinator adds this header to a job whose task is revoked."""
 
 
+class _Hex(msgspec.Struct, gc=False):
+    hex: str
+
+    def __str__(self) -> str:
+        return "-".join(self.hex[start:end] for start, end in ((0, 8), (8, 12), (12, 16), (16, 20), (20, 32)))
+
+
+class _Uuid(msgspec.Struct, gc=False):
+    """How Kombu writes a `uuid.UUID` in JSON."""
+
+    value: _Hex = msgspec.field(name="__value__")
+
+
 class _Headers(msgspec.Struct, gc=False):
-    id: str
+    id: str | _Uuid
     task: str
 
 
@@ -68,6 +81,7 @@ def task_digest(task_id: str) -> bytes:
 def task_in(value: bytes | None) -> bytes | None:
     """Returns the digest of the task in a record's value, or None if the value is no task of Celery."""
     try:
-        return task_digest(_decode_task(value or b"").headers.id)
+        task_id = _decode_task(value or b"").headers.id
+        return task_digest(task_id if isinstance(task_id, str) else str(task_id.value))
     except (*DECODE_ERRORS, RecursionError):
         return None
