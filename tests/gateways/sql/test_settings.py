@@ -57,7 +57,9 @@ def test_a_setting_lasts_as_in_postgresql(db, real, messages):
     assert outcomes(db, messages) == outcomes(real, messages)
 
 
-@pytest.mark.parametrize(("mending", "tag", "zone"), [("", "ROLLBACK", "UTC"), ("rollback to a", "COMMIT", "Asia/Tokyo")])
+@pytest.mark.parametrize(
+    ("mending", "tag", "zone"), [("", "ROLLBACK", "UTC"), ("rollback to a", "COMMIT", "Asia/Tokyo")]
+)
 def test_the_commit_of_a_failed_transaction_takes_a_set_back(db, mending, tag, zone):
     db.execute(f"begin; set {TOKYO}; savepoint a")
     with pytest.raises(psycopg.errors.UndefinedTable):

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import re
 
-from zbroker.data.queries.sent_values import arithmetic, comparisons, parts
+from zbroker.data.queries.sent_values import comparisons, parts
 from zbroker.data.queries.sent_values.call import Call
 from zbroker.data.queries.sent_values.parts import SENT, Kind, when
-from zbroker.data.queries.sent_values.values import UNKNOWN_TYPE, NeedsCast, Takes, Value, of_parts
+from zbroker.data.queries.sent_values.values import NUMBERS, UNKNOWN_TYPE, NeedsCast, Takes, Value, of_parts
 
 AGGREGATES = frozenset(
     """
@@ -151,7 +151,10 @@ def _sum(call: Call) -> Value | None:
         truth = f"case {first.parts.t} when 'true' then 1 when 'false' then 0 end"
         total = f"coalesce({total}, {call.render(truth)})"
     exact = when(f"{call.render(whole, name='count')} = {call.render(number, name='count')}", total)
-    return arithmetic.exact_number(exact, f"coalesce(({exact})::double, {_total(call, number)})")
+    inexact = _total(call, number)
+    # Only the double alone needs `exact` again, which has the operand several times.
+    found = parts.of_number(exact, inexact)._replace(n=f"coalesce(({exact})::double, {inexact})")
+    return of_parts(found, NUMBERS)
 
 
 def _total(call: Call, number: str) -> str:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 
 from zbroker.data.queries.sent_values import parts
-from zbroker.data.queries.sent_values.parts import NUMBER_TEXT, WHOLE_MAX, let, when
+from zbroker.data.queries.sent_values.parts import NUMBER_TEXT, SENT, WHOLE_MAX, let, when
 from zbroker.data.queries.sent_values.values import INTEGERS, NUMBERS, TEXTS, Takes, Value, of_parts
 from zbroker.formats.record_table import EXACT_IN_FLOAT
 
@@ -18,6 +18,8 @@ ALIASES = {"add": "+", "subtract": "-", "multiply": "*", "divide": "//", "mod": 
 FACTOR_PLACES = 9
 """A field that multiplies a decimal becomes a decimal with so many places."""
 
+_CHAINED = ("+", "-", "*")
+"""The operators of a long calculation. No value makes them fail."""
 _INSTANT = "TIMESTAMP WITH TIME ZONE"
 _SMALL_FACTOR = 1000
 """Times this, no whole number that a double holds overflows a BIGINT."""
@@ -59,7 +61,42 @@ def calculated(operator: str, left: Value, right: Value) -> Value | str | None:
         result = exact_number(when(f"abs({double}) < {WHOLE_MAX}", whole), double)
     else:
         result = exact_number(whole, f"coalesce(({whole})::double, {double})")
-    return result.but(is_exact=left.is_exact or right.is_exact)
+    # Like a column of an outer join, the result is null without its table's row, so it can be such a column too.
+    tables = {one.add_column for one in (left, right) if one.constant is None}
+    add_column = tables.pop() if len(tables) == 1 and operator in _CHAINED else None
+    return result.but(is_exact=left.is_exact or right.is_exact, add_column=add_column)
+
+
+def continued(operator: str, left: Value, right: Value) -> Value | None:
+    """Returns a long calculation with one more operand; None unless that is a step with sent numbers.
+
+    The operands form a list, and the SQL of a step is spelt only once for all of them.
+    """
+    left, right = _as_number_literal(left), _as_number_literal(right)
+    are_numbers = all((one.is_open or one.is_native_number) and not one.is_decimal for one in (left, right))
+    if operator not in _CHAINED or not are_numbers or (left.is_native_number and right.is_native_number):
+        return None
+    terms = (*(left.terms or [("", _as_term(left))]), (operator, _as_term(right)))
+    members = [f"struct_extract(zb__{side}, 'v')" for side in ("left", "right")]
+    operands = [Value(sql, SENT, known_parts=parts.of_packed(sql)) for sql in members]
+    cases = []
+    for sign in sorted({sign for sign, _ in terms[1:]}):
+        step = calculated(sign, *operands)
+        assert isinstance(step, Value)
+        cases.append(f"when '{sign}' then {step.sql}")
+    body = f"struct_pack(o := '', v := case struct_extract(zb__right, 'o') {' '.join(cases)} end)"
+    listed = ", ".join(f"struct_pack(o := '{sign}', v := {sql})" for sign, sql in terms)
+    sql = f"struct_extract(list_reduce([{listed}], lambda zb__left, zb__right: {body}), 'v')"
+    is_exact = left.is_exact or right.is_exact
+    return Value(sql, SENT, is_from_field=True, is_exact=is_exact, known_kinds=NUMBERS, terms=terms)
+
+
+def _as_term(value: Value) -> str:
+    """Returns an operand with the type `SENT`, as a column if it can be one."""
+    if not value.is_native_number:
+        value.note(Takes.NUMBERS)
+    is_column = value.is_sent and value.origin is not None
+    return value.add_column(value.sent.sql, SENT) if value.add_column and not is_column else value.sent.sql
 
 
 def _of_numbers(operator: str, x: str, y: str, *, is_whole: bool, divisor: Value) -> str:

@@ -8,7 +8,7 @@ from typing import Protocol
 
 from zbroker.data.queries.expressions import RANDOM_FUNCTIONS, arguments_of, function_of
 from zbroker.data.queries.idioms import functions
-from zbroker.data.queries.sent_values import calls, casts, inside
+from zbroker.data.queries.sent_values import arithmetic, calls, casts, inside
 from zbroker.data.queries.sent_values.aggregates import AGGREGATES, JOINS_TEXTS, LISTS, canonical
 from zbroker.data.queries.sent_values.call import Call
 from zbroker.data.queries.sent_values.parts import SENT
@@ -74,7 +74,11 @@ class CallSite:
             if name != "||":
                 args = [functions.with_short_booleans(one, written, self._rewriting) for one in args]
         places = functions.places_of(name, args)
-        args, once = self._shortened(name, args)
+        is_long = _repeats_long_sql(name, args)
+        self._rewriting.is_changed |= is_long
+        if is_long and len(args) == 2 and (chain := arithmetic.continued(name, *args)):
+            return chain
+        args, once = self._shortened(args) if is_long else (args, {})
         clauses: list[str] = []
         node = site._with_clauses(node, clauses)
 
@@ -104,13 +108,8 @@ class CallSite:
             self._rewriting.places[f"({value.sql})"] = places
         return value.but(sql=f"({value.sql})")
 
-    def _shortened(self, name: str, args: list[Value]) -> tuple[list[Value], dict[str, str]]:
-        """Returns the operands as tokens, and each token's SQL, if the call would repeat long SQL."""
-        if name not in calls.REPEATS_OPERANDS or not any(one.is_sent and len(one.sql) > _REPEATED_MAX for one in args):
-            return args, {}
-        if any(one.type == UNKNOWN_TYPE for one in args):
-            return args, {}
-        self._rewriting.is_changed = True
+    def _shortened(self, args: list[Value]) -> tuple[list[Value], dict[str, str]]:
+        """Returns the operands as tokens, and each token's SQL."""
         short = [
             one if one.constant is not None or one.is_null else one.elsewhere(self._syntax.token(one.type))
             for one in args
@@ -238,6 +237,15 @@ class CallSite:
             texts.append(f"({only}){own}")
         text = self._syntax.filled(node, texts)
         return text[1:-1] if node.get("is_operator") and text[0] == "(" and len(operands) == 2 else text
+
+
+def _repeats_long_sql(name: str, args: Sequence[Value]) -> bool:
+    """Returns whether a call would spell a long operand several times."""
+    if name not in calls.REPEATS_OPERANDS or all(len(one.sql) <= _REPEATED_MAX for one in args):
+        return False
+    calculates = name in arithmetic.OPERATORS
+    follows_rule = any(one.is_sent or (calculates and one.is_open and not one.is_native_number) for one in args)
+    return follows_rule and all(one.type != UNKNOWN_TYPE for one in args)
 
 
 def _with_member_names(node: Node) -> Node:

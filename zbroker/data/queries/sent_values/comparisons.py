@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 from zbroker.data.archive.traits import DIGITS
 from zbroker.data.queries.sent_values import casts, inside
@@ -38,13 +38,13 @@ def compare(a: Value, operator: str, b: Value) -> str:
     if a.row and len(a.row) == len(b.row) and (test := _of_rows(list(zip(a.row, b.row, strict=True)), operator)):
         return test
     field, literal = (b, a) if a.constant is not None else (a, b)
-    if field.origin and literal.constant is not None and literal.kinds == TEXTS and operator not in BY_SIZE:
-        field.origin.compared.add(literal.constant)
+    if operator not in BY_SIZE:
+        _note_compared(field, literal)
     if _follows_rule(a, b):
         if operator in BY_SIZE:
             return _by_size(a, operator, b)
-        if literal.constant is not None and (is_equal := _equals_literal(field, literal)):
-            return f"(({is_equal}) {operator} true)"
+        if needs_rule_to_equal(field, literal):
+            return f"(({equals_any(field, [literal])}) {operator} true)"
     x, y = comparable(a, operator, b)
     return f"({x} {operator} {y})"
 
@@ -151,34 +151,65 @@ def _as_number_literal(value: Value) -> Value:
     return value
 
 
-def _equals_literal(field: Value, literal: Value) -> str | None:
-    """Returns whether a value equals a literal; None if DuckDB's own comparison is right.
+def _note_compared(field: Value, literal: Value) -> None:
+    if field.origin and literal.constant is not None and literal.kinds == TEXTS:
+        field.origin.compared.add(literal.constant)
+
+
+def needs_rule_to_equal(field: Value, other: Value) -> bool:
+    """Returns whether the other value is a literal with which DuckDB's own `=` would be wrong."""
+    return other.constant is not None and _follows_rule(field, other) and not _have_same_type(field, other)
+
+
+def equals_any(field: Value, literals: Sequence[Value]) -> str:
+    """Returns whether a value equals one of some literals. The value's SQL is not repeated for each of them."""
+    lists: dict[Kind, dict[tuple[str, str], list[str]]] = {kind: {} for kind in sorted(field.kinds)}
+    for literal in literals:
+        _note_compared(field, literal)
+        for kind, by_form in lists.items():
+            if found := _sought(field, kind, literal):
+                own, sought = found
+                # In one list, numbers of different lengths would be cast to a common type.
+                form = re.sub(r"\d", "0", sought.sql) if sought.kinds == NUMBERS else ""
+                by_form.setdefault((own, form), []).append(sought.sql)
+    if field.is_native_number and lists[Kind.NUMBER]:
+        return _is_in_any(lists[Kind.NUMBER])
+    tests = {kind: f"coalesce({_is_in_any(found)}, false)" if found else "false" for kind, found in lists.items()}
+    cases = (f"when {kind:d} then {test}" for kind, test in tests.items())
+    return f"case {field.parts.k} {' '.join(cases)} end"
+
+
+def _is_in_any(lists: Mapping[tuple[str, str], Sequence[str]]) -> str:
+    # DuckDB would make a join of `in`, and a join loses the order of the rows.
+    tests = (
+        f"list_contains([{', '.join(sought)}], {own})" if len(sought) > 1 else f"{own} = {sought[0]}"
+        for (own, _), sought in lists.items()
+    )
+    return " or ".join(tests)
+
+
+def _sought(field: Value, kind: Kind, literal: Value) -> tuple[str, Value] | None:
+    """Returns what has to be equal for a value of one kind to equal a literal; None if no such value does.
 
     A dashboard's variables come in quotes, so '20.0' also means the number 20.
     """
-    if _have_same_type(field, literal):
-        return None
     assert literal.constant is not None
-    number = _as_number_literal(literal)
     truth = _TRUTHS.get(literal.constant.lower())
+    if kind == Kind.BOOLEAN:
+        return None if truth is None else (f"({field.parts.text})", casts.text_literal(str(truth).lower()))
+    if kind > Kind.BOOLEAN and not literal.constant.startswith(("[", "{")):
+        return None
+    if kind != Kind.NUMBER and literal.kinds != NUMBERS:
+        return f"({field.parts.text})", Value(f"{literal.sql}::varchar", "VARCHAR")
+    number = _as_number_literal(literal)
     if literal.kinds == BOOLEANS:
         number = Value(str(int(bool(truth))), "INTEGER", str(int(bool(truth))))
-    is_long = number.type in INTEGERS and not _is_short_literal(number)
-    own = field.sql if field.is_native_number else f"({field.parts.whole if is_long else field.parts.n})"
+    if number.kinds != NUMBERS:
+        return None
     if field.is_sent and _NOT_FINITE.fullmatch(literal.constant):
-        own = field.double
-    is_number = f"{own} = {number.sql}" if number.kinds == NUMBERS else "false"
-    is_truth = "false" if truth is None else f"({field.parts.text}) = '{str(truth).lower()}'"
-    is_text = f"({field.parts.text}) = {literal.sql}::varchar"
-    tests = {
-        Kind.NUMBER: is_number,
-        Kind.BOOLEAN: is_truth,
-        Kind.TEXT: is_number if literal.kinds == NUMBERS else is_text,
-    }
-    cases = [f"when {kind:d} then coalesce({tests.get(kind, is_text)}, false)" for kind in sorted(field.kinds)]
-    if field.is_native_number and number.kinds == NUMBERS:
-        return is_number
-    return f"case {field.parts.k} {' '.join(cases)} end"
+        return field.double, number
+    is_long = number.type in INTEGERS and not _is_short_literal(number)
+    return field.sql if field.is_native_number else f"({field.parts.whole if is_long else field.parts.n})", number
 
 
 def merged(values: Sequence[Value]) -> list[Value]:

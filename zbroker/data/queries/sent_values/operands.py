@@ -41,6 +41,7 @@ class Operands:
             return key
         value = self._rewritten(forms.translated(node, self._rewriting))
         self._rewriting.is_changed |= value.known_parts is not None
+        self._rewriting.size_limit.check_expression(value.sql)
         return groups.by_sql.get(value.sql, value) if groups else value
 
     def condition(self, node: Node) -> str:
@@ -144,6 +145,8 @@ class Operands:
             return casts.text_literal(text)
         if kind == "NULL_LITERAL":
             return Value("NULL", NULL_TYPE)
+        if kind == "INTEGER" and text.isdecimal() and len(text) <= 18:  # a long list would ask DuckDB for each type
+            return Value(f"({text})", "INTEGER" if int(text) < 2**31 else "BIGINT", text)
         if kind in ("INTEGER", "NUMERIC", "BOOLEAN"):
             return Value(f"({text})", "BOOLEAN" if kind == "BOOLEAN" else self._syntax.type_of, text.replace("_", ""))
         return Value(f"({self._syntax.text(node)})", self._syntax.type_of)
@@ -206,8 +209,10 @@ class Operands:
         return self._rewriting.noting(comparisons.compare(a, operator, b), f"({a.sql} {operator} {b.sql})")
 
     def _test(self, node: Node) -> str:
+        if node["type"] == "CONJUNCTION_OR":
+            return self._any_of(node["children"])
         if node["class"] == "CONJUNCTION":
-            return f" {node['type'].removeprefix('CONJUNCTION_')} ".join(map(self.condition, node["children"]))
+            return " AND ".join(map(self.condition, node["children"]))
         if node["class"] == "COMPARISON":
             return self._compared(
                 self.value(node["left"]), comparisons.OPERATORS[node["type"]], self.value(node["right"])
@@ -216,6 +221,21 @@ class Operands:
         tests = [self._compared(value, ">=", lower), self._compared(value, "<=", upper)]
         is_plain = tests == [f"({value.sql} >= {lower.sql})", f"({value.sql} <= {upper.sql})"]
         return f"{value.sql} between {lower.sql} and {upper.sql}" if is_plain else " and ".join(tests)
+
+    def _any_of(self, conditions: Sequence[Node]) -> str:
+        """Returns an `or`, in which `x = 1 or x = 2` costs as little as `x in (1, 2)`."""
+        tests = []
+        sought: dict[str, tuple[Value, list[Value]]] = {}
+        for one in conditions:
+            is_equality = one["type"] == "COMPARE_EQUAL" and not self._scope.groups  # there it may be a key as a whole
+            if is_equality and (one["left"]["class"], one["right"]["class"]) == ("COLUMN_REF", "CONSTANT"):
+                field, literal = self.value(one["left"]), self.value(one["right"])
+                if comparisons.needs_rule_to_equal(field, literal):
+                    sought.setdefault(field.sql, (field, []))[1].append(literal)
+                    continue
+            tests.append(self.condition(one))
+        self._rewriting.is_changed |= bool(sought)
+        return " OR ".join([*(f"({comparisons.equals_any(*one)})" for one in sought.values()), *tests])
 
     def _operator(self, node: Node) -> Value:
         children = node["children"]
@@ -250,7 +270,11 @@ class Operands:
         raise Unsupported(node["type"].lower().replace("_", " "))
 
     def _is_in(self, value: Value, *others: Value) -> str:
-        tests = [self._compared(value, "=", one) for one in others]
+        literals = [one for one in others if comparisons.needs_rule_to_equal(value, one)]
+        tests = [self._compared(value, "=", one) for one in others if not comparisons.needs_rule_to_equal(value, one)]
+        if literals:
+            self._rewriting.is_changed = True
+            return " or ".join([f"({comparisons.equals_any(value, literals)})", *tests])
         if tests == [f"({value.sql} = {one.sql})" for one in others]:
             return f"{value.sql} in ({', '.join(one.sql for one in others)})"
         return " or ".join(tests)

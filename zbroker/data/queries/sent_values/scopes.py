@@ -9,6 +9,7 @@ from typing import Any, NamedTuple, Protocol
 
 from zbroker.data.queries.idioms import short_names
 from zbroker.data.queries.sent_values import comparisons
+from zbroker.data.queries.sent_values.size_limit import SizeLimit
 from zbroker.data.queries.sent_values.syntax import Syntax, tokens_in
 from zbroker.data.queries.sent_values.values import Origin, Value
 from zbroker.data.queries.statement import Node, TablePath
@@ -52,6 +53,7 @@ class Table:
         self._sql = sql
         syntax.used.update(tokens_in(sql))  # a lateral table names the columns of those before it
         self._names = [syntax.token(one.value.type, one.name) for one in columns]
+        syntax.columns.update(zip(self._names, (one.value.sql for one in columns), strict=True))
         self._added: dict[str, str] = {}
         self.columns = [
             one._replace(value=one.value.elsewhere(name).but(add_column=self.add_column))
@@ -64,6 +66,7 @@ class Table:
             return sql
         if sql not in self._added:
             self._added[sql] = self._syntax.token(sql_type, first.split("_", 3)[3])
+            self._syntax.columns[self._added[sql]] = sql
         return self._added[sql]
 
     def text(self) -> str:
@@ -131,6 +134,11 @@ class Rewriting:
     def source(self) -> bytes:
         """The query as the places in its tree count it."""
         return self.sql.encode()
+
+    @cached_property
+    def size_limit(self) -> SizeLimit:
+        """How long the rewritten query may be."""
+        return SizeLimit(self.syntax, self.sql)
 
     def word_at(self, node: Node) -> str:
         """Returns the word with which the user has written a node, in lower case."""

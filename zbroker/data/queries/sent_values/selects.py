@@ -53,7 +53,7 @@ class Select:
             conditions = map(
                 Operands(self._rewriting, self._scope).condition, self._stars.expanded(node["where_clause"])
             )
-            node["where_clause"] = self._syntax.node(" and ".join(conditions))
+            node["where_clause"] = self._rewriting.size_limit.as_filter(conditions)
         node |= self._grouping()
         values = [self._item_value(number) for number in range(len(self._items))]
         operands = Operands(self._rewriting, self._scope)

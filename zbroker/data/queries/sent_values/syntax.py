@@ -34,13 +34,16 @@ class Syntax:
 
     Attributes:
         used: the tokens in all SQL that has become a part of the query.
+        columns: the expression of each token that is a computed column.
     """
 
     def __init__(self, connection: duckdb.DuckDBPyConnection) -> None:
         self.connection = connection
         self.used: set[str] = set()
+        self.columns: dict[str, str] = {}
         self._types: dict[str, str] = {}
         self._texts: dict[str, str] = {}
+        self._names: dict[str, str] = {}
         self._count = 0
 
     def parse(self, sql: str) -> Node:
@@ -110,8 +113,8 @@ class Syntax:
     def standing_for(self, sql: str, sql_type: str = UNKNOWN_TYPE) -> str:
         """Returns a token that `expanded` replaces with some SQL. The same SQL has the same token."""
         self.used.update(tokens_in(sql))
-        name = next((name for name, text in self._texts.items() if text == sql), None) or self.token(sql_type)
-        self._texts[name] = sql
+        name = self._names.get(sql) or self.token(sql_type)
+        self._names[sql], self._texts[name] = name, sql
         return name
 
     def node(self, sql: str) -> Node:

@@ -109,6 +109,7 @@ class Value:
         known_parts: shorter ways to its parts than through its SQL.
         add_column: has the FROM table compute an expression of its own columns, and returns the new column's name.
         row: the members of `(a, b)`.
+        terms: the operands of a long calculation, each with the operator before it.
         unfiltered: the double whose finite values it has, for `isnan` and its like.
     """
 
@@ -125,6 +126,7 @@ class Value:
     known_parts: Parts | None = None
     add_column: Callable[[str, str], str] | None = None
     row: tuple[Value, ...] = ()
+    terms: tuple[tuple[str, str], ...] = ()
     unfiltered: str | None = None
 
     @cached_property
@@ -302,7 +304,14 @@ class Value:
     def elsewhere(self, sql: str) -> Value:
         """Returns another expression that has the same values, such as a subquery's column."""
         return self.but(
-            sql=sql, typed=self.type, constant=None, known_parts=None, add_column=None, row=(), unfiltered=None
+            sql=sql,
+            typed=self.type,
+            constant=None,
+            known_parts=None,
+            add_column=None,
+            row=(),
+            terms=(),
+            unfiltered=None,
         )
 
     def in_list(self, sql: str) -> Value:
