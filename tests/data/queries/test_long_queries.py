@@ -8,6 +8,7 @@ from data.queries.payloads import NANOSECONDS
 from data.queries.sent_json import Topics
 
 from zbroker import InvalidRequest
+from zbroker.base.system.memory import ENFORCED_VARIABLE
 from zbroker.data.queries.sent_values import results
 from zbroker.data.queries.session import explaining_errors
 
@@ -20,6 +21,11 @@ VALUES = [5, 2.5, "5", "5.0", "007", "n/a", True, "true", [5], NANOSECONDS, NANO
 def connection():
     with duckdb.connect(config={"threads": 1, "memory_limit": "160MiB"}) as connection:
         yield connection
+
+
+@pytest.fixture(autouse=True)
+def _as_in_the_port(monkeypatch):
+    monkeypatch.setenv(ENFORCED_VARIABLE, "1")
 
 
 class Bound(Exception):
@@ -77,6 +83,12 @@ def test_a_long_calculation_is_exact_and_in_order(connection):
     assert "leaves out 1 value of the field 'v'" in ask.notes
 
 
+def test_sums_with_fractions_add_up_as_they_are_shown(connection):
+    rows = [{"a": 2**53 - 5, "b": "0.5"}, {"a": 0.25, "b": str(3 * 2**53)}, {"a": "n/a", "b": "n/a"}]
+    [found] = Topics(connection, t=rows)("select sum(a)::varchar, sum(b)::varchar, (sum(a) + sum(b))::varchar from t")
+    assert found == (str(2**53 - 5), str(3 * 2**53), str(4 * 2**53 - 5))
+
+
 @pytest.mark.parametrize("values", [VALUES, [5, 7, None], ["5", "007", "n/a", None], [True, False]], ids=str)
 @pytest.mark.parametrize(
     "literals",
@@ -104,17 +116,28 @@ def test_a_list_of_1500_values_gives_its_answer(connection):
 @pytest.mark.parametrize(
     "sql",
     [
-        f"select coalesce({joined(', ', 'h#', 200)}) from t",
+        f"select coalesce({joined(', ', 'h#', 300)}) from t",
         f"select 1 from t where {joined(' and ', 'h0 <> #', 800)}",
         f"select {'case when ' * 12}h0{' > h1 then h0 end' * 12} from t",
     ],
     ids=["fields", "uses", "nested"],
 )
 def test_a_query_that_is_too_long_never_reaches_duckdb(connection, length_of, sql):
-    names = [f"h{number}" for number in range(200 if "coalesce" in sql else 2)]
+    names = [f"h{number}" for number in range(300 if "coalesce" in sql else 2)]
     ask = Topics(connection, t=[dict.fromkeys(names, value) for value in (1.5, "n/a")])
     with pytest.raises(InvalidRequest, match=r"too long for its memory.* join a list of `values`.* raise --memory"):
         length_of(ask, sql)
+
+
+def test_a_query_that_the_port_has_room_for_is_not_too_long(connection, length_of):
+    ask = Topics(connection, t=[{f"h{number}": value for number in range(200)} for value in (1.5, "n/a")])
+    assert length_of(ask, "from t")
+
+
+def test_only_the_port_finds_many_fields_too_long(connection, length_of, monkeypatch):
+    monkeypatch.delenv(ENFORCED_VARIABLE)
+    ask = Topics(connection, t=[{f"h{number}": value for number in range(200)} for value in (1.5, "n/a")])
+    assert length_of(ask, "select sum(columns('^h')) from t")
 
 
 def test_many_aggregates_of_members_are_not_too_long(connection, length_of):

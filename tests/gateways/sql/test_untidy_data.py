@@ -3,6 +3,7 @@
 import json
 import random
 
+import psycopg
 import pytest
 from data.queries.oracle import OneOf, draw_question, expected_rows, is_same, spelling, value_at, wrong_rows
 from data.queries.payloads import fleet
@@ -91,3 +92,11 @@ def test_a_prepared_statement_goes_on_after_a_stray_value(db, producer, topic):
     for value, expected in ((1.5, (1.5, 1.5)), ("n/a", (1.5, 1.5)), ("2.5", (2, 2.5))):
         send(producer, topic, [{"v": value, "o": {"p": 2.5 if value == "2.5" else value}}])
         assert db.execute(sql, [0], prepare=True).fetchall() == [expected]
+
+
+def test_a_query_that_would_end_the_database_is_refused(db, producer, topic):
+    send(producer, topic, [{"v": 1.5}, {"v": "n/a"}])
+    conditions = " and ".join(f"v <> {number}" for number in range(1500))
+    with pytest.raises(psycopg.Error, match="too long for its memory"):
+        db.execute(f"select 1 from {topic} where {conditions}")
+    assert db.execute(f"select sum(v) from {topic}").fetchall() == [(1.5,)]

@@ -152,9 +152,10 @@ def _sum(call: Call) -> Value | None:
         total = f"coalesce({total}, {call.render(truth)})"
     exact = when(f"{call.render(whole, name='count')} = {call.render(number, name='count')}", total)
     inexact = _total(call, number)
-    # Only the double alone needs `exact` again, which has the operand several times.
-    found = parts.of_number(exact, inexact)._replace(n=f"coalesce(({exact})::double, {inexact})")
-    return of_parts(found, NUMBERS)
+    double = f"coalesce(({exact})::double, {inexact})"
+    # Only the double alone needs `exact` again, which repeats a long calculation. Other sums keep their SQL's length,
+    # since that decides whether a calculation takes their rounded total for a whole number.
+    return of_parts(parts.of_number(exact, inexact if first.terms else double)._replace(n=double), NUMBERS)
 
 
 def _total(call: Call, number: str) -> str:

@@ -1,26 +1,30 @@
-"""Refuses a query whose rewritten SQL would take more memory than the query has.
+"""Refuses a query whose rewritten SQL would take more memory than the SQL port allows a process.
 
-DuckDB gives each operation buffers that its own memory limit does not count. The SQL port would end the process, and
-with it the user's other queries.
+DuckDB gives each operation buffers that its own memory limit does not count. The port would end the process, and with
+it the user's other queries. Other processes refuse only an expression that has grown exponentially.
 """
 
 from __future__ import annotations
 
+import os
 import re
 import sys
 from collections import Counter
 from collections.abc import Iterable
 from functools import cached_property
 
+from zbroker.base.system.memory import ENFORCED_VARIABLE
 from zbroker.data.queries.sent_values.syntax import Syntax, tokens_in
 from zbroker.data.queries.statement import Node
 from zbroker.errors import InvalidRequest
 
-OPERATION_BYTES = 12 << 10
+OPERATION_BYTES = 18 << 10
 """About what DuckDB takes to plan and run one call, comparison or branch."""
+SPARE_BYTES = 96 << 20
+"""The port allows twice `--memory` and 256 MiB. An idle process leaves about this much of the latter."""
 OPERATIONS_MIN = 10_000
 """So many are allowed with any memory."""
-COPIES_PER_OPERATION = 10
+COPIES_PER_OPERATION = 6
 """In a filter, DuckDB copies a column's expression for each use. So many copied operations cost as much as one."""
 OPERATION_LENGTH_MAX = 200
 """The characters for one operation, with ample room for long names."""
@@ -53,8 +57,8 @@ class SizeLimit:
             raise InvalidRequest(_TOO_LONG)
 
     def check_query(self, sql: str) -> None:
-        """Raises `InvalidRequest` if the whole query has too many operations."""
-        if len(sql) <= OPERATIONS_MIN:
+        """Raises `InvalidRequest` if the whole query has too many operations for the port."""
+        if len(sql) <= OPERATIONS_MIN or ENFORCED_VARIABLE not in os.environ:
             return
         added = count_operations(sql) - count_operations(self._written)
         uses = Counter(name for condition in self._filters for name in tokens_in(condition))
@@ -72,7 +76,9 @@ class SizeLimit:
     def _operations_max(self) -> int:
         [(memory,)] = self._syntax.connection.execute("select current_setting('memory_limit')").fetchall()
         number, _, unit = memory.partition(" ")  # rounded, as in "18.8 GiB"
-        return int(float(number) * 1024 ** _UNITS.index(unit) / OPERATION_BYTES) if unit in _UNITS else sys.maxsize
+        if unit not in _UNITS:
+            return sys.maxsize
+        return int((2 * float(number) * 1024 ** _UNITS.index(unit) + SPARE_BYTES) / OPERATION_BYTES)
 
 
 def count_operations(sql: str) -> int:
