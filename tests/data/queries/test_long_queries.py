@@ -8,8 +8,8 @@ from data.queries.payloads import NANOSECONDS
 from data.queries.sent_json import Topics
 
 from zbroker import InvalidRequest
-from zbroker.base.system.memory import ENFORCED_VARIABLE
 from zbroker.data.queries.sent_values import results
+from zbroker.data.queries.sent_values.size_limit import SizeLimit
 from zbroker.data.queries.session import explaining_errors
 
 pytestmark = pytest.mark.slow
@@ -25,7 +25,7 @@ def connection():
 
 @pytest.fixture(autouse=True)
 def _as_in_the_port(monkeypatch):
-    monkeypatch.setenv(ENFORCED_VARIABLE, "1")
+    monkeypatch.setattr(SizeLimit, "is_memory_enforced", True)
 
 
 class Bound(Exception):
@@ -135,7 +135,7 @@ def test_a_query_that_the_port_has_room_for_is_not_too_long(connection, length_o
 
 
 def test_only_the_port_finds_many_fields_too_long(connection, length_of, monkeypatch):
-    monkeypatch.delenv(ENFORCED_VARIABLE)
+    monkeypatch.setattr(SizeLimit, "is_memory_enforced", False)
     ask = Topics(connection, t=[{f"h{number}": value for number in range(200)} for value in (1.5, "n/a")])
     assert length_of(ask, "select sum(columns('^h')) from t")
 

@@ -11,9 +11,6 @@ import sys
 _M_ARENA_MAX = -8
 """A parameter of glibc's `mallopt`."""
 
-ENFORCED_VARIABLE = "ZBROKER_MEMORY_ENFORCED"
-"""Set for a process that is ended if it takes too much memory, as the SQL port's databases are."""
-
 
 @functools.cache
 def c_library() -> ctypes.CDLL:

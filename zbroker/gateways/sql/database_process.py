@@ -5,14 +5,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
-import os
 import queue
 import subprocess
 import tempfile
 import threading
 from time import monotonic
 
-from zbroker.base.system.memory import ENFORCED_VARIABLE
 from zbroker.base.system.node_processes import OWN_GROUP, start_python
 from zbroker.client.logger import log
 from zbroker.gateways.sql import channel
@@ -42,11 +40,7 @@ class DatabaseProcess:
         self._outgoing: queue.SimpleQueue[channel.Message | None] = queue.SimpleQueue()
         self._outgoing.put(start)
         self._child = start_python(
-            ["-P", "-m", "zbroker.gateways.sql.database"],
-            env={**os.environ, ENFORCED_VARIABLE: "1"},
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            **OWN_GROUP,
+            ["-P", "-m", "zbroker.gateways.sql.database"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, **OWN_GROUP
         )
         # On Windows, the event loop that can listen cannot wait for pipes.
         self._writer = threading.Thread(target=self._write, name="zbroker-sql-writer", daemon=True)

@@ -6,14 +6,12 @@ it the user's other queries. Other processes refuse only an expression that has 
 
 from __future__ import annotations
 
-import os
 import re
 import sys
 from collections import Counter
 from collections.abc import Iterable
 from functools import cached_property
 
-from zbroker.base.system.memory import ENFORCED_VARIABLE
 from zbroker.data.queries.sent_values.syntax import Syntax, tokens_in
 from zbroker.data.queries.statement import Node
 from zbroker.errors import InvalidRequest
@@ -40,6 +38,9 @@ _TOO_LONG = (
 class SizeLimit:
     """The limit for one query. It covers only what the rewriter adds to the user's own SQL."""
 
+    is_memory_enforced = False
+    """Whether this process is ended if it takes too much memory. The SQL port's databases set it."""
+
     def __init__(self, syntax: Syntax, written: str) -> None:
         self._syntax = syntax
         self._written = written
@@ -58,7 +59,7 @@ class SizeLimit:
 
     def check_query(self, sql: str) -> None:
         """Raises `InvalidRequest` if the whole query has too many operations for the port."""
-        if len(sql) <= OPERATIONS_MIN or ENFORCED_VARIABLE not in os.environ:
+        if len(sql) <= OPERATIONS_MIN or not self.is_memory_enforced:
             return
         added = count_operations(sql) - count_operations(self._written)
         uses = Counter(name for condition in self._filters for name in tokens_in(condition))

@@ -19,6 +19,7 @@ import msgspec
 from zbroker.base.system.memory import resident_bytes
 from zbroker.base.units import format_size
 from zbroker.client.logger import log
+from zbroker.data.queries.sent_values.size_limit import SizeLimit
 from zbroker.data.queries.session import explaining_errors
 from zbroker.data.queries.sql_errors import first_line
 from zbroker.errors import ZBrokerError
@@ -50,6 +51,7 @@ class Runner:
         if not isinstance(start, channel.Start):
             raise SystemExit("only `zbroker sql` starts this process")
         self._resident_max = 2 * start.memory + OVERHEAD_BYTES
+        SizeLimit.is_memory_enforced = True
         self._stop_s = STOP_S + 2 * start.timeout
         try:
             self._answers = Answers(start, self._end)
