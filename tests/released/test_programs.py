@@ -11,6 +11,7 @@ import sys
 import msgspec
 import pytest
 from released.releases import HERE, LAST
+from support.patience import PATIENCE
 from support.tools import missing, need
 
 from zbroker import Consumer, Producer
@@ -45,7 +46,12 @@ def test_the_python_client_does_everything_and_sees_what_todays_sees(release, cl
     def today(value):
         return json.loads(msgspec.json.encode(value))
 
-    expected = today(cluster.admin.describe_topic(name))
+    def described_in_full():
+        """A partition has no offsets for the moment in which its preferred leader takes over."""
+        found = cluster.admin.describe_topic(name)
+        return all(None not in (part.end_offset, part.high_watermark) for part in found.partitions) and today(found)
+
+    expected = wait_for(described_in_full, PATIENCE, "all leaders")
     assert (topic["id"], topic["settings"]) == (expected["id"], expected["settings"])
     for found, wanted in zip(topic["partitions"], expected["partitions"], strict=True):
         assert 0 <= found["epoch"] <= wanted["epoch"]  # the preferred leader may have taken over since
