@@ -1,4 +1,6 @@
-"""The operators, which compute on many events at a time, without I/O. `base` has their interface, so begin there.
+"""This package has the operators, which run the steps of a stream app: filters, aggregates, windows, joins and alarms.
+
+They compute on many events at a time, without I/O. `base` has their interface, so begin there.
 
 A record's way through a time window: `time_windows` asks one of the `gates` whether the record is late, and `columns`
 adds it to the window's accumulators. When the watermark has passed the window, its result goes to the next operator,

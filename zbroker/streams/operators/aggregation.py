@@ -1,4 +1,17 @@
-"""Aggregation by key: what all kinds share, and what all windows share."""
+"""Has the base classes of the operators that aggregate by key.
+
+`Aggregation` adds events to accumulators in the store, and turns accumulators into results. `running` builds on it for
+totals without a window. `WindowAggregation` adds the cycle of a window: it finds the windows that are due, emits their
+results, and closes them. `time_windows` and `sessions` build on that, and decide which window a record belongs to.
+
+Two kinds of state need extra care:
+
+- A large set of `distinct` keeps its values in rows of their own (`distinct_sets`). So changed accumulators must be
+  passed to `_touch`, and `_settle` must store their new values before a result is computed. Accumulators that are
+  deleted must be passed to `_forget`, or those rows would stay for ever.
+- Accumulators that have taken correctable results of an earlier step end with one more item. It has a second list of
+  accumulators, the *base* (`members`), which may have large sets too.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +39,7 @@ from zbroker.streams.state_store import StateStore, time_bytes
 
 
 class Aggregation(KeyedOperator):
-    """What all kinds share."""
+    """An operator that keeps a list of accumulators for each key, or for each window of a key."""
 
     def __init__(self, aggregates: dict[str, Aggregate], plan: StepPlan) -> None:
         super().__init__(plan)
@@ -44,6 +57,7 @@ class Aggregation(KeyedOperator):
         self._sets = DistinctSets(self.store, prefix)
 
     def _common_rows(self) -> KeyRows:
+        """Returns the kinds of rows that any aggregate may store, so that an erased key can be found in them."""
         return SET_ROWS | UPLOAD_ROWS | history_rows(b"M") | {b"r": SHARED}
 
     def _drop_sets(self, store: StateStore, prefix: bytes, kept: Accumulators) -> None:
@@ -73,6 +87,7 @@ class Aggregation(KeyedOperator):
         return kept
 
     def _touch(self, targets: list[Accumulators]) -> None:
+        """Remembers that accumulators have changed, so that `_settle` stores the new values of their large sets."""
         if self._set_slots:
             self._unsettled.update(zip(map(id, targets), targets, strict=True))
             self._added += len(targets) * len(self._set_slots)
@@ -85,6 +100,7 @@ class Aggregation(KeyedOperator):
             self._unsettled, self._added = {}, 0
 
     def _forget(self, kept: Accumulators) -> None:
+        """Deletes the large sets of accumulators that are no longer needed."""
         self._unsettled.pop(id(kept), None)
         for slot in self._set_slots:
             self._sets.drop(kept[slot])
@@ -99,6 +115,7 @@ class Aggregation(KeyedOperator):
     def _append_result(
         self, results: Events, origin: Origin, kept: Accumulators | Exception, window: dict[str, int]
     ) -> None:
+        """Appends the result of some accumulators, unless it has failed in an earlier attempt at this transaction."""
         if self.context.admit(origin, None if isinstance(kept, Exception) else kept):
             try:
                 if isinstance(kept, Exception):
@@ -113,11 +130,17 @@ Window = tuple[bytes, int, int, Accumulators | Exception]
 
 
 class WindowAggregation(Aggregation):
-    """What time windows and sessions share. With `changes`, every change is emitted in place of the final result.
+    """The part that time windows and sessions share. Each open window has a key in `index`, at its closing time.
 
-    The store has the key `r` while windows are open with `changes`. Its value is the first key of the index whose
-    window is from before the program had `changes` and is still to be emitted, or b"" if there is none. `W`
-    names the table that gets these changes as rows, and is empty text if a later aggregate gets them.
+    A window normally gives its result when it closes. With `changes`, it gives its present result in each transaction
+    that changes it instead. If the program gets `.changes()` by an edit, a window that is open then may never change
+    again, and would give no result at all. So all open windows are emitted once, over several transactions if need be.
+    The same is done if an edit makes a table need all rows again. Two keys of the store, which exist only while windows
+    are open with `changes`, keep track of that:
+
+    - `r` has the index key of the next window that is still to be emitted, or b"" if all are done.
+    - `W` has the `StepPlan.table` for which they were emitted, if a table or a later aggregate takes the changes as
+      rows.
     """
 
     def __init__(
@@ -148,7 +171,7 @@ class WindowAggregation(Aggregation):
         return super().is_behind(until) or bool(self._unreported)
 
     def _report_former(self, limit: int) -> int:
-        """Takes up to `limit` windows from before `changes` for changed, as they may get no further record."""
+        """Marks up to `limit` of the open windows that are still to be emitted as changed. Returns their number."""
         if not self._unreported:
             return 0
         found = self.store.scan(self._unreported, self.prefix + b"u", limit + 1)
@@ -205,7 +228,10 @@ class WindowAggregation(Aggregation):
 
     @property
     def _lead(self) -> int:
-        """The ms by which a result's time is before its window's end. The joins of older state have such times."""
+        """The ms by which a result's time is before its window's end: 1 for state of old formats, and else 0.
+
+        The joins in such state have stored results with those earlier times.
+        """
         return 1 if self.plan.has_early_results else 0
 
     @property

@@ -1,8 +1,25 @@
-"""`Stream.alarm`: one record when a key's value has been beyond a limit for a while, and one when it is back.
+"""Decides when one key's readings raise and clear an alarm, for `Stream.alarm`. It does no I/O and reads no clock.
 
-This module has the rule for one key's readings in order. Pure. It compares only the timestamps of that key, so neither
-the time of an upload nor the clock of another device matters. `alarm_backlogs` sees to the order, and `alarm_operators`
-runs both in a task.
+An alarm is one record when a key's value has been beyond a limit for the time `after`, and an *all-clear* when the
+value is back. An *excursion* is a run of readings beyond the limit. It begins by *counting* towards `after`, and is
+*raised* once its alarm is written. With `above=-15, after="20m"`:
+
+======= ======= =======================================================
+time    value   effect
+======= ======= =======================================================
+10:00   -18     none
+10:05   -12     an excursion begins
+10:15   -10     it goes on counting
+10:25   -11     the alarm, with `since` 10:05 and `worst` -10
+10:40   -17     the all-clear, with `since` 10:05 and `until` 10:40
+======= ======= =======================================================
+
+The count begins again if two readings are more than `max_gap` apart, or if time goes backwards. An excursion gives at
+most one alarm, and gives an all-clear only if it has given an alarm.
+
+The rule takes readings in order, and compares only the timestamps of one key. So neither the time of an upload nor the
+clock of another device matters. `alarm_backlogs` puts the readings in order, and `alarm_operators` runs both modules in
+a task.
 """
 
 from __future__ import annotations
@@ -37,12 +54,20 @@ _FILL_IN = (
 
 
 class Excursion(TypedDict):
-    """The state of a key whose value is beyond a limit. Times are the timestamps of its first and last reading.
+    """The stored state of one key. Between excursions, `side` is "within", and only `cleared` has a meaning.
 
-    `text` is None until the alarm is raised. It is stored, since the program's limits may change before the all-clear.
-    `arrival` is that of the last reading, or 0 if it has none. `before` has `since`, `last` and `worst` of a count that
-    a step of the key's clock has interrupted. `cleared` has `since` and `until` of the key's last alarms. Between
-    excursions, only `cleared` counts, and `side` is "within".
+    Attributes:
+        side: which limit the value has crossed.
+        since: the timestamp of the excursion's first reading.
+        last: the timestamp of its last reading.
+        arrival: the broker's time at its last reading, or 0 if that is not known.
+        worst: the value that was furthest beyond the limit.
+        text: the alarm's text, or None until the alarm is raised. It is stored, because the program's limits may change
+            before the all-clear.
+        before: `since`, `last` and `worst` of the previous count, if a jump in the timestamps has interrupted it. That
+            count goes on if the jump proves to be a wrong timestamp.
+        cleared: `since` and `until` of the key's last alarms, so that readings which are sent again raise no second
+            alarm.
     """
 
     side: Side
@@ -60,8 +85,8 @@ class AlarmRule:
 
     Attributes:
         sorts: whether timestamps give the order of a key's values. Those of a running total do not.
-        patience: the longest wait for the rest of a backlog.
-        allowed: a number that clears an alarm.
+        patience: the longest wait for the missing readings of an upload (`alarm_backlogs`).
+        allowed: a number that clears an alarm. It stands in for the value of a tombstone.
         hold: whether a value holds until the next. None: the program leaves that to its topics.
         is_last_present: whether a key's last record is its present value even if its timestamp is old.
     """
@@ -92,7 +117,7 @@ class AlarmRule:
         return rule
 
     def zone(self, number: float) -> Zone:
-        """Returns all that matters of a number for the times of alarms."""
+        """Returns where a number lies relative to the limits. Nothing else about it affects the times of alarms."""
         for side, limit in self._limits.items():
             if _is_beyond(number, side, limit):
                 return side
@@ -122,7 +147,7 @@ class AlarmRule:
         if excursion is None or excursion["side"] == "within":
             excursion = self._begin(number, time, excursion)
         else:
-            self._undo_stray_time(excursion, time)
+            self._resume_interrupted_count(excursion, time)
             if self.hold and self._follows(excursion["last"], time):
                 # The earlier value has lasted until now, whether or not its timer has fired.
                 values += self._raise_if_due(excursion, time)
@@ -147,7 +172,7 @@ class AlarmRule:
         """Returns whether the time between two readings counts for `after`."""
         return 0 <= time - last <= self.max_gap and not is_unset(last, time)
 
-    def _undo_stray_time(self, excursion: Excursion, time: int) -> None:
+    def _resume_interrupted_count(self, excursion: Excursion, time: int) -> None:
         """Resumes an interrupted count, if a time shows that the readings since then had wrong times."""
         if (before := excursion.get("before")) is None or excursion["text"] is not None:
             return
@@ -202,7 +227,7 @@ def is_counting(excursion: Excursion | None) -> TypeGuard[Excursion]:
 
 
 def _is_repeated(excursion: Excursion, time: int) -> bool:
-    """Returns whether a cleared alarm has begun at the same millisecond as an excursion, and has covered a time."""
+    """Returns whether an excursion, up to a time, only repeats an alarm that has been cleared already."""
     return any(since == excursion["since"] <= time <= until for since, until in excursion.get("cleared", ()))
 
 

@@ -1,7 +1,21 @@
-"""What an alarm remembers of a key's readings, so that older readings can be put in between. Pure.
+"""Summarises a key's past readings for an alarm, so that older readings can be sorted in later. It does no I/O.
 
-A *span* stands for readings at even intervals that the alarm does not tell apart. So a device needs a new span only
-when its value crosses a limit, or when it pauses. The times of a span's first and last reading are exact.
+When a device uploads old readings, the alarm's rule has to be applied again to those and to the readings around them
+(`alarm_backlogs`). Keeping every reading for that would take too much room. But the rule needs only the readings'
+times, their *zone* (above, below, near or within the limits), and the worst value.
+
+So a *span* stands for consecutive readings in one zone at even intervals, as `[FIRST, LAST, COUNT, WORST, ZONE]`. With
+`above=-15`, an hour of readings of -18 and then ten readings between -12 and -10 are two spans:
+
+    [10:00, 10:59, 60, -18, "within"]
+    [11:00, 11:09, 10, -10, "above"]
+
+A device needs a new span only when its value changes its zone, or when it pauses. Readings that are not beyond a limit
+may also be uneven, as long as no alarm would fit between two of them.
+
+`FIRST <= LAST` always holds, and both times are exact for readings that were added in order. The times in between are
+estimated by spreading the readings evenly. `with_readings` splits spans at such times and puts new readings in between,
+`joined` merges the parts again, and `replay` finds the alarms.
 """
 
 from __future__ import annotations
@@ -127,7 +141,10 @@ def _time_at(span: Span, index: int) -> int:
 
 
 def hole_behind(spans: Sequence[Span], time: int) -> float:
-    """Returns by how many ms the gap behind a reading is longer than the gap before it. Readings may be missing."""
+    """Returns by how many ms the gap after a reading is longer than the gap before it, or 0 if they are alike.
+
+    A longer gap suggests that an upload has not yet sent the readings in it.
+    """
     before = max((span[LAST] for span in spans if span[LAST] < time), default=time)
     behind = min((span[FIRST] for span in spans if span[FIRST] > time), default=time)
     hole: int = (behind - time) - (time - before)

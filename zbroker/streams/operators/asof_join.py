@@ -1,7 +1,23 @@
-"""The as-of join: each left record with the right value that held for its key at its time.
+"""Runs the as-of join, which pairs each left record with the right value that was valid for its key at its time.
 
-A left record waits until the watermark has passed its time, so that the speed of the two inputs decides nothing. Every
-right record is a *version*. Their times are negated in the store, so that the first one found is the newest.
+Every right record is a *version* of its key's value. If a sensor has calibrations from 09:00 and 11:00, its reading of
+10:30 is paired with that of 09:00, and its reading of 08:00 with None.
+
+A left record waits until the watermark has passed its time by the grace, so that it does not matter which input is read
+faster. A version may still come later than that. A calibration from 10:00 then *outdates* the pair of 10:30, and one of
+three things happens:
+
+- If an input has corrections (`lateness`), the left records are still in the `l` rows. Their pairs are withdrawn, and
+  they wait to be paired again.
+- If the join has a history, the left records are in `PairedRecords`. `advance` withdraws and replaces their pairs.
+- Otherwise the pairs stay as they are, and the version is reported as late. That also happens if the left records are
+  no longer kept.
+
+In each case the version is stored, and counts for all pairs from then on. Without `ttl`, versions stay for ever. With
+`ttl`, a version is deleted that long after the next one has replaced it, and left records of that age are late.
+
+The times of versions are negated in the store, so that a forward scan from a left record's time finds its version
+first. The `l` and `c` rows exist only if an input has corrections.
 
 ============================== ===============================================================
 key in the store               value
@@ -14,15 +30,14 @@ key in the store               value
 `y` time, key                  True: the key's `e` is to be looked at, for `ttl`
 `f`                            the newest time of the `e` keys and null versions `ttl` deleted
 `w`                            the first `e` key that may lack a `y` key; empty if there is none
-`l` …                          `Rows` by serial: `Origin.result` and origin of each left record
-`c` …                          `Rows` by `Origin.result`: the versions that may be corrected
+`l` …                          `CorrectableRows` by serial: `Origin.result` and origin of each
+                               left record
+`c` …                          `CorrectableRows` by `Origin.result`: the versions that may be
+                               corrected
 `P` …                          the `PairedRecords`, which are the join's history
 `F` …                          the `FutureWindows`, for the waiting left records
 `h`                            as in `row_history`
 ============================== ===============================================================
-
-Left records are paired again when their version changes, if the join has a history or an input has corrections. There
-are rows only in the latter case.
 """
 
 from __future__ import annotations
@@ -32,13 +47,13 @@ import msgspec
 from zbroker.streams.codec import new_packer, unpack
 from zbroker.streams.events import END_OF_TIME, NO_TIME, Events, Origin, apply, decode_origin
 from zbroker.streams.operators.base import Context, KeyedOperator, Links, StepPlan, require_keys
-from zbroker.streams.operators.corrections import Rows, append_withdrawal
+from zbroker.streams.operators.corrections import CorrectableRows, append_withdrawal
 from zbroker.streams.operators.future import BEYOND_FUTURE, FutureWindows
 from zbroker.streams.operators.history import BEYOND_HISTORY
 from zbroker.streams.operators.join import LEFT, Pair
 from zbroker.streams.operators.key_clocks import is_unset
 from zbroker.streams.operators.paired_records import LeftRecord, PairedRecords
-from zbroker.streams.operators.row_history import ENTRY_BYTES, note_history
+from zbroker.streams.operators.row_history import ENTRY_BYTES, store_has_history
 from zbroker.streams.state_store import Series, TimeIndex
 
 _PACKED_NONE = new_packer()(None)
@@ -56,7 +71,12 @@ _TIMES_ARE_OLD = (
 
 
 class AsOfJoin(KeyedOperator):
-    """A version counts if it is at most `before` older than the left record. It is kept `ttl` after it is replaced."""
+    """The as-of join of one task.
+
+    Args:
+        before: a version counts only if it is at most so many ms older than the left record. None: any age.
+        ttl: for how many ms a version is kept after it was replaced. None: for ever.
+    """
 
     def __init__(self, before: int | None, ttl: int | None, late: str | None, plan: StepPlan) -> None:
         super().__init__(plan)
@@ -66,8 +86,8 @@ class AsOfJoin(KeyedOperator):
         super().open(context, prefix, links)
         self._tally = context.join_tally(prefix)
         self._versions = Series(self.store, prefix + b"v")
-        self._lefts = Rows(self.store, prefix + b"l")
-        self._named_versions = Rows(self.store, prefix + b"c")
+        self._lefts = CorrectableRows(self.store, prefix + b"l")
+        self._named_versions = CorrectableRows(self.store, prefix + b"c")
         self._paired_keys = TimeIndex(self.store, prefix + b"y")
         self._has_history = self.plan.rule == "history"
         self._paired = PairedRecords(self.store, prefix + b"P", self.plan.budget)
@@ -100,7 +120,10 @@ class AsOfJoin(KeyedOperator):
             self.context.report_late(events.take(late), self._late, why)
 
     def _hold(self, events: Events, packed: list[bytes]) -> dict[str | None, list[int]]:
-        """Stores left records. Returns by the cause those that are older than the kept versions, or find no room."""
+        """Stores left records until they are due. Returns the indexes of the late ones, by the cause.
+
+        A record is late if `ttl` may have deleted its version, or if it is from the future and finds no room.
+        """
         serials = self._serial_numbers(len(events))
         late: dict[str | None, list[int]] = {}
         for index, (key, time, watermark) in enumerate(
@@ -129,7 +152,7 @@ class AsOfJoin(KeyedOperator):
         return time + (self._ttl or 0) + self.grace + 1
 
     def _keep(self, events: Events, packed: list[bytes]) -> dict[str | None, list[int]]:
-        """Stores versions. Returns by the cause those that final results lack; they count for all later results."""
+        """Stores all versions. Returns, by the cause, the indexes of those that outdate pairs which stay wrong."""
         store = self.store
         late: dict[str | None, list[int]] = {}
         self._tally.on_right(events.keys[0], self.watermark)
@@ -221,7 +244,7 @@ class AsOfJoin(KeyedOperator):
         done = len(outdated) + len(due)
         self._paired.history.extra = self._future.size
         done += self._paired.save(limit - done)
-        note_history(self.store, self.prefix, has_history=self._has_history)
+        store_has_history(self.store, self.prefix, has_history=self._has_history)
         done += self._clean_up(limit - done)
         for rows in (self._lefts, self._named_versions):
             done += len(rows.expire(self.watermark - self.lateness, limit - done))
@@ -247,10 +270,11 @@ class AsOfJoin(KeyedOperator):
                     kept.append(record)
             self._paired.add(kept)
         for key, time in newest.items():
-            self._note_emitted(key, time, finals.get(key, NO_TIME))
+            self._store_emitted(key, time, finals.get(key, NO_TIME))
         self._emit_pairs(records, origins)
 
-    def _note_emitted(self, key: bytes, time: int, final: int) -> None:
+    def _store_emitted(self, key: bytes, time: int, final: int) -> None:
+        """Raises the times in a key's `e` row, by which a later version can tell whether it outdates pairs."""
         if former := self._emitted(key):
             time, final = max(time, former[0]), max(final, former[1])
         elif self._ttl is not None:
@@ -284,7 +308,7 @@ class AsOfJoin(KeyedOperator):
         self.emit(results)
 
     def _index_former_keys(self, limit: int) -> int:
-        """Gives up to so many `e` keys of an earlier version their `y` keys. Returns how many."""
+        """Adds the `y` keys that old state lacks, for up to `limit` of its `e` keys. Returns for how many."""
         if not self._unindexed:
             return 0
         found = self.store.committed_keys(self._unindexed, self.prefix + b"f", limit + 1)

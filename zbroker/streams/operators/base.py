@@ -1,7 +1,20 @@
-"""What all operators have in common.
+"""Defines the base classes of all operators, and what an operator gets from the task that runs it.
 
-A stage is a tree of operators, with the inputs as its leaves. In each transaction the task first passes events to
-`process`. Then it calls `advance` of each operator, from the leaves to the root, so that windows close and timers fire.
+A stage is a tree of operators, with the inputs as its leaves. The task makes each operator with a `StepPlan`, which has
+all decisions about its behaviour, and then calls `open` with a `Context`. Operators do no I/O of their own.
+
+Each transaction has two phases:
+
+1. The task passes slices of events to `process`. An operator hands its results to the next operator with `emit`.
+2. The task calls `advance` of each operator, from the leaves to the root, so that windows close and timers fire.
+`advance` does only a limited amount of work, because all of it has to fit into one commit. If `is_behind` then says
+that work is left, the task goes on with that work in the next transaction, before it reads more input.
+
+If a function of the application fails, the operator usually raises `EventsFailed`. The task then rolls the whole
+transaction back, and repeats it with new operators. That calls the application's functions again, so there are two
+cheaper ways. An event that has changed nothing can be *set aside* at once. And while the records of a slice have
+changed no state, the slice can be *cut*: the records from some place on go back into their input, for the next
+transaction. A cut also lets a worker stop in the middle of a slice of slow calls.
 """
 
 from __future__ import annotations
@@ -44,7 +57,7 @@ class Halt:
 
 
 class KeyTiming(Protocol):
-    """What a task offers the clocks of its keys."""
+    """The clocks and settings with which operators measure the silence of single keys."""
 
     reads_sources: bool
     """Whether all streams come straight from the application's topics. Else `listened` may stand still."""
@@ -62,7 +75,7 @@ class KeyTiming(Protocol):
     """The ms between two moves of `listened`."""
 
     keys_kept: int
-    """The task's share of `key_clocks.KEYS_KEPT`."""
+    """For how many keys the task may remember a clock: its share of `key_clocks.KEYS_KEPT`."""
 
     read_until: int
     """The broker's time up to which all inputs are read."""
@@ -117,13 +130,17 @@ class Context(Protocol):
         """Counts late events, and writes them to a topic if one is set."""
 
     def note_new_key(self) -> None:
-        """Notes that a function has given a result another key than its record has."""
+        """Tells the task that a function has given a result another key than its record has."""
 
     def join_tally(self, prefix: bytes) -> JoinTally:
         """Returns the tally of a join. The task commits changes to it with the state."""
 
     def admit(self, origin: Origin, value: Any) -> bool:
-        """Whether to process an event that comes from the state. False: it has failed before, and is set aside."""
+        """Returns whether to process an event that an operator has made, or has taken from its state.
+
+        False means that the event has failed in an earlier attempt at this transaction, and has now been set aside or
+        skipped.
+        """
 
     def set_aside(self, origin: Origin, value: Any, error: Exception) -> bool:
         """Writes a failed event to the topic for errors. False if the pipeline has none."""
@@ -137,13 +154,15 @@ class StepPlan(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         name: the step's name in the ids of its rows (`row_ids`).
-        place: 8 bytes that differ for all operators and tasks of a pipeline, for the names of results.
+        place: 8 bytes that identify this operator and this task in the pipeline. They make names of results unique.
         follows_window: whether a window comes before, in this stage or an earlier one.
         gets_results: whether it may get results that are withdrawn later: of a window, or of a left or as-of join.
-        is_shown: whether its results reach a topic one by one, so that a withdrawal alone would have no effect.
+        is_shown: whether its results are written to a topic one by one. A withdrawal does not reach that topic, so
+            only a further result can replace an earlier one there.
         may_cut: whether the records that come here have changed no state yet, so that they can be put back.
         null_key: the key for a null. Records without a key stay spread over the tasks, unless a later step groups them.
         decoders: `Pipeline.decoders`. A record that no step has changed waits as the bytes that were sent.
+        rule: what makes a record late, if the step is a window or a join of streams.
         timer_clock: as `App(clock=)`, for the step's timers.
         is_merged: whether a window's chain has merged streams, which are in no common order.
         grace: ms for which the operator waits for records that are out of order, as when its state began.
@@ -151,11 +170,12 @@ class StepPlan(msgspec.Struct, frozen=True, kw_only=True):
         delay: the ms by which the times of future results may be behind its watermark.
         lag: the ms by which the times of its input may be behind those of the task's input.
         lateness: ms for which it keeps its state longer, for corrections.
-        budget, members_budget: for its closed windows, and for the results of earlier windows.
+        budget: the size of the history with its closed windows, or with the left records of an as-of join.
+        members_budget: the size of its log of the results that it has got from earlier steps (`result_log`).
         names_results: whether a later step can replace a result by its correction.
         replaces_updates: whether a later step or the table takes each update in place of the previous update.
-        table: empty unless its results are the table's rows, or totals for a later aggregate. It changes whenever
-            these are all needed again (`edits.table_version`).
+        table: a version text, if its results are the rows of a table or totals for a later aggregate; else empty.
+            An edit of the program changes the text if the step has to send all rows again (`edits.table_version`).
         reads_compacted: whether it is an alarm whose values all come from compacted topics, under their own keys.
         feeds_alarm: whether it is a window whose results reach an alarm.
         keeps_former_last: state from before 0.27, in which `last` has a value that belongs to no row.
@@ -201,7 +221,7 @@ class WindowPace(Protocol):
     """What a window needs of its task's `pace.Pace`."""
 
     def watch(self, events: Events, earliest: int, latest: int) -> None:
-        """Notes the records of a first window, and the range of their times."""
+        """Takes the records of a window that follows no other window, and the range of their times."""
 
     def last_times(self) -> dict[bytes, int]:
         """Returns the time of each key's last record in this transaction."""
@@ -253,7 +273,10 @@ class Operator:
 
     @property
     def final_until(self) -> int:
-        """The time up to which earlier steps' results may leave a full history. `lateness` goes before the budget."""
+        """The time up to which a full history may drop the results of earlier steps.
+
+        With a `lateness`, a result stays for that long even if the budget is exceeded. Without one, any result may go.
+        """
         return self.watermark - self.lateness - 1 if self.lateness else FLUSH
 
     @property
@@ -324,8 +347,8 @@ class Operator:
     ) -> tuple[Events, list[Any]]:  # fmt: skip
         """Makes a call for each event. Returns the events that have not failed, and their results.
 
-        A failed event that has left no trace is set aside at once. That saves making the other calls again. Slow
-        calls end early when the worker is to stop.
+        If a call fails and has changed no state (`left_no_trace`), its event is set aside at once if possible, so that
+        the other calls need not be repeated. When the worker is to stop, slow calls end early with a cut.
         """
         failed: set[int] = set()
         began = self.context.clock()
@@ -412,7 +435,11 @@ class Operator:
 
 
 class KeyedOperator(Operator):
-    """An operator with state by key, which `App.state` can show."""
+    """An operator with state by key, which `App.state` can show.
+
+    Behind its prefix, the store has a key's state under `k`, the index of the work that gives results under `t`, the
+    index of the state that expires under `x`, and the next serial number under `n`.
+    """
 
     index: TimeIndex
 
@@ -421,7 +448,7 @@ class KeyedOperator(Operator):
         self.store = context.store
         self.index = TimeIndex(self.store, prefix + b"t")
         self.expiry = TimeIndex(self.store, prefix + b"x")
-        """State that goes without a result. It outlasts the end of the input, for the next run."""
+        """When state is deleted without giving a result. The end of the input leaves that state for the next run."""
 
     def is_behind(self, until: int) -> bool:
         return super().is_behind(until) or self._has_expired_state
@@ -466,7 +493,10 @@ class KeyedOperator(Operator):
         return [watermark if own < watermark < END_OF_TIME else own for watermark in events.watermarks]
 
     def _moments(self, events: Events) -> list[int]:
-        """For each event, how far event time has got with it. For one from the future, that is the broker's time."""
+        """Returns for each event the event time at which it is processed: its own time, or the watermark if later.
+
+        For an event from the future, it returns the broker's time at the event's arrival.
+        """
         own = self.watermark
         rows = zip(events.times, events.watermarks or repeat(own), events.origins, strict=False)
         return [origin.append_time if mark == END_OF_TIME else max(time, mark, own) for time, mark, origin in rows]

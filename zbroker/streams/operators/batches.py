@@ -1,4 +1,8 @@
-"""`@app.batches`: many values at a time, as a Polars data frame or an Arrow table."""
+"""Runs a function under `@app.batches`, which gets many values at a time as a Polars data frame or an Arrow table.
+
+If the function raises, it is not known which row has caused that. So the frame is halved until the failing record is
+alone, and only that record is set aside or stops the app.
+"""
 
 from __future__ import annotations
 

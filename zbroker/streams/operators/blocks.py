@@ -1,4 +1,8 @@
-"""A sorted map of bytes for state that is written once and seldom read, packed into compressed blocks.
+"""Stores a sorted map of bytes in compressed blocks, for state that is written once and seldom read.
+
+A `History` has very many small entries, such as one for each key and minute. A row of the store for each would cost far
+more than the entry itself (`ROW_BYTES`), and could not be compressed. The keys of this map are called *names*, to tell
+them from the keys of the store.
 
 A block has neighbouring entries, and is stored under its last name. So one look into the store finds a name's block.
 Entries behind the last block form new blocks, for which nothing is read. Any other change writes its block again.
@@ -32,6 +36,8 @@ else:
 
 BLOCK_BYTES = 12 << 10
 """The size of a block before compression. Larger blocks compress better, and make a correction write more."""
+ZSTD_LEVEL = 1
+"""A fast level, because each closing window is compressed on the way to its commit."""
 ROW_BYTES = 100
 """What a row of the store costs in SQLite and in the commit log, besides its value."""
 
@@ -63,6 +69,10 @@ class Blocks:
         size: the bytes of the committed blocks.
         count: the number of committed entries.
         last: no committed entry has a later name.
+
+    What always holds: blocks are not empty and do not overlap, and `size` and `count` are their totals. Changes stay in
+    memory until `save`. `get`, `get_many` and `committed` take the changed values into account, but `committed` does
+    not list names that are new.
     """
 
     def __init__(self, store: StateStore, prefix: bytes, weigh: Callable[[bytes], int] | None = None) -> None:
@@ -158,7 +168,7 @@ class Blocks:
             first = end
 
     def _write_block(self, names: list[bytes], values: list[bytes]) -> None:
-        frame = zstd.compress(msgspec.msgpack.encode(dict(zip(names, values, strict=True))), 1)
+        frame = zstd.compress(msgspec.msgpack.encode(dict(zip(names, values, strict=True))), ZSTD_LEVEL)
         size = ROW_BYTES + len(frame)
         if self._weigh is not None:
             size += sum(map(self._weigh, values))

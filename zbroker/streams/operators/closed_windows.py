@@ -1,7 +1,18 @@
-"""The time windows that have given their results, and what opens them again.
+"""Keeps the time windows that have given their results, so that a delayed record can open its window again.
 
-The history's entry of a window has the window's accumulators, with its panes. The entry is empty while the window is
-open again, and if the window's accumulators could not be stored.
+When a window closes, its accumulators move from the operator's `t` rows into a `History`. If another record for the
+window arrives, `reopen` moves them back. The record is added, and the window gives a corrected result. Without the old
+accumulators, that result would have only the delayed record, and would replace the right one. So a window whose
+accumulators are lost is *gone*, and its records are late.
+
+For a window that is not open, the history says which case applies:
+
+- An entry with a value: the window is closed. The value has all its accumulators, including those of its panes.
+- An empty entry: the window is gone, for example because its accumulators could not be stored.
+- No entry: the window is gone if the history may have dropped it. Otherwise it has never had a record.
+
+While a window is open again, its entry is empty too, and an `R` row marks it as having given a result before. The `K`
+row stores `are_kept`. The `w` rows are open windows that wait for more records of their key (`pace`).
 """
 
 from __future__ import annotations
@@ -31,13 +42,13 @@ class ClosedWindows:
         self._prefix = prefix
 
     def keep_after(self, gone_until: int) -> None:
-        """Begins to keep windows. Those up to a closing time have gone, and must not come back with a part."""
+        """Begins to keep closed windows. Those that have closed up to a time were not kept, and count as gone."""
         self.are_kept = True
         self._store.put(self._prefix + b"K", True)
         self.history.begin_after(gone_until)
 
     def reopen(self, windows: list[bytes]) -> list[bytes]:
-        """Opens those windows again that are closed. Returns those that are gone. The others have had no record."""
+        """Opens the closed ones among some windows that are not open. Returns the ones that are gone."""
         if not self.are_kept:
             return windows
         names = list(map(_entry_name, windows))

@@ -1,4 +1,13 @@
-"""The aggregates of a step, applied to many events at a time."""
+"""Applies the aggregates of a step, such as `count()` and `mean("celsius")`, to many events at a time.
+
+It works in two passes. `Aggregates.columns` reads each aggregate's field from all events into a `Column`, and puts None
+in place of the values that the aggregate leaves out, such as NaN. `Aggregates.add` then adds each item to the
+accumulators of its event's key or window. Working by column lets one check of the types serve a whole batch, and gives
+counts and sums of integers a path without a function call for each record.
+
+The module stores nothing: the operators own the accumulators. If an item cannot be read or added, `EventsFailed` names
+its record.
+"""
 
 from __future__ import annotations
 
@@ -17,8 +26,11 @@ from zbroker.streams.functions import Function
 from zbroker.streams.kinds import SIZE_MAX
 
 Accumulators = list[Any]
-"""One accumulator for each aggregate, and then the tally if there are `members`."""
+"""One accumulator for each aggregate. If they have taken correctable results, one more item follows (`members`)."""
+INTEGERS_MAX = 1 << 99
+"""Integers take the fast path if their sizes add up to less. Any bound far below the largest float would do."""
 NUMBERS = frozenset((type(None), bool, int, float))
+"""The types of the fields that need no conversion."""
 
 
 class Column(NamedTuple):
@@ -32,11 +44,15 @@ class Column(NamedTuple):
 class Aggregates:
     """The named aggregates of a step, applied to columns of events.
 
+    Most attributes tell the planner what the step does if its input has updates, which are new values of rows that it
+    has had before.
+
     Attributes:
-        use_rows: whether one uses only each row's newest update if it can: any but `fold`.
-        need_rows: whether one is otherwise wrong even if no row is ever withdrawn: not `last` either.
-        take_updates: whether one is `fold` or `last`, which may keep a row's former version.
-        add_up: whether one, such as a sum, is wrong if it takes each update as a record.
+        use_rows: whether any aggregate should count only the newest value of each row. All but `fold` should.
+        need_rows: whether any aggregate is unreliable if it takes each update as a record, even if no row is ever
+            withdrawn. All but `fold` and `last` are.
+        take_updates: whether any aggregate is `fold` or `last`, which may keep a former value of a row.
+        add_up: whether any aggregate, such as a sum, is surely wrong if it takes each update as a record.
         are_bounded: whether all accumulators have a bounded size.
     """
 
@@ -58,7 +74,7 @@ class Aggregates:
         return [initial() for initial in self._initials]
 
     def columns(self, events: Events, warn: Callable[[str], None]) -> list[Column]:
-        """Returns what the events add. `warn` is told of the values that an aggregate leaves out."""
+        """Returns what the events add. `warn` gets a sentence for each type of value that is left out."""
         columns = []
         for aggregate, get in zip(self.all, self._getters, strict=True):
             if get is None:
@@ -149,11 +165,11 @@ def _cannot_fail(targets: list[Accumulators], slot: int, items: Sequence[int]) -
     """Whether integers can surely be added to sums: they are not huge, and no sum is an array."""
     if "numpy" in sys.modules and not {int, list}.issuperset(map(type, map(itemgetter(slot), targets))):
         return False
-    return sum(map(abs, items)) < 1 << 99
+    return sum(map(abs, items)) < INTEGERS_MAX
 
 
 def _add_integers(targets: list[Accumulators], slot: int, items: Sequence[int], add: Callable[[Any, Any], Any]) -> None:
-    """Saves a call for each."""
+    """Adds integers to sums, without a function call for each as long as the sum is an integer too."""
     for kept, item in zip(targets, items, strict=True):
         try:
             kept[slot] += item

@@ -1,4 +1,12 @@
-"""Partial aggregates in front of a repartition topic: one record for each key, pane and commit."""
+"""Aggregates records before they move to the task of their key, as a combiner does in MapReduce.
+
+In `.key(…).window(…).aggregate(…)`, every record would have to go through a repartition topic. This operator runs in
+front of that topic, and sends one `Partial` for each key, pane and transaction instead. If a transaction has 1,000
+readings of one sensor within one minute, a single record with their count and their sum is sent. The window's operator
+merges it into its accumulators, and gives the same result as for the single records.
+
+Nothing is stored: all that a transaction has collected is sent by the end of that transaction.
+"""
 
 from __future__ import annotations
 
@@ -95,6 +103,7 @@ class Combine(Operator):
 
 
 def _is_plain(aggregate: Aggregate, column: Column) -> bool:
+    """Returns whether a column's items can surely be aggregated and encoded, so that no record has to be blamed."""
     if aggregate.get is None:
         return True
     try:

@@ -1,8 +1,13 @@
-"""How the corrected result of a window or a join takes the place of the earlier result in all later steps.
+"""Describes how a corrected result replaces the earlier result in all later steps, and has two helpers for that.
 
-A result that may be corrected has a name, `Origin.result`, which all that is made of it keeps. Before its correction
-comes a *withdrawal*: an event with the same name, key and time, and without a value. No function of the application
-sees a withdrawal, so it does not matter what a filter or a key function makes of the corrected value.
+A delayed record can change a result that a window or a join has given already. If later steps simply took the new
+version too, a sum of such results would count both versions. `append_withdrawal` makes the event that prevents this,
+and `CorrectableRows` keeps the records that an as-of join needs for its corrections.
+
+A result that may be corrected has a name, `Origin.result`. Every event that later steps make of the result keeps that
+name. Before the correction comes a *withdrawal*: an event with the same name, key and time, and without a value. If a
+minute's count changes from 7 to 8, later steps get the 7, then its withdrawal, and then the 8. No function of the
+application sees a withdrawal, so the 7 is taken back even if a filter drops the 8, or `.key()` sends it elsewhere.
 
 ================== ==============================================================================================
 step               what it does with a withdrawal
@@ -12,12 +17,12 @@ without state      passes it on; so does a join with a table
 an aggregate       removes the result from its `Members`, and gives its own result again
 a join of streams  removes the result, and withdraws its pairs, which have names of their own
 `.to_table()`      writes it, unless the correction follows (`task.table_rows`)
-any other          drops it. Such a chain is a flaw (`task.flaws`)
+any other          drops it. `task.flaws` refuses or reports such a program
 ================== ==============================================================================================
 
 A running total has no fixed time, and can change however old it is. So its results, the *updates*, have only a row's
-id, `Origin.row`, and what later steps keep of them has no budget (`present_rows`). An update with `Origin.corrects` is
-its own withdrawal, so that no transaction can end between the two.
+id, `Origin.row`, and later steps keep each row without any budget (`present_rows`). An update needs no separate
+withdrawal. With `Origin.corrects`, it removes the row's earlier value itself, so no transaction can end in between.
 """
 
 from __future__ import annotations
@@ -50,7 +55,7 @@ def append_withdrawal(
     events.append(key, None, time, origin)
 
 
-class Rows:
+class CorrectableRows:
     """Values by key, time and name, which are kept for as long as a correction may need them.
 
     ===================================== ================================

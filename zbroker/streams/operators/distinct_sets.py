@@ -1,6 +1,19 @@
-"""The members of large sets of `distinct`, each under a key of its own. So a commit has only the new ones.
+"""Stores the large sets of the aggregate `distinct`, with a row of the store for each member.
 
-An accumulator is a plain set at first, and then [the set's number, its stored members, the identities of the others].
+An accumulator is written as a whole whenever it changes. For a set of a million user ids, each commit would write them
+all again. With a row for each member, a commit has only the new members.
+
+The accumulator of a small set is a plain `set`. That of a large set is `[number, count, pending]`:
+
+- `number` identifies the set's rows, and is None until the set is first settled.
+- `count` is how many members have rows.
+- `pending` has the members that were added since, as *identities*: short bytes that are equal for equal values.
+
+The set's size is `count + len(pending)`, but only after `settle` or `count_once`, because a pending member may have a
+row already. For example, `[7, 500, {a, b}]` settles to `[7, 501, set()]` if `a` had a row and `b` had none.
+
+Deleting all rows of a set might not fit into one commit. So `drop` only marks the set, and `clean_up` deletes its rows
+bit by bit.
 
 ====================== ==========================================
 key in the store       value
@@ -22,9 +35,12 @@ from zbroker.streams.operators.key_rows import SHARED, KeyRows
 from zbroker.streams.state_store import StateStore
 
 MOVED_MAX = 10_000
-"""Members that a commit stores besides those of its own records. A large set of an earlier version takes several."""
+"""How many members `settle` stores beyond those that the transaction has added, so that they fit into its commit.
+
+A large set that an earlier version has stored as one value therefore moves into rows over several commits.
+"""
 SET_ROWS: KeyRows = dict.fromkeys([b"u", b"g", b"c"], SHARED)
-"""A set goes with the accumulators that have its number."""
+"""These rows name no record's key. For an erased key, a set is dropped with the accumulators that have its number."""
 
 
 class DistinctSets:

@@ -1,16 +1,22 @@
-"""The members of an aggregate as formats 3 and 4 stored them: in `Rows`, and not in the accumulators."""
+"""Lets `App.state` show aggregates whose state still has format 3 or 4.
+
+An aggregate's *members* are the results of an earlier window that may still be corrected. Today they are added to the
+accumulators at once (`members`). Those formats kept them in rows of their own instead, and added them only for a
+result. A worker converts such state when it starts (`task.former_windows`), but `App.state` may read it before that. It
+would then show totals that lack the members, so this module adds them to a copy of the accumulators.
+"""
 
 from __future__ import annotations
 
 from zbroker.streams.codec import pack, unpack
 from zbroker.streams.operators.columns import Accumulators, Aggregates
-from zbroker.streams.operators.corrections import Rows
+from zbroker.streams.operators.corrections import CorrectableRows
 from zbroker.streams.operators.distinct_sets import DistinctSets
 from zbroker.streams.state_store import StateStore
 
 
-class FormerMembers(Rows):
-    """Lets `App.state` show state that no worker has converted yet (`task.former_windows`)."""
+class FormerMembers(CorrectableRows):
+    """The members that one aggregate has stored in the old format, by key and time."""
 
     def __init__(self, store: StateStore, prefix: bytes, aggregates: Aggregates) -> None:
         super().__init__(store, prefix + b"m")

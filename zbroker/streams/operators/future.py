@@ -1,11 +1,20 @@
-"""The budget for windows that lie beyond `future`. Event time may not reach them for years.
+"""Limits the state that records from the future can create, for windows and joins.
 
-While the budget is full, the keys with the most such windows get no further window. A key has *the most* if the budget
-would still be full with all larger counts cut down to its own. So a broken clock cannot keep another key out. Nothing
-that was counted is dropped again, at the price that the total may exceed the budget, by about the logarithm of the
-number of keys.
+A record whose time is far ahead still counts in its window. But event time may not reach that window for years, so it
+stays open. A device with a broken clock could open such windows without end, and fill the disk. So they are counted
+against a budget, and a record that finds no room is late. The windows themselves are stored by their operator. A join
+counts its records here in the same way, with a weight for their size.
 
-A join counts its records here, by their sizes.
+The broken clock must not keep other keys out. So while the budget is full, only the keys with the most such windows are
+refused. A key is refused if the budget would still be exceeded with all larger counts cut down to the count that it
+asks for. Example: there is room for 100 windows, key A has 90, and key B has 10. A further window of A is refused. One
+of B is admitted, because with A cut down to 11 there would be only 22.
+
+A window that was admitted is never dropped to make room. The price is that the total may exceed the budget, by a factor
+of about the logarithm of the number of keys. A window stops counting when its time is no longer far ahead.
+
+What always holds: a key's `k` row is the sum of its `x` rows, and `n` says how many keys have each such sum. So the
+rule above needs no scan of all keys.
 
 ========================== ===========================================================================
 key in the store           value
@@ -45,7 +54,7 @@ def _uncount(store: StateStore, prefix: bytes, weight: int) -> None:
 
 
 FUTURE_ROWS: KeyRows = {
-    b"Fx": RowKind(lambda rest, _: rest[9 + rest[8] :]),
+    b"Fx": RowKind(lambda suffix, _: suffix[9 + suffix[8] :]),
     b"Fk": key_after(0, _uncount),
     b"Fn": SHARED,
 }
@@ -79,8 +88,8 @@ class FutureWindows:
         if times[-1] > TIME_MAX:
             return False
         near = arrival + self._future
-        rest = b"%c%b%b" % (len(name), name, key)
-        entries = [self._index.key(time, rest) for time in times if time > near]
+        suffix = b"%c%b%b" % (len(name), name, key)
+        entries = [self._index.key(time, suffix) for time in times if time > near]
         self._store.load(entries)
         new = [entry for entry in entries if self._store.values[entry] is None]
         if not new:
@@ -117,7 +126,7 @@ class FutureWindows:
         """Stops counting up to `limit` windows that begin by a time. Returns their number."""
         due = self._index.take_due(until, limit) if limit > 0 else []
         for entry in due:
-            rest = self._index.split(entry)[1]
-            self._add(rest[1 + rest[0] :], -self._store.values[entry])
+            suffix = self._index.split(entry)[1]
+            self._add(suffix[1 + suffix[0] :], -self._store.values[entry])
             self._store.values[entry] = None
         return len(due)

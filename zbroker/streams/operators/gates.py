@@ -1,4 +1,17 @@
-"""The rules by which a window refuses a record that it could count. `task.window_rules` chooses among them."""
+"""Decides whether a time window refuses a record as late, even though the window's state may still exist.
+
+By default, a window takes any record for as long as its history has the window. A program may need a stricter rule, for
+example because it sets `allowed_lateness`, or because later steps cannot take a corrected result back.
+`task.window_rules` chooses the rule, and a *gate* applies it:
+
+- `Gate` refuses only timestamps from a clock that was never set, and so counts from 1970.
+- `SharedGate` goes by the watermark, which all keys share. A device that is behind the others loses its records.
+- `KeyGate` also asks whether the record's own key has passed the window. So a device that uploads old readings in order
+  loses none.
+
+A gate answers with a *limit* for each record. The windows that close at or before the limit refuse the record, and
+later windows take it. So a record may be late for only some of the hopping windows that contain it.
+"""
 
 from __future__ import annotations
 
@@ -52,11 +65,13 @@ class SharedGate(Gate):
 STEP_MAX = HOUR
 """A record that is further ahead of its key's clock is a jump."""
 STEP_MIN = 5 * 60 * SECOND
-"""Between the two, a step of over half a window is a jump too."""
+"""A step up to this is no jump. Up to `STEP_MAX`, it is one if it exceeds half the time between two windows' starts."""
 ON_TIME = 10 * SECOND
 """A timestamp so close to its record's arrival is right, and makes a jump only beyond `STEP_MAX`."""
 MERGE_WAIT_MAX = DAY
+"""The longest time for which a key's records in one merged stream may be behind those in another stream."""
 MERGE_WINDOWS_MAX = 100
+"""With short windows, that time is only so many windows, which limits how many a key can still correct."""
 
 CLOCK, JUMP, SETTLED, NEXT_SETTLED, NEXT_ARRIVAL, LAST_ARRIVAL = range(6)
 GATE_ROWS: KeyRows = {b"Gk": key_after(0, counted_in(b"Gn")), b"Gn": SHARED}
@@ -65,11 +80,24 @@ GATE_ROWS: KeyRows = {b"Gk": key_after(0, counted_in(b"Gn")), b"Gn": SHARED}
 class KeyGate(Gate):
     """Refuses a record once its key's clock has passed its window, and the watermark has passed it by `lateness`.
 
-    A key's clock is its highest time. A *jump* may be a wrong timestamp, and moves the clock only if the key goes on
-    from it. Merged inputs are in no common order, so behind a merge, a clock counts only once it has *settled*.
+    A key's clock is its highest timestamp, and never goes back. One wrong timestamp far ahead would therefore make all
+    further records of the key late. So a long step forward is only remembered as a *jump*, and moves the clock once a
+    later record goes on from it. If the clock is at 10:00, a record of 15:00 is a jump. A next record of 15:01 moves
+    the clock to 15:01, whereas one of 10:01 moves it to 10:01 and forgets the jump.
 
-    The store has `[CLOCK, JUMP]` under `k` and the key, and behind a merge the other four items too. `n` counts these
-    rows. Forgetting a row only lets more records in.
+    Merged streams are in no common order, so a key may be far ahead in one of them. After a merge, the gate therefore
+    goes by the *settled* clock: a time that the key's clock had reached `_merge_wait` earlier, by the broker's time.
+
+    The store has a row for each key, under `k` and the key. `n` counts these rows, and `clean_up` deletes those that
+    exceed the task's number of keys. That is safe, since forgetting a clock only lets more records in. A row has these
+    items, of which the last four exist only after a merge:
+
+    - `CLOCK`: the key's clock.
+    - `JUMP`: the time of a jump that is not yet confirmed, or `NO_TIME`.
+    - `SETTLED`: the settled clock.
+    - `NEXT_SETTLED` and `NEXT_ARRIVAL`: the clock that will be the next to settle, and the broker's time when it was
+      read.
+    - `LAST_ARRIVAL`: the broker's time at the key's last record.
     """
 
     why = (

@@ -1,10 +1,25 @@
-"""What a step keeps for records that arrive out of order, within a budget of bytes.
+"""Keeps a step's past state within a budget of bytes, for records and corrections that arrive out of order.
 
-An entry has a time, a key, and a value that only the step understands. When the budget is full, the earliest entries
-leave it. The newest of each key's entries that have left are its *edge*, and stay. So a key whose records are in order
-finds all that it needs, however long it was silent. With too many keys, the earliest edges are dropped too.
+A window keeps its closed windows here, for example, so that a delayed record can still be added to them. An *entry* has
+a time, a key, and a value that only the step understands. Its *name* sorts by time, and then by key.
 
-An absent entry has never existed, unless its time is at or before its key's *limit*.
+When the budget is full, the earliest entries leave it. If they were all dropped, a busy key would push out the last
+window of a silent key, and the silent key could not go on where it had stopped. So the newest of each key's entries
+that have left the budget stay, as the key's *edge*. A key whose records are in order thus finds all that it needs,
+however long it was silent. Only if too many keys have edges, the earliest edges are dropped too.
+
+The step must be able to tell an entry that was dropped from one that has never existed. So each key has a *limit*, and
+entries at or before the limit may have been dropped. Keys without a row of their own share a *common limit*.
+
+Example: a key's entries of 10:01, 10:02 and 10:03 leave the budget, and `Budget.reach` is one minute. That of 10:03
+becomes the key's edge. The other two are dropped, and the key's limit becomes 10:02. A record for 10:02 is now late,
+whereas one for 10:03 finds its entry, and one for 10:04 may begin a new entry.
+
+What always holds:
+
+- An entry is either within the budget or in an edge, never in both.
+- If an entry is absent and its time is after its key's limit, it has never existed, or its key was erased.
+- No limit is after `horizon`, so a later time needs no look at the key's row.
 
 ================== ===========================================================================================
 key in the store   value
@@ -35,15 +50,15 @@ BEYOND_HISTORY = (
     "raise App(history=…)"
 )
 SPARE_SHARE = 64
-"""Discarding frees this part of the budget more than it has to, so that it seldom writes the keys' edges."""
+"""Discarding frees 1/64 of the budget more than it has to, so that not every transaction has to write edges."""
 
 Entry = tuple[bytes, bytes]
 """A name and its value."""
 
 
-def entry_name(time: bytes, key: bytes, rest: bytes = b"") -> bytes:
-    """Returns the name of an entry. `time` is from `time_bytes`, and `rest` tells a key's entries of one time apart."""
-    return b"%b%b\0%b%b" % (time, key, rest, len(key).to_bytes(4))
+def entry_name(time: bytes, key: bytes, suffix: bytes = b"") -> bytes:
+    """Returns an entry's name. `time` is from `time_bytes`, and `suffix` tells a key's entries of one time apart."""
+    return b"%b%b\0%b%b" % (time, key, suffix, len(key).to_bytes(4))
 
 
 def key_of(name: bytes) -> bytes:
@@ -91,10 +106,10 @@ class History:
         self._recent = Blocks(store, prefix + b"r", weigh)
         self._edges = Blocks(store, prefix + b"e")
         self.horizon: int
-        self._floor: int
+        self._common_limit: int
         self._keys: int
         self._saved = store.get(prefix + b"n") or [NO_TIME, NO_TIME, 0]
-        self._floor, self.horizon, self._keys = self._saved
+        self._common_limit, self.horizon, self._keys = self._saved
         self._earliest = NO_TIME
         """No entry within the budget has an earlier time."""
 
@@ -146,15 +161,15 @@ class History:
         return time <= self.horizon and time <= self._edge_of(key)[0]
 
     def _edge_of(self, key: bytes) -> tuple[int, list[int]]:
-        limit, times = self._store.get(self._prefix + b"k" + key) or (self._floor, [])
+        limit, times = self._store.get(self._prefix + b"k" + key) or (self._common_limit, [])
         return limit, times
 
     def begin_after(self, limit: int, key: bytes | None = None) -> None:
         """Sets the limit of one key, or of all other keys, for a step that has run without a history."""
         self.horizon = max(self.horizon, limit)
         if key is None:
-            self._floor = limit
-        elif limit != self._floor:
+            self._common_limit = limit
+        elif limit != self._common_limit:
             self._store.put(self._prefix + b"k" + key, [limit, []])
 
     # Discarding ---
@@ -240,7 +255,7 @@ class History:
             self._store.put(self._prefix + b"k" + key, [limit, times] if times else None)
             self.horizon = max(self.horizon, limit)
             if not times:
-                self._floor = max(self._floor, limit)
+                self._common_limit = max(self._common_limit, limit)
                 self._keys -= bool(former)
         return dropped
 
@@ -248,20 +263,20 @@ class History:
         """Writes this transaction's changes into the store."""
         self._recent.save()
         self._edges.save()
-        if (totals := [self._floor, self.horizon, self._keys]) != self._saved:
+        if (totals := [self._common_limit, self.horizon, self._keys]) != self._saved:
             self._store.put(self._prefix + b"n", totals)
             self._saved = totals
 
 
 class _BlockKind(RowKind):
-    """The blocks under a name. Each has entries of many keys."""
+    """Finds and deletes the entries of erased keys in a history's blocks. Each block has entries of many keys."""
 
     def __init__(self, name: bytes, weigh: Callable[[bytes], int] | None, on_delete: OnDelete | None) -> None:
         self._name = name
         self._weigh = weigh
         self._on_entry = on_delete
 
-    def keys_in(self, _rest: bytes, packed: bytes, /) -> Iterable[bytes]:
+    def keys_in(self, _suffix: bytes, packed: bytes, /) -> Iterable[bytes]:
         return set(map(key_of, entries_of(packed)))
 
     def delete(self, store: StateStore, prefix: bytes, stored: bytes, keys: Collection[bytes], /) -> None:
@@ -275,12 +290,12 @@ class _BlockKind(RowKind):
 
 
 class _TotalsKind(RowKind):
-    """The totals of the blocks under a name. They have the last name of any entry, which has a key in it."""
+    """Removes an erased key from the totals of a history's blocks. They have the last entry's name, with its key."""
 
     def __init__(self, name: bytes) -> None:
         self._name = name
 
-    def keys_in(self, _rest: bytes, packed: bytes, /) -> Iterable[bytes]:
+    def keys_in(self, _suffix: bytes, packed: bytes, /) -> Iterable[bytes]:
         return (key_of(unpack(packed)[2]),)
 
     def delete(self, store: StateStore, prefix: bytes, stored: bytes, _keys: Collection[bytes], /) -> None:
@@ -293,12 +308,15 @@ class _TotalsKind(RowKind):
 def history_rows(
     name: bytes, weigh: Callable[[bytes], int] | None = None, on_delete: OnDelete | None = None
 ) -> KeyRows:
-    """Returns the kinds of rows of the history under a name. `on_delete` gets the values of its entries."""
+    """Returns the kinds of rows that a history stores under a name, so that erased keys can be deleted (`key_rows`).
+
+    `on_delete` gets the value of each deleted entry.
+    """
 
     def uncount(store: StateStore, prefix: bytes, edge: list[Any]) -> None:
         if edge[1]:
-            floor, horizon, keys = store.get(prefix + name + b"n")
-            store.put(prefix + name + b"n", [floor, horizon, keys - 1])
+            common_limit, horizon, keys = store.get(prefix + name + b"n")
+            store.put(prefix + name + b"n", [common_limit, horizon, keys - 1])
 
     return {
         name + b"rb": _BlockKind(name + b"r", weigh, on_delete),

@@ -1,7 +1,22 @@
-"""The join of two streams, by key and within a time.
+"""Joins two streams: pairs each left record with each right record that has the same key and is close in time.
 
-A join of streams stores every record until no record that is on time can match it any more. It then keeps the
-record in its history (`row_history`), unless it is a left join whose later steps could not take "no match" back.
+The join stores the records of both sides. A new record looks for its matches among those of the other side, so each
+pair is emitted once, when its second record arrives. With `within="10m"`, an order of 10:00 is paired with a payment of
+10:07, whichever is read first.
+
+A left join also emits `Pair(order, None)` if there is no match when the watermark has passed 10:10 by the grace. If a
+matching payment comes after that, the join withdraws this pair and emits the real one, provided that later steps can
+take the pair back. Otherwise "no match" is final, and the payment is late.
+
+A record *expires* when no record that is on time can match it any more. If the join has a history (`row_history`),
+expired records stay within a budget, so that delayed records still find their matches. Without a history they are
+deleted. A left join has none if its later steps could not take "no match" back. A delayed record is late if some of its
+matches may have been deleted.
+
+If an input has the results of a window, these may be withdrawn. The join then deletes the record, and withdraws all its
+pairs. A pair's name is made from the serial numbers of its records.
+
+In this table, "the record's key" is the whole key of its `r` row.
 
 ============================================= ================================================================
 key in the store                              value
@@ -35,6 +50,8 @@ from zbroker.streams.operators.row_history import ENTRY_BYTES, Entry, RowHistory
 from zbroker.streams.state_store import time_at, time_bytes
 
 LEFT, RIGHT = 0, 1
+_HEAD_BYTES, _TAIL_BYTES = 6, 16
+"""In the key of an `r` row: the letter, the side and the length before the key; the time and the serial after it."""
 FINAL, NAMED = True, 2
 """How a pair without a match was emitted. A join with a history names it, so that a late match can withdraw it."""
 
@@ -120,7 +137,7 @@ class StreamJoin(RowHistoryOperator):
                 late[index] = None
                 continue
             if events.is_future(index):
-                size = ENTRY_BYTES + 2 * (len(self._group(side, key)) + 16) + len(packed[index])
+                size = ENTRY_BYTES + 2 * (len(self._group(side, key)) + _TAIL_BYTES) + len(packed[index])
                 if not self._future.admit(key, [time], origin.append_time, serials[index], size):
                     too_many.append(index)
                     continue
@@ -161,7 +178,7 @@ class StreamJoin(RowHistoryOperator):
         if first_expiry > self._totals.horizon:
             return True
         edge = self.store.get(self.prefix + b"e" + key)
-        return first_expiry > self._floor and (edge is None or time >= edge[side])
+        return first_expiry > self._gone_until and (edge is None or time >= edge[side])
 
     def _append_pair(self, results: Events, key: bytes, pair: Pair, origin: Origin, records: tuple[bytes, ...]) -> None:
         """Adds a pair that has results of windows among its `records`."""
@@ -238,9 +255,10 @@ class StreamJoin(RowHistoryOperator):
         return self.index.key(_time_of(stored) + self._window.after + self.grace + 1, stored)
 
     def _mark_matched(self, key: bytes, stored: bytes) -> bool:
-        """Notes that a left record has a match. False if it is too late: "no match" is final (KAFKA-10847).
+        """Cancels a left record's pair without a match. Returns False if that pair is emitted and final (KAFKA-10847).
 
-        Where the pairs may be corrected, "no match" is withdrawn. Later steps keep nothing for the rows of edges.
+        A pair that is emitted is withdrawn if it may be corrected. That is no longer so once its record has left the
+        history's budget, since later steps then keep nothing with which to undo the pair.
         """
         if emitted := self.store.get(self.prefix + b"m" + stored):
             is_in_history = self.has_history and _time_of(stored) + self._lifetime > self._totals.horizon
@@ -265,10 +283,13 @@ class StreamJoin(RowHistoryOperator):
         return done
 
     def _key_of(self, stored: bytes) -> bytes:
-        return stored[len(self.prefix) + 6 : -16]
+        return stored[len(self.prefix) + _HEAD_BYTES : -_TAIL_BYTES]
 
     def _move_edges(self, leaving: list[Entry], limit: int) -> list[Entry]:
-        """Moves the edges. A record stays until the other side of its key has passed it, since that side may upload."""
+        """Moves the keys' edges up to the records that leave the budget. Returns up to `limit` records to delete.
+
+        A record stays until the other side of its key has passed it, because that side may still upload its matches.
+        """
         keys = [self._key_of(stored) for _, stored in leaving]
         start, left = self.prefix + b"e", b"%br%d" % (self.prefix, LEFT)
         self.store.load(start + key for key in keys)
@@ -306,7 +327,7 @@ class StreamJoin(RowHistoryOperator):
         """Deletes the edges of the entries' keys, where the limit of all keys has reached them."""
         edges = {self.prefix + b"e" + self._key_of(stored): None for _, stored in entries}
         self.store.load(edges)
-        reached = self._floor - self._lifetime
+        reached = self._gone_until - self._lifetime
         for stored in edges:
             if (edge := self.store.values[stored]) and max(edge) <= reached:
                 self.store.values[stored] = None
@@ -329,4 +350,4 @@ def _marked(serial: bytes, origin: Origin) -> bytes:
 
 
 def _time_of(stored: bytes) -> int:
-    return time_at(stored, len(stored) - 16)
+    return time_at(stored, len(stored) - _TAIL_BYTES)

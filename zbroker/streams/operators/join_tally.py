@@ -1,4 +1,9 @@
-"""What a join remembers, so that a worker can tell if the join never matches."""
+"""Counts a join's records without a match, so that a worker can warn about a join that never matches.
+
+If the two sides spell their keys differently, such as `17` and `"user-17"`, a join finds nothing and raises no error.
+The tally has what a warning needs: how many left records have found no match, and a sample key of each side. It is
+committed with the task's progress. After the join's first match, there is nothing to warn about.
+"""
 
 from __future__ import annotations
 
@@ -9,6 +14,7 @@ from zbroker.streams.events import NO_TIME
 MANY = 100
 """So many left records without any match are worth a warning."""
 KEY_BYTES_MAX = 80
+"""A sample key is cut to this length, since it is only for a message and is stored with each commit."""
 
 
 class JoinTally(msgspec.Struct, array_like=True):
@@ -38,7 +44,11 @@ class JoinTally(msgspec.Struct, array_like=True):
             self.left_key = key[:KEY_BYTES_MAX]
 
     def on_right(self, key: bytes, watermark: int) -> None:
-        """Notes the key of a right record. Left records that were final before the first one prove nothing."""
+        """Keeps the key of the first right record as a sample.
+
+        If all left records so far were final by then, the count begins again. They had nothing to match, so they do not
+        show that the keys differ.
+        """
         if self.right_key is None:
             self.right_key = key[:KEY_BYTES_MAX]
             if watermark >= self.final_at:

@@ -1,8 +1,20 @@
-"""The records that wait for their keys to appear in a table: a queue for each key, all within one budget of bytes.
+"""Stores the records that wait for their keys to appear in a table, in a queue for each key and within one budget.
 
-A queue consists of *blocks*, so that a backlog needs few rows of the store. A record that may be withdrawn has a *name*
-and a block of its own. When the budget is full, the queue with the lowest *rank* loses its earliest blocks: the largest
-of the large queues, or else the oldest queue. So a flooding key loses only its own records, and a new key finds room.
+In an inner join with a table (`table_join`), an order may arrive before its customer's row. The order then waits here.
+The row may never come, so all queues together are limited to a number of bytes.
+
+A queue consists of *blocks* of records, so that a long queue needs few rows of the store. Blocks have growing
+*serials*, which keep a key's records in order. A record that may be withdrawn has a *name* and a block of its own, so
+that `remove` can delete it alone.
+
+When the budget is exceeded, `make_room` drops the earliest blocks of the queue with the lowest *rank*. The rank of a
+large queue is its negated size, and that of any other queue is the serial with which it began. So the largest of the
+large queues loses first, and otherwise the oldest queue. A key that floods the join thus loses only its own records,
+and a new key finds room. Keys that have lost records are remembered, so that the join can warn if such a key appears
+after all. A later loss may overwrite that memory.
+
+What always holds: a key has a `q` row and one `r` row exactly while it has blocks, and the queue's size is the sum of
+its blocks' sizes.
 
 ============================== ==================================================================================
 key in the store               value
@@ -27,10 +39,11 @@ from zbroker.streams.operators.row_ids import digest
 from zbroker.streams.state_store import Series, StateStore, time_bytes
 
 LARGE_SHARE = 64
-"""A queue with more than this part of the budget is large."""
+"""A queue with more than 1/64 of the budget is large."""
 BLOCKS_A_READ = 32
+"""So many blocks are read from the store at a time, so that a long queue is never in memory as a whole."""
 LOSS_DIGITS = 4
-"""So many hexadecimal digits of a key's digest choose the row that notes its loss."""
+"""So many hexadecimal digits of a key's digest choose the row for its loss. So there are at most 65,536 such rows."""
 
 NAME, SIZE, RECORDS = range(3)
 Block = list[Any]
@@ -176,17 +189,17 @@ class KeyQueues:
             losers.append(key)
             if len(losers) == limit or not self.is_full:
                 break
-        self.note_losses(losers)
+        self.remember_losses(losers)
         return len(losers)
 
     def _load_losses(self, keys: Collection[bytes]) -> list[tuple[bytes, bytes, bytes]]:
-        """Returns each key with its digest and the store's key that notes its loss, which is loaded."""
+        """Returns each key with its digest and the store's key for its loss, which is loaded."""
         digests = {key: digest(key) for key in keys}
         rows = [(key, own, self._prefix + b"l" + own[:LOSS_DIGITS]) for key, own in digests.items()]
         self._store.load(stored for _, _, stored in rows)
         return rows
 
-    def note_losses(self, keys: Collection[bytes]) -> None:
+    def remember_losses(self, keys: Collection[bytes]) -> None:
         """Remembers that keys have lost records."""
         for _, own, stored in self._load_losses(keys):
             self._store.put(stored, own)

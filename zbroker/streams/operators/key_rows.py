@@ -1,9 +1,16 @@
-"""Finds and deletes all that an operator stores of some keys, after an erasure.
+"""Lets an operator describe to which record key each of its rows in the store belongs, so that keys can be erased.
 
-An operator that can forget a key lists each kind of row that it stores (`Operator.key_rows`). An erasure has only the
-digests of its keys, so all rows are searched. A row of a kind that is not listed may belong to any key.
+An erasure deletes all records of some keys from a topic, for example at a user's request. An app that has read them
+must then delete its state for those keys. The erasure has only digests of the keys, so the task (`task.forgetting`)
+goes through all rows of the store, and has to find the key in each.
 
-No operator runs meanwhile, and the task makes new operators afterwards.
+Each operator lays its rows out differently. So `Operator.key_rows` returns a `RowKind` for each kind of row, by the
+letters that follow the operator's prefix. For example, `{b"t": key_after(8), b"n": SHARED}` says that a `t` row has its
+key after a time of 8 bytes, and that the `n` row belongs to no key. A kind also corrects the totals that count a
+deleted row. A row of a kind that is not listed may belong to any key.
+
+No operator runs while rows are deleted, and the task makes new operators afterwards. So only the store has to be
+corrected, and nothing in an operator's memory.
 """
 
 from __future__ import annotations
@@ -32,9 +39,9 @@ class RowKind:
         self._find_key = find_key
         self._on_delete = on_delete
 
-    def keys_in(self, rest: bytes, packed: bytes, /) -> Iterable[bytes]:
+    def keys_in(self, suffix: bytes, packed: bytes, /) -> Iterable[bytes]:
         """Returns the keys of which a row has something."""
-        key = self._find_key(rest, packed)
+        key = self._find_key(suffix, packed)
         return () if key is None else (key,)
 
     def delete(self, store: StateStore, prefix: bytes, stored: bytes, _keys: Collection[bytes], /) -> None:
@@ -43,21 +50,21 @@ class RowKind:
         store.put(stored, None)
 
 
-SHARED = RowKind(lambda _rest, _packed: None)
+SHARED = RowKind(lambda _suffix, _packed: None)
 """Rows that belong to no key, such as totals."""
 
 KeyRows = dict[bytes, RowKind]
-"""By the one to three bytes that follow the operator's prefix."""
+"""The kinds of an operator's rows, by the one to three bytes that follow the operator's prefix."""
 
 
 def key_after(skipped: int, on_delete: OnDelete = _nothing) -> RowKind:
     """Returns the kind of rows whose names end with the key, after so many other bytes."""
-    return RowKind(lambda rest, _: rest[skipped:], on_delete)
+    return RowKind(lambda suffix, _: suffix[skipped:], on_delete)
 
 
 def key_with_length(on_delete: OnDelete = _nothing) -> RowKind:
     """Returns the kind of rows whose names begin with the key's length and the key, as those of a `Series`."""
-    return RowKind(lambda rest, _: rest[4 : 4 + int.from_bytes(rest[:4])], on_delete)
+    return RowKind(lambda suffix, _: suffix[4 : 4 + int.from_bytes(suffix[:4])], on_delete)
 
 
 def counted_in(counter: bytes) -> OnDelete:
@@ -66,7 +73,7 @@ def counted_in(counter: bytes) -> OnDelete:
 
 
 def split_kind(kinds: KeyRows, name: bytes) -> tuple[RowKind, bytes] | None:
-    """Returns the kind of a row and the rest of its name, given the name without the prefix. None: it is not listed."""
+    """Returns a row's kind and the remainder of its name, which is given without the prefix. None: it is not listed."""
     for length in (1, 2, 3):
         if (kind := kinds.get(name[:length])) is not None:
             return kind, name[length:]

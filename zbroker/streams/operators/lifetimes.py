@@ -1,10 +1,19 @@
-"""`ttl=`: forgets the state of a key that has had no record for a time.
+"""Implements `ttl=`: deletes the state of a key that has had no record for some time, in event time.
 
-A key expires `ttl` after the time of its newest record. A record that comes after that time finds no state, whether or
-not the watermark has had it deleted yet. So a replay gives what the live run gave.
+A key expires `ttl` after the time of its newest record. With `ttl="1h"` and a record of 10:00, a record of 10:59 still
+finds the key's state, and one of 11:00 begins anew. `renew` decides that from the times of the records, whether or not
+`clean_up` has deleted the state yet. So a replay gives the same results as the live run.
 
-An old record's *moment*, the event time at which it is taken, is later than its own time. Its key may expire at once,
-but the state is only *hidden* until `ttl` after that moment. So the further records of an upload still find it.
+A record's *moment* is the event time at which it is processed: its own time, or the watermark if that is later. Suppose
+that the watermark is at 15:00, and a device uploads records of 09:00 and 09:10. After the first record, the key has
+expired at once, and deleting its state would separate the two records. So the state is only *hidden* from `App.state`,
+and is deleted `ttl` after the key's last moment, at 16:00. The second record still finds it.
+
+If a program gets `ttl=` by an edit, its stored keys have no ages. They all count as seen at the first record after the
+edit, and `clean_up` gives them their rows bit by bit.
+
+What always holds: `seen <= heard` in each `Age`, and a key with an `l` row has one `y` row. A record normally does not
+move that row, which saves a write. `clean_up` moves it if it finds that the key has been renewed.
 
 ================== ==========================================================================================
 key in the store   value
@@ -30,7 +39,14 @@ LIFETIME_ROWS: KeyRows = {b"l": key_after(0), b"y": key_after(8), b"w": SHARED}
 
 
 class Age(NamedTuple):
-    """The time of a key's newest record, and the key's last moment. A hidden key is in the index at that moment."""
+    """When a key has last had a record.
+
+    Attributes:
+        seen: the time of its newest record.
+        heard: the latest moment at which it has had a record.
+        is_hidden: whether the key has expired, and its state is kept only for the remainder of an upload. Its `y` row
+            then has the time `heard`.
+    """
 
     seen: int
     heard: int
@@ -66,7 +82,7 @@ class Lifetimes:
         self._since, self._unseen = store.get(prefix + b"w") or (None, None)
 
     def _begin(self, now: int) -> int:
-        """The time at which every key counts as seen."""
+        """Returns the time at which `ttl=` was added to existing state, or `NO_TIME`. The first call stores it."""
         if self._since is None:
             has_state = bool(self._store.local.scan(self._prefix + b"k", self._prefix + b"l", 1))
             self._since, self._unseen = (now, self._prefix + b"k") if has_state else (NO_TIME, None)
@@ -78,7 +94,7 @@ class Lifetimes:
         self._store.load(self._prefix + b"l" + key for key in keys)
 
     def renew(self, keys: Sequence[bytes], times: Sequence[int], moments: Sequence[int]) -> list[int]:
-        """Notes a record for each key. Returns the indexes of those before which the key's state has expired."""
+        """Updates the keys' ages for some records. Returns the indexes of the records that must begin a new state."""
         if self.ttl is None or not keys:
             return []
         since, values, expired = self._begin(moments[0]), self._store.values, []
@@ -103,7 +119,11 @@ class Lifetimes:
         return expired
 
     def doubts(self, keys: Sequence[bytes], times: Sequence[int], watermark: int) -> list[bool]:
-        """For each record, whether one that is still to come could end a pause before it, or begin one."""
+        """Returns for each record whether records that are still to come could change where its key expires.
+
+        Such a record has a time after the watermark. It could fill a gap of `ttl` before this record, or be followed by
+        such a gap. `waiting_room` holds the record back until that is known.
+        """
         if self.ttl is None or not keys:
             return [False] * len(keys)
         since, values, ttl = self._begin(times[0]), self._store.values, self.ttl
@@ -143,7 +163,7 @@ class Lifetimes:
         if self.ttl is None or since is None:  # only a record tells the time: without `ttl`, the watermark stood still
             return 0
         if self._unseen is not None:
-            return self._note_former_keys(self._unseen, since, limit)
+            return self._add_missing_ages(self._unseen, since, limit)
         due = self._index.take_due(watermark - self.ttl, limit)
         store.values.update(dict.fromkeys(due))
         keys = [self._index.split(stored)[1] for stored in due]
@@ -171,7 +191,8 @@ class Lifetimes:
             store.values[self._prefix + b"l" + key] = store.values[self._prefix + b"k" + key] = None
         return len(due)
 
-    def _note_former_keys(self, first: bytes, since: int, limit: int) -> int:
+    def _add_missing_ages(self, first: bytes, since: int, limit: int) -> int:
+        """Gives ages to up to `limit` keys whose state is from before `ttl=`. Returns at how many it has looked."""
         store = self._store
         found = list(store.local.scan(first, self._prefix + b"l", limit + 1))
         keys = [stored[len(self._prefix) + 1 :] for stored in found[:limit]]

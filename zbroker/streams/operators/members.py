@@ -1,11 +1,21 @@
-"""How an aggregate takes results that may be corrected, its *members*.
+"""Lets an aggregate take results of an earlier step that may be corrected later. These are its *members*.
 
-A member is added to the accumulators at once, and its items go into a `ResultLog`. Most aggregates can replace an item
-(`replacements`). The others are computed again: from the *base*, which has all that is no member, and from the log, in
-the order of time. A member that leaves the log becomes a part of the base.
+When a window or a join corrects a result, a later aggregate must take the old version out of its accumulators. So a
+member is added at once like any record, and its items also go into a `ResultLog`. For a correction, most aggregates can
+replace the old item directly (`replacements`). The others are *stale*, and `settle` computes them again. It begins with
+the *base*, a second list of accumulators with all input that is final, and adds the logged members in the order of
+time.
+
+Example: an hour has the minute counts 5, 9 and 3, and the 9 is corrected to 4. `total` subtracts 9 and adds 4.
+`greatest` has lost its winner and does not know the runner-up, so it is computed again from the log, and gives 5.
+
+The log has a budget. A member that is dropped from it can no longer be corrected, and becomes a part of the base.
 
 Accumulators that have members end with one more item, the *tally*: `[COUNT, NEWEST, BASE]`. It has the number of the
 members, the time of the newest member, and the base, which is None while it is empty.
+
+What holds after each `settle`: the accumulators have the input of the base plus their members in the log, and `COUNT`
+is the number of these members. The exception is a `fold` with `takes_each_update`, which keeps withdrawn items too.
 """
 
 from __future__ import annotations
@@ -38,7 +48,7 @@ class Members:
     """The members of one operator. Accumulators are given by their keys in the store, which are loaded.
 
     Args:
-        touch: is told of all accumulators that have changed.
+        touch: is called with all accumulators that have changed.
         sorts: whether a member that is out of order has `fold` computed again. Pairs of joins seldom are in order.
     """
 
@@ -127,7 +137,10 @@ class Members:
         self._add(targets, added, columns, events.origins)
 
     def withdraw(self, stored: bytes, name: bytes, members: list[Member]) -> bool:
-        """Has their corrections, or `settle`, take members out of accumulators. Returns whether these have members."""
+        """Marks members as withdrawn from some accumulators. Returns False if these have no members at all.
+
+        The members stay in for now. `add` replaces them if their corrections follow, and `settle` removes the others.
+        """
         has_members = len(self._values[stored] or ()) > self._width
         if has_members:
             self._withdrawn[stored, name] += members

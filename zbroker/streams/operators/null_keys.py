@@ -1,4 +1,9 @@
-"""A null from `.key()` is the key `NULL_KEY`. As in SQL, all nulls form one group, and match nothing in a join."""
+"""Removes the events with a null in their key from the input of a join.
+
+If `.key()` finds None, the event gets the key `NULL_KEY`, so that all nulls form one group in an aggregate, as in SQL.
+In a join, two such events would then match each other, whereas in SQL a null matches nothing. The same goes for a key
+of several fields of which one is null, such as `["ann",null]`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,14 @@
-"""Hints on when windows should emit, from how far each key has got. They never change a final row.
+"""Lets a time window emit earlier or later than the watermark says, depending on how far its own key has got.
+
+The watermark is shared by all keys, and fits badly for a device whose clock is fast or slow, or that uploads old
+readings. This module changes only when a result is written. It never changes a window's final result, because a record
+that comes after the result opens the window again.
+
+`Pace` finds the windows that can emit early. If a device's clock is ten minutes fast, its windows would otherwise be
+written ten minutes after it has finished them.
+
+`WaitingWindows` holds windows back. If a device's clock is an hour behind those of the other devices, each of its
+windows is due as soon as it opens, and each reading would write another version of the result.
 
 ================================================ =========================================================
 a window                                         emits
@@ -44,7 +54,7 @@ class Pace:
         self._last_times: dict[bytes, int] = {}
 
     def watch(self, events: Events, earliest: int, latest: int) -> None:
-        """Notes the records of a first window, whose times range from `earliest` to `latest`."""
+        """Takes the records of a window that follows no other window. Their times range from `earliest` to `latest`."""
         self._unread.append((events.keys, events.times))
         if not is_unset(latest, events.origins[-1].append_time):
             self.uploads.watch(events, earliest, latest, self.capped)
@@ -75,6 +85,7 @@ class Pace:
         return sorted(set(found))
 
     def _passed_by_keys(self, index: TimeIndex, reached: int, lag: int) -> list[bytes]:
+        """Returns the open windows that close after `reached`, and that their keys and the watermark have passed."""
         times = self.last_times().items()
         passed = {key: min(time, self.watermark) - lag for key, time in times if time - lag > reached}
         if not passed:
@@ -96,9 +107,11 @@ class _Wait(NamedTuple):
 
 
 class WaitingWindows:
-    """The windows of one operator that are due, and that their keys are still filling.
+    """The windows of one operator that are due, but that their keys are still filling.
 
-    Such a window's row moves from `t` to `w`. Otherwise a slow clock would write a version for each reading.
+    Such a window's row in the store moves from the index `t` to `w`, where the watermark does not close it. It moves
+    back when the key's records have left the window, or when the key has stood still for `idle`. A window never has
+    both rows. The ends of the waits are only in memory, so a restart begins them again.
 
     Args:
         patience: the ms by which a key's silence has to exceed `idle`.
@@ -128,7 +141,11 @@ class WaitingWindows:
         return next(iter(self._by_key.values())).wake if self._by_key else END_OF_TIME
 
     def follow(self, index: TimeIndex, filled: Iterable[bytes], last_times: dict[bytes, int], lag: int) -> None:
-        """Lets those windows wait that have their keys' last records. `filled` are due, and have just got records."""
+        """Makes each due window wait if its key's last record is in it, and releases those that their keys have left.
+
+        Args:
+            filled: the windows that have got records in this transaction although they were due.
+        """
         windows = dict.fromkeys(filled)
         for key in sorted(last_times.keys() & self._by_key.keys()):
             if last_times[key] != self._by_key[key].time:  # a clock that is stuck must not hold its row back

@@ -1,6 +1,15 @@
-"""The history of an as-of join: the left records whose pairs a version that comes later may still change.
+"""Keeps the left records that an as-of join has paired, so that it can correct their pairs.
 
-One version can outdate more pairs than a transaction takes, so the work that is left is a part of the state.
+An as-of join pairs each left record with the *version* of the right side that was valid at the record's time. A version
+may arrive late. If a price from 10:00 arrives after the orders up to 12:00 have been paired, and the next price is from
+11:00, then the orders from 10:00 to before 11:00 have wrong pairs. The join calls `outdate` with that period, and
+`take_outdated` returns the orders, which the join pairs again.
+
+One version can outdate more pairs than fit into a transaction. So the periods and the position of the search are
+stored, and the search goes on in the next transaction, also after a crash. Each key has at most one period, which grows
+to cover all that are outdated. A new period moves the position back to its start if need be.
+
+The records are in a `History`. Once its budget has dropped a record, that record's pair is final.
 
 ================== ==========================================================================================
 key in the store   value
@@ -41,7 +50,7 @@ class PairedRecords:
         self.history.update({entry_name(time_bytes(time), key, serial): value for key, time, serial, value in records})
 
     def outdate(self, key: bytes, since: int, end: int) -> None:
-        """Notes that a key's records from one time to before another need new pairs."""
+        """Marks a key's records from one time to before another as needing new pairs."""
         self._next = min(self._next, time_bytes(since)) if self._outdated else time_bytes(since)
         former = self._outdated.get(key, [since, end])
         self._outdated[key] = [min(since, former[0]), max(end, former[1])]

@@ -1,7 +1,17 @@
-"""The panes that hopping windows share: a record is added once, and a window merges its panes when it closes.
+"""Lets overlapping windows share their work: a record is added to one pane, and a window merges its panes.
 
-A window also has accumulators of its own. They take all that cannot go into a pane: records for which an earlier window
-has closed, results of other windows, aggregates that do not split, and the state of versions without panes.
+Windows of ten minutes that begin every minute contain each record ten times. Adding the record to each would cost ten
+updates. So a record of 10:02:30 is added only to its key's pane from 10:02 to 10:03. When the window from 10:00 to
+10:10 closes, it merges the accumulators of its ten panes. The pane of 10:00 is then deleted, since no later window
+contains it.
+
+When a pane is created, each of its windows gets a key in the operator's index, so that the window closes in time even
+if it has only panes.
+
+A window also has accumulators of its own, as the value of that key. They take all that cannot go into a pane: records
+for which an earlier window has closed, results of other windows, aggregates whose accumulators cannot be merged from
+parts, and the state of versions without panes. A window that has closed and opens again has the content of its panes in
+those accumulators, and does not merge the panes again. So each record counts once for a window.
 """
 
 from __future__ import annotations
@@ -57,7 +67,10 @@ class Panes(Series):
         store.values.update({stored: [] for stored in scheduled if store.values[stored] is None})
 
     def _check_comparable(self, key: bytes, pane: Pane, at: int, events: Events, columns: list[Column]) -> None:
-        """Fails text among numbers now, while it is one record. Later it would fail all windows of its pane."""
+        """Fails the first record of a new pane if its items cannot be merged with a neighbouring pane of its key.
+
+        Now the error can be blamed on one record. At the merge, it would fail all windows that contain the pane.
+        """
         if all(one.timed or column.kinds <= NUMBERS for one, column in zip(self._aggregates.all, columns, strict=True)):
             return
         for _, kept in self.between(key, pane.starts[0], pane.ends[-1], 1):
@@ -84,7 +97,12 @@ class Panes(Series):
             return [error] if len(windows) == 1 else [self._merged([window])[0] for window in windows]
 
     def _slide(self, panes: list[tuple[int, Accumulators]], windows: list[Window]) -> Iterator[Accumulators]:
-        """Merges each pane a few times, however many windows have it: a queue of two stacks."""
+        """Yields the accumulators of consecutive windows, merging each pane only a few times however many have it.
+
+        This is the queue of two stacks for sliding aggregates. `entered` is the merge of the newest panes. `leaving`
+        has the older panes, each merged with all later ones in that stack. So a window is the merge of `entered` and
+        the top of `leaving`, and a pane that drops out is simply popped.
+        """
         merge, empty = self._aggregates.merge, self._aggregates.initial()
         leaving: list[tuple[int, Accumulators]] = []  # each is merged with all later ones; the oldest is last
         entered, first, following = empty, 0, 0

@@ -1,9 +1,18 @@
-"""The rows that a running aggregate has got as updates, each with its newest value, and their aggregates.
+"""Aggregates rows whose values keep changing, such as running totals, so that only each row's newest value counts.
 
-The rows of a key, its *group*, are the leaves of a tree, sorted by the hashes of their ids. Each node has the
-accumulators of all rows below it. So an update computes one leaf again and merges the nodes on its path, whatever the
-aggregate is, and nothing is ever subtracted. Only the sets of `distinct` are too large for that: their members are
-counted.
+Suppose that one step keeps a total for each customer, and a later step takes the sum and the top three of these totals
+for each country. When Ann's total changes from 10 to 15, the 15 must replace the 10. A sum could subtract the 10, but
+floats would drift, and `top` or `greatest` cannot take a value out at all. So the later step keeps each row's newest
+items here, and aggregates them again.
+
+To keep that cheap, the rows of one key, its *group*, are in a tree. The hash of a row's id gives the row's path, with
+two bits for each level. A leaf has up to `LEAF_ROWS_MAX` rows, and is split when it gets more. An update computes one
+leaf again and merges the nodes on its path, whatever the aggregate is, and nothing is ever subtracted.
+
+The sets of `distinct` are too large to have in each node. For them, the store counts how many rows have each value.
+
+`add` and `withdraw` only collect a transaction's changes. After `settle`, each node has the accumulators of all rows
+below it, so the root has those of the group. A group without rows has no root.
 
 =========================== ==============================================================================
 key in the store            value
@@ -34,15 +43,16 @@ from zbroker.streams.replacements import are_same
 from zbroker.streams.state_store import StateStore
 
 LEAF_ROWS_MAX = 12
+"""Larger leaves need fewer nodes, but an update aggregates and writes all rows of its leaf again."""
 BRANCHES = [bytes([number]) for number in range(4)]
 """An update reads all children of each node on its path, and writes only one child."""
 HASH_BYTES = 16
 GROUP_ROWS: KeyRows = {b"T": key_with_length(), b"D": key_with_length(), b"S": SHARED}
 
-Rows = dict[bytes, list[bytes]]
+LeafRows = dict[bytes, list[bytes]]
 """By the hash of a row's id: the packed items of each event that was made of the row, as by `flat_map`."""
 
-_decode_rows = msgspec.msgpack.Decoder(Rows).decode
+_decode_rows = msgspec.msgpack.Decoder(LeafRows).decode
 
 
 class _Changes(msgspec.Struct):
@@ -57,7 +67,7 @@ class _Changes(msgspec.Struct):
     origin: Origin
     trial: Accumulators
     withdrawn: set[bytes] = set()
-    added: Rows = {}
+    added: LeafRows = {}
     repeated: set[bytes] = set()
 
 
@@ -173,7 +183,7 @@ class PresentRows:
         except Exception as error:
             raise EventsFailed({changes.origin: error}) from error
 
-    def _changed_rows(self, rows: Rows, names: Iterable[bytes], changes: _Changes) -> Rows:
+    def _changed_rows(self, rows: LeafRows, names: Iterable[bytes], changes: _Changes) -> LeafRows:
         for name in names:
             former = rows.pop(name) if name in changes.withdrawn and name in rows else []
             self._count([former], -1)
@@ -193,7 +203,7 @@ class PresentRows:
                 items[slot] = [time, items[slot][1], *number]
         return pack(items)
 
-    def _leaf(self, rows: Rows, origin: Origin) -> list[Any] | None:
+    def _leaf(self, rows: LeafRows, origin: Origin) -> list[Any] | None:
         """Returns the node for a few rows. Their order decides ties, so it must not be the order of arrival."""
         if not rows:
             return None

@@ -1,15 +1,31 @@
-"""The budget of a join or a session window, for the rows that only records out of order still need.
+"""Limits the old rows that a join or a session window keeps for records that arrive out of order.
 
-These steps look for a key's neighbours in time, so their history stays in rows of the store. Each row has an *entry*,
-with the time from which no record that is on time needs the row. When the budget is full, the earliest such rows leave
-it. The step deletes the rows that their keys have passed. The other rows are the keys' *edges*, which a key needs for
-its next record in order. When the edges are full too, the earliest are dropped, whatever their keys are.
+A join's stored record or a closed session *expires* when no record that is on time can need it any more. Keeping it
+longer lets delayed records still find it. `history` does that for time windows, in compressed blocks. Joins and
+sessions look for a key's neighbours in time, so their rows stay ordinary rows of the store. This module only keeps an
+*entry* for each row, with the row's size and the time at which it expires.
+
+A row goes through these phases:
+
+1. It counts towards the budget, `App(history=…)`, and its entry is under `x`.
+2. When the budget is exceeded, the earliest expired rows leave it. The subclass says in `_move_edges` which rows their
+own keys have passed, and these are deleted. The others are the keys' *edges*, which a key needs for its next record in
+order, however long it was silent. Their entries move to `w`.
+3. When all edges together exceed `EDGES_BYTES`, the earliest are deleted, whatever their keys are.
+
+For example, if a user's sessions of Monday and Tuesday leave the budget, Monday's is deleted. Tuesday's stays as the
+edge, since the user's device may still upload the records that continue it.
+
+What always holds: a row has one entry, under `x` or under `w`. `size` and `edges_size` are the sums of the sizes in
+those entries. A row that has not expired never leaves the budget, even if that is exceeded.
+
+A step without a history uses the same entries, and deletes each row when it expires.
 
 ================== ================================================================================
 key in the store   value
 ================== ================================================================================
-`x` time, rest     the size of a row within the budget; True if it was stored without a history
-`w` time, rest     the size of a row of an edge
+`x` time, suffix   the size of a row within the budget; True if it was stored without a history
+`w` time, suffix   the size of a row of an edge
 `h`                `_Totals`
 `F` …              the `FutureWindows`
 ================== ================================================================================
@@ -33,7 +49,7 @@ ENTRY_BYTES = 2 * ROW_BYTES
 """What a row and its entry cost, besides their content."""
 
 Entry = tuple[int, bytes]
-"""A time, and the rest by which the step finds the row."""
+"""The time at which a row expires, and the suffix by which the step finds the row."""
 
 
 class _Totals(msgspec.Struct):
@@ -44,14 +60,14 @@ class _Totals(msgspec.Struct):
         edges_size: the bytes of the edges.
         latest: no row of the history has had a later entry.
         horizon: no row with a later entry has left the budget.
-        floor: rows with entries up to this time may be gone without an edge. None while the step has no history.
+        gone_until: rows with entries up to this time may be gone, even edges. None while the step has no history.
     """
 
     size: int = 0
     edges_size: int = 0
     latest: int = NO_TIME
     horizon: int = NO_TIME
-    floor: int | None = None
+    gone_until: int | None = None
 
 
 def _stored_totals(store: StateStore, prefix: bytes) -> _Totals:
@@ -60,12 +76,12 @@ def _stored_totals(store: StateStore, prefix: bytes) -> _Totals:
 
 def had_history(store: StateStore, prefix: bytes) -> bool:
     """Returns whether the step with a prefix had a history at its last commit."""
-    return _stored_totals(store, prefix).floor is not None
+    return _stored_totals(store, prefix).gone_until is not None
 
 
-def note_history(store: StateStore, prefix: bytes, *, has_history: bool) -> None:
+def store_has_history(store: StateStore, prefix: bytes, *, has_history: bool) -> None:
     """Stores the answer for `had_history`, for a step that is no `RowHistoryOperator`."""
-    store.put(prefix + b"h", list(msgspec.structs.astuple(_Totals(floor=NO_TIME))) if has_history else None)
+    store.put(prefix + b"h", list(msgspec.structs.astuple(_Totals(gone_until=NO_TIME))) if has_history else None)
 
 
 def uncount_entry(total: str) -> OnDelete:
@@ -94,32 +110,32 @@ class RowHistoryOperator(KeyedOperator):
         self._future = FutureWindows(context, prefix)
         self._totals = _stored_totals(self.store, prefix)
         if not self.has_history:
-            self._totals.floor = None
-        elif self._totals.floor is None:  # up to now, the watermark has deleted rows
-            self._totals.floor = self._totals.horizon = self.watermark
+            self._totals.gone_until = None
+        elif self._totals.gone_until is None:  # up to now, the watermark has deleted rows
+            self._totals.gone_until = self._totals.horizon = self.watermark
 
     @property
-    def _floor(self) -> int:
+    def _gone_until(self) -> int:
         """The time up to which the rows of any key's entries may be gone."""
-        return self.watermark if self._totals.floor is None else self._totals.floor
+        return self.watermark if self._totals.gone_until is None else self._totals.gone_until
 
     @property
     def _why_late(self) -> str | None:
         return BEYOND_HISTORY if self.has_history else None
 
-    def _add_entry(self, time: int, rest: bytes, content_bytes: int) -> None:
-        """Notes a row that has no entry."""
+    def _add_entry(self, time: int, suffix: bytes, content_bytes: int) -> None:
+        """Adds the entry for a row that has none yet. `time` is when the row expires."""
         if not self.has_history:
-            self.store.insert(self.expiry.key(time, rest), True)
+            self.store.insert(self.expiry.key(time, suffix), True)
             return
-        size = ENTRY_BYTES + 2 * len(rest) + content_bytes
-        self.store.insert(self.expiry.key(time, rest), size)
+        size = ENTRY_BYTES + 2 * len(suffix) + content_bytes
+        self.store.insert(self.expiry.key(time, suffix), size)
         self._totals.size += size
         self._totals.latest = max(self._totals.latest, time)
 
     def _remove_entries(self, entries: list[Entry]) -> None:
         """Deletes entries, within the budget or of edges, if they exist."""
-        names = [time_bytes(time) + rest for time, rest in entries]
+        names = [time_bytes(time) + suffix for time, suffix in entries]
         self._totals.size -= self._delete([self.prefix + b"x" + name for name in names])
         if self._edges.earliest < END_OF_TIME:
             self._totals.edges_size -= self._delete([self.prefix + b"w" + name for name in names])
@@ -203,7 +219,7 @@ class RowHistoryOperator(KeyedOperator):
         if limit <= 0 or self._totals.edges_size <= EDGES_BYTES:
             return 0
         dropped = self._take_surplus(self._edges, self._totals.edges_size, EDGES_BYTES, limit)
-        self._totals.floor = max(self._floor, self._edges.split(dropped[-1])[0])
+        self._totals.gone_until = max(self._gone_until, self._edges.split(dropped[-1])[0])
         self._drop(self._edges, dropped)
         return len(dropped)
 

@@ -1,6 +1,10 @@
-"""The ids by which readers and later steps know the versions of a row (`formats.row_versions`).
+"""Builds the ids that mark several results as versions of one row (`formats.row_versions`).
 
-An id outlasts restarts, resets, and a change in the number of tasks.
+A window may correct its result, and a running total changes all the time. Readers and later steps must know which
+earlier result a new one replaces, so all versions have the same id. It begins with a hash of the step's name, and for a
+window also of its bounds, and ends with the `key_name` of the key.
+
+An id depends on nothing else, so it stays the same across restarts, resets, and a change in the number of tasks.
 """
 
 from __future__ import annotations
@@ -30,5 +34,8 @@ def total_name(step: bytes) -> bytes:
 
 
 def under_key(row: bytes, key: bytes | None) -> bytes:
-    """Returns the id of a row that has got a new key. All versions with one id then take the same way, in order."""
+    """Returns the id of a row that `.key()` has given a new key, or b"" for an event that is no row.
+
+    The new key becomes a part of the id. So all versions with one id go to the same partition, and stay in order.
+    """
     return row and b"%b.%b" % (row, key_name(key or b""))

@@ -1,4 +1,20 @@
-"""Aggregation without a window.
+"""Runs `.aggregate(…)` without a window: keeps a running total for each key, and emits it whenever it has changed.
+
+`process` only adds to the accumulators. `advance` then emits one result for each key that the transaction has changed,
+however many records the key has had. The input may be of three kinds:
+
+- A plain record is added to its key's accumulators for good.
+- A result of an earlier window or join may be corrected later. It is added as a *member*, which can be taken out again
+  (`members`).
+- An update of an earlier running total replaces the earlier value of its row. Such rows are kept apart from the
+  accumulators (`present_rows`), and are merged with them for each result.
+
+If all input of a key is withdrawn, the key's own result is withdrawn too. With `ttl=`, a key that has been silent for
+that long begins anew (`lifetimes`, `waiting_room`).
+
+An edit of the program may need all totals again, for example to fill a new table. `StepPlan.table` then differs from
+the stored value, and all keys send their results once more, over several transactions. These results have
+`Origin.repeats`, so that later steps do not take them for new changes.
 
 ================== ==========================================================================================
 key in the store   value
@@ -118,18 +134,19 @@ class RunningAggregation(Aggregation):
         targets = self._add(keys, columns, origins)
         if self.plan.gets_results:
             self.members.add_to_bases(targets, columns, origins)
-        self._note_updates(events)
+        self._mark_updated(events)
 
     def _had_row(self, stored: bytes, origin: Origin) -> bool:
         """Returns whether the group under a loaded key of the store has had the row of an update."""
         return origin.corrects and self.store.values[stored] is not None
 
-    def _note_updates(self, events: Events) -> None:
+    def _mark_updated(self, events: Events) -> None:
+        """Marks the keys of updates as changed. A key with only repeated updates gives a repeated result."""
         if any(map(attrgetter("repeats"), events.origins)):
             repeated = events.where(attrgetter("repeats"))
             self._repeat(dict(zip(repeated.keys, repeated.times, strict=True)))
             events = events.where(lambda origin: not origin.repeats)
-        self._note_changes(events)
+        self._mark_changed(events)
 
     def _repeat(self, times: dict[bytes, int]) -> None:
         """Has keys give their results at some times, unless they do so anyway."""
@@ -142,7 +159,7 @@ class RunningAggregation(Aggregation):
         events = events.take([index for index, stored in enumerate(keys) if self.store.values[stored]])
         self._rows.withdraw(events)
         self._shrunk.update(events.keys)
-        self._note_updates(events)
+        self._mark_updated(events)
 
     def _take_members(self, events: Events) -> None:
         if not events.values:
@@ -151,7 +168,7 @@ class RunningAggregation(Aggregation):
         events, names = self.members.log.admit(events, log_names(events, events.keys))
         if names:
             self.members.add(events, names, self._load(events), range(len(names)))
-            self._note_changes(events)
+            self._mark_changed(events)
 
     def withdraw(self, events: Events, _side: int) -> None:
         names = log_names(events, events.keys)
@@ -160,9 +177,10 @@ class RunningAggregation(Aggregation):
         for index, members in self.members.log.withdraw(events, names).items():
             if self.ttl is None and self.members.withdraw(keys[index], names[index], members):
                 changed.append(index)
-        self._note_changes(events.take(changed))
+        self._mark_changed(events.take(changed))
 
-    def _note_changes(self, events: Events) -> None:
+    def _mark_changed(self, events: Events) -> None:
+        """Marks the keys of events as changed, so that `advance` emits their results."""
         self._changed.update(zip(events.keys, events.times, strict=True))
         if self._repeated:
             self._repeated.difference_update(events.keys)
@@ -182,9 +200,10 @@ class RunningAggregation(Aggregation):
             targets = self._add(keys[first:end], columns, part.origins)
             if self.plan.gets_results:
                 self.members.add_to_bases(targets, columns, part.origins)
-            self._note_changes(part)
+            self._mark_changed(part)
 
     def _start_anew(self, key: bytes, stored: bytes) -> None:
+        """Deletes the accumulators of a key that has expired before its next record. A pending result may go first."""
         if (kept := self.store.values[stored]) is None:
             return
         if key in self._changed and not self.plan.replaces_updates:

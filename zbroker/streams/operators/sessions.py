@@ -1,11 +1,21 @@
-"""Aggregation in sessions. Each record opens a session, which absorbs the sessions that it overlaps.
+"""Aggregates each key's records in sessions, which are periods of activity without a pause of `gap` or longer.
 
-A key's newest open sessions are one value, since nearly every record belongs to one of them. Older sessions that are
-still open have a value each, so that a record costs the same however many there are.
+Each record opens a session from its time until `gap` later, which *absorbs* the key's sessions that it overlaps. With a
+gap of 30 minutes, records of 10:00 and 10:50 make the sessions 10:00-10:30 and 10:50-11:20. A record of 10:25 overlaps
+both, and they become one session, 10:00-11:20. A session closes and gives its result when the watermark has passed its
+end by the grace.
 
-With a history (`row_history`), a closed session stays, and can be absorbed too. Such a session has a fourth item: the
-bounds of the results that stand for its records in later steps or in the topic. Its next result replaces them. So
-has an open session whose changes are rows.
+A key's newest open sessions are stored as one value, since nearly every record belongs to one of them. Older sessions
+that are still open have a value each, so that a record costs the same however many there are.
+
+With a history (`row_history`), a closed session stays in the store, and a delayed record can absorb it too. The new
+session may have other bounds, so its result must say which earlier results it replaces. For that, a session
+`[start, end, accumulators]` gets a fourth item: the bounds of the results that have been given for its records. An open
+session has that item too if its changes are emitted as rows. A delayed record is late if it might belong to a session
+that has been deleted.
+
+What always holds: the sessions of a key never overlap, and each is at least as long as the gap. So a record overlaps at
+most two, and a key and an end identify a session. Each open session has one `t` row.
 
 ============================ ==========================================================================
 key in the store             value
@@ -43,6 +53,7 @@ from zbroker.streams.state_store import LocalStore, Series, StateStore
 from zbroker.streams.windows import SessionWindows
 
 NEWEST_MAX = 4
+"""So many open sessions stay in a key's `k` row. More would save lookups, but each record writes the whole row."""
 Session = list[Any]
 GIVEN = 3
 """The index of a session's fourth item."""
@@ -50,7 +61,7 @@ _end = itemgetter(1)
 
 
 class SessionAggregation(RowHistoryOperator, WindowAggregation):
-    """The sessions of a key never overlap, and each is at least as long as the gap."""
+    """The session windows of one step in one task."""
 
     def __init__(
         self,
@@ -140,7 +151,7 @@ class SessionAggregation(RowHistoryOperator, WindowAggregation):
         if time < (self.store.get(self.prefix + b"e" + key) or 0):
             return True
         if self.has_history:
-            return time + self._lifetime < self._floor
+            return time + self._lifetime < self._gone_until
         passed, end = watermark - self.grace, time + self._gap
         if end <= passed or any(time < session[1] <= passed for session in near):
             return True
@@ -279,7 +290,7 @@ class SessionAggregation(RowHistoryOperator, WindowAggregation):
 
     def _expire(self, entries: list[Entry]) -> None:
         self.store.load(self.prefix + b"e" + key for _, key in entries)
-        reached = self._floor - self._lifetime
+        reached = self._gone_until - self._lifetime
         for _, key in entries:
             if (self.store.values[self.prefix + b"e" + key] or 0) <= reached:
                 self.store.values[self.prefix + b"e" + key] = None

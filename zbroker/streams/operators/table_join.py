@@ -1,7 +1,12 @@
-"""The join of a stream with a table.
+"""Joins a stream with a table: pairs each record with the value that the table has for its key at that moment.
 
-In an inner join, a record without a match waits until its key appears. Any number of records may wait for one key, so
-`advance` pairs them, over several transactions if need be. Meanwhile the key's new records queue behind them.
+The table is the right input, and its newest value for each key is kept in the store. A later change of the table does
+not change the pairs that were emitted. A left join pairs a record without a match with None at once.
+
+In an inner join, a record without a match waits until its key appears, since an order may well be read before its
+customer's row. Any number of records may wait for one key, so `advance` pairs them, over several transactions if need
+be. Meanwhile the key's new records queue behind them, which keeps the key's records in order. The waiting records have
+a budget. If a key appears whose records were dropped for lack of room, the join logs a warning.
 
 ================== ==========================================================
 key in the store   value
@@ -82,7 +87,10 @@ class TableJoin(KeyedOperator):
         self._keep(self.context.before_cut(events.take(waiting)))
 
     def _behind_queues(self, events: Events) -> list[int]:
-        """Returns the indexes of the matched records that wait for their turn. A record that cannot wait goes first."""
+        """Returns the indexes of the records that have a match, but must queue behind earlier records of their keys.
+
+        A record that cannot be stored is left out, and so is paired at once.
+        """
         indexes = [index for index, key in enumerate(events.keys) if key in self._appeared]
         return list(compress(indexes, self._encoded(events.take(indexes))))
 
@@ -133,7 +141,7 @@ class TableJoin(KeyedOperator):
         events = self._with_row_headers(matchable(events, has_parts=self._has_key_parts))
         records = self._encoded(events)
         if not all(records):
-            self._queues.note_losses([key for key, record in zip(events.keys, records, strict=True) if not record])
+            self._queues.remember_losses([key for key, record in zip(events.keys, records, strict=True) if not record])
             events = events.take([index for index, record in enumerate(records) if record])
             records = list(filter(None, records))
         self._queues.append(events.keys, _names(events), records)

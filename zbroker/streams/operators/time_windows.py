@@ -1,7 +1,19 @@
-"""Aggregation in tumbling, hopping and calendar windows.
+"""Aggregates each key's records in tumbling, hopping and calendar windows.
 
-A window counts each record that its gate lets in (`gates`), for as long as the history has the window. Clocks decide
-only when it emits (`pace`). A window's name is its closing time, its start and its key.
+`process` finds the windows that contain each record, and adds the record to their accumulators. `advance` emits the
+results of the windows that are due, and closes them. A closed window usually stays in the history, so that a delayed
+record can open it again and correct its result.
+
+Example, with windows of one minute and a grace of one second: records of 10:00:10 and 10:00:40 open the window
+10:00-10:01. When the watermark reaches 10:01:01, it gives the count 2 and closes. A delayed record of 10:00:50 opens it
+again. Later steps then get the withdrawal of the 2, and the count 3. Had the full history dropped the window by then,
+the record would be late, so that a count of 1 never replaces the 2.
+
+Separate modules make the decisions. A *gate* may refuse a record even though its window exists (`gates`). `pace` may
+let a window emit earlier or later than the watermark says, which does not change what the window counts. Overlapping
+windows share their work through `panes`. Results of earlier steps that may be corrected are added as `members`.
+
+A window's *name* is its closing time, its start and its key. So the open windows are sorted by when they are due.
 
 ============================== ==================================================================================
 key in the store               value
@@ -17,7 +29,8 @@ key in the store               value
 `F` …                          the `FutureWindows`
 ============================== ==================================================================================
 
-A transaction may take several of these steps. Only the shared clock without a lateness keeps no closed windows.
+A window is always in exactly one of the states below, and may go through several in one transaction. Closed windows are
+kept unless the rule for late records is "shared" and there is no lateness.
 
 ======== ============================================ ======== =====================================
 state    on                                           next     effect
@@ -184,13 +197,13 @@ class TimeWindowAggregation(WindowAggregation):
         targets = self._add(keys, columns, events.origins)
         if self.plan.gets_results:
             self.members.add_to_bases(targets, columns, events.origins)
-        self._note_changes(keys)
+        self._mark_changed(keys)
 
     def _watch(self, events: Events, times: list[int]) -> None:
         if self._pace is not None and not self.plan.follows_window:
             self._pace.watch(events, times[0], times[-1])
 
-    def _note_changes(self, keys: list[bytes]) -> None:
+    def _mark_changed(self, keys: list[bytes]) -> None:
         if self._changes:
             self._changed.update(dict.fromkeys(keys))
 
@@ -210,7 +223,7 @@ class TimeWindowAggregation(WindowAggregation):
             routed = self._route(events, times)
             self._report_late(events, routed.gone, BEYOND_HISTORY if self.closed.are_kept else None)
             self.members.add(events, names, routed.keys, routed.indexes)
-            self._note_changes(routed.keys)
+            self._mark_changed(routed.keys)
 
     def withdraw(self, events: Events, _side: int) -> None:
         names = log_names(events, events.keys)
@@ -222,7 +235,7 @@ class TimeWindowAggregation(WindowAggregation):
         routed = self._route(taken, sorted(taken.times))
         for stored, index in zip(routed.keys, map(indexes.__getitem__, routed.indexes), strict=True):
             if self.members.withdraw(stored, names[index], withdrawn[index]):
-                self._note_changes([stored])
+                self._mark_changed([stored])
         for index in map(indexes.__getitem__, routed.gone):
             self.members.log.refuse(names[index], events.slice(index, index + 1))
 
@@ -267,7 +280,9 @@ class TimeWindowAggregation(WindowAggregation):
                 indexes.append(index)
                 panes[keys[-1]] = pane
             else:
-                found = [self.index.key(closes, rest) for closes, rest in self._windows_of(pane, key) if closes > limit]
+                found = [
+                    self.index.key(closes, suffix) for closes, suffix in self._windows_of(pane, key) if closes > limit
+                ]
                 keys += found
                 indexes += [index] * len(found)
                 if limit >= first_closes:
@@ -275,7 +290,7 @@ class TimeWindowAggregation(WindowAggregation):
         return Routed(keys, indexes, panes, refused, [])
 
     def _windows_of(self, pane: Pane, key: bytes) -> list[tuple[int, bytes]]:
-        """Returns the closing time, and the rest of the name, of a key's windows that have a pane."""
+        """Returns the closing time and the remainder of the name of each of a key's windows that contain a pane."""
         return [(end + self.grace, time_bytes(start) + key) for start, end in pane.windows]
 
     def _reopen(self, routed: Routed) -> Routed:
@@ -324,7 +339,7 @@ class TimeWindowAggregation(WindowAggregation):
             self._waiting.follow(self.index, self._filled, self._pace.last_times(), self.plan.lag)
         self._filled = []
         woken = self._waiting.wake(self.index, self._listened(until), limit)
-        self._note_changes(woken)  # the program may have got `changes` while they waited
+        self._mark_changed(woken)  # the program may have got `changes` while they waited
         return max(min(limit, len(woken)), super().advance(until, limit))
 
     def _group_of(self, stored: bytes) -> Group:
@@ -408,10 +423,13 @@ class TimeWindowAggregation(WindowAggregation):
         return self._has_shared_clock and not self.lateness
 
     def _keep_closed(self, windows: list[Window], accumulators: list[Accumulators | Exception | None]) -> None:
-        """Keeps the windows that the end of the input has closed from opening in the next run of the shared clock.
+        """Keeps the next run from opening the windows again that the end of the input has closed early.
 
-        The watermark passes those that have begun. It would also close other keys' windows if it passed those that only
-        a fast clock has reached. So these are stored without their `accumulators`, as gone.
+        With `until_end`, all windows close, even those that the watermark has not reached. Under the shared clock, a
+        later run must not give a second result for them. So this operator's watermark is moved past the closed windows
+        that have begun by the input's watermark. A window that only a fast clock has reached may be far ahead, and
+        moving the watermark there would make the records of all other keys late. Such a window is stored as gone
+        instead, by setting its item of `accumulators` to None.
         """
         passed = bisect_right(windows, self.watermark - self.grace, key=itemgetter(2))
         begun = bisect_right(windows, self.input_watermark + self.plan.lag, passed, key=itemgetter(1))

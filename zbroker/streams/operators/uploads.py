@@ -1,13 +1,17 @@
-"""Notices when a key's upload has ended, while the watermark is behind the broker's time.
+"""Detects that a device has finished uploading old records, so that its last windows can emit at once.
 
-Without current timestamps, the watermark runs on from an upload's last record, and would take up to a whole window to
-close a window that is long over. A slow clock and a paced replay also have old timestamps and silences, and their
-windows must stay open. So a key's records count as an *upload* only if, without a pause of `idle`, their times gain
-`GAIN_MIN` on the broker's time.
+Suppose that at 14:00 a device uploads its readings up to 11:20, and no other device sends. The watermark then runs on
+from 11:20 at the speed of real time. It would take 40 minutes to close the hour 11:00-12:00, although that hour is long
+over. So once the key has been silent for `idle`, its windows that are over by the broker's time emit. None of this is
+needed while records with current timestamps keep the watermark up to date.
 
-This module only tells windows when to emit. It moves no clock, and never makes a record late. So it watches the keys
-in memory, which costs a backlog no writes. A restart begins the count again, and at worst leaves a window to the
-watermark.
+A device with a slow clock, or a replay at its original speed, also has old timestamps and silences, and its windows
+must stay open. The difference is that an upload catches up with the present. So a *burst*, a key's records without a
+pause of `idle`, counts as an upload only once its timestamps have gained `GAIN_MIN` on the broker's time.
+
+This module only tells windows when to emit. It moves no clock, and never makes a record late. So it can keep the bursts
+in memory, which spares a backlog many writes. A restart forgets them, and at worst leaves a window to the watermark.
+Only the times at which to look at a key again are stored.
 
 ==================== ==================================================================================================
 key in the store     value
@@ -38,7 +42,7 @@ class Burst(msgspec.Struct, gc=False):
     """A key's records in one topic since their last pause of `idle`.
 
     Attributes:
-        goal: the record's time minus its arrival from which the burst is an upload; `END_OF_TIME` once it is.
+        goal: the burst is an upload once a record's time minus its arrival reaches this. `END_OF_TIME` from then on.
         arrival: the broker's time at the last record.
         heard: `listened` at the last record.
         patience: the ms of silence that end the key's upload; 0 if it has none.

@@ -1,9 +1,15 @@
-"""Keeps `ttl=` right where a key's records come from several partitions, which a replay reads at different speeds.
+"""Holds a record back while it is not yet known whether `ttl=` has made its key's state expire before it.
 
-A record that is ahead of the others would find a pause before it that never was. So it waits for the watermark if a
-record that is still to come could change where its key starts anew. Further records of its key queue behind it.
-It also leaves once all inputs are idle, since the watermark may never reach it: a program without `ttl=` keeps no time
-for the records that it sends.
+This is needed if a key's records come from several partitions, which a replay reads at different speeds. Suppose that
+`ttl` is one hour, and a key has records of 10:00 and 11:20 in one partition, and of 10:40 in another. If the record of
+11:20 were processed second, it would find a gap of 80 minutes, and wrongly begin a new state. So it waits until the
+watermark reaches it. By then the record of 10:40 has been read.
+
+A record waits only if a record that is still to come could change where its key expires (`Lifetimes.doubts`), or if
+other records of its key are waiting, which it must not overtake. All other records pass at once.
+
+Waiting records also leave once all inputs are idle, because the watermark may never reach them: an earlier stage that
+ran without `ttl=` has sent its records without a watermark.
 
 ================== ======================================
 key in the store   value
@@ -27,7 +33,10 @@ WAITING_ROWS: KeyRows = {b"t": RowKind(lambda _, packed: unpack(packed)[0]), b"q
 
 
 class WaitingRoom:
-    """The records that an operator does not take yet. *Moments* are those of `KeyedOperator._moments`."""
+    """The waiting records of one operator. A key's `q` row always has the number of its `t` rows.
+
+    A record waits for its *moment*: its own time, or the watermark at its arrival if that is later.
+    """
 
     def __init__(self, operator: KeyedOperator, lifetimes: Lifetimes) -> None:
         self._operator, self._lifetimes = operator, lifetimes
