@@ -1,8 +1,15 @@
-"""Accumulators for sums, deviations and quantiles whose result does not depend on the order of the numbers.
+"""Computes sums, means, deviations and quantiles so that the result does not depend on the order of the numbers.
 
 Partial aggregates and panes group the numbers by chance, and a replay has to give the same digits as the live run.
-A sum has about 32 digits, so its last digit can depend on the order if the numbers differ by a factor of 10 ** 15.
-`add_…` may change its accumulator. `merge_…` changes neither, and returns a new one.
+Plain floats would not: `(1e16 + 1.0) - 1e16` is 0.0, whereas `(1e16 - 1e16) + 1.0` is 1.0. So each kind of accumulator
+keeps more than a float:
+
+- A sum of floats also keeps what rounding has taken from it. That gives about 32 digits, so its last digit can depend
+  on the order only if the numbers differ by a factor of 10 ** 15.
+- A deviation keeps the sum and the sum of squares as exact integers. For arrays it uses floats.
+- A quantile keeps a count for each *bucket* of similar numbers. If there are too many buckets, neighbours are joined.
+
+`add_…` may change its accumulator. `merge_…` changes neither of its two, and returns a new one.
 """
 
 from __future__ import annotations

@@ -1,4 +1,13 @@
-"""Apps from outside, without their programs: what `zbroker app list`, `show`, `skip`, `retry` and `reset` do."""
+"""Manages stream apps from outside, for `zbroker app list`, `show`, `skip`, `retry` and `reset`.
+
+It needs neither an app's program nor a connection to its workers, since all that it has to know is in the cluster. An
+app's *registry*, an internal topic, lists its pipelines and their stages. Each task's commit log has the task's
+*progress*: its input positions, its counters and its last error. The app's consumer group shows the workers. A command
+that changes a task, such as `skip`, appends a record to the task's commit log, where the task finds it.
+
+The app's own user can write anything into those topics. So what is read from them is limited in size, and an app that
+cannot be read does not keep the others from being listed.
+"""
 
 from __future__ import annotations
 
@@ -48,11 +57,11 @@ from zbroker.streams.worker.registry import (
 from zbroker.streams.worker.worker import state_folder
 
 MARKERS_MAX = 1000
-"""Up to this lag in a repartition topic, watermarks are told from records."""
+"""Up to this lag, a repartition topic is read, so that the markers with watermarks do not count as lag."""
 POSITIONS_BYTES_MAX, TEXT_MAX = 1 << 20, 8000
-"""What is described of a task's progress, in which the app's user can write anything."""
+"""The most that is decoded of a field of a task's progress: of its positions or outputs, and of any other field."""
 INPUTS_MAX, READS_MAX = 1000, 32
-"""The topics that are listed for a task, and how many of its inputs may be the same partition."""
+"""The most topics that are listed for a task, and the most inputs of a task that may be the same partition."""
 
 DRAIN_TIMEOUT = 10.0
 """Seconds for which a retry waits for later stages, which may never be without a lag."""

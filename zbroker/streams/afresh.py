@@ -1,7 +1,14 @@
-"""`zbroker app run --afresh`: discards an app's state and its results, if the app can compute those results again.
+"""Implements `zbroker app run --afresh`: discards an app's state and results, so that it computes them again.
 
-The internal topics are deleted first, and their registrations are changed last. In between, the app refuses to start,
-so an interruption can neither double results nor leave them out. The same command then finishes the work.
+That is needed after an edit which does not fit the stored state, or which corrects wrong results. Resetting only the
+state would leave the old results in the output topics, beside the new ones. `FreshStart` first checks that nothing
+would be lost: the input that the app has processed must still exist, and the outputs must have only the app's own
+records, which it knows by their producer ids. Only then does `apply` delete anything.
+
+The app's *registry* is a topic with a *registration* for each pipeline, which lists the pipeline's internal topics and
+the offsets at which it has started. `apply` marks the registrations, deletes the internal topics, empties the outputs
+(`emptying`), and registers the pipelines as discarded last. In between, the app refuses to start, so an interruption
+can neither double results nor leave them out. The same command then finishes the work.
 """
 
 from __future__ import annotations
@@ -156,7 +163,10 @@ class FreshStart:
         write_record(self._host, self._registry_topic, 0, name.encode(), msgspec.json.encode(entry))
 
     def _with_starts(self) -> dict[str, PipelineEntry]:
-        """Returns registrations from which the pipelines inherit their starts, or `start="latest"` would skip input."""
+        """Returns the registrations with the offsets at which the pipelines have to begin again.
+
+        Without these offsets, a program with `start="latest"` would skip the input that it has processed before.
+        """
         starts: dict[str, dict[int, int]] = {}
         for entry in self._registry.values():
             for topic_id, offsets in carry_offsets(entry.starts, self._topics.values()).items():

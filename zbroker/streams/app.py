@@ -70,7 +70,7 @@ class App:
             beginning.
         on_out_of_range: what to do if records were deleted before the app processed them. With `"earliest"`, the app
             logs a warning and continues.
-        on_erasure: what to do if state or results rest on erased records, and forgetting a key does not mend that.
+        on_erasure: what to do if state or results depend on erased records, and forgetting a key does not mend that.
             With `"accept"`, the app keeps those results and continues.
         on_error: a topic for records that raise an exception. Without it, an exception in your function stops the app.
         on_malformed: what a pipeline without `on_error` does with a record that cannot be decoded, or lacks a usable

@@ -1,7 +1,13 @@
-"""When a batch arrives at the broker of a simulation.
+"""Chooses the time at which a batch arrives at the broker of a simulation (`App.simulate`).
 
-Tests move time by their records' timestamps as often as by `advance`. So a record that is ahead of the simulated clock
-is not from a fast device: it arrives at its own time, and its partition's clock stays ahead by as much.
+An app compares a record's timestamp with its arrival time, to recognise devices whose clocks are fast. But tests often
+move time on by sending later timestamps, without calling `advance`. The app must not take those for a fast clock. So a
+record that is ahead of the simulated clock arrives at its own time, and its partition's clock keeps that *lead*. If a
+test sends a record of 00:05 at the simulated time 00:00, the record arrives at 00:05. After `advance("1m")`, the
+partition's next record arrives at 00:06 or later.
+
+A lead never shrinks. A timestamp that is more than the app's `future` ahead of both the real and the simulated time
+gives no lead, so a test can still send a record from the future.
 """
 
 from __future__ import annotations

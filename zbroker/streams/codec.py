@@ -1,4 +1,4 @@
-"""Python values as bytes and back, with their types: for state, and for values on their way between stages.
+"""Encodes Python values as bytes and decodes them with their types, for state and for values between stages.
 
 The format is MessagePack. A type that MessagePack lacks is an extension `[name, content]`. Unlike pickle, decoding
 imports and calls nothing that the data name: it only builds data classes and field types that the program has.
@@ -116,7 +116,10 @@ def as_partials(rows: Iterable[tuple[Any, ...]]) -> list[Any]:
 
 
 def identity(value: Any) -> bytes:
-    """At most 33 bytes that are equal for values which are equal in a set, as 1 and 1.0 are."""
+    """Returns at most 33 bytes that are equal for values which are equal in a set, as 1 and 1.0 are.
+
+    Large sets of `distinct` store these bytes in place of their values. A longer value is replaced by its hash.
+    """
     packed = b"\xc1" + value.encode() if type(value) is str else pack(_canonical(value))
     return packed if len(packed) <= 32 else b"\xc0" + hashlib.blake2b(packed, digest_size=32).digest()
 

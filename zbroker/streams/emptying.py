@@ -1,8 +1,13 @@
-"""Empties a partition of an app's output, and keeps its topic's settings, schema and readers.
+"""Empties a partition of an app's output for `--afresh`, and keeps the topic with its settings, schema and readers.
 
-SQL tables, archives, pages and other apps have copies of a table's rows, which a deletion of records would not reach.
-So each row is withdrawn first, and only these withdrawals stay. A reader may be behind and miss deleted records, so
-even a row that is already absent is withdrawn again.
+The results of `.to_table()` are *rows*, each with an id in its headers. SQL tables, archives, web pages and other apps
+have copies of these rows, and would not notice if the records were only deleted. So `empty` first appends a withdrawal
+for each row, which tells readers to remove the row. It then deletes the older records, so that only the withdrawals
+stay. A reader that is behind may miss an earlier withdrawal among the deleted records, so even a row that is already
+absent is withdrawn again.
+
+`inspect` comes first, and changes nothing. It refuses the partition if any record may be from another program, since
+the app could not compute that record again.
 """
 
 from __future__ import annotations

@@ -1,6 +1,11 @@
-"""Records on their way through operators.
+"""Defines the form in which records and results pass through the operators of a stream app.
 
-Operators pass many records at a time, as columns. So the engine's own cost is paid once for a batch.
+`Events` has many events at a time, as parallel lists of keys, values, times and origins. So the engine's own cost, such
+as a call of each operator, is paid once for a batch.
+
+An event's `Origin` stays with it through maps and filters. It says which input record an error is to be blamed on, and
+whether the event is a correction or a withdrawal. Origins are stored in the state and sent between stages, with their
+fields by position. So a new field must come last, and have a default.
 """
 
 from __future__ import annotations
@@ -18,6 +23,7 @@ from zbroker.streams.values import key_bytes as key_bytes
 NO_TIME = -(1 << 62)
 """The watermark before the first record."""
 END_OF_TIME = 1 << 62
+"""Later than any real time. It stands for "never", and in `Events.watermarks` marks an event from the future."""
 
 Bounds = list[int]
 """The start and the end of a window."""

@@ -1,7 +1,9 @@
-"""Values as a Polars data frame or an Arrow table, with the types that their class declares.
+"""Converts a batch of values into a Polars data frame or an Arrow table, with the types that their class declares.
 
-Both libraries guess a column's type from its values, which says nothing of a column of nulls or of empty lists. So a
-row of examples goes in front, and is cut off again. Unlike a schema, that never truncates a value that belies its type.
+Both libraries guess a column's type from its values. If a field declared as `float | None` is None in a whole batch,
+its column would get no numeric type, and the function under `@app.batches` could fail for just that batch. So a row
+with an example of each declared type goes in front, and is cut off again. A fixed schema would do that too, but it
+could truncate a value that does not fit its declared type, such as 1.5 in a field declared as `int`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,11 @@
-"""Which values an aggregate takes, and in which order values of different kinds rank. The rule is that of queries.
+"""Decides which values an aggregate takes, and in which order values of different types rank.
+
+Devices and programs send untidy data: one field may have 9.5, "9.5", "n/a" and true. An aggregate must not stop at such
+a value, and should give the same result as an SQL query of the same topic. So it follows the rules of queries:
+
+- `total`, `mean` and other calculations take 9.5 and "9.5" as numbers, and leave "n/a" out (`as_number`).
+- `least`, `greatest` and `top` compare "9.5" as a number, and prefer any number to any other text (`rank`).
+- `distinct` counts 17 and "17" as one value (`as_member`).
 
 Each function looks at one value alone. So no value can make an aggregate refuse another, whichever comes first.
 """
@@ -54,7 +61,10 @@ def as_ranked(item: Any) -> Any:
 
 
 def as_member(item: Any) -> Any:
-    """Returns one item for all that are spelt alike, such as 17 and "17". Python would also take True for 1."""
+    """Returns the same item for all values that are spelt alike, such as 17 and "17", for the set of `distinct`.
+
+    True and False become texts, because a Python set would take them for 1 and 0.
+    """
     if isinstance(item, str):
         number = _parsed(_NUMBER(item))
         return number if number is not None and str(number) == item and not item.endswith(".0") else item

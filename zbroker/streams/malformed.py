@@ -1,6 +1,11 @@
-"""Tells a record's fault from the program's. A running app without `on_error` stops only at the program's.
+"""Marks the exceptions that a malformed record has caused, to tell them from mistakes in the app's program.
 
-The step that refuses a record marks its exception. The exception keeps its class, which programs may rely on.
+A running app without `on_error` treats the two differently. It sets a record aside that cannot be decoded, or lacks its
+key, time or a field, so that one bad device cannot stop it. But it stops at a mistake in the program, which might hit
+every record.
+
+The exception's class cannot tell them apart, since a `KeyError` may be either. So the step that refuses a record marks
+its exception with an attribute. The exception keeps its class, which programs may rely on.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Tells which cell of a notebook is running, so that a cell that runs again can replace what it has defined."""
+"""Tells which cell of a notebook is running, so that a cell that runs again can replace what it has defined.
+
+A program that defines two pipelines with one name has a mistake. In a notebook, that happens whenever the user edits a
+cell and runs it again. So `stream.Builder` remembers the run that has defined each pipeline, and compares the runs.
+"""
 
 from __future__ import annotations
 

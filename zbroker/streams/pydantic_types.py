@@ -1,4 +1,7 @@
-"""Which types are pydantic's, and which declared types only pydantic can check.
+"""Recognises pydantic's types, and the declared types that only pydantic can check.
+
+An app normally decodes values with msgspec. But msgspec would silently ignore a rule such as `Field(ge=0)` in a
+dataclass, and refuses some of pydantic's types. `needs_pydantic` finds these cases, so that `values` uses pydantic.
 
 zbroker does not need pydantic. Its types are known by their modules, if the program has imported those.
 """

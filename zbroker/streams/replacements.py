@@ -1,7 +1,12 @@
-"""Takes an item out of an accumulator, and puts its correction in, without the accumulator's other items.
+"""Replaces one item in an accumulator by its correction, without looking at the accumulator's other items.
 
-Each function gets the accumulator, the old item and the new item, which is None if there is none. It returns the new
-accumulator, or `UNKNOWN` if only adding all items again can tell.
+If a window corrects its result, a later aggregate has to exchange the old value for the new one (`operators.members`).
+Adding all items again is always right, but slow. These functions are the shortcuts. A sum can subtract the old item.
+`greatest` of 5 and 9 can replace the 5 by anything, or the 9 by 12. But if the 9 becomes 4, it cannot know the answer,
+since it has not kept the 5.
+
+Each function gets the accumulator, the old item and the new item, which is None if the old item is only removed. It
+returns the new accumulator, or `UNKNOWN` if the caller has to add all items again.
 """
 
 from __future__ import annotations
@@ -15,7 +20,7 @@ from zbroker.streams.codec import pack
 
 UNKNOWN: Any = object()
 CANCELLATION_MAX = 1e9
-"""A float that is so many times a sum has pushed digits of the other items out of that sum."""
+"""If a removed float is more than so many times the remaining sum, it may have rounded digits of other items away."""
 
 Add = Callable[[Any, Any], Any]
 

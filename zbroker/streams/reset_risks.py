@@ -1,6 +1,13 @@
-"""Decides which topics would make an app's results wrong after a reset. Pure.
+"""Finds the topics that would make an app's results wrong after `zbroker app reset`, and words the warnings.
 
-A reset changes no topic of the user's, since only the user knows which records are still needed.
+A reset discards the app's state and positions, so the app processes its input again. It changes none of the user's
+topics, since only the user knows which records are still needed. That leaves two risks:
+
+- The app reads a topic that it also writes. That topic then has both the old and the new results, and they count twice.
+  A table is safe, since its new rows replace the old rows.
+- An input has lost its oldest records. Totals would be computed without them, and would replace complete results.
+
+This module does no I/O. `admin` collects the `Footprint` of each pipeline.
 """
 
 from __future__ import annotations

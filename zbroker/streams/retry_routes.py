@@ -1,7 +1,19 @@
-"""Decides to which task a record in a topic for errors goes back, or why it cannot. Pure.
+"""Decides for `zbroker app retry` to which task a record in a topic for errors goes back, or why it cannot.
 
-A record names its task (`task.failed_records`). One from an earlier version does not, so its pipeline is inferred from
-what the tasks read, and from which of them had failures then.
+A record must go back only to the pipeline in which it has failed. Another pipeline that reads the same input has
+processed it already, and would count it twice. This module does no I/O.
+
+A record normally has a `ReturnAddress` in its headers (`task.failed_records`). That names the task, and the task's
+*life*, a random name that changes with a reset. The record goes back if that task still has that life.
+
+Versions up to 0.7.2 wrote only the record's place in the input. For such an *unmarked* record, the pipeline is
+inferred. The *suspects* are the pipelines that write to this topic for errors, have read that place, and had unmarked
+failures.
+
+- If the topic has as many copies of the record as there are suspects, it has failed in all of them, and each gets one
+  copy.
+- Otherwise the suspects are left out whose failures are all explained by records of that first kind.
+- If there are still too many suspects, the error's text may name the pipeline. If not, the record is refused.
 """
 
 from __future__ import annotations

@@ -1,6 +1,13 @@
-"""What `zbroker app retry` does: reads an app's topics for errors, and gives each record to the task that it failed in.
+"""Implements `zbroker app retry`: gives the records in an app's topics for errors back to the tasks they failed in.
 
-`retry_routes` decides which task that is, and `task.retries` sees to it that the task takes the record once.
+The user runs it after correcting the program. Writing the records to their input topics again would give them to all
+other readers too. So they are appended to the commit log of just the one task, in *parcels* of several records.
+`retry_routes` decides which task that is.
+
+With its results, the task commits how far it has got in each partition of the topic for errors (`task.retries`). So it
+processes each record once, even if the command is interrupted and repeated. The command watches that progress, to send
+only a limited amount ahead and to know when all is done. It reads the topics only up to where they ended at its start,
+so a record that fails again waits for the next call.
 """
 
 from __future__ import annotations
@@ -22,6 +29,11 @@ from zbroker.streams.task.retries import Parcel
 from zbroker.streams.task.scheduler import Scheduler
 
 PARCEL_BYTES = 256 << 10
+"""The size at which a parcel is sent. Larger parcels need fewer requests, but a task decodes each as a whole."""
+EVENT_OVERHEAD = 16
+"""At least the bytes that an event's offset and framing add in a parcel."""
+PARCEL_OVERHEAD = 1024
+"""Bytes of a batch that are left for its header, the parcel's key and the name of the partition."""
 AHEAD_BYTES = 4 << 20
 """How much may wait in a commit log. Whoever reads a task's progress has to search back through it."""
 PATIENCE = 60.0
@@ -52,7 +64,7 @@ class UnusableRecords(msgspec.Struct, frozen=True):
 
 
 class _Postbox:
-    """The way to one task."""
+    """Collects the records for one task into parcels, and appends these to the task's commit log."""
 
     def __init__(self, scheduler: Scheduler, task: KnownTask, log: RemotePartition) -> None:
         self._scheduler = scheduler
@@ -65,8 +77,8 @@ class _Postbox:
 
     async def add(self, partition: str, offset: int, route: Route) -> bool:
         """Adds an event. Returns False if it is too large for the commit log."""
-        size = len(msgspec.msgpack.encode(route.event)) + 16
-        room = max_batch(self._log.topic) - 1024
+        size = len(msgspec.msgpack.encode(route.event)) + EVENT_OVERHEAD
+        room = max_batch(self._log.topic) - PARCEL_OVERHEAD
         if size > room:
             return False
         if partition != self._parcel.partition or self._size + size > min(room, PARCEL_BYTES):

@@ -1,8 +1,15 @@
-"""Finds what `zbroker app skip` gives up.
+"""Finds what `zbroker app skip` has to give up so that a stopped app can go on. It only reads.
 
-An app ends with the first task that fails. Deleted input, though, is as a rule gone from all partitions of a topic, and
-each of them would stop the app in turn. So if such input has stopped a task, all tasks give up what is deleted by now.
-Likewise, all tasks accept their results in spite of the erasures that any task could not follow.
+A task stops rather than lose anything silently. It commits the reason, and stops again at each start until the user
+decides. This module returns for each task the records that the command appends to the task's commit log, as that
+decision. There are three reasons:
+
+- A record has raised an exception. The task skips that record.
+- Input was deleted before the task had processed it. An app ends with the first task that fails, but such input is
+  usually gone from all partitions of a topic, and each would stop the app in turn. So if it has stopped one task, all
+  tasks skip what is deleted by now.
+- Records were erased from an input, and the task could not remove them from its state or results. All tasks then accept
+  their results as they are, for the erasures that any task could not follow.
 """
 
 from __future__ import annotations

@@ -1,8 +1,18 @@
-"""A task's state: values by key, changed in transactions.
+"""Holds a task's state for its operators: values by key, which change in transactions.
 
-A value is in up to three places. The commit log is the truth. The `LocalStore` is a copy on this machine, and the cache
-has the bytes of recently used keys. Operators work on decoded values, which exist for one transaction. Each of those is
-encoded and compared at the commit, so that a change in place counts too.
+A value is in up to three places. The task's commit log is the source of truth. The `LocalStore` is a copy on this
+machine's disk, and the cache has the bytes of recently used keys.
+
+Operators work on decoded values in `StateStore.values`, which exist for one transaction. An operator loads the keys
+that it needs, and then assigns new values or changes them in place. At the end, `changes` encodes each loaded value and
+compares it with the committed bytes, so a change in place counts too. The task writes the changes to the commit log and
+the local store, and calls `commit`. After a failure it calls `rollback` instead.
+
+What always holds: the local store and the cache have only committed values. So a rollback only has to forget the
+decoded values, and a direct read of `local` does not see the present transaction.
+
+`Series` and `TimeIndex` are two layouts of keys that many operators use. A series sorts by key and then by time, to
+find one key's values in a period. An index sorts by time first, to find the work that is due for any key.
 """
 
 from __future__ import annotations
@@ -103,7 +113,7 @@ class StateStore:
         return key in self._committed
 
     def insert(self, key: bytes, value: Any) -> None:
-        """Sets the value of a key that has none. This saves looking for the key."""
+        """Sets the value of a key that is known to have no committed value. This saves loading the key."""
         self.values[key] = value
 
     def scan(self, low: bytes, high: bytes, limit: int) -> list[bytes]:
@@ -155,7 +165,10 @@ class StateStore:
         self.evict()
 
     def evict(self) -> None:
-        """Drops the least recently used keys from a cache that is too large."""
+        """Drops the least recently used keys from a cache that is too large.
+
+        It frees a quarter of the cache, because it has to list all keys, and should not do so after each commit.
+        """
         if self.cache_size > self.cache_limit:
             for key in list(self._cache):
                 self.cache_size -= len(key) + len(self._cache.pop(key)) + ENTRY_OVERHEAD
@@ -221,7 +234,7 @@ class Series:
 
 
 class TimeIndex:
-    """The keys of a store that consist of a prefix, a time and a rest: open windows, timers, records that expire."""
+    """The keys of a store that consist of a prefix, a time and a suffix: open windows, timers, records that expire."""
 
     def __init__(self, store: StateStore, prefix: bytes) -> None:
         self._store = store
@@ -230,14 +243,14 @@ class TimeIndex:
         self.earliest = min((self.split(key)[0] for key in first), default=END_OF_TIME)
         """No key has an earlier time; `END_OF_TIME` if there is no key. It saves most looks into the store."""
 
-    def key(self, time: int, rest: bytes = b"") -> bytes:
+    def key(self, time: int, suffix: bytes = b"") -> bytes:
         """The key for a time, which the caller is about to use."""
         if time < self.earliest:
             self.earliest = time
-        return self._prefix + time_bytes(time) + rest
+        return self._prefix + time_bytes(time) + suffix
 
     def split(self, key: bytes) -> tuple[int, bytes]:
-        """A key's time and rest."""
+        """A key's time and suffix."""
         return time_at(key, len(self._prefix)), key[len(self._prefix) + 8 :]
 
     def take_due(self, until: int, limit: int) -> list[bytes]:
@@ -251,10 +264,11 @@ class TimeIndex:
         return due[:limit]
 
     def heads_between(self, time: int, until: int, length: int) -> list[bytes]:
-        """Returns in order how the keys after one time and up to another begin. Some may be deleted.
+        """Returns in order the distinct *heads* of the keys after one time and up to another. Some may be deleted.
 
-        Args:
-            length: how many bytes of the rest a head has.
+        A head is the beginning of a key: the prefix, the time, and `length` bytes of the suffix. For windows, that is
+        the closing time and the start. So the caller can look up one record key in each window, without reading all
+        others.
         """
         store = self._store
         low, high = self._prefix + time_bytes(time + 1), self._prefix + time_bytes(until + 1)

@@ -1,4 +1,9 @@
-"""`App.state`: an operator's committed state as a read-only mapping."""
+"""Implements `App.state`, which shows an operator's committed state as a read-only mapping.
+
+The state is spread over tasks that may run on other machines. So `StateReader` asks no worker. It reads the tasks'
+commit logs into temporary stores, and catches up before each lookup. `StateView` makes an operator that never runs,
+only to have it decode its own rows in those stores. A simulation passes its tasks' own stores instead.
+"""
 
 from __future__ import annotations
 
@@ -67,7 +72,7 @@ class StateView(Mapping[Any, Any]):
         return found.popitem()[1]
 
     def _read_former(self, key: Any) -> dict[Any, Any]:
-        """A key as state of the first format has it."""
+        """Looks a key up as state of format 1 has it, where 1.0 and 1 differ as parts of a key."""
         former = key_bytes(key, keeps_floats=True)
         return {} if former == key_bytes(key) else self._read(former)
 

@@ -1,4 +1,16 @@
-"""What `.to_table()` may follow, and which settings its topic needs."""
+"""Checks that a stream can be written with `.to_table()`, and chooses the settings of the table's topic.
+
+In a table, each record is a version of a row, and replaces that row's earlier version. So the stream must come from an
+aggregate or from another table's rows, through steps that keep track of which row an event belongs to. The table's
+*kind* says how rows relate to keys (`formats.row_versions`):
+
+- `KEYS`: each key has one row, as for a running total.
+- `WINDOWS`: a key has a row for each window.
+- `TOTALS` and `RESULTS`: the same two after `.key()` or `.merge()`, where several rows may have got the same key.
+
+Compaction keeps only the newest record of each key, so only a table of the kind `KEYS` may be compacted. Any other
+needs a topic that keeps all records for ever, or it would lose rows that are still valid.
+"""
 
 from __future__ import annotations
 
@@ -37,6 +49,7 @@ def table_kind(root: Node) -> bytes:
 
 
 def _sharing_keys(*nodes: Node) -> bytes:
+    """Returns the kind of table for the rows of some streams, if several of those rows may have the same key."""
     kinds = set(map(table_kind, nodes))
     return TOTALS if kinds <= {KEYS, TOTALS} else RESULTS
 

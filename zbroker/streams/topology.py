@@ -1,8 +1,16 @@
-"""From chains of operators to stages.
+"""Turns the chain of calls that describes a pipeline into the stages that tasks run. It does no I/O.
 
 Each `.to()` and each decorated function ends a *pipeline*: a tree of steps with topics as its leaves. Pipelines share
 nothing, so that one can be added or reset alone. A pipeline is cut into *stages* wherever the key changes. A stage runs
 as several tasks, and has a commit log with a partition for each.
+
+For example, `app.stream("orders").key("user").aggregate(n=count()).to("totals")` has two stages. The first,
+`totals.key1`, reads `orders`, selects the key, and writes to a repartition topic. The second, `totals`, reads that
+topic, aggregates, and writes the output.
+
+`Stream` builds the tree from `Source`, `Step` and `Repartition` nodes, and `plan` cuts it. `plan` also gives each step
+with state its prefix in the store. Only steps with state count for the prefixes and for a stage's fingerprint, so a
+program can get a new filter or map and keep its state.
 """
 
 from __future__ import annotations
@@ -36,7 +44,7 @@ from zbroker.streams.windows import Windows
 PREFIX = "_streams"
 """The beginning of the names of all internal topics."""
 REPARTITIONED_TASKS_MAX = 8
-"""The most tasks behind a `.key()`, unless the app asks for more. Each sender tells each receiver its watermark."""
+"""The default limit for the tasks after a `.key()`. Each sender has to send its watermark to each of them."""
 SINK = -1
 """In place of the index of the next step: the stage's output."""
 
@@ -72,7 +80,7 @@ class Step(msgspec.Struct, frozen=True, eq=False, dict=True):
     """An operator and its inputs.
 
     What a step does follows from its `operator`, so a step is at most one of alarm, join, window and running aggregate.
-    The fields have the rest. Only a window has `windows`, `allowed_lateness` and `combine`. Only a window or a join of
+    The fields say all else. Only a window has `windows`, `allowed_lateness` and `combine`. Only a window or a join of
     streams has `late` and `grace`, and both are always `timed`.
 
     Attributes:

@@ -1,4 +1,9 @@
-"""Keys and values at an app's borders: from a topic's bytes, and into them.
+"""Decodes the values that an app reads from topics, and encodes the keys and values that it writes.
+
+`decoder` chooses the function for a stream's declared type. It tries the strict, fast decoder first, and makes a second
+attempt only for a value that fails: JSON as devices print it is repaired, and numbers as pandas writes them are fitted
+to the type (`declared_numbers`). `key_bytes` gives equal keys the same bytes, such as 17 and 17.0, so that they meet in
+one task and one group. State and values between stages have another format, which keeps their types (`codec`).
 
 NumPy's and pydantic's types are known by their modules, if the program has imported those. zbroker needs neither.
 """

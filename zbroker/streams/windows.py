@@ -1,4 +1,4 @@
-"""Kinds of windows, and which windows contain a time.
+"""Defines the kinds of windows (`tumbling`, `hopping` and `session`), and computes which windows contain a time.
 
 A window contains its start and not its end. It closes when event time reaches its end plus its grace period. All
 times are milliseconds.
@@ -27,6 +27,7 @@ OVERLAP_MAX = 10_000
 """The most hopping windows that may contain one record."""
 DURATION_MAX = 365_000 * DAY
 _FIRST_MONDAY = 4 * DAY
+"""1970 began on a Thursday."""
 _CLOCK_CHANGE_MAX = 2 * HOUR
 _MEAN_MONTH = round(30.436875 * DAY)
 _SAMPLE_TIMES = range(56 * 365 * DAY, 57 * 365 * DAY, 61 * DAY)
@@ -177,7 +178,10 @@ Windows = FixedWindows | CalendarWindows | SessionWindows
 
 
 def splits(later: Windows, earlier: Windows) -> bool:
-    """Returns whether a boundary of the later windows lies inside a tumbling earlier window, in a sample year."""
+    """Returns whether a boundary of the later windows lies inside a tumbling earlier window, in a sample year.
+
+    The earlier window's result would then count for only one of the two later windows to which its records belong.
+    """
     if isinstance(later, SessionWindows) or isinstance(earlier, SessionWindows) or earlier.overlap:
         return False
     panes = map(later.pane, _SAMPLE_TIMES)
