@@ -1,8 +1,8 @@
 """Finds what `zbroker app skip` has to give up so that a stopped app can go on. It only reads.
 
-A task stops rather than lose anything silently. It commits the reason, and stops again at each start until the user
-decides. This module returns for each task the records that the command appends to the task's commit log, as that
-decision. There are three reasons:
+A task stops rather than lose anything silently. It commits the reason, and stops again at each start until the cause is
+corrected or the user decides to give something up. This module returns for each task the records that the command
+appends to the task's commit log, as that decision. There are three reasons:
 
 - A record has raised an exception. The task skips that record.
 - Input was deleted before the task had processed it. An app ends with the first task that fails, but such input is

@@ -5,11 +5,14 @@ machine's disk, and the cache has the bytes of recently used keys.
 
 Operators work on decoded values in `StateStore.values`, which exist for one transaction. An operator loads the keys
 that it needs, and then assigns new values or changes them in place. At the end, `changes` encodes each loaded value and
-compares it with the committed bytes, so a change in place counts too. The task writes the changes to the commit log and
-the local store, and calls `commit`. After a failure it calls `rollback` instead.
+compares it with the bytes that were loaded, so a change in place counts too. The task stores the changes, and calls
+`commit`. After a failure it calls `rollback` instead.
 
-What always holds: the local store and the cache have only committed values. So a rollback only has to forget the
-decoded values, and a direct read of `local` does not see the present transaction.
+The task may collect several transactions for one write to the commit log (`task.deferred`). Until that write, `local`
+supplies their changes from memory. So for operators, *committed* means that a value's transaction has ended.
+
+What always holds: `local` and the cache have no change of the present transaction. So a rollback only has to forget the
+decoded values, and a direct read of `local` shows the state as it was when the transaction began.
 
 `Series` and `TimeIndex` are two layouts of keys that many operators use. A series sorts by key and then by time, to
 find one key's values in a period. An index sorts by time first, to find the work that is due for any key.
@@ -152,7 +155,7 @@ class StateStore:
         return len(added) - len(removed), sum(added) - sum(removed)
 
     def commit(self, changes: Changes) -> None:
-        """Ends the transaction, whose changes the commit log and the local store have by now."""
+        """Ends the transaction, whose changes `local` has by now."""
         cache, size = self._cache, self.cache_size
         for key, value in (self._committed | changes).items():
             if (old := cache.pop(key, None)) is not None:

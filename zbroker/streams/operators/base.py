@@ -7,6 +7,7 @@ Each transaction has two phases:
 
 1. The task passes slices of events to `process`. An operator hands its results to the next operator with `emit`.
 2. The task calls `advance` of each operator, from the leaves to the root, so that windows close and timers fire.
+
 `advance` does only a limited amount of work, because all of it has to fit into one commit. If `is_behind` then says
 that work is left, the task goes on with that work in the next transaction, before it reads more input.
 

@@ -4,7 +4,7 @@ By default, a window takes any record for as long as its history has the window.
 example because it sets `allowed_lateness`, or because later steps cannot take a corrected result back.
 `task.window_rules` chooses the rule, and a *gate* applies it:
 
-- `Gate` refuses only timestamps from a clock that was never set, and so counts from 1970.
+- `Gate` refuses only timestamps from a clock that was never set. Such a clock counts from 1970.
 - `SharedGate` goes by the watermark, which all keys share. A device that is behind the others loses its records.
 - `KeyGate` also asks whether the record's own key has passed the window. So a device that uploads old readings in order
   loses none.

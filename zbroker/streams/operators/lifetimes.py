@@ -1,8 +1,8 @@
 """Implements `ttl=`: deletes the state of a key that has had no record for some time, in event time.
 
-A key expires `ttl` after the time of its newest record. With `ttl="1h"` and a record of 10:00, a record of 10:59 still
-finds the key's state, and one of 11:00 begins anew. `renew` decides that from the times of the records, whether or not
-`clean_up` has deleted the state yet. So a replay gives the same results as the live run.
+A key expires `ttl` after the time of its newest record. With `ttl="1h"` and a record of 10:00, the key's next record
+finds the state if it is of 10:59, and begins anew if it is of 11:00. `renew` decides that from the times of the
+records, whether or not `clean_up` has deleted the state yet. So a replay gives the same results as the live run.
 
 A record's *moment* is the event time at which it is processed: its own time, or the watermark if that is later. Suppose
 that the watermark is at 15:00, and a device uploads records of 09:00 and 09:10. After the first record, the key has

@@ -1,7 +1,7 @@
 """Keeps the left records that an as-of join has paired, so that it can correct their pairs.
 
 An as-of join pairs each left record with the *version* of the right side that was valid at the record's time. A version
-may arrive late. If a price from 10:00 arrives after the orders up to 12:00 have been paired, and the next price is from
+may be delayed. If a price from 10:00 arrives after the orders up to 12:00 have been paired, and the next price is from
 11:00, then the orders from 10:00 to before 11:00 have wrong pairs. The join calls `outdate` with that period, and
 `take_outdated` returns the orders, which the join pairs again.
 

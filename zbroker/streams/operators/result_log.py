@@ -9,7 +9,7 @@ Example: an hourly total adds up counts by minute.
 
 1. The minute 10:05 gives the count 7. The total adds 7, and `append` logs it.
 2. A delayed record changes that count to 8. For the withdrawal, `withdraw` returns the 7 and empties the list, so that
-the total can take the 7 out.
+   the total can take the 7 out.
 3. The correction passes `admit`. The total adds 8, and `append` logs it.
 
 The log is a `History`, which drops its earliest entries when its budget is full. If the 7 has been dropped before step

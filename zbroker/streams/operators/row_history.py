@@ -9,8 +9,8 @@ A row goes through these phases:
 
 1. It counts towards the budget, `App(history=…)`, and its entry is under `x`.
 2. When the budget is exceeded, the earliest expired rows leave it. The subclass says in `_move_edges` which rows their
-own keys have passed, and these are deleted. The others are the keys' *edges*, which a key needs for its next record in
-order, however long it was silent. Their entries move to `w`.
+   own keys have passed, and these are deleted. The others are the keys' *edges*, which a key needs for its next record
+   in order, however long it was silent. Their entries move to `w`.
 3. When all edges together exceed `EDGES_BYTES`, the earliest are deleted, whatever their keys are.
 
 For example, if a user's sessions of Monday and Tuesday leave the budget, Monday's is deleted. Tuesday's stays as the

@@ -9,7 +9,8 @@ however many records the key has had. The input may be of three kinds:
 - An update of an earlier running total replaces the earlier value of its row. Such rows are kept apart from the
   accumulators (`present_rows`), and are merged with them for each result.
 
-If all input of a key is withdrawn, the key's own result is withdrawn too. With `ttl=`, a key that has been silent for
+If all input of a key is withdrawn, the key's own result is withdrawn too. A topic that `.to()` writes cannot take a
+withdrawal, and gets the result of no input instead, such as a count of 0. With `ttl=`, a key that has been silent for
 that long begins anew (`lifetimes`, `waiting_room`).
 
 An edit of the program may need all totals again, for example to fill a new table. `StepPlan.table` then differs from

@@ -9,7 +9,7 @@ A record waits only if a record that is still to come could change where its key
 other records of its key are waiting, which it must not overtake. All other records pass at once.
 
 Waiting records also leave once all inputs are idle, because the watermark may never reach them: an earlier stage that
-ran without `ttl=` has sent its records without a watermark.
+ran without `ttl=` may have sent its records without a watermark.
 
 ================== ======================================
 key in the store   value
