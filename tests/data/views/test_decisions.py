@@ -27,7 +27,7 @@ from zbroker.data.views.finality import decide
 from zbroker.data.views.grid import ENDING_MS, Grid
 from zbroker.data.views.rules import Source
 from zbroker.data.views.running_totals import find_running_total
-from zbroker.data.views.schedule import Schedule, rest_after, retry_pause
+from zbroker.data.views.schedule import Schedule, pause_after, retry_pause
 from zbroker.data.views.split_check import is_close
 from zbroker.protocol.messages import BridgeFailure, GroupOffset
 from zbroker.shared.topics import DAY, HOUR
@@ -169,7 +169,7 @@ def test_the_deadlines_come_before_a_period_ends_and_before_its_first_record_exp
 
 
 def test_the_pace():
-    assert rest_after(0.1) == pytest.approx(0.4)
+    assert pause_after(0.1) == pytest.approx(0.4)
     assert [retry_pause(last, 0) for last in (0, 1, 8, 600)] == [1, 2, 15, 15]
 
 

@@ -13,7 +13,7 @@ from support.views import TODAY
 
 from zbroker.data.queries.sent_values.syntax import Syntax
 from zbroker.data.views import output, result, view
-from zbroker.data.views.lineage import find_origin
+from zbroker.data.views.column_sources import find_column_source
 from zbroker.shared.topics import DAY, HOUR
 
 FIRST = TODAY - 30 * DAY
@@ -126,5 +126,5 @@ def test_a_failing_period_holds_up_none_of_those_beside_it(site):
 def test_a_column_has_an_origin_only_if_no_row_mixes_its_values(sql, origin):
     with duckdb.connect() as connection:
         syntax = Syntax(connection)
-        found = find_origin(syntax.parse(sql), "k")
+        found = find_column_source(syntax.parse(sql), "k")
         assert (found and syntax.text(found.expression)) == origin

@@ -389,7 +389,7 @@ def test_an_edit_replaces_rows_and_offsets_and_the_stored_definition(site):
     note = find_note(offsets)
     assert site.rows() == [{"total": 5}]
     assert [(one.topic, one.offset) for one in offsets] == [(site.u, 1)]
-    assert (note.definition.sql, note.turn) == (f"select sum(n) as total from {site.u}", 2)
+    assert (note.definition.sql, note.epoch) == (f"select sum(n) as total from {site.u}", 2)
     assert note.refreshed_at > START
 
 

@@ -1,6 +1,9 @@
-"""A file system through which DuckDB reads sealed files. DuckDB itself ignores checksums.
+"""Gives DuckDB a file system that verifies the checksums of zbroker's Parquet files while DuckDB reads them.
 
-Only DuckDB knows which parts of which files a query needs, so the bytes are checked on their way to DuckDB.
+DuckDB ignores checksums, so a damaged file could silently give a wrong answer. Checking whole files beforehand would be
+slow, since a query usually needs only a few columns and row groups, and only DuckDB knows which. So each file gets a
+`zbroker://` URL, and every range of bytes is checked against the file's seal on its way to DuckDB. An old archived file
+without a seal is verified as a whole, before its data is first read.
 """
 
 from __future__ import annotations

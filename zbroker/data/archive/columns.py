@@ -1,6 +1,11 @@
-"""A topic's columns: their names, their types, and which values fit them. Pure.
+"""Decides which Parquet columns a topic's JSON fields get: their names, their types, and which values fit them. Pure.
 
-Columns are only ever added, so every file of a topic has the same type for the same name.
+Records need no schema, but Parquet files do, and other programs read all files of a topic as one table. So a topic has
+one layout for all its files. Columns are only ever added, and every file has the same type for the same name.
+
+A field's type comes from the topic's schema, or else from the field's first values. A later value that does not fit is
+a misfit. For example, the values 10, 11 and "n/a" give a column of doubles. In the third row that column is null, and
+"n/a" is kept in `_misfits`.
 """
 
 from __future__ import annotations
@@ -27,6 +32,7 @@ ColumnType = Literal["double", "integer", "boolean", "text", "json", "unsigned",
 COLUMNS_MAX = 1000
 """The most fields that get columns. Further fields are data rather than names, and are kept as misfits."""
 NAME_MAX = 200
+"""A column's name takes at most so many characters of its field's name."""
 
 ARROW_TYPES: dict[ColumnType, pa.DataType] = {
     "double": pa.float64(),
@@ -72,6 +78,8 @@ _TYPE_IN_SCHEMA: dict[str, ColumnType] = {
     "json": "json",
 }
 _TYPE_IN_PROTOBUF: dict[str, ColumnType] = {"unsigned": "unsigned", "timestamp": "time"}
+_UNSIGNED_DIGITS = 20
+"""The digits of the largest 64-bit number. Python refuses to parse very long numbers."""
 _TIME = re.compile(rb'"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d{1,9})?(Z|[-+]\d\d:\d\d)"')
 
 
@@ -218,7 +226,7 @@ def convert(raw: bytes, column_type: ColumnType) -> float | int | bool | str | d
             return raw == b"true"
         case ("text", "text") | ("json", "json"):
             return text_of(raw)
-        case "unsigned", _ if raw.isdigit() and len(raw) <= 20 and int(raw) < 2**64:
+        case "unsigned", _ if raw.isdigit() and len(raw) <= _UNSIGNED_DIGITS and int(raw) < 2**64:
             return int(raw)
         case "time", "text" if _TIME.fullmatch(raw):
             with contextlib.suppress(ValueError):

@@ -1,4 +1,17 @@
-"""Where a partition's log continues its files. The bridge and the query both ask here, so they agree."""
+"""Finds the offset at which a partition's log continues its archived files.
+
+The archiving bridge needs it to begin the next file, and a query needs it to read from the log only what the files
+lack. Both ask here, so they agree.
+
+Usually the answer is the end of the last file. But after a restore from a backup, or after the topic was created again,
+the log may have other records at offsets that the files cover. So each footer stores *positions* (`Position`): an
+offset with the topic's id and a fingerprint of the record before it. If the log does not match the last position, the
+archived records are compared with the log, the newest first, to find where the two part. A new generation begins there.
+
+For example, the files have the offsets 0 to 999 in generation 1. The topic is restored from a backup that ends at
+offset 800, and gets new records. The log then continues the files at offset 800, in generation 2. The archived records
+from 800 to 999 stay in generation 1.
+"""
 
 from __future__ import annotations
 
@@ -59,7 +72,10 @@ def generations_of(folder: TopicFiles, files: Sequence[DataFile], lineage: Linea
 def _without_purged(
     generations: Sequence[Generation], files: Sequence[DataFile], purged: Mapping[int, int]
 ) -> list[Generation]:
-    """Returns generations without the offsets of purged files, which footers from before the purge still cover."""
+    """Returns the generations without the offsets of the files that `topic purge-deleted` has removed.
+
+    Footers from before the purge still cover those offsets, which would otherwise be reported as missing.
+    """
     last_files = {file.generation: file for file in files}
     kept = []
     for generation in generations:
@@ -89,7 +105,11 @@ def generations_before(
 def is_newer_than_archive(
     folder: TopicFiles, partitions: Mapping[int, Sequence[DataFile]], partition: int, log: PartitionHistory | None
 ) -> bool:
-    """Returns whether a partition, or a record that its start has lost, is newer than a topic's oldest file."""
+    """Returns whether a partition, or a record that its log has deleted, is newer than the topic's oldest file.
+
+    Records that are missing at the partition's start were then lost while the topic was being archived. Otherwise they
+    had expired before the archive began.
+    """
     oldest = min((found[0] for found in partitions.values()), default=None)
     if oldest is None or oldest.partition == partition:
         return False

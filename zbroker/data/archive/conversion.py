@@ -1,7 +1,13 @@
-"""Turns records into Arrow tables with a topic's columns. Pure.
+"""Turns records into Arrow tables with a topic's columns, for an archive's files and for queries. Pure.
 
-A value is first given to a decoder that is compiled for the known columns. If that decoder refuses the value, because
-it has a new field, a misfit or no JSON object, the value takes the slow path: the rule of `record_table`.
+Each field of a record's JSON value gets a column, and new fields get new columns as they appear. A value that does not
+fit its column goes to `_misfits`, so nothing is dropped. The record's key, timestamp, offset and headers have columns
+of their own.
+
+Conversion is the main cost of reading a log, so there are two paths. A value is first given to a msgspec decoder that
+is compiled for the known columns. That decoder refuses a value that has a new field or a misfit, or that is no JSON
+object. Such a value takes the slow path, on which `record_table` takes it apart field by field. The decoder is compiled
+again after a new field.
 """
 
 from __future__ import annotations
@@ -41,6 +47,7 @@ from zbroker.shared.schemas.foreign_values import ForeignFormat, format_of
 CELLS_MAX = 500_000
 """The most cells of a table, so that memory does not grow with the number of columns."""
 SAMPLE_RECORDS = 1000
+"""From so many records a topic without columns learns its first ones, before all records are decoded."""
 NO_COLUMN = ""
 """The name under which the misfits of fields without a column are counted."""
 
@@ -72,7 +79,8 @@ class Converter:
         declared: the types that the topic's schema gives to fields.
         raw: whether tables get the records' exact bytes.
         schema: the topic's schema, which says how values are encoded.
-        rare_max: above so many columns, a name like a time or an id gets none while only one record of a call has it.
+        rare_max: once there would be more columns than this, a field whose name looks like a time or an id gets no
+            column, unless it is declared or several records of one call have it.
 
     Attributes:
         misfits: by column, how many values did not fit.
@@ -214,7 +222,7 @@ class Converter:
             column = columns.get(field)
             value = None if column is None else convert(raw, column.type)
             if value is None:
-                self._note_misfit(misfits[index], field, column, raw)
+                self._add_misfit(misfits[index], field, column, raw)
             else:
                 cells[field][index] = value
 
@@ -239,7 +247,7 @@ class Converter:
             arrays["_misfits"] = pa.array(texts, pa.string())
         return arrays
 
-    def _note_misfit(self, found: dict[str, msgspec.Raw], field: str, column: Column | None, raw: bytes) -> None:
+    def _add_misfit(self, found: dict[str, msgspec.Raw], field: str, column: Column | None, raw: bytes) -> None:
         found[field] = msgspec.Raw(raw)
         self.misfits[NO_COLUMN if column is None else column.name] += 1
 
@@ -272,7 +280,7 @@ class Converter:
         return columns
 
     def _headers_column(self, records: Sequence[Record]) -> pa.Array:
-        """Returns the records' headers, and notes what they tell. Arrow is slow to take nested tuples."""
+        """Returns the records' headers, and sets the flags that they imply. Arrow is slow to take nested tuples."""
         each = [record.headers for record in records]
         pairs = list(itertools.chain.from_iterable(each))
         names = [name for name, _ in pairs]

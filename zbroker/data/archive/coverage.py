@@ -1,6 +1,14 @@
-"""Decides for each offset of a partition whether it is in a file, in the log, or missing, and why. Pure.
+"""Decides for each offset of a partition whether it is in an archived file, in the log, or missing, and why. Pure.
 
-Queries, replays and the archiving bridge all ask here.
+Queries, replays and the archiving bridge all ask here, so that they agree on which records exist. No record may be read
+twice, and none may be missing without a gap that says so.
+
+For example, the files cover the offsets 0 to 99 and 200 to 299, because somebody has deleted the file between them. The
+log has 150 to 399. `cover` then says to read 150 to 199 and 300 to 399 from the log, and reports 100 to 149 as a gap
+with the reason "no_file".
+
+After a restore, the same offset may stand for different records in different generations. So the log fills a hole in an
+earlier generation only below the offset up to which it shares that generation's records.
 """
 
 from __future__ import annotations
@@ -14,6 +22,14 @@ from msgspec.structs import replace
 from zbroker.data.archive.files import DataFile, Generation
 
 Reason = Literal["expired", "no_file", "not_archived", "damaged", "compacted", "open_transaction"]
+"""Why records are missing:
+
+- expired: they were deleted before the oldest record that is kept.
+- no_file: the archive has a hole, and the log no longer has the records.
+- not_archived: the log deleted them before the bridge had archived them.
+- damaged: the log cannot read them.
+- compacted: later records with their keys have replaced them.
+- open_transaction: they cannot be read until a transaction has ended."""
 
 
 class Gap(NamedTuple):
@@ -94,7 +110,9 @@ def cover(partition: int, files: Sequence[DataFile], generations: Sequence[Gener
 
 
 def lost_by_topic(generations: Sequence[Generation], present: Generation | None) -> dict[int, int]:
-    """Returns, by generation, the offset from which a restore, a deletion or an old disk image took a topic's records.
+    """Returns, by earlier generation, the offset from which the present topic no longer has that generation's records.
+
+    A restore, a deletion of the topic, or a node that started from an old disk image has taken them.
 
     Args:
         present: None if the topic no longer has the partition.

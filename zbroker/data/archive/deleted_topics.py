@@ -1,7 +1,11 @@
-"""Finds the files that hold a deleted topic's records, beside those of the present topic with the same name.
+"""Finds the archived files that hold a deleted topic's records, beside those of the present topic with the same name.
 
-Queries note these files, and `zbroker topic purge-deleted` removes them. An archive may have the only copy of what a
-cluster has lost, so another topic id is no proof: the cluster itself has to remember that it deleted that id.
+An archive keeps a topic's files by name. If a topic is deleted and created again, queries still see the old records.
+Queries warn of these files, and `zbroker topic purge-deleted` removes them.
+
+The files may also be the only copy of what a cluster has lost in a disaster. So another topic id in a file is not
+enough to call it deleted: the cluster itself has to remember that it deleted that id. In any doubt, a file is not
+returned.
 """
 
 from __future__ import annotations

@@ -1,10 +1,21 @@
 """Decides which rows of an archive's files are erased. Queries and replays hide them, and the bridge removes them.
 
-An erasure reaches all that a query showed of the topic when it was made: the rows below its end, and all rows that the
-log had lost by then, such as those behind a restored backup. It never reaches a file whose footer lists it, since an
-unclean election may have given offsets below its end to later records.
+An erasure takes effect at once, but rewriting the files takes time, and the bridge may be stopped. So every reader of
+the files asks here. A `Hit` describes the rows that one erasure removes from one file.
 
-Footers and the notes of finished erasures have the marks of only the latest erasures, which stand for all earlier ones.
+An erasure reaches all that a query showed of the topic when the erasure was made: the rows below its end offset, and
+all rows that the log had lost by then. For example, generation 1 has the offsets 0 to 999. The topic is restored to
+offset 800, and later a key is erased with the end 850. That reaches the key's rows below 850 in generation 2, and all
+its rows in generation 1, also those from 850 to 999.
+
+A *mark* is a short hash of an erasure's id. Marks are stored in two places:
+
+- A file's footer lists the erasures that have been applied to the file. Such an erasure never reaches the file again,
+  since an unclean election may have given offsets below its end to later records.
+- When the bridge has *finished* an erasure in a partition, it stores the mark with the number of the last file. Nobody
+  searches the files up to that number again.
+
+Both places keep only the latest `MARKS_KEPT` marks, which stand for all earlier erasures.
 """
 
 from __future__ import annotations
@@ -31,8 +42,10 @@ from zbroker.protocol.messages import Erasure, Topic
 _ESCAPE = re.compile(rb"\\x([89a-f][0-9a-f])")
 _KEY_COLUMNS = ("_key", "_raw_key")
 MARKS_KEPT = 100
+"""How many marks are stored, so that footers do not grow with the number of erasures."""
 _MARKS_TRUSTED = MARKS_KEPT // 2
-"""So many known marks stand for all earlier erasures. A restored topic may lack others, or have more between them."""
+"""A full list of marks stands for the erasures that lie before so many of its marks in the topic's list. It is only
+half, because a restored topic may lack some of the listed erasures, or have others between them."""
 
 
 class Hit(NamedTuple):
@@ -41,7 +54,7 @@ class Hit(NamedTuple):
     Attributes:
         end: they lie below this offset.
         keys: their keys as bytes, or as text for the rows that lack the bytes. None: any key.
-        bounds: as in `Rule`.
+        bounds: if only some offsets are erased: where they begin, end, begin again, and so on.
     """
 
     mark: str
@@ -67,7 +80,12 @@ class Hit(NamedTuple):
 
 
 class _Pending(NamedTuple):
-    """An erasure with the number of the last file that is known to be without it, and its ends by generation."""
+    """An erasure that some of a partition's files may still need.
+
+    Attributes:
+        finished: the files up to this number are known to have none of its rows.
+        ends: by generation, the offset below which it reaches rows.
+    """
 
     mark: str
     rule: Rule
@@ -76,7 +94,7 @@ class _Pending(NamedTuple):
 
 
 class ErasedRows:
-    """One partition's files, and the topic's erasures. A file is opened only when it is asked about.
+    """Finds the erased rows in one partition's files. A file is opened only when it is asked about.
 
     Args:
         present: the generation of the log's records behind the files; None if the log has not answered.
@@ -96,7 +114,7 @@ class ErasedRows:
         self._mark_of = cache(erasure_mark)
         self._pending: list[_Pending] = []
         self._older: Sequence[Erasure] = ()
-        """The erasures before those, which the finished marks stand for."""
+        """The erasures before those of `_pending`. They count as finished, because later marks stand for them."""
         self._hits: dict[DataFile, list[Hit]] = {}
         if not (self.marks and files):
             return
@@ -187,7 +205,10 @@ def marks_of(topic: Topic) -> tuple[str, ...]:
 def count_implied(
     erasures: Sequence[Erasure], marks: Collection[str], mark_of: Callable[[str], str] = erasure_mark
 ) -> int:
-    """Returns for how many of the oldest erasures some stored marks stand."""
+    """Returns how many of a topic's oldest erasures count as applied, given a stored list of marks.
+
+    A list that is not full has dropped no mark, and so implies nothing.
+    """
     if len(marks) < MARKS_KEPT:
         return 0
     places = (place for place in reversed(range(len(erasures))) if mark_of(erasures[place].id) in marks)

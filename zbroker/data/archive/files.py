@@ -1,4 +1,12 @@
-"""The names and footers of an archive's files. This is a released format: add to it, and change nothing. Pure."""
+"""Defines the names and the footers of an archive's Parquet files. Pure.
+
+A name says which offsets of which partition a file has, so that a listing of the folder is enough for most decisions.
+For example, `2026-03-03_p0_000017_g1_1200-2399.parquet` is the 17th file of partition 0, and has the offsets 1200 to
+2399 of generation 1. The date lets users delete old files by name. The footer has what a bridge needs to continue after
+the file, and what a query needs to explain missing records.
+
+This is a released format: add to it, and change nothing.
+"""
 
 from __future__ import annotations
 
@@ -20,6 +28,8 @@ FOOTER_KEY = b"zbroker"
 """The entry of a Parquet file's metadata."""
 
 NAME_LAG_MS = 2 * 86_400_000
+"""A name has the first record's date only if the newest record is at most so far from it. Otherwise a user who deletes
+old files by their names would delete recent records."""
 
 T = TypeVar("T")
 

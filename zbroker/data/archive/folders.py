@@ -1,4 +1,8 @@
-"""An archive's folders, and how bridges add files to them.
+"""Reads and writes a topic's folder in an archive, so that several bridges never store a record twice.
+
+An archive may lie on a network share or in S3, where there are no locks, and an old bridge may still run beside a new
+one. So all coordination is by small files that can be written only once. `TopicFiles` only reads, and `TopicArchive`
+also writes.
 
     ROOT/TOPIC/*.parquet                      all that readers need
     ROOT/__zbroker/archive                    marks the root, so that a share that is not mounted is noticed
@@ -45,6 +49,7 @@ from zbroker.data.archive.topic_folders import OWN_FOLDER, OWN_TOPICS, archived_
 
 MARKER = f"{OWN_FOLDER}/archive"
 VERIFY_BYTES = 4 << 20
+"""How much of a file is read at a time to verify it, which bounds the memory."""
 
 T = TypeVar("T")
 
@@ -397,13 +402,16 @@ class TopicArchive(TopicFiles):
         self.store.set_once(f"{self._own}/erased/{last.partition}-{last.number}-{mark}", files.encode({}))
 
     def forget_erasures(self, partition: int, marks: Collection[str]) -> None:
-        """Removes the notes of some finished erasures."""
+        """Removes the marks of some finished erasures."""
         for mark in filter(None, map(_ERASURE_MARK.fullmatch, self.store.names(f"{self._own}/erased"))):
             if int(mark[1]) == partition and mark[3] in marks:
                 self.store.unset(f"{self._own}/erased/{mark[0]}")
 
     def replace_file(self, file: DataFile, footer: bytes, write: Callable[[Any], None]) -> bool:
-        """Gives a file other content, if it still has a footer. Returns False if another bridge was faster."""
+        """Gives a file other content, unless its footer differs from `footer` by now.
+
+        Returns False if another bridge was faster.
+        """
         draft = self._draft_path(self._write_draft(f"{file.partition}-{file.number}", write))
         try:
             with self.store.open(draft) as written:  # the file may be the only copy

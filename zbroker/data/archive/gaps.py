@@ -1,8 +1,15 @@
-"""Finds the periods that a partition's gaps concern, and describes the gaps. `coverage` finds the gaps.
+"""Decides whether a partition's gaps concern a queried period, and describes them for the user. `coverage` finds them.
 
-A gap begins at the time of the record before it. The log and the files know the newest time of the records that are
-missing before them. After a deletion by an earlier version, the arrival of the next record counts instead. In a
-compacted topic's files from earlier versions, every unused offset counts as compacted.
+A query has to warn if records of its period are missing, but a query of last week should not warn of a file that was
+lost last year. A gap is a range of offsets whose records are gone, so its times have to be estimated from its
+neighbours:
+
+- A gap begins at the timestamp of the record before it.
+- It ends at the newest timestamp of the missing records, which the log and the next file's footer store. If an earlier
+  version deleted the records, that is not stored, and the arrival of the next record counts instead.
+
+Earlier versions also did not store which offsets compaction had removed. In their files of a compacted topic, every
+unused offset counts as compacted.
 """
 
 from __future__ import annotations
@@ -38,7 +45,7 @@ NEIGHBOURS = 1000
 
 
 def describe_gaps(topic: str, gaps: Iterable[Gap]) -> Iterator[str]:
-    """Yields a note for each partition, generation and reason."""
+    """Yields a warning for each partition, generation and reason."""
     groups = defaultdict(list)
     for gap in gaps:
         groups[gap.partition, gap.generation, gap.reason].append(gap.offsets)

@@ -1,6 +1,9 @@
-"""Keeps a reader from working with metadata that lack an erasure which a partition's leader knows.
+"""Keeps a reader from working with a topic's metadata that lack an erasure which a partition's leader already knows.
 
-Its copies would show the erased records, perhaps beside their corrections.
+Queries and views hide erased records in their local files and in archives, by the list of erasures in the topic's
+metadata. The node that supplied the metadata may be behind. The reader would then show erased records from its files,
+perhaps beside their corrections from the log. So a leader names its last erasure when it reports a partition's offsets.
+If the metadata lack that erasure, the reader fetches them again and starts over.
 """
 
 from __future__ import annotations

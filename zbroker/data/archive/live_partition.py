@@ -1,4 +1,13 @@
-"""Finds for a query what a partition's files lack, and collects the gaps of the queried period."""
+"""Plans which offsets of a partition a query has to read from the log, and collects the gaps that it has to warn of.
+
+A query sees a partition's archived files, if there are any, together with its log. `LivePartition` finds where the log
+continues the files (`continuation`), and which holes in the files the log can fill (`coverage`). The result is `reads`,
+without the offsets before the queried period. While the query reads them, it adds the damaged and the compacted offsets
+to `gaps`.
+
+The base class estimates a gap's times from the neighbouring files, to decide whether the gap concerns the period. This
+class also asks the log.
+"""
 
 from __future__ import annotations
 
@@ -102,7 +111,7 @@ class LivePartition(FileGaps):
         return (self._after_all_gaps() if newest == LATEST else newest) + 1
 
     def _after_all_gaps(self) -> int:
-        """Returns a time by which all missing records had arrived, as the last records of a deleted topic."""
+        """Returns a time by which all missing records had arrived. It is for gaps whose times are not known."""
         history = self.history
         if history.lineage.is_restored:  # its records keep their arrivals, which may be older than the gap
             return now_ms()

@@ -1,4 +1,9 @@
-"""Reads a range of one partition's log, in pieces of a bounded size."""
+"""Reads a range of one partition's committed records from the cluster, in pieces of a bounded size.
+
+Archives, queries and views read long ranges, and must neither hold them in memory nor miss records silently. Unlike a
+consumer, this reader has no group and does not wait for new records. It reports the damaged offsets that it skips, and
+the offsets in which compaction has removed records, so that its caller can store or show what is missing.
+"""
 
 from __future__ import annotations
 
@@ -143,7 +148,7 @@ class LogReader:
             if header.base_offset >= end:
                 break
             self.offset = max(first, header.base_offset)
-            self._note_removed(expected, header.base_offset)
+            self._extend_removed(expected, header.base_offset)
             expected = min(header.next_offset, end)
             if not isinstance(batch, Batch):
                 records = batch
@@ -158,7 +163,7 @@ class LogReader:
             yield records, header.uncompressed_size
         self.offset = min(reply.next_offset, end)
         self._epoch = reply.last_fetched_epoch if reply.next_offset <= end else -1
-        self._note_removed(expected, self.offset)
+        self._extend_removed(expected, self.offset)
 
     def _decode_runs(
         self, batches: Sequence[Batch], first: int, end: int
@@ -184,13 +189,13 @@ class LogReader:
         if (columns := run.decode()) is None:
             return None
         records = records_of_run(columns, self._topic.name, self._partition)
-        may_note = len(records) < run.header.span and (self._compacts or first < self.compacted_below)
-        if may_note and len(records) + sum(one.span for one in run.headers if is_blank(one)) < run.header.span:
-            return None  # `_decode` notes the missing records
+        may_be_compacted = len(records) < run.header.span and (self._compacts or first < self.compacted_below)
+        if may_be_compacted and len(records) + sum(one.span for one in run.headers if is_blank(one)) < run.header.span:
+            return None  # `_decode` finds the missing records
         return self._period.select(records) if is_pack else records
 
     def _decode(self, batch: Batch, end: int) -> list[Record]:
-        """Returns a batch's records from `offset` to before `end`, and notes those that compaction has removed."""
+        """Returns a batch's records from `offset` to before `end`, and adds the compacted ones to `removed`."""
         header = batch.header
         try:
             records = records_of(batch, self._topic.name, self._partition, self.offset)
@@ -201,10 +206,11 @@ class LogReader:
             records = [record for record in records if record.offset < end]
         if len(records) < end - self.offset and not header.is_control and not is_blank(header):
             absent = set(range(self.offset, end)).difference(record.offset for record in records)
-            self._note_removed(min(absent), max(absent) + 1)
+            self._extend_removed(min(absent), max(absent) + 1)
         return records
 
-    def _note_removed(self, first: int, end: int) -> None:
+    def _extend_removed(self, first: int, end: int) -> None:
+        """Extends `removed` by some offsets without records, if compaction may be the cause."""
         if first < end and (self._compacts or first < self.compacted_below):
             self.removed = range(self.removed.start if self.removed else first, end)
 

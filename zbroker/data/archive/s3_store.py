@@ -1,4 +1,8 @@
-"""A `Store` in a bucket. pyarrow moves the data; botocore does the conditional write, which pyarrow lacks."""
+"""Implements an archive's `Store` in an S3 bucket.
+
+pyarrow moves the data. Bridges agree on the next file by a write that only the first of them wins (`set_once`). That
+needs S3's conditional write, which pyarrow lacks, so botocore does it.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Checksums that cover a whole Parquet file. This is a released format.
+"""Writes and verifies a *seal*: checksums that cover a whole Parquet file. This is a released format.
 
 Parquet's own checksums leave out the pages' headers and the footer, whose statistics decide which rows a reader skips.
 So a seal lies between the data and the footer, where other readers do not look. All numbers are little-endian:

@@ -1,4 +1,7 @@
-"""Where an archive is kept: `Store`, and its implementation for a local or mounted folder.
+"""Defines the storage that an archive needs (`Store`), and implements it for a local or mounted folder.
+
+An archive may also lie in S3, so the interface has only what both can do. Its key operation is `set_once`, a write
+that only the first of several writers wins. Bridges use it instead of locks to agree on the next file.
 
 Paths are relative to the store, with `/` between their parts. Every method raises `OSError` if the store fails.
 """

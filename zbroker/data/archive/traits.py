@@ -1,4 +1,8 @@
-"""What keeps a column's stored type from standing for all values of its field. Pure.
+"""Finds a column's *traits*: the irregular kinds of values that a query has to take care of. Pure.
+
+A field's stored type does not tell everything. A column of doubles that has only whole numbers can be shown as
+integers, and a field without misfits can be read from its column alone. To find that out, a query would have to scan
+the values. So the traits are determined when records are converted, and are kept with the result.
 
 A query is faster without a trait, but has the same answer with it. So a trait may be claimed in vain, and must never be
 missed. The traits of several files or tables are the union of their own.
@@ -22,7 +26,7 @@ DIGITS = r"-?\d+(\.\d+)?"
 
 
 class Trait(enum.IntFlag):
-    """One reason.
+    """A kind of irregular value in a column.
 
     Attributes:
         MISFITS: a value of the field is in `_misfits`.

@@ -1,8 +1,16 @@
-"""Decides which rows of a view's archive are void, because an erasure of the view's input has deleted their rows.
+"""Finds the rows that the archive of a view's topic has to lose, after records of the view's input were erased.
 
-The view marks such keys in its topic (`ERASED_HEADER`), and then has that topic compacted. Each key's newest record has
-the mark, and the bridge's group holds a tombstone in the log until a file has it. So the log and the files together
-show all void keys.
+The archive has every version that the view's rows ever had, and those may show erased data. The erasure itself belongs
+to the input topic, and names other keys than the view's. So when the view deletes a row because of an erasure, it marks
+the tombstone with `ERASED_HEADER`. All records of that key up to the tombstone are then *void*. Later records of the
+key repeat the mark, with the offset below which the key is void. At last the view has its topic compacted, which is the
+signal for the archiving bridge to look for marks.
+
+For example, a key has versions at the offsets 3 and 7, a marked tombstone at 12, and a corrected version at 15. The
+files lose 3, 7 and 12, and keep 15.
+
+No mark is missed. Each key's newest record has the mark, and the bridge's group holds a tombstone in the log until a
+file has it. So the log and the files together show all void keys.
 """
 
 from __future__ import annotations
@@ -44,7 +52,9 @@ def find_void_keys(pieces: Iterable[Sequence[Record]]) -> dict[bytes, int]:
 
 
 class VoidRows(ErasedRows):
-    """The void rows of one partition's files. They are finished like an erasure, under the id of a compaction.
+    """The void rows of one partition's files.
+
+    The bridge removes them as it does erased rows, and stores that it has finished under the id of the compaction.
 
     Attributes:
         keys: from `find_void_keys`. Only an unfinished compaction needs them.
@@ -66,7 +76,8 @@ class VoidRows(ErasedRows):
         self._lost = lost_by_topic(generations_of(folder, files, Lineage(topic, partition)), present)
         finished = folder.finished_erasures(partition)
         earlier = {erasure_mark(one.id) for one in topic.erasures if is_views_compaction(one)} & finished.keys()
-        # So many notes would pass for those of the topic's own erasures. See `count_implied`.
+        # Only the last compaction's mark is kept. A long list of finished marks would be taken to stand for the topic's
+        # own older erasures. See `count_implied`.
         self.outdated = sorted(earlier - {self._mark})
         searched = max((finished[mark] for mark in earlier), default=0)
         self._unsearched = [one for one in files if one.number > searched and one.generation not in self._lost]

@@ -1,8 +1,13 @@
-"""What the rows of a view with `--each` rest on, so that a restart computes only the periods of later records.
+"""Lets a restarted view with `--each` check that its old rows are still right, and need no new run.
 
-Committed offsets alone do not prove that the earlier rows are right: the SQL, a schema or the version may have changed,
-and a log that has lost records gives their offsets to others. So the view's note has a digest of all that, and of the
-last record before each offset. The note has it only while no period is due.
+A view may have years of periods. After a restart, it should compute only the periods of the records behind its
+committed offsets. But the offsets alone do not show that the earlier rows are right. A schema or zbroker's version may
+have changed, and a log that has lost records gives their offsets to other records.
+
+So the view note stores a digest of the basis, which is everything besides the records and the definition that the rows
+depend on. The digest also covers the last record before each committed offset, which reveals offsets that were used
+again. The note has the digest only while no period is due. A restarted worker computes the digest anew, and keeps the
+old rows only if it is the same.
 """
 
 from __future__ import annotations
@@ -27,7 +32,7 @@ _BOTH = (False, True)
 
 
 class Basis(NamedTuple):
-    """What a view's rows rest on, apart from the records.
+    """What a view's rows depend on, apart from the records and the view's definition.
 
     Attributes:
         inputs: the topics that the view reads.
@@ -46,12 +51,12 @@ def find_basis(inputs: Sequence[Feed], split: Sequence[Feed], columns: Sequence[
         return None
     # Any change of an input that is not split may change any row.
     whole = [sorted(offsets_of([feed], at_start=at).items()) for feed in inputs if feed not in split for at in _BOTH]
-    context = (__version__, duckdb.__version__, columns, [feed.origin for feed in inputs], whole)
+    context = (__version__, duckdb.__version__, columns, [feed.identity for feed in inputs], whole)
     return Basis([feed.topic for feed in inputs], context, [feed.erasure for feed in inputs])
 
 
 class Fingerprints:
-    """Fetches the last records before some offsets. It remembers them until the offsets change."""
+    """Computes the digest of a basis. It caches the last record before each offset, until the offsets change."""
 
     def __init__(self, client: BatchClient) -> None:
         self._client = client

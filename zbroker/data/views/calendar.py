@@ -1,4 +1,9 @@
-"""The hours, days, weeks or months of a time zone. DuckDB decides, so that they agree with the user's SQL."""
+"""Finds the hour, day, week or month that a timestamp belongs to, in a view's time zone.
+
+These are the periods of `--each`. They have to agree exactly with `date_trunc` in the user's SQL, also around changes
+of summer time, or rows would fall outside their periods. So DuckDB computes them, and not Python's own time zone data.
+A query is slow, so the answers are cached for each quarter of an hour.
+"""
 
 from __future__ import annotations
 
@@ -14,6 +19,7 @@ STEP_MS = HOUR // 4
 AROUND_MS = 100 * HOUR
 """The periods around a timestamp are looked up with it, since a query costs more than a hundred periods do."""
 STEPS_MAX = 10_000
+"""The cache is emptied above so many entries, which bounds its memory."""
 
 
 class Calendar:
@@ -34,6 +40,7 @@ class Calendar:
         if step not in self._by_step:
             if len(self._by_step) > STEPS_MAX:
                 self._by_step.clear()
+            # The range has to contain the whole periods of the near steps, with room for a change of the clocks.
             reach = AROUND_MS + LONGEST_MS[self._each] + 2 * HOUR
             sql = f"""
                 select min(step), max(step), list(step) filter (abs(step - ({step})) <= {AROUND_MS}) as near

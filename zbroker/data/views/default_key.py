@@ -1,4 +1,11 @@
-"""Finds the result's columns that the outermost GROUP BY names. They identify a row. Pure."""
+"""Finds the columns of a query's result that its outermost GROUP BY names. Pure.
+
+A view stores each row under a key in a compacted topic. The grouped columns identify a row, so they are the key unless
+the user gives `--key-field`. For `select _key as oven, avg(t) from ovens group by 1`, that is `oven`. GROUP BY may name
+a column by position, by alias or by its expression, or may be `group by all`.
+
+A `Node` is a node of DuckDB's syntax tree, as parsed JSON.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +29,7 @@ def grouped_columns(select: Node, columns: Sequence[str]) -> list[str]:
     items = _one_for_each_column(select.get("select_list", []), columns)
     if items is None:
         return []
-    if select["aggregate_handling"] == "FORCE_AGGREGATES":
+    if select["aggregate_handling"] == "FORCE_AGGREGATES":  # `group by all`
         return _without_aggregates(items, columns)
     groups = select["group_expressions"]
     return [

@@ -1,4 +1,12 @@
-"""All feeds of a process, one for each topic, and the wait for their next record."""
+"""Holds the feeds of one process, one for each topic, and wakes the process when any of their topics gets a record.
+
+Queries that read the same topic share its feed, and so its copy. To notice new records without polling, a long fetch
+waits at the end of each partition. Its answer arrives in the client's thread, which only marks the feed as due and sets
+`bell`. The owner's thread then calls `read`. A changed setting or a deletion of old records ends no fetch, so each feed
+is also read every `LOOK_S`.
+
+`tidy` regularly frees the records that no query needs any more.
+"""
 
 from __future__ import annotations
 
@@ -40,22 +48,23 @@ DAMAGES_MAX = 10
 
 
 class Feeds:
-    """The feeds.
+    """The feeds of one process. A feed exists for as long as it has a reader.
 
     Attributes:
         bell: is set when a feed has news, and by whoever wants a wait to end.
     """
 
-    def __init__(self, cache: Cache, client: StreamsClient, note: Callable[[str], None]) -> None:
+    def __init__(self, cache: Cache, client: StreamsClient, warn: Callable[[str], None]) -> None:
         self.cache = cache
         self.client = client
         self.bell = threading.Event()
-        self._note = note
+        self._warn = warn
         self._feeds: dict[tuple[str, str], Feed] = {}
         self._read_at: dict[Feed, float] = {}
-        """Lacks the feeds that may have news."""
+        """When each feed was last read. A feed that may have news has no entry, and so is due at once."""
         self._described_at: dict[Feed, float] = {}
         self._watched: set[tuple[Feed, int]] = set()
+        """The feeds and partitions for which a fetch is waiting."""
         self._checkpoint_at = time.monotonic()
         self._is_cleaned = False
 
@@ -65,7 +74,7 @@ class Feeds:
         if not is_archived or topic.name not in archived_topics(open_archive(archive)):
             archive = ""
         if (topic.name, archive) not in self._feeds:
-            self._feeds[topic.name, archive] = Feed(self.cache, self.client, topic, archive, self._note)
+            self._feeds[topic.name, archive] = Feed(self.cache, self.client, topic, archive, self._warn)
         feed = self._feeds[topic.name, archive]
         self._read_at.pop(feed, None)
         return feed, feed.add_reader()
@@ -173,7 +182,8 @@ class Feeds:
         self.client.submit(copy.copy(fetch), None, partial(self._on_answer, feed, fetch, time.monotonic()))
 
     def _on_answer(self, feed: Feed, fetch: messages.Fetch, sent_at: float, reply: ReplyOrError, _body: Body) -> None:
-        """Runs in the client's thread. After any answer but a wait in vain, the next read finds out more."""
+        """Repeats a fetch that has timed out without records, and else makes the feed due. Runs in the client's
+        thread."""
         is_empty = isinstance(reply, messages.FetchReply) and reply.next_offset <= fetch.offset
         has_waited = 1000 * (time.monotonic() - sent_at) > fetch.max_wait / 2
         if is_empty and has_waited and feed in self._read_at and feed.topic.topic_id == fetch.topic_id:

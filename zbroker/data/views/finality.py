@@ -1,13 +1,21 @@
-"""Decides which periods of a view with `--each` are final. Pure. `docs/internals/views.md` has the invariants.
+"""Decides which periods of a view with `--each` are final, so that their rows are not computed again. Pure.
+
+A view keeps a period's rows after retention has deleted the period's records. Another run would see only a part of
+those records or none, and would overwrite the only copy of the right totals.
 
 | a period | is | its rows |
 |---|---|---|
 | is over, and may have lost a record; or begins before `--from` | final | stay as they are |
-| is final, and an erasure has reopened some of its rows | reopened | stay, but for those, which follow the topic |
+| is final, and an erasure has reopened some of its rows | reopened | stay, but the reopened ones follow the topic |
 | is any other | open | equal the query over the records that the topic has |
 
-The answer rests on what the topic reports, on what the view has stored, and on the time. It never rests on what a
-worker remembers, so a restart changes nothing. `Schedule` makes a period due only if this module lets its rows change.
+For example, a view has days without a margin, and it is 10 March. Its input has deleted records with timestamps up to
+noon on 3 March. All days up to and including 3 March are then final, and `open_from` is the start of 4 March. If the
+input had deleted records of 10 March too, that day would stay open because it is not over, and its totals would shrink.
+
+The answer depends only on what the topic reports, on what the view has stored, and on the time. It never depends on
+what a worker remembers, so a restart changes nothing. `Schedule` makes a period due only if this module lets its rows
+change. `docs/internals/views.md` has the invariants.
 """
 
 from __future__ import annotations
@@ -29,17 +37,18 @@ class Finality(NamedTuple):
     """The state of a view's periods at one time.
 
     Attributes:
-        floor: a period that sees an earlier timestamp is final.
+        cutoff: a period that sees an earlier timestamp is final.
         final: the times of all final rows, in their order.
-        shrunk: the timestamps that periods see which are not over, and of which records may have been deleted.
+        shrunk: the timestamps at which records may have been deleted although their periods are not over. The rows of
+            those periods are computed again from the remaining records.
         reopened: the erasures whose covered rows follow the topic although they are final.
         lost_until: the inputs have lost no record from this time on, apart from those in `early`.
-        early: see `FinalRows`.
+        early: the times that have early records. A topic's report of its deletions does not cover those.
         ahead_from: no period that is over sees a timestamp from this time on.
     """
 
     grid: Grid
-    floor: int = EARLIEST
+    cutoff: int = EARLIEST
     final: Sequence[Period] = ()
     shrunk: Sequence[Period] = ()
     reopened: Sequence[Cover] = ()
@@ -70,14 +79,18 @@ class Finality(NamedTuple):
         return join_periods(lost)
 
     def forget_lost_ahead(self, early: tuple[Early, ...]) -> tuple[tuple[Early, ...], list[Period]]:
-        """Returns early records without `lost_ahead`, and those timestamps, whose other records have to be added again.
+        """Returns some entries without the timestamps of `lost_ahead`, and also those timestamps.
 
-        Once the rows lack the lost records, those records are no reason to make their periods final.
+        Once the rows have been computed without the lost records, those records are no reason to make their periods
+        final. The caller has to add entries again for the early records that these timestamps still have.
         """
         return tuple(without_lost(early, self.lost_until, self.ahead_from)), self._replace(early=early).lost_ahead()
 
     def fate_of(self, row: Row, covers: Sequence[Cover], reaches: Sequence[Reach]) -> Fate | None:
-        """Returns what new erasures do to a row; None if it counts none of their records."""
+        """Returns what new erasures do to a row; None if the row counts none of their records.
+
+        A row is "deleted" if an erasure covers it, "kept" if it is final and not reopened, and else "computed" again.
+        """
         if any(cover.has(row) for cover in covers):
             return "deleted"
         if not any(reach.has(row) for reach in reaches):
@@ -101,23 +114,27 @@ def decide(
     lost_until = stored.lost_until(inputs)
     early = joined((*stored.early, *measured), lost_until)
     lost = [one.lost(lost_until) for one in early] if lost_until > EARLIEST else []
-    floor = max(since, min(lost_until, present.since))
+    cutoff = max(since, min(lost_until, present.since))
     over = Period(until=present.since + grid.margin)
     final = [grid.rows_seeing(one) & over for one in lost if one.since < min(one.until, over.until + grid.margin)]
-    if floor > EARLIEST:
-        period = grid.period_at(floor + grid.margin)
-        final.append(Period(until=period.until if widened(period, grid.margin).since < floor else period.since))
+    if cutoff > EARLIEST:
+        period = grid.period_at(cutoff + grid.margin)
+        final.append(Period(until=period.until if widened(period, grid.margin).since < cutoff else period.since))
     if lost_until > present.until:  # the machine's clock is behind that of the nodes
         final.append(grid.rows_seeing(Period(until=lost_until)) & Period(present.until - grid.margin))
     shrunk = join_periods(one & Period(present.since) for one in (Period(until=lost_until), *lost))
-    return Finality(grid, floor, join_periods(final), shrunk, reopened, lost_until, early, over.until + grid.margin)
+    return Finality(grid, cutoff, join_periods(final), shrunk, reopened, lost_until, early, over.until + grid.margin)
 
 
 def may_have_emptied(source: Input, stored: FinalRows, read: Mapping[int, int]) -> bool:
     """Returns whether an input's open periods may have lost all their records since the view's last commit.
 
-    The next expiry hides an `--afresh`, so any records count that have gone unread. Version 0.28 has not stored which
-    rows rest on expired records of a clock that was ahead, so its rows stay.
+    If so, the view has to delete the rows of periods without records. A restore or `--afresh` causes this. But a topic
+    no longer shows an `--afresh` once further records have expired, so any records that were deleted before the view
+    had read them count as a sign of one.
+
+    That sign is ignored if version 0.28 wrote `stored`. It did not store which rows count early records that have
+    expired, and such rows must stay.
 
     Args:
         read: by partition, the view's committed offset.

@@ -1,4 +1,9 @@
-"""Tells all nodes which views fail and which have a worker, for their findings."""
+"""Reports to all nodes which of a worker's views have a problem, and which views the worker still serves.
+
+A worker is a client, so the nodes cannot see its state. From these reports they raise the findings `view_failing` and
+`view_may_be_wrong`, which `zbroker cluster status` shows. A report without a problem is a sign of life: if those stop,
+the nodes conclude that the worker is gone. The reports use the same message as those of bridges.
+"""
 
 from __future__ import annotations
 

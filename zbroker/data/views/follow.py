@@ -1,4 +1,9 @@
-"""`zbroker query --follow`: runs a query again whenever its result may have changed. It writes no topic."""
+"""Implements `zbroker query --follow`: runs a query again whenever its result may have changed.
+
+It uses the same local copies as a view, but writes no topic. The query runs when records have changed, and every second
+if it depends on the clock. A result is yielded only if its fingerprint differs from that of the previous one. After
+each run, the follower sleeps for long enough to stay within a view's share of the CPU.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +23,7 @@ from zbroker.data.queries.statement import identifier
 from zbroker.data.views.definition import Definition
 from zbroker.data.views.feeds import DAMAGES_MAX, LOOK_S, Feeds
 from zbroker.data.views.live_query import InputIsEmpty, LiveQuery, visible_at
-from zbroker.data.views.schedule import CLOCK_S, rest_after, retry_pause
+from zbroker.data.views.schedule import CLOCK_S, pause_after, retry_pause
 from zbroker.errors import ZBrokerError
 from zbroker.formats.times import now_ms
 
@@ -28,14 +33,14 @@ class Follower:
 
     Args:
         definition: without periods or keys.
-        note: gets the query's notes, and why it waits.
+        warn: gets the warnings about the query, and why it waits.
     """
 
-    def __init__(self, feeds: Feeds, definition: Definition, note: Callable[[str], None]) -> None:
+    def __init__(self, feeds: Feeds, definition: Definition, warn: Callable[[str], None]) -> None:
         self._feeds = feeds
         self._definition = definition
-        self._note = note
-        self._query = LiveQuery(feeds, definition.sql, definition.time_zone, definition.archive, note)
+        self._warn = warn
+        self._query = LiveQuery(feeds, definition.sql, definition.time_zone, definition.archive, warn)
         self._follows_clock = may_read_clock(definition.sql) or definition.has_moving_start
         self._is_stopping = False
         self._ran_at = -math.inf
@@ -73,7 +78,7 @@ class Follower:
                     yield found[0]
             self._feeds.tidy()
             if self._query.complete() == ALWAYS:
-                time.sleep(0 if is_first else rest_after(time.thread_time() - cpu_before))
+                time.sleep(0 if is_first else pause_after(time.thread_time() - cpu_before))
                 self._wait()
 
     def stop(self) -> None:
@@ -124,5 +129,5 @@ class Follower:
     def _say_waiting(self, error: Exception) -> None:
         reason = str(error) if isinstance(error, InputIsEmpty) else f"waiting for the cluster: {error}"
         if reason != self._waits_for:
-            self._note(reason)
+            self._warn(reason)
         self._waits_for = reason

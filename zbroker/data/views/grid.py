@@ -1,4 +1,12 @@
-"""Relates the times of records to the times of rows, given a view's periods and its margin. Pure."""
+"""Converts between the timestamps of records and the times of the rows that count them. Pure.
+
+A view with `--each` computes each period from the records of that period and of a margin on both sides. So a record may
+count in the rows of several periods. Finality and erasures need two questions answered for a range of timestamps. For
+example, take days with a margin of an hour, and the records from the start of 2 March to the end of 4 March:
+
+- Which rows may count any of these records? `rows_seeing` gives 1 to 5 March.
+- Which rows can count only these records? `rows_within` gives 3 March.
+"""
 
 from __future__ import annotations
 
@@ -54,9 +62,10 @@ class Grid(NamedTuple):
         return widened(Period(first.since, self.period_at(now).until), self.margin)
 
     def deadline(self, now: int, lifetimes: Iterable[int]) -> int:
-        """Returns the next timestamp that is shortly before a period may become final.
+        """Returns the next time that is shortly before a period may become final.
 
-        That may happen as soon as the period is no longer present, and does happen when its oldest record expires.
+        A view that pauses between refreshes has to refresh by then, or the period's last records would never be
+        counted. A period may become final as soon as it is over, and does so when its oldest record expires.
 
         Args:
             lifetimes: for how long the retentions and `--from` keep a record.

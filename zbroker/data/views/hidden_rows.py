@@ -1,6 +1,8 @@
-"""The replaced versions of rows in a copy's files, which cannot be marked in the files themselves.
+"""Keeps the list of the records in a topic's Parquet files that later records have replaced, so that queries skip them.
 
-`zbroker query` looks them up for each query. A copy looks a period up once, and again when it gets new records.
+A stream app may write several versions of a result row, such as a window's total, and a query must see only the newest.
+The files cannot be changed, so the replaced versions are listed in a DuckDB table. `zbroker query` looks them up anew
+for each query. A long-lived copy looks a period up once, and again only when that period's records change.
 """
 
 from __future__ import annotations
@@ -15,11 +17,15 @@ from zbroker.data.views.calendar import STEP_MS
 from zbroker.data.views.readers import spanning
 
 _PLACE = "(_offset::hugeint << 64) + (_partition::bigint << 32) + _generation"
+"""One number that identifies a record."""
 _FOUND = '"zbroker hidden rows"'
 
 
 class HiddenRows:
-    """A table of the cache.
+    """The table of one copy's replaced records.
+
+    The table covers one contiguous period, `_known`, which grows when a query asks for more. It is right for that
+    period as long as the copy calls `update` or `update_all` after each change of its records.
 
     Args:
         records: returns the query for all records of a period, and their layout.
@@ -67,6 +73,7 @@ class HiddenRows:
         self._connection.execute(f"drop table {self._name}")
 
     def _look_up(self, period: Period) -> list[Period]:
+        """Brings the table up to date for a period, and returns the times of the records that entered or left it."""
         if period.since >= period.until:
             return []
         connection = self._connection

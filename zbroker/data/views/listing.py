@@ -1,6 +1,14 @@
-"""An archive's files of one topic as of one moment, and the offsets that the log has to supply beside them.
+"""Lists an archive's files of one topic as of one moment, and the offsets that the log has to supply beside them.
 
-The listing is that of `zbroker query`. An archive may be the only copy, so its files are only ever read.
+A view or the SQL port with `--archive` sees a topic's whole history: the archived records, and the log's records that
+the files lack. The local copy of the topic reads the archive's files in place, through this listing, and converts only
+the others. The listing is made by the code of `zbroker query`, so both see the same records.
+
+A listing does not follow the archive. For example, its files end at offset 1000, so the log supplies all records from
+there on. When retention moves the log's start to 1200, `is_behind` becomes true, and `renewed` finds the files that the
+bridge has written meanwhile.
+
+An archive may be the only copy of its records, so its files are only ever read.
 """
 
 from __future__ import annotations
@@ -24,14 +32,14 @@ from zbroker.data.queries.replaced_rows import have_removable_rows, newest_files
 from zbroker.data.queries.scope import Scope
 from zbroker.data.queries.session import explaining_errors, open_archive
 from zbroker.data.queries.topic_table import Selection, TableLoader, load_tables
-from zbroker.data.views.topic_copy import ARCHIVED_OFFSET, Origin, at_offsets
+from zbroker.data.views.topic_copy import ARCHIVED_OFFSET, CopyContext, at_offsets
 from zbroker.errors import NotReady
 from zbroker.formats.row_versions import ROW_HEADER, UPDATE_HEADER
 from zbroker.protocol import messages
 
 
 class Listing:
-    """The files.
+    """The archived files of one topic.
 
     Args:
         on_progress: is called after each piece of long work.
@@ -42,24 +50,24 @@ class Listing:
         identity: is equal for two listings if the later one only has more of the log's records.
     """
 
-    def __init__(self, origin: Origin, location: str, on_progress: Callable[[], None]) -> None:
-        name = origin.topic.name
-        self._origin = origin
+    def __init__(self, context: CopyContext, location: str, on_progress: Callable[[], None]) -> None:
+        name = context.topic.name
+        self._context = context
         self._location = location
         self._on_progress = on_progress
         self._archive = archive = TopicArchive(open_archive(location), name)
         with explaining_errors():
-            scope = Scope([], name, Expressions(origin.cache.connection), is_fetched_now=True)
+            scope = Scope([], name, Expressions(context.cache.connection), is_fetched_now=True)
             loader = TableLoader(
-                name, origin.client, archive, Selection(), scope, origin.cache.columns, lambda *_: on_progress(),
+                name, context.client, archive, Selection(), scope, context.cache.columns, lambda *_: on_progress(),
                 reads_log=False,
             )  # fmt: skip
-            [table] = load_tables(origin.client, [loader])
+            [table] = load_tables(context.client, [loader])
         if not table.is_live:  # a part of a period must not replace its rows
             raise NotReady(f"the cluster does not answer for all partitions of {name}")
         gaps = [gap for gap in table.gaps if gap.reason != "open_transaction"]
         for text in (*table.notes, *describe_gaps(name, gaps)):
-            origin.note(text)
+            context.warn(text)
         table.has_rows |= table.layout.has_rows or newest_files_have(archive, table.archived, ROW_HEADER)
         table.has_removable_rows |= table.has_rows and have_removable_rows(archive, table.archived)
         table.has_updates |= newest_files_have(archive, table.archived, UPDATE_HEADER)
@@ -84,7 +92,8 @@ class Listing:
 
     @property
     def is_damaged(self) -> bool:
-        """Whether a file of the cache has failed, into which an outdated file was decoded."""
+        """Whether a cached file has failed that stands in for an archived file which was written with another
+        schema."""
         return any(part.is_damaged for part in self.table.parts)
 
     def reads(self, number: int) -> list[tuple[range, int]]:
@@ -98,7 +107,7 @@ class Listing:
 
     def renewed(self, topic: messages.Topic) -> Listing:
         """Returns the present listing of the same archive."""
-        return Listing(self._origin._replace(topic=topic), self._location, self._on_progress)
+        return Listing(self._context._replace(topic=topic), self._location, self._on_progress)
 
     def find(self, period: Period, offsets: Offsets | None) -> list[DataFile]:
         """Returns the files that may have records of a period among some offsets."""
@@ -134,7 +143,7 @@ class Listing:
 
     def _url_of(self, file: DataFile) -> str:
         if file not in self._urls:
-            files = self._origin.cache.columns.files
+            files = self._context.cache.columns.files
             if is_s3(self._location):
                 source = _InBucket(self._archive, file.name)
                 self._urls[file] = files.show(f"{id(self)}/{file.name}", source), source

@@ -1,6 +1,8 @@
-"""Stores a view's inputs and columns with its topic, so that a view without rows has its columns.
+"""Stores a view's *outline*, which is its input topics and its result's columns, in the metadata of the view's topic.
 
-Records would not do, since tombstones expire. Nor would the group's note, which needs another right than `read`.
+A query learns a topic's columns from its records. A view without rows would have no columns, and every query that names
+one would fail. The outline supplies them. It cannot be kept in records, since an empty view has only tombstones, which
+expire. Nor can it be in the view note, because reading a group needs another right than reading the topic.
 """
 
 from __future__ import annotations
@@ -28,7 +30,7 @@ class OutlineWriter:
         self._warn = warn
         self._wanted: ViewOutline | None = None
         self._stored: tuple[Topic, ViewOutline | None] | None = None
-        """The topic as of the worker's present turn, and the outline that it has by now."""
+        """The topic as of the worker's last takeover, and the outline that it has by now."""
         self._looks_at = -math.inf
 
     def expect(self, inputs: Iterable[str], columns: tuple[tuple[str, str], ...]) -> None:

@@ -1,4 +1,9 @@
-"""Decides when a view with `--every` may refresh. Pure. Times are monotonic seconds."""
+"""Decides when a view with `--every` may refresh. Pure. Times are monotonic seconds.
+
+Each refresh that changes rows is a transaction that the nodes flush. `--every 10s` limits those writes: after a refresh
+that has counted records or written rows, the view pauses for ten seconds. A refresh without news begins no pause, so
+the first change after a quiet time is written at once.
+"""
 
 from __future__ import annotations
 

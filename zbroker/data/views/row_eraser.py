@@ -1,4 +1,17 @@
-"""Deletes the rows that erasures cover, and writes the final rows that they have reopened. `covered_rows` decides."""
+"""Applies the erasures of a view's inputs to the rows in the view's topic.
+
+An open row needs no special care, since its period is computed again without the erased records. A final row cannot be
+computed again. If an erasure covers it, it is deleted. If it may also count records that were not erased, it stays, and
+the user gets a warning. `covered_rows` and `Finality` decide which case applies. This module reads the rows and the
+inputs' logs for those decisions, and writes the outcome.
+
+For example, a view sums by key and day, and 1 March is final. Key `a` is erased for 1 March, so that corrected records
+can be loaded. `erase` deletes the row of `a` for that day. When the corrected records arrive, `write_reopened` writes
+the new row of `a`. It leaves the row of `b` alone, whose records have expired.
+
+Each erasure must delete rows only once, or it would also delete the corrected rows. So the view stores the id of the
+last erasure that it has applied.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +39,7 @@ from zbroker.data.views.output import Output
 from zbroker.data.views.periods import Periods
 from zbroker.data.views.progress import Progress
 from zbroker.data.views.readers import join_periods
-from zbroker.data.views.result import Rows
+from zbroker.data.views.result import KeyedResult
 from zbroker.formats.row_versions import ERASED_HEADER
 from zbroker.protocol.copies import is_views_compaction
 from zbroker.protocol.erasures import Rule
@@ -36,7 +49,7 @@ _IS_ERASED = ERASED_HEADER, b""
 
 
 class RowEraser:
-    """The erasures of one view's inputs, as far as its rows are concerned."""
+    """Deletes and rewrites the rows of one view for erasures. It keeps no state of its own."""
 
     def __init__(self, client: BatchClient, query: LiveQuery, periods: Periods, progress: Progress) -> None:
         self._client = client
@@ -45,20 +58,25 @@ class RowEraser:
         self._progress = progress
 
     def erase(self, output: Output, feed: Feed, unfollowed: Sequence[Erasure], stored: FinalRows, column: str) -> bool:
-        """Deletes the rows that an input's new erasures cover. Returns whether other final rows count erased records.
+        """Deletes the rows that an input's new erasures cover.
 
-        The turn's first commit stores that this is done, before any row is written. So no later row is ever deleted.
+        Returns whether final rows stay that may count erased records.
+
+        It is called during a takeover. The commit that ends the takeover stores that these erasures are applied, before
+        any row is written. So a row that is written after an erasure is never deleted for it.
 
         Args:
+            unfollowed: the input's erasures for which the view's topic has not been compacted yet.
             stored: what that commit will store.
-            column: see `FinalRows.keyed_by`.
+            column: the result's column that has the `_key` of all of a row's records; empty if there is none.
         """
         periods = self._periods
         finality = periods.finality
         if not any(output.end_offsets()):
             return False
         covers = self._new_covers(output, feed, stored)
-        # Another compaction only comes with an erasure, which says more.
+        # A compaction matters only if the input is a view that has followed an erasure. Any other compaction comes
+        # together with a real erasure, which says which records are affected.
         unfollowed = [one for one in unfollowed if not one.is_compaction or is_views_compaction(one)]
         if not (covers or unfollowed):
             return False
@@ -84,11 +102,11 @@ class RowEraser:
             elif fate == "computed" and finality.is_final(row.time):  # its period may have no record left
                 periods.schedule.touch_row(row.time)
             if fate == "deleted" or (fate == "computed" and has_read):
-                output.doomed.add(row.name)
+                output.keys_to_mark.add(row.name)
         output.change(deleted)
         return has_others
 
-    def write_reopened(self, output: Output, rows: Rows, periods: Sequence[Period], column: str) -> None:
+    def write_reopened(self, output: Output, rows: KeyedResult, periods: Sequence[Period], column: str) -> None:
         """Makes the reopened rows of some final periods equal those of their last run."""
         fresh = [read_row(*row, column) for row in output.take_fresh(periods)]
         chosen = join_periods(periods)
@@ -99,16 +117,24 @@ class RowEraser:
         output.change(reopened_changes(own, fresh, covers, is_numbered=rows.is_numbered), rows)
 
     def _new_covers(self, output: Output, feed: Feed, stored: FinalRows) -> list[Cover]:
+        """Returns the covers of the erasures that the view has yet to apply. Only a sole split input has covers."""
         if self._periods.split_feeds != [feed]:
             return []
         erasures, are_rows_older = new_erasures(feed, output.topic, self._progress.final_rows)
         covers = list(filter(None, (cover_of(one, self._periods.finality.grid, stored) for one in erasures)))
         if are_rows_older:
             return covers
-        return [one._replace(written_before=self._find_unmixed_until(feed.topic, one.erasure)) for one in covers]
+        return [
+            one._replace(written_before=self._find_first_use_of_later_records(feed.topic, one.erasure))
+            for one in covers
+        ]
 
-    def _find_unmixed_until(self, topic: Topic, erasure: Erasure) -> int:
-        """Returns a time before which no row was written with a record that came after an erasure."""
+    def _find_first_use_of_later_records(self, topic: Topic, erasure: Erasure) -> int:
+        """Returns the earliest time at which the view may have written a row from a record that followed an erasure.
+
+        Such a row may be a correction, and must stay. This is needed only if the view has not stored which erasures it
+        has applied.
+        """
         progress = self._progress
         times = []
         for number in range(len(topic.partitions)):

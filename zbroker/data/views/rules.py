@@ -1,4 +1,10 @@
-"""Decides which views are refused, because their rows would be wrong sooner or later. Pure."""
+"""Refuses the views whose rows would be wrong sooner or later, with a message that says what to change. Pure.
+
+The main danger is retention. A view that sums all of a topic looks right for weeks, and then its totals shrink as
+records expire. So an input that expires needs `--each`, which keeps the rows of past periods, or a moving `--from`,
+which asks only for recent records. In both cases the retention has to be long enough. This module also checks that a
+view's options fit together, that its topic's settings keep the rows, and that views do not read each other in a circle.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""Finds a running total in the SQL of a view with `--each`, while one period has no rows that could show it. Pure."""
+"""Finds a running total in the SQL of a view with `--each`. Pure.
+
+`--each` runs the SQL for each period separately, so `sum(n) over (order by day)` would begin at zero in each period,
+which is seldom what the user means. `SplitCheck` usually finds such a mistake by comparing the rows of several periods
+with those of one run over all of them. While the input has records of only one period, there is nothing to compare. A
+new view is then checked by its syntax instead, and refused if this module finds a running total.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,14 @@
-"""The older rows of a table's copy, which lie in a snapshot. Later records hide the rows that they replace."""
+"""Keeps the older rows of a compacted topic's copy in a snapshot file, which other processes can start from.
+
+A view's topic may have a long log, and every new process would have to convert all of it. A *snapshot* is a Parquet
+file in the machine's state folder with each key's newest value before some offset. `KeyedCopy` takes the snapshot, and
+puts only the later records into its own table. The file cannot be changed, so the rows that later records replace are
+listed by offset in a small table, and are left out of queries.
+
+For example, the snapshot ends at offset 1000, and has the key `a` at offset 700. When `a` gets a new record at offset
+1003, offset 700 is hidden. A new snapshot is written once there are many later records, or once compaction has passed
+the snapshot's end, after which new readers may no longer use it.
+"""
 
 from __future__ import annotations
 
@@ -15,32 +25,34 @@ from zbroker.data.columns.union import select_parts
 from zbroker.data.queries.statement import identifier
 from zbroker.data.queries.topic_table import TopicTable
 from zbroker.data.queries.view_columns import sample_offsets
-from zbroker.data.views.topic_copy import Origin
+from zbroker.data.views.topic_copy import CopyContext
 
 GROUP_ROWS = 32_768
+"""How many rows are handed to the file's writer at a time, which bounds the memory."""
 GROWTH = 8
-"""A snapshot is written again once the later records amount to such a part of its rows, which spares the disk."""
+"""A new snapshot waits until the later records amount to 1/`GROWTH` of the old one's rows, which spares the disk."""
 SHORT_FILES = 16
-"""Fewer records than those of so many small files are converted in less than half a second."""
+"""A snapshot also waits for the records of so many of the smallest shared files. Fewer records are converted in less
+than half a second."""
 
 
 class SnapshotRows:
-    """The rows, of a topic with one partition.
+    """One copy's snapshot, and the offsets that are hidden in it. The topic has one partition.
 
     Attributes:
         snapshot: None while the copy has all rows in its own table.
         later: how many records the copy has converted since a snapshot was last taken or due.
     """
 
-    def __init__(self, origin: Origin) -> None:
+    def __init__(self, context: CopyContext) -> None:
         self.snapshot: Snapshot | None = None
         self.later = 0
         self._end = 0
         """The offset up to which that snapshot reaches, or would have."""
-        self._origin = origin
-        self._connection = origin.cache.connection
-        self._snapshots = Snapshots(origin.cache.columns, origin.client, origin.topic, raw=origin.raw)
-        self._hidden = origin.cache.new_table_name()
+        self._context = context
+        self._connection = context.cache.connection
+        self._snapshots = Snapshots(context.cache.columns, context.client, context.topic, raw=context.raw)
+        self._hidden = context.cache.new_table_name()
         self._has_hidden = False
 
     def take(self, table: TopicTable) -> Snapshot | None:
@@ -63,11 +75,12 @@ class SnapshotRows:
         return self._snapshots.holds(self.snapshot.summary)
 
     def is_due(self, compacted_below: int) -> bool:
-        """Returns whether the snapshot no longer holds for new readers, or leaves them too many records to convert."""
+        """Returns whether to write a snapshot: new readers cannot use the old one, or would convert too many
+        records."""
         if self.snapshot is not None and compacted_below > self._end:
             return True
         rows = self.snapshot.summary.records if self.snapshot else 0
-        return self.later >= max(SHORT_FILES * self._origin.cache.columns.records_min, rows // GROWTH)
+        return self.later >= max(SHORT_FILES * self._context.cache.columns.records_min, rows // GROWTH)
 
     def select(self, layout: Layout) -> str:
         """Returns the query for the records that are not hidden. There must be a snapshot."""

@@ -1,8 +1,18 @@
-"""Rewrites a query that groups one table, so that it runs over DuckDB's states of its aggregates. It reads no rows.
+"""Rewrites a query that groups one table into three queries that work with subtotals. It reads no rows.
 
-A *subtotal* is a row with a group's states, and with the columns of one of its records. Each expression of GROUP BY has
-the same value for that record as for the whole group. So the query's own SELECT groups the subtotals as it groups the
-records, and DuckDB alone resolves aliases, positions and `group by all`.
+A view that only aggregates need not read all records for each refresh. DuckDB can export an aggregate's state, merge
+such states, and finalize them. In outline, `select k, avg(x) from t group by k` becomes:
+
+    of_records   select first(k) as k, avg(x) export_state as state from t group by k
+    merged       select first(k) as k, combine_aggr(state) as state from MERGED group by k
+    result       select k, finalize(combine_aggr(state)) from TABLE group by k
+
+So a *subtotal* is a row with a group's states, and with the columns of one of its records. Each expression of GROUP BY
+has the same value for that record as for the whole group. The query's own SELECT therefore groups the subtotals as it
+groups the records, and DuckDB alone resolves aliases, positions and `group by all`.
+
+If the rewritten queries might give another result, as with a join, a `median` or `random()`, `split` returns None, and
+the view reads all records each time. A `Node` is a node of DuckDB's syntax tree, as parsed JSON.
 """
 
 from __future__ import annotations
@@ -135,7 +145,7 @@ class _Rewriter:
         return self._syntax.query_text(select)
 
     def is_mergeable(self) -> bool:
-        """Returns whether each record adds the same to the same group, whenever it is read and beside whichever."""
+        """Returns whether a record's group and contribution depend neither on other records nor on when it is read."""
         select = self._select
         own = list(nodes_in(select | {"from_table": None}))
         calls = self._calls(select)

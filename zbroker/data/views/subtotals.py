@@ -1,8 +1,17 @@
-"""Keeps the states of a view's aggregates, so that a refresh reads only new records. They are only a cache.
+"""Keeps the intermediate states of a view's aggregates, so that a refresh reads only the new records.
 
-With a moving `--from`, states are kept for blocks of time. Blocks are aligned to powers of two, and grow with their
-distance from the start. So there are a few dozen at most, and only the block in which the start has arrived is read
-again, and split. Nothing is ever subtracted.
+For `select _key, avg(t) from ovens group by all`, a temporary table has one subtotal for each oven, with the state of
+its average. `update` aggregates the records behind the offsets of its last call, and merges them into the table. The
+subtotals are only a cache: if counted records are deleted or replaced, or after an error, they are computed anew from
+all records.
+
+With a moving `--from`, old records leave the result all the time, and a state such as a maximum cannot be subtracted
+from. So each group has a subtotal for each *block* of time. Blocks are aligned to powers of two, and grow with their
+distance from the start, so there are a few dozen at most. When the start moves into a block, the blocks before it are
+dropped, and only that block is read again and split.
+
+For example, with the start at time 8, the blocks are 8, 9, 10-11, 12-15, 16-31 and so on. When the start moves to 13,
+the first four are dropped, and the records from 13 to 15 are read again. The subtotals from 16 on stay.
 """
 
 from __future__ import annotations
@@ -23,10 +32,12 @@ Limit = Callable[[Period, Offsets], None]
 """Sets the records that the query's table has."""
 
 _FIRST = -1
+"""Lies before all offsets, and also selects the records of an archive's earlier generations."""
 _START = "getvariable('zbroker start')"
 _LOW_BITS = f"(length(bin(xor(epoch_ms({{0}}), {_START}))) - 1)"
 _BLOCK_OF = f"(epoch_ms({{0}}) >> {_LOW_BITS} << {_LOW_BITS})"
-"""A time without the bits below the highest in which it differs from the start."""
+"""The start of a timestamp's block: the timestamp without the bits below the highest bit in which it differs from the
+period's start."""
 
 
 class TooMany(Exception):
@@ -35,6 +46,9 @@ class TooMany(Exception):
 
 class Subtotals:
     """The subtotals of one bound query. A connection can have those of only one query at a time.
+
+    The table counts each record exactly once that has a timestamp in `_period` and an offset below `_ends`. While an
+    update runs, `_ends` is empty, which marks the table as invalid in case the update fails.
 
     Attributes:
         result: the query's result as of the last `update`.
@@ -46,7 +60,7 @@ class Subtotals:
         self._is_moving = is_moving
         self._period = Period(0, 0)
         self._ends: dict[int, int] = {}
-        """The subtotals are of the period's records before these offsets. Without any, the table does not count."""
+        """By partition, the offset behind the last record that is counted."""
         self.clear()
         self.result = results.with_variants(results.bind(connection, sql.result))
 

@@ -1,4 +1,10 @@
-"""Runs a view's SQL over its subtotals where that is possible, and else over all records."""
+"""Runs a view's SQL for the present period from subtotals where that is possible, and else over all records.
+
+The present period is computed again for every new record, so reading all its records each time would get ever slower.
+Subtotals avoid that, but only for SQL that aggregates one topic which is not compacted. They must never change the
+answer or an error message. So if they fail or become too many, the original SQL runs instead. If that succeeds,
+subtotals are given up until the query is bound again.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +16,7 @@ from zbroker.client.periods import Period
 from zbroker.data.columns.parts import is_damage
 from zbroker.data.views import result
 from zbroker.data.views.live_query import LiveQuery
-from zbroker.data.views.result import FRESH, Rows
+from zbroker.data.views.result import FRESH, KeyedResult
 from zbroker.data.views.subtotals import Subtotals, TooMany, drop_subtotals, subtotals_for
 
 Relation = duckdb.DuckDBPyRelation
@@ -26,15 +32,17 @@ class SummedRuns:
     def __init__(self, query: LiveQuery, *, is_moving: bool) -> None:
         self._query = query
         self._is_moving = is_moving
-        self._untried: tuple[Relation, Callable[[Relation], Rows]] | None = None
-        self._summed: tuple[Subtotals, Rows] | None = None
+        self._untried: tuple[Relation, Callable[[Relation], KeyedResult]] | None = None
+        """The arguments of `begin`, until the first run has tried to make subtotals for them."""
+        self._summed: tuple[Subtotals, KeyedResult] | None = None
+        """The subtotals, and the query for the rows that they give; None while there are no subtotals."""
 
-    def begin(self, bound: Relation, rows_of: Callable[[Relation], Rows]) -> None:
+    def begin(self, bound: Relation, rows_of: Callable[[Relation], KeyedResult]) -> None:
         """Takes a newly bound result, and what turns such a result into the view's rows."""
         self._give_up()
         self._untried = bound, rows_of
 
-    def store(self, rows: Rows, period: Period) -> None:
+    def store(self, rows: KeyedResult, period: Period) -> None:
         """Fills the table `FRESH` with the rows that the SQL gives for the records of a period."""
         query = self._query
         try:
@@ -49,7 +57,7 @@ class SummedRuns:
         result.store(query.connection, rows, FRESH)
         self._give_up()
 
-    def _updated(self, period: Period) -> Rows | None:
+    def _updated(self, period: Period) -> KeyedResult | None:
         query = self._query
         if len(query.inputs) != 1 or not query.bound_sql:
             return None

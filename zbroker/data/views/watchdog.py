@@ -1,4 +1,8 @@
-"""Decides whether a worker hangs. Pure."""
+"""Decides whether the worker that runs views hangs. Pure.
+
+The worker's thread calls `on_progress` as it works, and another thread calls `on_second`. If too many seconds pass
+without progress, the process stops sending its signs of life, so the nodes report its views as failing.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +27,7 @@ class Watchdog:
         return self._still_s > self.limit_s
 
     def on_progress(self) -> None:
-        """Notes a step of the worker's thread, or a part of a long copy or write."""
+        """Restarts the count, after a step of the worker's thread or a part of a long copy or write."""
         self._still_s = 0
 
     def on_second(self) -> None:

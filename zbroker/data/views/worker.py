@@ -1,4 +1,20 @@
-"""Runs the views of one process in turn, in one thread. A view that fails does not stop the others."""
+"""Runs all views of one process in one thread. A view that fails does not stop the others.
+
+The views share one cache, with one copy of each input topic. In each `step`, every view that has work gets a *time
+slice*: it reads its feeds, copies missing records, and refreshes some rows. Long work is spread over many steps, so
+that a view with a backlog does not hold up the views that are up to date. A view that reads another view of this worker
+starts after that view. Between steps, the worker sleeps until a record arrives or a view is due.
+
+| after | the view |
+|---|---|
+| a successful time slice | is idle for long enough to stay within its share of the CPU, unless it has a backlog |
+| an error | keeps its rows, and is tried again after a growing pause |
+| an error in a definition that has never worked | counts as refused, unless the worker is a service |
+| a newer worker has taken it over | stands by, and checks now and then whether that worker still writes |
+| a failure of the cache | waits with all other views until a new cache has been created |
+
+`run` returns once no view has a reason to keep the process alive.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +44,7 @@ from zbroker.data.views.feeds import DAMAGES_MAX, LOOK_S, Feeds
 from zbroker.data.views.findings import Trouble
 from zbroker.data.views.pause import Pause
 from zbroker.data.views.progress import offsets_of
-from zbroker.data.views.schedule import rank, rest_after, retry_pause
+from zbroker.data.views.schedule import pause_after, rank, retry_pause
 from zbroker.data.views.view import Messages, Replaced, View
 from zbroker.data.views.watchdog import Watchdog
 from zbroker.errors import (
@@ -75,11 +91,15 @@ class _Job:
 
     Attributes:
         upstream: the names of this worker's views whose rows this view reads.
-        turn_at: when the view's last turn ended.
+        every: the pause that `--every` asks for.
+        worked_at: when the view's last successful time slice ended.
+        idle_until: the view gets no time slice before this time.
         busy_s: for how long the view has worked since it was last up to date; None while it is.
-        damages: how many turns in a row have met a damaged file of the cache.
-        error: the error of the view's last turn, if that turn failed.
+        damages: how many time slices in a row have met a damaged file of the cache.
+        error: the error of the view's last time slice, if that failed.
+        pause: the wait after the last failure, from which the next one grows.
         has_caught_up: whether the view has ever been up to date, or has waited for its first record.
+        is_over: whether the process may end as far as this view is concerned.
         logged: the problem that was logged last.
         is_outage_logged: whether that problem is an outage that still lasts.
     """
@@ -88,8 +108,8 @@ class _Job:
     messages: Messages
     upstream: list[str]
     every: Pause
-    turn_at: float = -math.inf
-    rests_until: float = -math.inf
+    worked_at: float = -math.inf
+    idle_until: float = -math.inf
     busy_s: float | None = 0.0
     damages: int = 0
     error: Exception | None = None
@@ -134,7 +154,7 @@ class Worker:
         self._jobs: dict[str, _Job] = {}
         self._cache_failure: CacheFailed | None = None
         self._cache_pause = 0.0
-        """The wait after the cache's last failure; 0 once a new cache has proved itself."""
+        """The wait after the cache's last failure; 0 once all views work with a new cache."""
         self._reopens_at = -math.inf
         self._cpu_at_reopening = 0.0
         self._copies = contextlib.ExitStack()
@@ -147,7 +167,7 @@ class Worker:
 
     @property
     def served(self) -> list[str]:
-        """The views whose worker this is, whether they work or fail. A single run stands in for no missing worker."""
+        """The views whose worker this is, whether they work or fail. None with `--until-end`, which soon exits."""
         if self._settings.until_end:
             return []
         return [name for name, job in self._jobs.items() if not isinstance(job.error, Replaced)]
@@ -184,11 +204,11 @@ class Worker:
                     job.view.finish()
 
     def step(self) -> None:
-        """Gives one turn to each view that has work to do."""
+        """Gives one time slice to each view that has work to do."""
         self.watchdog.on_progress()
         try:
             if self._cache_failure is None:
-                self._give_turns()
+                self._run_views()
                 self._feeds.tidy()
                 if not any(isinstance(job.error, CacheFailed) for job in self._jobs.values()):
                     self._cache_pause = 0.0
@@ -202,12 +222,12 @@ class Worker:
         self.troubles = {name: found for name, job in self._jobs.items() if (found := self._trouble_of(job))}
         self._heap.on_tick()
 
-    def _give_turns(self) -> None:
+    def _run_views(self) -> None:
         planned: dict[str, list[Feed]] = {}
         # All views plan before any of them reads, so that one copy of a topic meets the needs of all views.
         for name, job in self._jobs.items():
             if self._due_at(job) <= time.monotonic():
-                with self._turn(job):
+                with self._time_slice(job):
                     planned[name] = job.view.plan()
         read: dict[Feed, Exception | None] = {}
         jobs = [(self._jobs[name], feeds) for name, feeds in planned.items()]
@@ -215,19 +235,19 @@ class Worker:
         behind.sort(key=lambda found: rank(found[0].busy_s or 0, found[0].view.recent_since))
         for job, feeds in jobs:
             if job.busy_s is None:
-                self._give_turn(job, feeds, read)
-        # However many views have to catch up, they hold the others up for one turn, or for one slice.
+                self._run_view(job, feeds, read)
+        # However many views have to catch up, no further one starts after `SLICE_S`, so the others wait only briefly.
         deadline = time.monotonic() + SLICE_S
         for job, feeds in behind:
-            self._give_turn(job, feeds, read)
+            self._run_view(job, feeds, read)
             if time.monotonic() > deadline:
                 break
 
-    def _give_turn(self, job: _Job, feeds: list[Feed], read: dict[Feed, Exception | None]) -> None:
+    def _run_view(self, job: _Job, feeds: list[Feed], read: dict[Feed, Exception | None]) -> None:
         if self._is_stopping:
             return
         began = time.monotonic()
-        with self._turn(job):
+        with self._time_slice(job):
             for feed in feeds:
                 self._read_once(feed, read)
             job.view.fill()
@@ -294,7 +314,7 @@ class Worker:
         job = _Job(view, messages, _views_read_by(view, sorted(self._definitions)), Pause(every_s))
         if (former := self._jobs.get(name)) is not None:
             # A worker that has taken the view over meanwhile stays the newer worker.
-            view.progress.turn = former.view.progress.turn
+            view.progress.epoch = former.view.progress.epoch
             job.error, job.logged = former.error, former.logged
         return job
 
@@ -334,8 +354,8 @@ class Worker:
                 return math.inf
         if time.monotonic() < job.every.until and job.view.query.complete() == ALWAYS:
             # The copies follow during a pause, so that the next refresh has no backlog and is a single transaction.
-            return max(job.rests_until, min(job.every.until, job.turn_at + LOOK_S))
-        return max(job.rests_until, job.view.due_at())
+            return max(job.idle_until, min(job.every.until, job.worked_at + LOOK_S))
+        return max(job.idle_until, job.view.due_at())
 
     def _read_once(self, feed: Feed, read: dict[Feed, Exception | None]) -> None:
         """Reads a feed once in a step, however many views need it."""
@@ -350,8 +370,8 @@ class Worker:
             raise failure
 
     @contextlib.contextmanager
-    def _turn(self, job: _Job) -> Iterator[None]:
-        """Wraps a view's work, and delays its next turn afterwards. The delay is longer if the work fails."""
+    def _time_slice(self, job: _Job) -> Iterator[None]:
+        """Wraps a view's work, and delays its next time slice. The delay is longer if the work fails."""
         self.watchdog.on_progress()
         cpu_before = time.thread_time()
         try:
@@ -363,14 +383,14 @@ class Worker:
                 job.view.is_current = False
                 job.damages += 1
                 if job.damages <= DAMAGES_MAX:
-                    return  # the next turn converts the file's records again
+                    return  # the next time slice converts the file's records again
             self._on_failure(job, error, time.thread_time() - cpu_before)
         else:
             self._has_reached_cluster = True
             self._cluster_wait.end()
-            job.turn_at = time.monotonic()
+            job.worked_at = time.monotonic()
             if job.has_caught_up and not job.view.has_backlog:
-                job.rests_until = time.monotonic() + rest_after(time.thread_time() - cpu_before)
+                job.idle_until = time.monotonic() + pause_after(time.thread_time() - cpu_before)
 
     def _on_success(self, job: _Job) -> None:
         view = job.view
@@ -406,16 +426,16 @@ class Worker:
             job.pause = REPLACED_PAUSE_S + (note.definition.every / 1000 if note else 0)
         elif isinstance(error, ProducerFenced):
             job.pause = FENCED_PAUSE_S
-        job.rests_until = now + job.pause
+        job.idle_until = now + job.pause
         if _is_outage(error):
             is_patient = settings.wait_for_cluster or (self._has_reached_cluster and not settings.until_end)
             job.is_over = not is_patient
             if job.is_over and isinstance(error, ServersUnreachable):
                 for other in self._jobs.values():  # each view would otherwise wait for the same timeout
                     if not other.is_over:
-                        other.error, other.is_over, other.rests_until = error, True, math.inf
+                        other.error, other.is_over, other.idle_until = error, True, math.inf
         else:
-            is_refused = not (job.view.is_proven or settings.is_service)
+            is_refused = not (job.view.is_accepted or settings.is_service)
             job.is_over = settings.until_end or isinstance(error, Replaced) or is_refused
 
     def _log_state(self, job: _Job) -> None:
@@ -468,4 +488,4 @@ def _views_read_by(view: View, names: list[str]) -> list[str]:
     try:
         return sorted(set(filter(None, view.query.topics_among(names).values())))
     except InvalidRequest:
-        return []  # the view's first turn reports the error
+        return []  # the view's first time slice reports the error

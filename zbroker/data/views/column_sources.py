@@ -1,7 +1,15 @@
-"""Finds the columns of a result whose values each stand for separate records of one table. Pure.
+"""Finds out from a query's syntax whether a result column divides the input's records into independent groups. Pure.
 
-With `_key as oven`, a row may rest only on the records of its own oven, or may compare it with all ovens. The syntax
-decides, and any doubt counts as the latter.
+In `select _key as oven, avg(t) from ovens group by all`, the row of oven 1 depends only on the records of oven 1. The
+column `oven` then has a *source*: the expression `_key` over the table `ovens`. With a further column such as `rank()
+over (order by avg(t))`, each row depends on all ovens, and `oven` has no source.
+
+Views need this for two decisions. If a column's source is `_key`, erasing a key may delete that key's final rows. If
+the time column's source depends only on `_timestamp`, one run can compute many periods. A wrong "yes" would delete or
+falsify rows, so every construct that is not known to be safe gives "no source".
+
+The search begins at the outermost SELECT, and follows the column down through subqueries and `with` to a table. A
+`Node` is a node of DuckDB's syntax tree, as parsed JSON.
 """
 
 from __future__ import annotations
@@ -20,13 +28,17 @@ from zbroker.data.views.subtotal_sql import UNNESTING, name_of
 
 _TABLES = ("SELECT_NODE", "BASE_TABLE", "SUBQUERY", "JOIN", "EMPTY", "EXPRESSION_LIST")
 _TABLE_FUNCTIONS = ("unnest", "range", "generate_series", "json_each")
-"""Others, such as `query_table` and `histogram`, may read a table that the syntax does not show."""
+"""The table functions that are safe. Others, such as `query_table` and `histogram`, may read a table that the syntax
+does not show."""
 _JOINS = ("REGULAR", "NATURAL", "CROSS", "ASOF")
 _SCALARS = ("COLUMN_REF", "CONSTANT", "TYPE", "CAST", "FUNCTION", "OPERATOR", "CASE", "COMPARISON", "CONJUNCTION")
 
 
-class Origin(NamedTuple):
-    """An expression over one column of a table. A row rests only on the records for which it gives the row's value."""
+class ColumnSource(NamedTuple):
+    """An expression over one column of a table, which gives a result column its values.
+
+    A row depends only on those records of the table for which the expression has the row's value.
+    """
 
     table: Node
     column: str
@@ -38,8 +50,8 @@ def path_of(table: Node) -> TablePath:
     return tuple(table["qualified_name"]["path"])
 
 
-def find_origin(query: Node, name: str) -> Origin | None:
-    """Returns where a result's column comes from; None if a row may rest on records with other values.
+def find_column_source(query: Node, name: str) -> ColumnSource | None:
+    """Returns where a result's column comes from; None if a row may depend on records with other values.
 
     The query reads that table only once, unless it also has another name for it. It may read other tables in any way.
     """
@@ -48,7 +60,7 @@ def find_origin(query: Node, name: str) -> Origin | None:
     if any(function_of(node.get("function", {})) not in _TABLE_FUNCTIONS for node in others):
         return None
     reads = Counter(_folded(node) for node in nodes if node.get("type") == "BASE_TABLE")
-    found = Origin({}, name.casefold(), column(name))
+    found = ColumnSource({}, name.casefold(), column(name))
     defined: dict[str, Node] = {}
     while (step := _step_down(query, found)) is not None:
         found, table = step, step.table
@@ -70,8 +82,11 @@ def _folded(table: Node) -> str:
     return ".".join(path_of(table)).casefold()
 
 
-def _step_down(select: Node, outer: Origin) -> Origin | None:
-    """Returns an expression over a SELECT's result as one over its first table."""
+def _step_down(select: Node, outer: ColumnSource) -> ColumnSource | None:
+    """Rewrites an expression over a SELECT's result as an expression over the first table in its FROM.
+
+    Returns None if the SELECT may combine records for which the expression has different values.
+    """
     if select["type"] != "SELECT_NODE" or select["sample"] or len(select["group_sets"]) > 1:
         return None
     if any(one["type"] != "ORDER_MODIFIER" and one.get("distinct_on_targets") != [] for one in select["modifiers"]):
@@ -98,7 +113,7 @@ def _step_down(select: Node, outer: Origin) -> Origin | None:
             return None
     for node in filter(column_of, nodes_in(expression)):
         node["column_names"] = [read]
-    return Origin(table, read, expression)
+    return ColumnSource(table, read, expression)
 
 
 def _first_table(table: Node) -> Node | None:
