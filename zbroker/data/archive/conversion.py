@@ -47,7 +47,7 @@ from zbroker.shared.schemas.foreign_values import ForeignFormat, format_of
 CELLS_MAX = 500_000
 """The most cells of a table, so that memory does not grow with the number of columns."""
 SAMPLE_RECORDS = 1000
-"""From so many records a topic without columns learns its first ones, before all records are decoded."""
+"""A topic without columns gets its first columns from so many records, so that the others can take the fast path."""
 NO_COLUMN = ""
 """The name under which the misfits of fields without a column are counted."""
 

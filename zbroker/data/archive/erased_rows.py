@@ -15,7 +15,8 @@ A *mark* is a short hash of an erasure's id. Marks are stored in two places:
 - When the bridge has *finished* an erasure in a partition, it stores the mark with the number of the last file. Nobody
   searches the files up to that number again.
 
-Both places keep only the latest `MARKS_KEPT` marks, which stand for all earlier erasures.
+Both places keep only the latest `MARKS_KEPT` marks, which stand for all earlier erasures. They keep all marks for as
+long as the cluster may go back to version 0.28, which needs them (`marks_of`).
 """
 
 from __future__ import annotations

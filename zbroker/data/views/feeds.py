@@ -182,8 +182,7 @@ class Feeds:
         self.client.submit(copy.copy(fetch), None, partial(self._on_answer, feed, fetch, time.monotonic()))
 
     def _on_answer(self, feed: Feed, fetch: messages.Fetch, sent_at: float, reply: ReplyOrError, _body: Body) -> None:
-        """Repeats a fetch that has timed out without records, and else makes the feed due. Runs in the client's
-        thread."""
+        """Repeats a fetch that has timed out empty, and else makes the feed due. Runs in the client's thread."""
         is_empty = isinstance(reply, messages.FetchReply) and reply.next_offset <= fetch.offset
         has_waited = 1000 * (time.monotonic() - sent_at) > fetch.max_wait / 2
         if is_empty and has_waited and feed in self._read_at and feed.topic.topic_id == fetch.topic_id:

@@ -92,8 +92,7 @@ class Listing:
 
     @property
     def is_damaged(self) -> bool:
-        """Whether a cached file has failed that stands in for an archived file which was written with another
-        schema."""
+        """Whether a cached file is damaged. Such files stand in for archived files with an outdated schema."""
         return any(part.is_damaged for part in self.table.parts)
 
     def reads(self, number: int) -> list[tuple[range, int]]:

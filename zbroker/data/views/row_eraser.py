@@ -1,13 +1,13 @@
 """Applies the erasures of a view's inputs to the rows in the view's topic.
 
 An open row needs no special care, since its period is computed again without the erased records. A final row cannot be
-computed again. If an erasure covers it, it is deleted. If it may also count records that were not erased, it stays, and
-the user gets a warning. `covered_rows` and `Finality` decide which case applies. This module reads the rows and the
-inputs' logs for those decisions, and writes the outcome.
+computed again. If an erasure covers it, it is deleted. Otherwise it stays, and if it may count erased records, the user
+gets a warning. `covered_rows` and `Finality` decide which case applies. This module reads the rows and the inputs' logs
+for those decisions, and writes the outcome.
 
-For example, a view sums by key and day, and 1 March is final. Key `a` is erased for 1 March, so that corrected records
-can be loaded. `erase` deletes the row of `a` for that day. When the corrected records arrive, `write_reopened` writes
-the new row of `a`. It leaves the row of `b` alone, whose records have expired.
+For example, a view sums by key and day, and 1 March is final. Key `a` is erased for 1 March with `reopens`, so that
+corrected records can be loaded. `erase` deletes the row of `a` for that day. When the corrected records arrive,
+`write_reopened` writes the new row of `a`. It leaves the row of `b` alone, whose records have expired.
 
 Each erasure must delete rows only once, or it would also delete the corrected rows. So the view stores the id of the
 last erasure that it has applied.
@@ -132,8 +132,8 @@ class RowEraser:
     def _find_first_use_of_later_records(self, topic: Topic, erasure: Erasure) -> int:
         """Returns the earliest time at which the view may have written a row from a record that followed an erasure.
 
-        Such a row may be a correction, and must stay. This is needed only if the view has not stored which erasures it
-        has applied.
+        Such a row may be a correction, and must stay. This is needed only if it is not known which erasures the view
+        has applied: an older version has run the view, or a restored input lacks the stored erasure.
         """
         progress = self._progress
         times = []

@@ -75,8 +75,7 @@ class SnapshotRows:
         return self._snapshots.holds(self.snapshot.summary)
 
     def is_due(self, compacted_below: int) -> bool:
-        """Returns whether to write a snapshot: new readers cannot use the old one, or would convert too many
-        records."""
+        """Returns whether to write a snapshot: new readers cannot use the old one, or would convert too much."""
         if self.snapshot is not None and compacted_below > self._end:
             return True
         rows = self.snapshot.summary.records if self.snapshot else 0

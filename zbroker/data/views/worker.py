@@ -167,7 +167,7 @@ class Worker:
 
     @property
     def served(self) -> list[str]:
-        """The views whose worker this is, whether they work or fail. None with `--until-end`, which soon exits."""
+        """The views whose worker this is, whether they work or fail. Empty with `--until-end`, which soon exits."""
         if self._settings.until_end:
             return []
         return [name for name, job in self._jobs.items() if not isinstance(job.error, Replaced)]
