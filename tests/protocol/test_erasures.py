@@ -7,9 +7,10 @@ import pytest
 from support.packed_topics import pack_of
 
 from zbroker.protocol import erasures as module
-from zbroker.protocol.batch import encode_batch, read_header, stamped
+from zbroker.protocol.batch import APPEND_TIME, encode_batch, read_header, stamped
 from zbroker.protocol.erasures import Rule, Rules, erase_in_chunk, erased_in_pack, make_erasure, rules_for
 from zbroker.protocol.messages import Erasure
+from zbroker.protocol.packs import read_max_timestamp
 
 KEYS = (b"ann", b"bob", None)
 
@@ -36,6 +37,15 @@ def test_a_pack_loses_the_same_records_as_its_batches(seed):
     pack, plain = pack_of(batches), b"".join(batches)
     expected = erase_in_chunk(plain, rules)
     assert erase_in_chunk(pack, rules, packs=False) == (pack if expected == plain else expected)
+
+
+def test_a_pack_loses_the_records_from_before_the_leaders_clock_was_set_back():
+    batch = encode_batch([(0, b"ann", b"21.5", ())], base_timestamp=1, max_timestamp=1)
+    times = [*range(9000, 9010), *range(2000, 2010)]
+    pack = pack_of([stamped(bytes(batch), at, time, at, 0, APPEND_TIME)[0] for at, time in enumerate(times)])
+    rules = rules_for([make_erasure("a", [(20, 0)], since=9000)], 0)
+    assert erased_in_pack(pack, read_header(pack), rules) == list(range(10))
+    assert read_max_timestamp(pack, 0, read_header(pack)) == 9009
 
 
 def test_erasures_of_other_keys_and_times_cost_nothing_for_each_record(monkeypatch):

@@ -73,6 +73,24 @@ def test_a_packed_segment_is_never_plain_meanwhile_and_gets_no_larger():
     assert disks.values() == disks.others
 
 
+def test_append_times_from_before_the_clock_was_set_back_are_erased_and_found():
+    meters = Meters(nodes=1, segment_size="4KiB", timestamp="append")
+    leader = meters.leader
+    log = leader.broker.replica_manager.find(meters.topic_id, 0).log
+    since = int(leader.wall_clock()) + 60_000
+    for count, step_ms in (10, 120_000), (50, -120_000):
+        leader.wall_offset += step_ms
+        for _ in range(count // 2):
+            meters.write((b"ann", 1))
+            meters.write((b"bob", 1))
+    meters.cluster.run_until(lambda: log.segments[0].packed_size, 10)
+    meters.erase(keys=[b"ann"], since=since)
+    meters.cluster.run_until(lambda: not log.eraser.pending, 40)
+    assert meters.values() == [b"bob at 1"] * 5 + [b"ann at 1", b"bob at 1"] * 25
+    assert since < log.segments[0].max_timestamp < since + 120_000
+    assert meters.answer(messages.ListOffsets(topic="t", at="time", timestamp=since)).offset == 1
+
+
 def test_a_resting_packed_file_does_not_bring_the_records_back():
     disks = Disks(nodes=1, rest_ms=5000)
     disk = disks.leader.disk

@@ -25,6 +25,7 @@ from zbroker.core.log.storage import DiskEvidence, StorageRequest
 from zbroker.errors import CorruptBatch, DataDamaged, DiskFull, LimitReached
 from zbroker.protocol.batch import BatchHeader, Buffer, iter_batches, read_header
 from zbroker.protocol.erasures import Rules, erase_in_batch, erase_in_chunk, erased_in_pack
+from zbroker.protocol.packs import read_max_timestamp
 
 SLICE_BYTES = 256 << 10
 """The plain bytes that one request works through. A truncation waits for the request."""
@@ -120,9 +121,9 @@ class Rewrite:
                 raise DamagedSegment
             yield body
 
-    def _add_to_index(self, header: BatchHeader) -> None:
+    def _add_to_index(self, header: BatchHeader, max_timestamp: int) -> None:
         """Notes the next batch or pack. An entry inside a pack would spare no reader its rebuilding."""
-        self._index.add(header.base_offset, self._size, header.plain_size, header.visible_max_timestamp)
+        self._index.add(header.base_offset, self._size, header.plain_size, max_timestamp)
         self._index.add_marker(header, self._size)
         self._size += header.plain_size
 
@@ -132,7 +133,8 @@ class Rewrite:
         for batch, header in self._iter_stored(files):
             erased = erase_in_batch(batch, header, self._rules)
             pending += erased or batch
-            self._add_to_index(read_header(erased) if erased else header)
+            written_header = read_header(erased) if erased else header
+            self._add_to_index(written_header, written_header.visible_max_timestamp)
             if len(pending) >= WRITE_BYTES:
                 self._write_flushed(files, written, pending)
                 pending, written = bytearray(), self._size
@@ -150,10 +152,10 @@ class Rewrite:
         blocks, end = list[Slice](), writer.end
         for old in self._iter_bodies(files):
             body, start = erase_in_chunk(old, self._rules), end
-            headers = [header for _, header in iter_batches(body)]
-            for header in headers:
-                self._add_to_index(header)
-            end = Border(self._size, headers[-1].next_offset, start.at + BLOCK_HEAD_SIZE + len(body))
+            stored = list(iter_batches(body))
+            for at, header in stored:
+                self._add_to_index(header, read_max_timestamp(body, at, header))
+            end = Border(self._size, stored[-1][1].next_offset, start.at + BLOCK_HEAD_SIZE + len(body))
             blocks.append(Slice(Block(start, end).encode_head(body) + body, [end]))
             if end.at - writer.end.at >= WRITE_BYTES:
                 writer.add(files, blocks)
