@@ -6,7 +6,8 @@ from support.untidy_logs import UNTIDY, damaged, untidy_batches
 from zbroker.core.log.segment import ScanCursor, pass_intact, valid_header_at
 from zbroker.errors import ZBrokerError
 from zbroker.protocol.batch import iter_batches, payload_intact, single_batch
-from zbroker.protocol.runs import RUN_BYTES, Run, join_runs
+from zbroker.protocol.packs import RUN_BYTES
+from zbroker.protocol.runs import Run, join_runs
 
 
 def until_error(items):

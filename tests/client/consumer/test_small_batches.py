@@ -8,7 +8,7 @@ import pytest
 from support.fakebroker import FakeBroker
 from support.packed_topics import with_packs
 from support.patience import PATIENCE
-from support.untidy_logs import TIME, same_without_runs, untidy_batches
+from support.untidy_logs import IN_THE_PAYLOAD, TIME, same_without_runs, untidy_batches
 
 from zbroker import Consumer
 from zbroker.errors import InvalidRecord, SerializationError
@@ -72,3 +72,9 @@ def test_untidy_and_malformed_batches(seed):
     found = same_without_runs(lambda: read_in_all_ways(batches, erased))
     assert len(found) > 300
     assert read_in_all_ways(with_packs(batches), erased) == found
+
+
+@pytest.mark.parametrize("seed", range(len(IN_THE_PAYLOAD)))
+def test_loose_packs(seed):
+    batches = untidy_batches(seed, IN_THE_PAYLOAD)
+    assert len(same_without_runs(lambda: read_in_all_ways(batches, erased_offsets(batches)), loose=True)) > 300

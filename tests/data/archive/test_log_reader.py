@@ -5,23 +5,24 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 from support.packed_topics import with_packs
-from support.untidy_logs import TIME, same_without_runs, untidy_batches
+from support.untidy_logs import IN_THE_PAYLOAD, TIME, same_without_runs, untidy_batches
 
 from zbroker.client.periods import Period
 from zbroker.data.archive.log_reader import LogReader
 from zbroker.protocol.batch import iter_batches, read_header
 from zbroker.protocol.chunks import single_batches
+from zbroker.protocol.loose_packs import iter_packed
 from zbroker.protocol.messages import FetchReply
 
 TOPIC = SimpleNamespace(name="t", settings={"cleanup": "compact"})
 
 
-def read(batches, first, end, **options):
+def read(batches, first, end, check=iter_batches, **options):
     log_end = read_header(batches[-1]).next_offset
 
     def fetch(_topic, _partition, offset, _epoch, **_):
         chunk = b"".join(batch for batch in batches if read_header(batch).next_offset > offset)
-        return FetchReply(next_offset=log_end, high_watermark=log_end), single_batches(chunk, iter_batches(chunk))
+        return FetchReply(next_offset=log_end, high_watermark=log_end), single_batches(chunk, check(chunk))
 
     damage = []
     client = SimpleNamespace(read=fetch)
@@ -53,3 +54,15 @@ def test_packs_give_the_same_records_and_notes(seed):
     period = Period(TIME + 1000 * seed, TIME + 90_000)
     assert read(packed, 0, 100 + seed) == read(batches, 0, 100 + seed)
     assert in_period(packed) == in_period(batches)
+
+
+@pytest.mark.parametrize("seed", range(len(IN_THE_PAYLOAD)))
+def test_loose_packs_give_the_same_records_and_notes(seed):
+    def in_period():
+        records, damage, notes = read(batches, 0, 1000, iter_packed, period=period)
+        return [record for record in records if record[3] in period], damage, notes["offset"], notes["removed"]
+
+    batches = untidy_batches(seed, IN_THE_PAYLOAD)
+    period = Period(TIME + 1000 * seed, TIME + 90_000)
+    same_without_runs(lambda: [read(batches, 0, 100, iter_packed), read(batches, 3, 1000, iter_packed)], loose=True)
+    same_without_runs(in_period, loose=True)

@@ -7,12 +7,12 @@ import pytest
 from gateways.kafka.kafka_clients import batches_in
 from gateways.kafka.test_races import gateway_of
 from support.packed_topics import with_packs
-from support.untidy_logs import damaged, same_without_runs, untidy_batches
+from support.untidy_logs import IN_THE_PAYLOAD, damaged, same_without_runs, untidy_batches
 
 from zbroker.gateways.kafka import gateway, read_ahead, wire
 from zbroker.gateways.kafka.apis import fetch
 from zbroker.gateways.kafka.client import tails
-from zbroker.protocol import messages
+from zbroker.protocol import loose_packs, messages
 from zbroker.protocol.batch import read_header
 
 LIMIT = 6000
@@ -77,3 +77,13 @@ def test_untidy_malformed_and_damaged_batches(node, topic, monkeypatch, wait_ms)
         assert len(found) > 300
         log[:250] = [(read_header(data), data) for data in with_packs([data for _, data in log[:250]])]
         assert asyncio.run(read(node, topic, log, wait_ms)) == found
+
+
+@pytest.mark.parametrize("wait_ms", [0, 1], ids=["from the leader", "read ahead"])
+def test_loose_packs(node, topic, monkeypatch, wait_ms):
+    monkeypatch.setattr(tails, "FRESH", 1e6)
+    monkeypatch.setattr(read_ahead, "FRESH", 1e6)
+    monkeypatch.setattr(loose_packs, "CHUNK_BYTES_MIN", 1)
+    for seed in range(len(IN_THE_PAYLOAD)):
+        log = [(read_header(data), data) for data in untidy_batches(seed, IN_THE_PAYLOAD, count=300)]
+        assert len(same_without_runs(lambda log=log: asyncio.run(read(node, topic, log, wait_ms)), loose=True)) > 300

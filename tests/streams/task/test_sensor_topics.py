@@ -39,6 +39,10 @@ def test_untidy_batches(seed):
     assert copy(with_packs(batches)) == found
 
 
+def test_loose_packs():
+    assert len(same_without_runs(lambda: copy(untidy_batches(1, ["nil", "1970"])), loose=True)) > 100
+
+
 @pytest.mark.parametrize("kind", MALFORMED)
 def test_an_app_stops_at_the_malformed_batch(kind):
     error, _ = same_without_runs(lambda: copy(untidy_batches(1, [kind, kind])))
