@@ -1,4 +1,8 @@
-"""Work queues: what a queue's coordinator decides. It uses no socket, file or clock.
+"""Decides which worker of a work queue gets which job. This package uses no socket, file or clock.
+
+A queue turns each record of its topics into a *job*. One node is the queue's *coordinator*. It *leases* each job to a
+worker, which acknowledges it or reports a failure. A failed job is tried again later, and is *dead* after its last
+attempt. The coordinator stores its state in the internal topic `__queues`, from which another node can take over.
 
 The state lists what is unfinished, never what is acknowledged. For each partition a *cursor* says how far its records
 were looked at. A job before the cursor is leased to a worker, or is set aside in a *page*, or else is finished.
@@ -6,6 +10,7 @@ were looked at. A job before the cursor is leased to a worker, or is set aside i
 ============= ========================================================================================================
 `records`     what is stored in `__queues`, and how it is replayed
 `ledger`      what all parts of a queue share: the time, counts, timers, and what is to be written
+`pace`        how long jobs take, and how long they have waited for a worker
 `jobs`        the cursor, pages, leases and keys of one partition
 `discards`    waiting jobs that the cursor is to pass over
 `copies`      the records of jobs that retention may pass

@@ -1,4 +1,26 @@
-"""Records as a leader has sent them. Batches stay encoded, and only a record that is wanted is decoded."""
+"""Holds the batches of one fetch from a partition's leader, and decodes single records of them on demand.
+
+A queue's coordinator needs a job's record to see its key and delay, and to hand it to a worker. It fetches many records
+at once and caches them as a `Chunk`, but often wants only a few, such as one job that is retried. It also runs on the
+node's event loop, where decoding a large batch at once would hold up all other requests. So batches stay encoded, and
+the work is done in three stages, each only when it is needed:
+
+1. The batch with the wanted offset is *opened*, which decompresses it.
+2. The batch is cut into *pieces* of `CHUNK_RECORDS` records, at most one more piece in a call. The piece with the
+   offset is split into *rows*, which are records that are still encoded.
+3. The one row is decoded.
+
+Each stage subtracts its estimated cost from `Ledger.budget`, the microseconds for which the coordinator may still work
+before it lets the event loop go on.
+
+An offset without a usable record gives a `Gap`, and no exception, so that one bad record cannot block the queue. For
+example, a chunk has one batch with the offsets 0 to 9,999, and a piece has 4,096 records:
+
+    record(9000) -> Gap(stop=9000)    the first piece is cut; call again
+    record(9000) -> Gap(stop=9000)    the second piece is cut; call again
+    record(9000) -> the record        the third piece is cut, and split into rows
+    record(9001) -> Gap(stop=9002)    this record was removed by compaction; go on at 9002
+"""
 
 from __future__ import annotations
 
@@ -17,12 +39,25 @@ from zbroker.protocol.strings import convert_record, decode_with_strings
 BATCH_BYTES = 400
 """What a batch takes in memory besides its bytes."""
 
+# What the work costs in the ledger's budget. These are rough estimates, which only decide when a step ends. A cost that
+# is too low lets a step hold up the node for longer, and one that is too high makes more and shorter steps.
+OPEN_BATCH_US = 5
+"""The fixed cost of opening a batch, in microseconds."""
+BYTES_OPENED_PER_US = 2000
+"""Decompressing takes time in proportion to the batch's uncompressed size."""
+ROWS_SPLIT_PER_US = 5
+"""Splitting a piece has to find the end of each of its records."""
+HEADERS_COUNTED_PER_US = 50
+"""Counting a record's headers is much cheaper than decoding them, which is charged a microsecond each."""
+
 _decode_rows = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 _decode_record = msgspec.msgpack.Decoder(PayloadRecord | None).decode
 
 
 class Gap(msgspec.Struct, gc=False):
-    """A range without records, which ends before `stop`. If `stop` is the requested offset, call `record` again.
+    """Says that there is no usable record from the requested offset to before `stop`.
+
+    If `stop` is the requested offset itself, the record is not reached yet: call `Chunk.record` again.
 
     Attributes:
         epoch: the leader epoch just before `stop`, or -1.
@@ -35,11 +70,17 @@ class Gap(msgspec.Struct, gc=False):
 
 
 class TooManyHeaders(Gap):
-    """The record is intact, but decoding its headers would hold up the node. Its job is dead, not lost."""
+    """The gap for an intact record whose headers are so many that decoding them would hold up the node.
+
+    The record still exists, so its job becomes a dead job, and does not count as lost.
+    """
 
 
 class Chunk:
-    """The records from the offset `first` up to `stop`.
+    """The records of one partition from the offset `first` to before `stop`.
+
+    Unless the chunk stands for unreadable records, its last batch ends exactly at `stop`. So an offset that it lacks
+    has no record in the log either. At most one batch is open, and only one piece of it is kept as rows.
 
     Attributes:
         epoch: the leader epoch just before `stop`, or -1.
@@ -82,7 +123,7 @@ class Chunk:
         row = self._rows[offset - self._rows_first]
         try:
             if len(row) > HEADERS_MAX and (headers := count_headers(row)) > HEADERS_MAX:
-                ledger.budget -= headers // 50
+                ledger.budget -= headers // HEADERS_COUNTED_PER_US
                 why = f"the record has {headers:,} headers, and a job may have at most {HEADERS_MAX:,}"
                 return TooManyHeaders(offset + 1, self.header.leader_epoch, why)
             record: PayloadRecord | None = decode_with_strings(_decode_record, row, convert_record)
@@ -94,7 +135,7 @@ class Chunk:
         return record
 
     def _seek(self, offset: int, ledger: Ledger) -> Gap | None:
-        """Finds the rows around an offset. A large batch is split one piece at a time."""
+        """Makes `_rows` the piece that has an offset, and returns None. Returns a gap if it cannot, or not yet."""
         index = bisect_right(self._stops, offset)
         if index == len(self._stops):
             return Gap(self.stop, self.epoch, self._error)
@@ -107,9 +148,9 @@ class Chunk:
             self._rows = []
             self._pieces = []
             self._more_pieces = iter_pieces(self._data[at : at + header.size], header)
-            ledger.budget -= 5 + header.uncompressed_length // 2000
+            ledger.budget -= OPEN_BATCH_US + header.uncompressed_length // BYTES_OPENED_PER_US
         piece = (offset - header.base_offset) // CHUNK_RECORDS
-        ledger.budget -= min(header.span, CHUNK_RECORDS) // 5
+        ledger.budget -= min(header.span, CHUNK_RECORDS) // ROWS_SPLIT_PER_US
         try:
             if piece >= len(self._pieces):
                 self._pieces.append(next(self._more_pieces))

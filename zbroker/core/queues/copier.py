@@ -1,8 +1,15 @@
-"""Copies the records of jobs that are set aside for long, and applies erasures to the copies.
+"""Copies the records of long-delayed and dead jobs into the queue's own state, and applies erasures to the copies.
 
-Jobs are copied in the order of their offsets, once their records have most of the topic's retention behind them. No job
-depends on this timing: until its copy is committed, it holds retention. So does a job that cannot have a copy, and
-later jobs get none meanwhile, since that would free nothing.
+A job's record is in its topic's log. Unless the queue lets its jobs expire, it keeps retention from deleting the log
+from its first unfinished job on. So one job that is delayed for a month would keep a month of finished records on the
+disk. Once the job has a copy of its record (`copies`), it no longer needs the log, and retention can pass it.
+
+Jobs are copied in the order of their offsets, once their records have reached `AGE_SHARE` of the topic's retention. For
+example, with a retention of 4 days, a job that is delayed for 30 days is copied after 3 days. Most jobs are finished
+before that, and are never copied.
+
+No job depends on this timing: until its copy is committed, it holds retention back. So does a job that cannot have a
+copy, because its record is too large or unreadable. Later jobs get no copy meanwhile, since that would free nothing.
 """
 
 from __future__ import annotations
@@ -28,7 +35,7 @@ REREAD_MS = 60_000
 
 
 class Copier:
-    """Makes the copies of one queue."""
+    """Makes the copies of one queue. In each partition, at most one background task copies at a time (`_busy`)."""
 
     def __init__(self, ledger: Ledger, reader: Reader, start_task: Callable[[Iterator[None]], None]) -> None:
         self._ledger = ledger
@@ -52,19 +59,20 @@ class Copier:
             return
         self._reader.read_for_copy(source, offset)
 
-    def cause_of_hold(self, source: Source, floor: int) -> HoldCause:
-        """Returns why the job at a partition's floor needs the log."""
-        if source.entry(floor) is None or floor in source.leases:
-            return "leased" if floor in source.leases else "waiting"
+    def cause_of_hold(self, source: Source, offset: int) -> HoldCause:
+        """Returns why the job at the lowest offset that the queue needs of a partition holds retention back."""
+        if source.entry(offset) is None or offset in source.leases:
+            return "leased" if offset in source.leases else "waiting"
         if not self._ledger.moment.may_copy:
             return "old_level"
         if source.topic.compacts:
             return "compacted"
         if not self._has_room():
             return "no_room"
-        return source.uncopied.cause if source.uncopied is not None and source.uncopied.offset == floor else ""
+        return source.uncopied.cause if source.uncopied is not None and source.uncopied.offset == offset else ""
 
     def _copies_from(self, source: Source) -> bool:
+        """Returns whether a partition's jobs get copies at all. That needs a queue that holds retention back."""
         # In a compacted topic, a newer record of its key ends a job, which a copy would hide.
         is_held = self._ledger.settings.holds and source.topic.retention is not None
         return is_held and self._ledger.moment.may_copy and not source.topic.compacts
@@ -81,6 +89,7 @@ class Copier:
             self._start_task(self._copy_chunk(source, chunk, first, source.generation))
 
     def _copy_chunk(self, source: Source, chunk: Chunk, first: int, generation: int) -> Iterator[None]:
+        """Copies the records of a chunk's jobs that are set aside, up to the first that cannot be copied now."""
         ledger = self._ledger
         for offset in chain.from_iterable(source.walk(first, chunk.stop)):
             yield

@@ -1,7 +1,13 @@
-"""The copies of one partition's records, which let retention pass jobs that are set aside for long.
+"""Keeps the copies of one partition's job records, which the queue stores in its own state.
 
-A job with a copy keeps its offset, its entry and its key. The copy lives exactly as long as the job: the topic's leader
-may have been told that it can delete the record. `copier` decides when a copy is made.
+A delayed or dead job would keep retention from deleting its record and all later records of the topic. With a copy of
+its record, the job no longer needs the topic's log. `copier` decides when a copy is made.
+
+A job with a copy keeps its offset, its entry in a page, and its place among the jobs of its key. The copy has to live
+exactly as long as the job, because the topic's leader may already have deleted the record.
+
+If a record is erased from the topic, its copy must not be handed out either. So `get` checks the topic's erasures each
+time, and does not wait for the background task that removes such copies.
 """
 
 from __future__ import annotations
@@ -23,6 +29,9 @@ COPY_BYTES = 200
 COPY_US = 10
 """The estimated cost of encoding or decoding a copy, in microseconds."""
 
+SALT_US = 2
+"""The estimated cost of hashing a copy's key with one salt. Erasures name their keys by salted hashes."""
+
 
 def size_of(record: JobRecord) -> int:
     """Returns the size that `RECORD_BYTES_MAX` limits."""
@@ -32,8 +41,10 @@ def size_of(record: JobRecord) -> int:
 class Copies:
     """The copies of one partition. They stay encoded, as they are stored.
 
+    `masks` has a bit for exactly the offsets in `_values`, and `Ledger.copies_bytes` includes the size of each.
+
     Attributes:
-        masks: by page number, the offsets that have a copy.
+        masks: by page number (`offset >> 6`), the offsets that have a copy, each as the bit `offset & 63`.
     """
 
     def __init__(self, ledger: Ledger) -> None:
@@ -59,7 +70,7 @@ class Copies:
         """Returns the record at an offset that has a copy, or None if the record is erased."""
         if self._rules is None:  # most partitions never have a copy
             self._rules = rules_for(*self._erasures)
-        self._ledger.budget -= COPY_US + 2 * self._rules.salt_count
+        self._ledger.budget -= COPY_US + SALT_US * self._rules.salt_count
         record = decode_copy(self._values[offset]).record
         if record is None or self._rules.erases(offset, record.epoch, record.timestamp, record.key):
             return None
@@ -76,7 +87,7 @@ class Copies:
         self._ledger.copies_bytes += COPY_BYTES + len(value)
 
     def put(self, offset: int, record: JobRecord | None) -> None:
-        """Sets a copy. None only notes that the record is erased."""
+        """Sets a copy. None stores only the fact that the record is erased."""
         self.remove(offset)
         self.load(offset, encode_value(CopyValue(record)))
         self._ledger.budget -= COPY_US

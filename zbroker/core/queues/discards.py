@@ -1,6 +1,12 @@
-"""The jobs of one partition that were discarded before the cursor reached them.
+"""Remembers the jobs of one partition that an operator has discarded before the queue's cursor reached them.
 
-Such a job has no entry in a page, so a mark tells the cursor to skip it. The mark is removed after that.
+A queue stores nothing about the jobs at or after its cursor: each record there is a waiting job. So such a job has no
+entry that could be removed. A stored *mark* makes the cursor skip the job instead, and is removed once the cursor has
+passed it.
+
+A mark has the partition's leader epoch at the time of the discard. If the log loses its end, a later leader may give
+the same offset to a new job, which must not be skipped. For example, a mark for offset 50 with epoch 3 skips a record
+that was written in epoch 2 or 3, but not a record of epoch 4.
 """
 
 from __future__ import annotations
@@ -19,7 +25,7 @@ class Discards:
     """The discard marks of one partition.
 
     Attributes:
-        offsets: the offsets of the marks, sorted.
+        offsets: the offsets of all marks, sorted. `Ledger.discards` always includes their number.
     """
 
     def __init__(self, ledger: Ledger) -> None:
@@ -35,7 +41,7 @@ class Discards:
         self._ledger.discards += len(marks)
 
     def add(self, offset: int, epoch: int) -> bool:
-        """Marks the record that a leader of this epoch has at an offset. Returns whether the mark is new."""
+        """Marks the job at an offset as discarded in a leader epoch. Returns whether the mark is new."""
         before = self._marks.get(offset)
         if before is None:
             insort(self.offsets, offset)

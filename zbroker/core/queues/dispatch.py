@@ -1,6 +1,20 @@
-"""Chooses the jobs for a request: topics by priority, due jobs before new jobs, and partitions in turn.
+"""Chooses the jobs for a worker's request, and leases them to that worker.
 
-A new record is looked at only when a request reaches it. It is then leased, or set aside for its delay or its key.
+The request's topics are served in their order, which is their priority. Within a topic, jobs that were set aside and
+are due now, such as retries, go before new records. Partitions are served round-robin, so that none starves.
+
+A new record is examined only when a request reaches it, so a backlog costs the queue no state. The partition's cursor
+then moves past the record, and one of these happens:
+
+- The job is leased.
+- It is set aside in a page, because a header delays it, or because the queue is ordered by key and an earlier job of
+  its key is unfinished.
+- It becomes a dead job, because its headers are malformed or too many.
+- It is skipped, because it was discarded, or its record is gone or unreadable.
+
+The records have to be fetched from the partitions' leaders (`reader`). While such a read is under way, the request *is
+blocked* for a short time, and gets no job of a less urgent topic. Otherwise the order would depend on which records
+happen to be cached.
 """
 
 from __future__ import annotations
@@ -21,7 +35,12 @@ from zbroker.shared.celery_layout import REVOKED_HEADER
 REPLY_BYTES_MAX = 4 << 20
 JOB_BYTES = 100
 """What a job takes in a reply besides its record and its topic's name."""
+HEADER_BYTES = 8
+"""What a header takes in a reply besides its name and value."""
+TIME_DIGITS_MAX = 18
+"""The most digits of a time in a header, so that it fits into the 64 bits of a page's entry."""
 RECORD_US = 4
+"""The estimated cost of examining one new record, in microseconds. A job from a page counts twice as much."""
 CHECKED_MAX = 32
 """The most partitions of more urgent topics whose leaders are asked before a request gets a less urgent job."""
 DELAY = "zbroker-delay"
@@ -95,7 +114,7 @@ class Dispatcher:
             wanted = None if numbers is None else set(numbers)
             if topic.due:
                 self._fill_due(demand, topic, wanted)
-            if topic.turns and demand.room and not demand.is_blocked and not self._ledger.is_full:
+            if topic.to_read and demand.room and not demand.is_blocked and not self._ledger.is_full:
                 self._fill_new(demand, topic, wanted)
             if demand.is_blocked or not demand.room:
                 return
@@ -103,7 +122,7 @@ class Dispatcher:
     def _awaits_urgent(self, demand: Demand, rank: int) -> bool:
         """Returns whether the topic at `rank` has jobs that must wait for the leaders of more urgent topics."""
         topic = demand.topics[rank]
-        if not demand.request.topics or not (topic.due or any(source.ahead for source in topic.turns)):
+        if not demand.request.topics or not (topic.due or any(source.ahead for source in topic.to_read)):
             return False
         urgent = chain.from_iterable(each.sources.values() for each in demand.topics[:rank] if not each.restoring)
         awaited = [source for source in islice(urgent, CHECKED_MAX) if self._reader.awaits_end(source, demand.number)]
@@ -161,9 +180,9 @@ class Dispatcher:
     def _fill_new(self, demand: Demand, topic: Topic, wanted: set[int] | None) -> None:
         reader = self._reader
         lacking = []
-        for _ in range(len(topic.turns)):
-            source = next(iter(topic.turns))
-            topic.turns.move_to_end(source)
+        for _ in range(len(topic.to_read)):
+            source = next(iter(topic.to_read))
+            topic.to_read.move_to_end(source)
             if wanted is not None and source.number not in wanted:
                 continue
             if source.ahead:
@@ -171,7 +190,7 @@ class Dispatcher:
             reader.read_ahead(source)
             if not source.ahead:
                 if reader.is_polled(source):
-                    del topic.turns[source]
+                    del topic.to_read[source]
                 else:
                     lacking.append(source)
             if not demand.room or self._ledger.budget <= 0 or self._ledger.is_full:
@@ -263,7 +282,7 @@ class Dispatcher:
         moment = self._ledger.moment
         size = JOB_BYTES + len(topic) + len(record.key or b"") + len(record.value or b"")
         for name, value in record.headers:
-            size += 8 + len(name) + len(value or b"")
+            size += HEADER_BYTES + len(name) + len(value or b"")
         if size > demand.room_bytes and demand.jobs:
             demand.room = 0
             return False
@@ -306,7 +325,7 @@ def _due_time(headers: Headers, batch: BatchHeader) -> tuple[int, int]:
         if name in (DELAY, NOT_BEFORE):
             if found is not None:
                 raise ValueError(f"found more than one of the headers {DELAY} and {NOT_BEFORE}, expected one")
-            if value is None or not value.isdigit() or len(value) > 18:
+            if value is None or not value.isdigit() or len(value) > TIME_DIGITS_MAX:
                 shown = "no value" if value is None else repr(value[:40])[1:]
                 raise ValueError(f"header {name}: found {shown}, expected milliseconds as 1 to 18 decimal digits")
             time = int(value)

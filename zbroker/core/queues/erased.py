@@ -1,7 +1,17 @@
-"""Which jobs of one partition have lost their records to an erasure.
+"""Tracks the search for those jobs of one partition whose records were erased.
 
-Only the log tells that, so the reader looks at all unfinished jobs below the erasures' ends. A job that is set aside is
-finished then. Waiting and leased jobs are only noted here. Nothing of this is stored: a new coordinator looks again.
+An erasure removes records from a topic for good. Their jobs must leave the queue's counts and lists, and must not block
+their keys. The erasure does not list its offsets: it only says below which offset it applies. So the `reader` fetches
+the records of all unfinished jobs below that offset, and sees which are missing.
+
+A job that is set aside in a page is finished at once. A leased job is still with its worker, and a job at or after the
+cursor has no entry to remove. Their offsets are kept here, so that the leased job is not retried and the waiting job is
+not counted.
+
+For example, an erasure ends at offset 100, and has removed the records 20 and 70. The cursor is at 50, and job 20 is
+delayed. The search finishes job 20, and adds 70 here, which lowers the number of waiting jobs by one.
+
+Nothing of this is stored: a new coordinator searches again.
 """
 
 from __future__ import annotations
@@ -12,11 +22,11 @@ from zbroker.protocol.erasures import erasures_after, last_erasure_id
 from zbroker.protocol.messages import Erasure
 
 BLOCK = 4096
-"""The offsets that share a mask."""
+"""How many consecutive offsets share one bit mask."""
 
 
 def erased_below(erasures: Iterable[Erasure], partition: int) -> int:
-    """Returns the offset from which no record of a partition is erased, also not before its topic was restored."""
+    """Returns the offset below which all erased records of a partition lie, including those from before a restore."""
     ends = [0]
     for erasure in erasures:
         if not erasure.is_compaction:
@@ -53,11 +63,11 @@ class ErasedJobs:
         return bool(self._masks) and bool(self._masks.get(offset // BLOCK, 0) >> offset % BLOCK & 1)
 
     def add(self, offset: int) -> None:
-        """Notes that a waiting or leased job has no record."""
+        """Remembers that a waiting or leased job has no record."""
         self._masks[offset // BLOCK] = self._masks.get(offset // BLOCK, 0) | 1 << offset % BLOCK
 
     def count_from(self, first: int) -> int:
-        """Returns how many of the noted offsets are not below an offset."""
+        """Returns how many of the remembered offsets are at or after `first`."""
         if first >= self.below:
             return 0
         return sum((mask >> max(0, first - number * BLOCK)).bit_count() for number, mask in self._masks.items())

@@ -1,7 +1,25 @@
-"""The unfinished jobs of one partition of a queue: its cursor, pages and leases, and the next job of each key.
+"""Keeps the unfinished jobs of one partition of a queue: its cursor, pages and leases, and the next job of each key.
 
-Only this module changes them, so it also tracks what has to be written. Pages stay packed as they are stored, and
-further facts about their jobs are kept in bit masks. A page has one timer per kind of entry, not one per job.
+Each record is a job. The state lists only what is unfinished, so it does not grow with the finished jobs or with the
+backlog. A job is in exactly one of these states:
+
+- At or after the *cursor*: it has not been examined yet.
+- *Leased*: a worker has it. If it came from a page, its entry stays there meanwhile, and is marked in `Page.leased`.
+- *Set aside*: it has an entry in a page, and no lease. It is delayed, waits for its key, is ready for a worker, or is
+  dead, which means that it has failed for good.
+- Finished: it is before the cursor, and has neither a lease nor an entry.
+
+A *page* has the entries for 64 consecutive offsets. `offset >> 6` is the page's number, and `offset & 63` is the job's
+bit in the page's masks. Pages stay packed as they are stored. A page has one timer per kind of entry, not one per job.
+
+For example, the cursor is at 70, job 3 is dead, job 65 waits for a retry, and job 69 is leased for the first time. Then
+page 0 has one entry and the bit 3 in `present` and `dead`, page 1 has one entry and the bit 1 in `present`, and
+`leases` has 69. All other jobs below 70 are finished.
+
+In a queue that is ordered by key, at most one job of a key is leased. Only the key's first job that is not dead is
+*offered*, that is, marked as ready, and only while no job of the key is leased.
+
+All changes of pages and leases go through this module, so it also tracks what has to be written.
 """
 
 from __future__ import annotations
@@ -16,7 +34,7 @@ import msgspec
 
 from zbroker.core.queues.copies import Copies
 from zbroker.core.queues.discards import Discards
-from zbroker.core.queues.ledger import Ledger
+from zbroker.core.queues.ledger import ITEM_US, Ledger
 from zbroker.core.queues.records import (
     DEAD,
     ENTRY,
@@ -37,7 +55,9 @@ ERRORS_MAX = 10_000
 ERROR_BYTES = 1000
 """The most bytes that are kept of an error message."""
 EPOCHS_KEPT = 8
+"""How many of the latest leader epochs a cursor remembers, to find its place again if the log loses its end."""
 NEVER = 1 << 63
+"""Stands for no offset or no time. It is higher than all real ones."""
 JOB_US = 8
 """The estimated cost of changing one entry, in microseconds."""
 PAGE_US = 30
@@ -46,6 +66,9 @@ PAGE_US = 30
 
 class Page(msgspec.Struct, gc=False):
     """The jobs that are set aside among 64 offsets. In a mask, bit n stands for the nth of these offsets.
+
+    `data` has one entry for each bit of `present`, in the order of the offsets. The masks `dead`, `leased`, `ready` and
+    `suspect` are parts of `present`, and do not overlap. A page without entries is deleted.
 
     Attributes:
         ready: the jobs that any worker can take now.
@@ -133,8 +156,8 @@ class PartitionJobs:
     def jump(self, cursor: CursorValue, offset: int, epoch: int) -> None:
         """Moves the cursor over records that were not read. `epoch` is the leader epoch of the last of them.
 
-        It is unknown where that epoch began. If it counted from the old cursor, its loss would bring all these records
-        back as jobs.
+        It is unknown where that epoch began, so the skipped records get the epoch -1. If they counted as that epoch's,
+        and the log later lost the epoch, the cursor would be rewound over all of them, and they would be jobs again.
         """
         if epoch > (cursor.epochs[-1][0] if cursor.epochs else -1):
             cursor.epochs = (*cursor.epochs[2 - EPOCHS_KEPT :], (-1, cursor.offset), (epoch, offset))
@@ -295,7 +318,7 @@ class PartitionJobs:
         while (at := bisect_left(self.numbers, number)) < len(self.numbers) and self.numbers[at] << 6 < stop:
             number = self.numbers[at]
             page = self.pages[number]
-            self.ledger.budget -= 2
+            self.ledger.budget -= ITEM_US
             mask = page.dead if dead else page.present & ~page.leased
             yield [offset for offset in offsets_in(number, mask) if first <= offset < stop]
             number += 1
@@ -357,10 +380,11 @@ class PartitionJobs:
         return None
 
     def is_suspect(self, flags: int, attempts: int) -> bool:
-        """Returns whether a job with these flags and attempts may be crashing its workers."""
+        """Returns whether a job may be crashing its workers: its last lease expired, and half its attempts are used."""
         return bool(flags & EXPIRED) and attempts >= self.ledger.settings.attempts // 2
 
     def _offer(self, number: int, page: Page, bit: int, flags: int, attempts: int) -> None:
+        """Marks a job in a page as ready for a worker, or as a suspect that is ready."""
         if (page.ready | page.suspect) & bit:
             return
         if flags & EXPIRED and self.is_suspect(flags, attempts):
@@ -373,6 +397,7 @@ class PartitionJobs:
         self.due[self] = None
 
     def _withdraw(self, page: Page, bit: int) -> None:
+        """Undoes `_offer`, if the job is offered."""
         if (page.ready | page.suspect) & bit:
             page.ready &= ~bit
             page.suspect &= ~bit
@@ -456,7 +481,7 @@ class PartitionJobs:
         self.discards.load(stored.discards)
         for offset, value in stored.copies.items():
             self.copies.load(offset, value)
-            ledger.budget -= 2
+            ledger.budget -= ITEM_US
             yield
         if self.discards.count_before(end):
             ledger.changed[self] = None
@@ -471,7 +496,7 @@ class PartitionJobs:
                     page.dead |= 1 << slot
                 elif key:
                     self._enter_key(key, (number << 6) + slot)
-                    ledger.budget -= 2
+                    ledger.budget -= ITEM_US
             self.aside += page.present.bit_count()
             self.dead += page.dead.bit_count()
             ledger.pages_bytes += len(data)
@@ -488,15 +513,15 @@ class PartitionJobs:
                 ledger.errors -= 1
                 ledger.changed[self] = None
                 self._changed_errors[offset] = None
-            ledger.budget -= 2
+            ledger.budget -= ITEM_US
             yield
 
-    def drop_stray_copies(self) -> Iterator[None]:
+    def drop_unused_copies(self) -> Iterator[None]:
         """Removes the copies without a job, which a partial write has left. Load the leases first."""
         for offset in self.copies.offsets():
             if offset not in self.leases and self.entry(offset) is None:
                 self.finish(offset)
-            self.ledger.budget -= 2
+            self.ledger.budget -= ITEM_US
             yield
 
     def write_pages(self, records: list[EncodedRecord]) -> None:

@@ -1,4 +1,16 @@
-"""The state that all parts of one queue share: the time, counts, timers, and pending writes and answers."""
+"""Holds the state that all parts of one queue's coordinator share: the time, counts, timers, and pending output.
+
+The parts use no clock and do no I/O. They read the time from the ledger, and leave in it what the node is to write,
+answer and log. So they need few references to each other, and tests can run them in simulated time.
+
+The coordinator runs on the node's event loop, in *steps* that have to be short. `begin` starts a step with a *budget*
+of `SLICE_US` microseconds. Each piece of work subtracts its estimated cost, and loops end when the budget is no longer
+positive. So the budget may fall below 0, and the remaining work waits for the next step. The costs are estimates
+instead of measurements, so the same input always gives the same steps.
+
+The counts are sums over all partitions of the queue. The code that changes a partition updates them at once, so the
+queue's limits on memory can be checked without a search.
+"""
 
 from __future__ import annotations
 
@@ -16,12 +28,15 @@ from zbroker.protocol.messages import Reply
 from zbroker.shared.queue_settings import QueueSettings
 
 PAGES_BYTES_MAX = 128 << 20
+"""The most memory for the pages of one queue. At this limit, no new records are examined until jobs are finished."""
 PAGE_BYTES = 550
 """What a page takes in memory besides its entries."""
 KEYED_MAX = 100_000
-"""The most jobs that have or wait for their key's turn."""
+"""The most jobs that hold a key or wait for it. A queue that is ordered by key runs one job of a key at a time."""
 SLICE_US = 4000
 """The budget of one step of the coordinator, in estimated microseconds. Remaining work waits for the next step."""
+ITEM_US = 2
+"""The estimated cost of visiting one item in a loop, such as a timer. It makes sure that a long loop ends its step."""
 
 Requester = Any
 """Identifies the request to answer. Its type is up to the caller."""
@@ -35,9 +50,10 @@ class Moment(msgspec.Struct, gc=False):
         wall: the time since the epoch.
         run_time: a lower bound of how long the cluster has been running.
         stamp: an upper bound of the same.
-        serial: the end offset of the log of `__queues`, plus `first_serial`.
+        serial: the end offset of the log of `__queues`, plus `first_serial`. It tells the leases of a job apart.
         refusal: the reason why nothing can be appended at present, or None.
-        first_serial: drawn at random by each new coordinator. Offsets alone would repeat after a disk image.
+        first_serial: drawn at random by each new coordinator. Offsets alone would repeat after a node was set back to
+            an image of its disk.
         may_copy: the cluster's feature level allows copies of records.
         has_copy_room: the queues of this partition of `__queues` may have more copies.
         copy_allowance: how many bytes of copies may be appended now. The coordinator subtracts what it uses.
@@ -60,7 +76,8 @@ class Ledger:
 
     Attributes:
         budget: the microseconds that are left in this step.
-        reached: for each kind of entry, the time up to which entries are due.
+        reached: for each kind of entry in a page, the time up to which entries are due. The kinds are: delayed until a
+            run time, delayed until a wall time, and dead. A dead job is due when it is to be discarded.
         timers: for each kind of entry, a heap of times, each with a partition's tag and a page's number.
         pages: the number of pages in all partitions.
         pages_bytes: the size of their entries.
@@ -70,6 +87,9 @@ class Ledger:
         copies_bytes: the memory that the copies of records take.
         copied: the topics with copies that are still to be written: by id, the last erasure. The caller clears it.
         requests: how many requests of workers have come. It tells whether a read was sent after a request.
+        outcomes: how many jobs have had each outcome, such as `ack`.
+        lost_at: the monotonic time at which jobs were last lost with their records.
+        dead_error: the error of the job that has died last.
         changed: the partitions that have something to write.
         answers: the replies to send once the records written so far are committed.
         events: names and facts for the node's log.

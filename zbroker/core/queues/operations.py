@@ -1,4 +1,19 @@
-"""What operators ask of a queue: its counts, lists of its jobs, and to redrive, discard, revoke or restore jobs."""
+"""Carries out what operators ask of a queue: counting and listing its jobs, and changing jobs that no worker holds.
+
+- To *redrive* a dead job is to make it ready again, with no attempts used.
+- To *discard* a job is to remove it without running it.
+- To *revoke* a task of Celery is to have its worker drop it (`revocations`).
+- To *restore* is to set the cursors and jobs that a backup has saved with `list_jobs`. That is allowed only while their
+  topic is being restored.
+
+A change is validated first, so a refused request has changed nothing. The work then runs as a background task of the
+coordinator, in short steps, and the request stays in `QueueCoordinator.held` until it is answered.
+
+The coordinator may not know of the newest records. So describing a queue, and discarding a job at or after the cursor,
+first ask the partitions' leaders where the logs end.
+
+In this module, a `Source` is one partition of the queue. `offset >> 6` is the number of a job's page.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +29,7 @@ from zbroker.core.queues.copier import QUEUE_BYTES_MAX
 from zbroker.core.queues.copies import RECORD_BYTES_MAX, size_of
 from zbroker.core.queues.discards import DISCARDS_MAX
 from zbroker.core.queues.jobs import NEVER, Page, offsets_in
-from zbroker.core.queues.ledger import Requester
+from zbroker.core.queues.ledger import ITEM_US, Requester
 from zbroker.core.queues.reader import ANSWER_MS, EndCheck, Source
 from zbroker.core.queues.records import BY_RUN_TIME, BY_WALL, DEAD, ENTRY, EXPIRED, KIND, CursorValue
 from zbroker.core.queues.workers import DELAY_MAX
@@ -36,11 +51,13 @@ from zbroker.protocol.messages import (
 from zbroker.shared.queue_settings import FOREVER
 
 LISTED_MAX = 1000
-"""The most jobs in one page of a list."""
+"""The most jobs in one reply to `ListJobs`."""
 LISTED_BYTES_MAX = 1 << 20
-"""The bytes of copies after which a page ends."""
+"""The bytes of copied records after which such a reply ends."""
 PAGES_SEARCHED_MAX = 4000
-"""The most pages that are looked at for it."""
+"""The most pages that are searched for one reply, so that a search with few matches cannot hold up the node."""
+ATTEMPTS_MAX = 1000
+"""The most attempts that a restored job may have used. It is the highest value of the setting `attempts`."""
 SAVED_FORMAT = 1
 """`JobListing.saved` is an `ENTRY` with this in place of the offset, and with a run time relative to the listing."""
 
@@ -67,7 +84,8 @@ def count_lost(queue: QueueCoordinator) -> int:
 def floors(queue: QueueCoordinator) -> dict[tuple[str, int], tuple[int, int]]:
     """Returns, by topic id and partition, the lowest offset that is needed from the log, and the cursor's leader epoch.
 
-    A restore sets cursors before the jobs below them, so a topic has no floors until that has ended.
+    Retention has to keep the log from that offset on. A topic that is being restored is left out: its cursors are set
+    earlier than the jobs below them, so the offset would be too high.
     """
     return {
         (source.topic_id, source.number): (source.first_needed(), cursor.epoch)
@@ -140,7 +158,7 @@ def _find(queue: QueueCoordinator, place: JobId | QueueCursor) -> Source:
 
 
 def list_jobs(queue: QueueCoordinator, request: ListJobs) -> ListJobsReply:
-    """Returns a page of the jobs in a state."""
+    """Returns the next part of the list of the jobs in a state, and where the following part begins."""
     sources = _in_order(queue)
     if any(source.cursor and _has_unsearched_jobs(source, source.cursor.offset) for source in sources):
         raise NotReady(f"queue {queue.ledger.name!r} is discarding erased jobs; try again in a moment")
@@ -277,7 +295,7 @@ def _count_and_answer(queue: QueueCoordinator, requester: Requester, steps: Iter
         count = 0
         for changed in steps:
             count += changed
-            ledger.budget -= 2
+            ledger.budget -= ITEM_US
             yield
         if queue.held.pop(requester, queue) is None:  # else the queue was deleted meanwhile
             ledger.answers.append((requester, AlterJobsReply(count=count)))
@@ -393,7 +411,7 @@ def _restore(
             continue
         _, flags, attempts, time, key = ENTRY.unpack_from(job.saved)
         time = max(-DELAY_MAX, min(time, 2 * DELAY_MAX))
-        attempts = min(attempts, 1000)
+        attempts = min(attempts, ATTEMPTS_MAX)
         if ledger.settings.order != "key":
             key = 0
         source.finish(job.offset)

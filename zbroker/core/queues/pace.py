@@ -1,7 +1,13 @@
-"""Measures for how long a queue's jobs have waited unattended, and how long its jobs take. Findings rest on both.
+"""Measures how long a queue's jobs take, and for how long they have waited without a worker attending to them.
 
-Jobs are *unattended* while they wait, and no worker asks for a job or finishes a job. Times are run times, and are
-stored with the queue's first cursor. So the count goes on after a fail-over, and after a night without power.
+The health findings need both to notice that a queue's workers are gone or stuck. A wait alone does not show that: ten
+minutes without progress are alarming if jobs take a second, and normal if they take an hour.
+
+Jobs are *unattended* while they wait, and no worker asks for a job or finishes a job. Times are run times, which do not
+advance while the cluster is off. They are stored with the queue's first cursor. So the count goes on after a fail-over,
+and after a night without power.
+
+The longest job is forgotten if no job of at least half its length has been finished for `REMEMBERED_DAYS`.
 """
 
 from __future__ import annotations
@@ -15,7 +21,7 @@ from zbroker.shared.topics import DAY
 SHORT_MS = 120_000
 """Shorter jobs count as this long, and shorter waits are not stored, so a busy queue writes nothing more."""
 REMEMBERED_DAYS = 8
-"""For how long a long job counts. A weekly report is still usual."""
+"""For how many days a long job counts. It is over a week, so that a weekly report still counts as usual."""
 
 
 class Source(Protocol):
@@ -45,11 +51,11 @@ class Pace:
         self._unattended_since = 0
 
     def on_attended(self) -> None:
-        """Notes that a worker has come or gone, has asked for a job, or has reported a failure."""
+        """Ends the unattended time, since a worker has come or gone, has asked for a job, or has reported a failure."""
         self._unattended_since = 0
 
     def on_finished(self, leased_at: int, run_time: int) -> None:
-        """Notes that a worker has acknowledged a job."""
+        """Measures a job that a worker has acknowledged."""
         self.on_attended()
         duration = max(run_time - leased_at, SHORT_MS)
         day = run_time // DAY
@@ -64,7 +70,10 @@ class Pace:
         return max(0, run_time - self._unattended_since) if self._unattended_since else 0
 
     def observe(self, sources: Collection[Source], run_time: int) -> None:
-        """Notes whether jobs wait. A new coordinator knows that none waits only when all leaders have answered."""
+        """Starts the unattended time if jobs wait, and ends it if none does.
+
+        A new coordinator knows that no job waits only when all leaders have answered.
+        """
         if any(source.backlog for source in sources):
             self._unattended_since = self._unattended_since or run_time
         elif all(source.is_checked for source in sources):

@@ -1,8 +1,14 @@
 """Purges a queue: drops its waiting and delayed jobs, and leaves its leased and dead jobs and all records.
 
-A purge takes two requests. The first fixes where each partition ends, and gets a *ticket*. The second names the ticket,
-and drops the jobs before those ends. A ticket works once, and exists only in this coordinator's memory. So a late copy
-of either request drops nothing, and a purge stores only pages and cursors.
+A client repeats a request whose answer was lost, and a request may arrive late. If one request meant "drop all jobs",
+its second copy would drop the jobs that were sent after the purge had returned.
+
+So a purge takes two requests. The first fixes where each partition ends, and gets a *ticket*, a random number that
+stands for these ends. The second names the ticket, and drops the jobs before those ends. A ticket drops its jobs only
+once, and exists only in this coordinator's memory. A request with an unknown ticket counts as a first request. So a
+late copy of either request drops nothing, and a purge stores only pages and cursors.
+
+If a partition's leader changes between the two requests, that partition is left out, and the answer has a new ticket.
 """
 
 from __future__ import annotations
@@ -17,7 +23,10 @@ from zbroker.protocol.messages import ListOffsetsReply, PurgeQueue, PurgeQueueRe
 
 TICKETS_KEPT = 64
 """A request with an older ticket gets a new one."""
+PARTITION_US = 10
+"""The estimated cost of purging a partition besides its jobs, in microseconds."""
 TICKET_MAX = 2**53
+"""Tickets are below this, since a random float has only 53 bits."""
 
 
 def purge(queue: QueueCoordinator, requester: Requester, request: PurgeQueue) -> None:
@@ -72,7 +81,7 @@ def _redeem(queue: QueueCoordinator, requester: Requester, begun: Purge) -> Iter
             yield from queue.reader.pause_during(source, _drop_jobs(source, end, begun))
         else:  # the new leader may have given these offsets to later jobs
             begun.is_incomplete = True
-        queue.ledger.budget -= 10
+        queue.ledger.budget -= PARTITION_US
         yield
     if requester not in queue.held:  # the queue was deleted meanwhile
         return

@@ -1,8 +1,27 @@
-"""Reads a queue's records from the leaders of its partitions, and adjusts the jobs if a log has lost records.
+"""Fetches a queue's records from the leaders of its partitions, and adjusts the jobs if a log has lost records.
 
-Owns the pending reads and the cached records. Each partition has at most one read for new records, which waits at the
-leader if there are none, and one read for a job that was set aside. After a change of leader, no job is leased until
-the new leader has confirmed the record before the cursor.
+The coordinator stores only the offsets of jobs. It needs their records to see keys and delays, and to hand them to
+workers. The reader does no I/O itself: it puts each `Read` into its `outbox`, and gets the reply in `on_answer`.
+Replies are cached as `Chunk`s. `Kind` lists the purposes of reads. The two main ones are `ahead`, for the new records
+from the cursor on, which waits at the leader if there are none, and `again`, for a job that was set aside and is due. A
+partition has at most one of each pending.
+
+A log can lose records at both ends, and the jobs have to follow:
+
+- Retention or an operator deletes its beginning. The jobs there are removed and counted as lost, unless they are
+  leased or the queue has copied their records. The cursor moves up to the log's start.
+- A new leader lacks the end of the log, and gives these offsets to other records. The cursor is rewound to where the
+  logs agree, and the jobs from there on are dropped. For example, the cursor is at 100, and the new leader's log agrees
+  only up to 90. If the cursor stayed, the new records 90 to 99 would count as finished, and never run.
+
+These rules always hold:
+
+- After a change of leader, no job is leased until the new leader has confirmed the record before the cursor, by its
+  offset and leader epoch (`Source.is_checked`).
+- `invalidate` drops a partition's cached records and increases its `generation`. The answer to a read of an earlier
+  generation is ignored.
+- While a background task removes jobs (`Source.repairs`), the partition is neither read nor leased.
+- The chunks in `Source.ahead` begin at the cursor's chunk, and have no gap between them.
 """
 
 from __future__ import annotations
@@ -26,11 +45,15 @@ from zbroker.protocol.unreadable import VOID, is_void, unreadable_offsets
 from zbroker.shared.queue_settings import HoldCause
 
 CACHE_BYTES = 16 << 20
+"""The memory for the cached records of one queue."""
 CACHE_MS = 5000
 """How long records stay in memory without being used."""
 PASSED_CHUNKS_MAX = 32
+"""The most chunks that a partition keeps before its cursor, for retries."""
 READ_BYTES = 128 << 10
+"""The size of a read that is meant for all its records."""
 REREAD_BYTES = 64 << 10
+"""The size of a read for jobs that are set aside. It is smaller, since most records around them are not needed."""
 LARGE_READS_MAX = 8
 """Reads of a backlog that may be under way at once."""
 POLL_MS = 2000
@@ -38,6 +61,7 @@ POLL_MS = 2000
 ANSWER_MS = 1000
 """The extra time for an answer before the read is repeated. A later answer is still used."""
 RETRY_MS = 100
+"""The pause after a read that has failed."""
 PEEK_MS = 5000
 """The longest interval between two requests for a partition's start and end, and the interval of audit reads."""
 PEEK_AHEAD_MS = 1000
@@ -48,9 +72,21 @@ HELD_BACK_MS = 5000
 """How long a partition waits at an open transaction before workers are told."""
 
 Kind = Literal["begin", "ahead", "again", "peek", "confirm", "audit", "erased", "stable", "copy", "revoked"]
-"""What a read is for: the first cursor, new records, a job that was set aside, the log's start and end, the same from a
-confirmed leader, to find the jobs whose records compaction or an erasure has removed, the last stable offset with its
-epoch, the records to copy, or to find the jobs of revoked tasks."""
+"""What a read is for.
+
+========= =================================================================================================
+begin     the offset at which the queue begins in a partition, for its first cursor
+ahead     new records, from the cursor on
+again     the record of a job that was set aside
+peek      the log's start and end, without records
+confirm   the same for an `EndCheck`, whose caller needs an answer that is newer than its request
+audit     the records of jobs that are set aside, to find those that compaction has removed
+erased    the records of unfinished jobs, to find those that an erasure has removed
+stable    the last stable offset with its leader epoch, to which a purge moves the cursor
+copy      the records to copy (`copier`)
+revoked   the records of unfinished jobs, to find those of revoked tasks (`revoker`)
+========= =================================================================================================
+"""
 
 
 class Uncopied(NamedTuple):
@@ -74,7 +110,7 @@ class Topic:
         latest: how many of its first partitions begin at their end.
         erasure: the id of its last erasure.
         retention: after how many ms it deletes records, or None.
-        turns: partitions that may have new records or need a read, the next one first.
+        to_read: partitions that may have new records or need a read, the next one first.
         due: partitions that may have jobs ready in their pages.
     """
 
@@ -87,7 +123,7 @@ class Topic:
         self.erasure = ""
         self.retention: int | None = None
         self.sources: dict[int, Source] = {}
-        self.turns: OrderedDict[Source, None] = OrderedDict()
+        self.to_read: OrderedDict[Source, None] = OrderedDict()
         self.due: OrderedDict[Source, None] = OrderedDict()
 
 
@@ -189,7 +225,7 @@ class Source(PartitionJobs):
         self.ledger.outcomes["erased"] += 1
 
     def finish_without_record(self, offset: int, gap: Gap) -> None:
-        """Ends a job that was set aside, and whose record turns out to be missing or unusable."""
+        """Ends a job that was set aside, and whose record to_read out to be missing or unusable."""
         if isinstance(gap, TooManyHeaders):
             self.finish(offset)  # frees its key
             self.bury(offset, 0, 0, gap.error, self.ledger.moment.stamp)
@@ -256,7 +292,7 @@ class Reader:
     ) -> None:
         """
         Args:
-            start_task: has work done in steps.
+            start_task: runs a generator in the background, in short steps.
             drop_leases: ends a partition's leases from an offset on, without a trace.
         """
         self.outbox: list[Read] = []
@@ -543,7 +579,7 @@ class Reader:
                 read.check.has_failed |= has_failed
         if source.reads.get(read.kind) is read:
             del source.reads[read.kind]
-        source.topic.turns[source] = None
+        source.topic.to_read[source] = None
 
     def on_tick(self) -> None:
         """Abandons reads that have timed out, and evicts unused chunks."""
@@ -568,7 +604,7 @@ class Reader:
             self._end(read, has_failed=True)
         for chunk in (*reversed(source.ahead), *source.passed):
             self._evict(chunk)
-        source.topic.turns[source] = None
+        source.topic.to_read[source] = None
 
     def pause_during(self, source: Source, steps: Iterator[None]) -> Iterator[None]:
         """Takes steps that remove jobs. From this call until their end, the partition is neither read nor leased."""
@@ -658,7 +694,7 @@ class Reader:
             yield
 
     def _find_erased(self, source: Source, erased: ErasedJobs, chunk: Chunk, first: int) -> Iterator[None]:
-        """Finishes a chunk's erased jobs that are set aside, and notes those that wait or are leased."""
+        """Finishes a chunk's erased jobs that are set aside, and remembers those that wait or are leased."""
         stop = min(chunk.stop, erased.below)
         for offset in range(first, stop):
             self._ledger.budget -= 1
@@ -746,7 +782,7 @@ class Reader:
             self._passed_bytes -= chunk.size
             return
         source = self._ahead[chunk]
-        source.topic.turns[source] = None
+        source.topic.to_read[source] = None
         if "ahead" in source.reads:
             self._end(source.reads["ahead"], has_failed=True)
         while chunk in self._ahead:  # with all that follows it

@@ -1,4 +1,8 @@
-"""The records of `__queues`, and the state that replaying them gives.
+"""Defines the records of the internal topic `__queues`, and rebuilds the state of queues by replaying them.
+
+A queue's coordinator writes each change of its state there, so that another node can take over. The state lists only
+what is unfinished. For each partition, a cursor says how far the records were examined. A job before the cursor is
+leased to a worker, or has an entry in a page because it is delayed, waiting or dead, or else is finished.
 
 The topic is compacted, so each value holds the complete state of its key, and a null value deletes the key. Both are
 MessagePack. The key is an array that begins with the record's kind and the queue's id, and the value is a map.
@@ -46,7 +50,10 @@ BY_WALL = 1
 DEAD = 2
 """The job died at the run time `Entry.time`."""
 EXPIRED = 4
-"""The flags' bit 2: the job's last lease expired, or its pool broke. The other bits are written as 0, and ignored."""
+"""The flags' bit 2: the job's last lease expired, or the worker's pool of processes broke while the job ran.
+
+The other bits are written as 0, and ignored.
+"""
 
 
 class Entry(NamedTuple):
@@ -127,7 +134,10 @@ class RevocationValue(msgspec.Struct, gc=False):
 
 
 class Traces(msgspec.Struct, frozen=True):
-    """Which topics' records a partition of `__queues` has ever copied.
+    """Says which topics' records a partition of `__queues` has ever copied, and when erased copies leave its files.
+
+    A deleted copy stays in the files until the log is compacted. So after an erasure, that compaction has to be
+    awaited.
 
     Attributes:
         topics: by topic id, the last erasure whose records are gone once the log is compacted up to `end`.
@@ -171,7 +181,7 @@ class WorkerValue(msgspec.Struct, omit_defaults=True, gc=False):
 
 
 class StoredPartition(msgspec.Struct):
-    """What is stored of one partition of a queue: pages by their number, and the rest by offset."""
+    """What is stored of one partition of a queue: pages by their number, and all else by offset."""
 
     cursor: CursorValue | None = None
     pages: dict[int, bytes] = {}

@@ -1,15 +1,19 @@
-"""The revoked tasks of one queue.
+"""Keeps the revocations of one queue: the tasks of Celery that a user has cancelled.
 
-The job of such a task is due at once, and is leased with `REVOKED_HEADER`. Its worker discards it as on any broker:
-only a worker can store the task's result, and tell its chord. Each job is checked when it is leased, so no search has
-to end first. A revocation is stored until `revoker` has found that no unfinished job has its task.
+Celery's workers keep revocations only for a few hours, so a revoked task with a later `eta` would run after all. The
+queue therefore stores each revocation, until `revoker` has found that no unfinished job has its task.
+
+The queue does not drop the job of a revoked task, because only a worker can store the task's result and notify its
+chord (the group of tasks that it may belong to). Instead the job is due at once, and is leased with `REVOKED_HEADER`.
+Its worker then discards it as on any broker. Each job is checked when it is leased, so a revocation takes effect at
+once, without waiting for a search.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 
-from zbroker.core.queues.ledger import Ledger
+from zbroker.core.queues.ledger import ITEM_US, Ledger
 from zbroker.core.queues.records import RevocationValue
 from zbroker.errors import LimitReached
 from zbroker.protocol.batch import EncodedRecord
@@ -18,12 +22,18 @@ from zbroker.shared.celery_layout import task_in
 REVOCATIONS_MAX = 50_000
 """The most revocations in one queue."""
 
+CHECK_US = 4
+"""The estimated fixed cost of finding the task in a record's value, in microseconds of the ledger's budget."""
+BYTES_CHECKED_PER_US = 500
+"""The estimated further cost, which grows with the value's size. It keeps large values from making a step long."""
+
 
 class Revocations:
     """The revocations of one queue, by the digests of their tasks.
 
     Attributes:
-        unsearched: those that were added or repeated since the last search began.
+        tasks: all revocations, as an ordered set.
+        unsearched: those that were added or repeated since the last search of `revoker` began.
     """
 
     def __init__(self, ledger: Ledger, stored: Iterable[bytes]) -> None:
@@ -43,7 +53,7 @@ class Revocations:
         self.tasks |= new
         self._changed |= new
         self.unsearched |= dict.fromkeys(tasks)
-        self._ledger.budget -= 2 * len(tasks)
+        self._ledger.budget -= ITEM_US * len(tasks)
 
     def remove(self, task: bytes) -> None:
         """Removes a revocation, if there is one."""
@@ -51,13 +61,13 @@ class Revocations:
             del self.tasks[task]
             self.unsearched.pop(task, None)
             self._changed[task] = None
-        self._ledger.budget -= 2
+        self._ledger.budget -= ITEM_US
 
     def find_in(self, value: bytes | None) -> bytes | None:
         """Returns the revoked task that a record's value holds, or None."""
         if not self.tasks:
             return None
-        self._ledger.budget -= 4 + len(value or b"") // 500
+        self._ledger.budget -= CHECK_US + len(value or b"") // BYTES_CHECKED_PER_US
         task = task_in(value)
         return task if task in self.tasks else None
 

@@ -1,8 +1,20 @@
-"""Finds the jobs of revoked tasks, makes them due, and removes each revocation once it has no unfinished job.
+"""Finds the jobs of revoked Celery tasks, makes them due, and removes each revocation once it has no unfinished job.
 
-One search serves all new revocations. It asks where the partitions end, reads their unfinished jobs up to there, and
-then looks at the copies: a job that gets a copy meanwhile is missed only by the reads. Nothing of this is stored, so a
-new coordinator searches again.
+A revocation names a task's id, which is inside a record's value. So only reading the records shows which jobs it
+concerns. This search is not needed to keep a revoked task from running, since each job is checked when it is leased
+(`revocations`). But without the search, a revoked job that is delayed would stay until it is due, and revocations would
+pile up for ever.
+
+One search serves all new revocations, and at most one search runs at a time:
+
+1. It asks the leaders where the partitions end.
+2. It reads the records of all unfinished jobs up to there, except those that the queue has copied.
+3. It looks at the copies. They come last, so that a job that gets a copy during step 2 is not missed.
+
+The jobs that it has found are then checked from time to time (the *sweep*). A revocation is removed only after a whole
+search, and when all its jobs are finished. If the search has found none, that is at once.
+
+Nothing of this is stored, so a new coordinator searches again.
 """
 
 from __future__ import annotations
@@ -22,6 +34,10 @@ PAUSE_MS = 1000
 PAUSE_FACTOR = 4
 """The pause is so many times as long as the last search, so that a large backlog is not read constantly."""
 PAUSE_MS_MAX = 60_000
+REVOCATIONS_LISTED_PER_US = 10
+"""The estimated cost of beginning a search, in the ledger's budget."""
+REVOCATIONS_PER_PAUSE_MS = 5
+"""The pause between two sweeps grows by a ms for so many revocations, so that long sweeps are rare."""
 
 Places = list[tuple[Source, int]]
 
@@ -74,7 +90,7 @@ class Revoker:
         if self._search is None and unsearched and now >= self._search_at:
             check = self._reader.check_ends(list(self._sources.values()))
             self._search = _Search({task: [] for task in unsearched}, check, now)
-            self._ledger.budget -= len(unsearched) // 10
+            self._ledger.budget -= len(unsearched) // REVOCATIONS_LISTED_PER_US
             unsearched.clear()
         if self._search is not None:
             self._go_on(self._search)
@@ -98,6 +114,7 @@ class Revoker:
         self._ledger.budget = 0  # so that another step follows at once
 
     def _go_on(self, search: _Search) -> None:
+        """Sends a search's next read, or ends the search if all partitions are read."""
         now = self._ledger.moment.now
         if search.check.pending:
             return
@@ -139,12 +156,13 @@ class Revoker:
             self._ledger.budget -= 1
             record = chunk.record(offset, self._ledger) if self._is_unfinished(source, offset) else Gap(offset + 1, -1)
             if not isinstance(record, Gap):
-                self._note(search, source, offset, record.value)
+                self._check_job(search, source, offset, record.value)
             offset = search.offset = record.stop if isinstance(record, Gap) else offset + 1
             yield
         search.read_at = 0
 
-    def _note(self, search: _Search, source: Source, offset: int, value: bytes | None) -> None:
+    def _check_job(self, search: _Search, source: Source, offset: int, value: bytes | None) -> None:
+        """Adds a job to the search's results if its task is searched for, and makes the job due if it is delayed."""
         task = self._revocations.find_in(value)
         if task is None or task not in search.found:
             return
@@ -157,7 +175,7 @@ class Revoker:
         for source in list(self._sources.values()):
             for offset in source.copies.offsets():
                 if offset in source.copies and (copy := source.copies.get(offset)) is not None:
-                    self._note(search, source, offset, copy.value)
+                    self._check_job(search, source, offset, copy.value)
                 yield
         now = self._ledger.moment.now
         self._found |= search.found
@@ -177,7 +195,7 @@ class Revoker:
                 del self._found[task]
                 self._revocations.remove(task)
             yield
-        self._sweep_at = self._ledger.moment.now + PAUSE_MS + len(self._found) // 5
+        self._sweep_at = self._ledger.moment.now + PAUSE_MS + len(self._found) // REVOCATIONS_PER_PAUSE_MS
 
     def _is_unfinished(self, source: Source, offset: int) -> bool:
         if source.cursor is None or not self._has(source):
