@@ -60,7 +60,7 @@ def test_a_slow_stream_writes_in_proportion_to_its_records():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("crash", [False, True])
-def test_a_long_window_behind_resting_senders_closes_on_time(crash):
+def test_a_long_window_behind_idle_senders_closes_on_time(crash):
     test = window_counter(tumbling("1h"), rekey=True).simulate(partitions=2)
     send_at(test, 0)
     wait(test, 10)
@@ -84,7 +84,7 @@ def test_time_goes_on_for_lateness_while_nothing_is_open():
 
 
 @pytest.mark.slow
-def test_a_receiver_does_not_run_ahead_of_the_results_that_a_resting_sender_holds():
+def test_a_receiver_does_not_run_ahead_of_the_results_that_an_idle_sender_holds():
     test = chained().simulate(partitions=2)
     send_at(test, 0, 240_000)
     wait(test, 15)
@@ -105,7 +105,7 @@ def test_pauses_between_uploads_do_not_add_up():
     assert (counts(test), times(test)) == ([], [])
 
 
-def test_a_new_partition_of_a_resting_sender_is_waited_for():
+def test_a_new_partition_of_an_idle_sender_is_waited_for():
     test = window_counter(tumbling("1m"), rekey=True).simulate()
     send_at(test, 0)
     wait(test, 10)

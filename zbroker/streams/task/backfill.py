@@ -1,9 +1,17 @@
-"""Decides where a backfill ends, or that it comes too late.
+"""Decides up to which offsets a pipeline's input counts as a backfill, and refuses a backfill that comes too late.
 
-A backfill is the end offsets of a pipeline's inputs, which its registration keeps. Until a task has read a partition
-up to that offset, the partition's clock holds the watermark back, and does not make its own records late. So all
-windows stay open, in the store, and close in the order of time afterwards. Tasks store nothing about a backfill: their
-positions say how far it has got.
+A *backfill* processes old data that was loaded in any order. Normally the newest record moves event time on, which
+closes windows and can make older records late. For example, a user loads the file for March before the file for
+January. Without a backfill, January's windows are over before their records are read.
+
+A backfill is stored as the end offsets that the pipeline's inputs had when it began, in the pipeline's entry of the
+app's registry. Until a task has read a partition up to that offset, the partition's clock holds the watermark back, and
+does not make its own records late. So all windows stay open, in the store, and close in the order of time afterwards.
+Tasks store nothing about a backfill: their positions say how far it has got.
+
+A watermark never falls. So a new backfill is possible only as long as event time has not begun in any of the pipeline's
+tasks. After that, an unfinished backfill goes on with its former ends, and one with further records is refused if any
+step could find them late.
 """
 
 from __future__ import annotations
@@ -73,7 +81,10 @@ async def plan_backfill(pipeline: Pipeline, registered: Ends, workers: Sequence[
 
 
 def _has_closed_windows(task: Progress, *, in_backfill: bool) -> bool:
-    """Returns whether event time has begun. Without a backfill, one partition's clock makes its older records late."""
+    """Returns whether event time has begun in a task.
+
+    Outside a backfill, it is enough that one partition's clock has a time, since that makes its older records late.
+    """
     clocks = [] if in_backfill else [clock.highest for clock in task.clocks.values()]
     return max([task.watermark, *clocks]) >= 0
 

@@ -1,4 +1,12 @@
-"""What an error about a record says: its place, the cause, the field and its value, and the line of the program."""
+"""Words the error message for a record at which an app's function or decoder has raised an exception.
+
+An exception alone, such as `KeyError: 'celsius'`, does not say which of millions of records has caused it. So the
+message adds the record's place, key and value, the faulty field, and the last line of the user's own program in the
+traceback. The texts go into logs, health findings and the headers of failed records, so each part has a limited length.
+
+An `Origin` is the input record that an event comes from. Its offset is -1 for the result of a window or a timer. Behind
+a `.key()`, its value may be a `Partial`: several records of a key, which the previous stage has already aggregated.
+"""
 
 from __future__ import annotations
 
@@ -19,16 +27,18 @@ from zbroker.streams.task.rejected_keys import shown_key
 from zbroker.streams.values import without_mark
 
 VALUE_MAX, CAUSE_MAX = 200, 700
-NOTE_MAX = 400
+"""The most characters that a message shows of a record's value, and of an exception's text."""
+ADVICE_MAX = 400
+"""The same for the advice that was attached to the exception with `add_note`."""
 CAUSE_MIN = 80
-"""Advice that leaves less room for the cause is left out."""
+"""If advice would leave fewer characters than this for the exception's text, the advice is left out."""
 _LIBRARIES = (__file__.rpartition("streams")[0], sysconfig.get_path("stdlib"), sysconfig.get_path("purelib"), "<frozen")
 _INSTALLED = re.compile(r"[/\\](site|dist)-packages[/\\]")
 _FOLDERS = re.compile(r".*[/\\]")
 
 
 def describe_failure(origin: Origin, error: Exception) -> str:
-    """A sentence about an event that has raised an exception.
+    """Returns a sentence about an event that has raised an exception.
 
     >>> describe_failure(Origin("in", 0, 7, 0, None, b'{"c": 1}'), KeyError("celsius"))
     'KeyError at topic in, partition 0, offset 7: there is no field or key \\'celsius\\'; the record is {"c": 1}'
@@ -57,7 +67,10 @@ def describe_error(origin: Origin, error: Exception, limit: int) -> str:
 
 
 def describe_cause(origin: Origin, error: Exception, limit: int = 2 * CAUSE_MAX) -> str:
-    """Returns an exception's text, with what it leaves out. To fit a limit, it cuts the text and not the advice."""
+    """Returns an exception's text, made clearer and followed by advice and by the line of the program.
+
+    To fit into `limit` characters, it cuts the text and not the advice.
+    """
     text = str(error)
     if type(error) is KeyError and len(error.args) == 1 and text == repr(error.args[0]) and " " not in text:
         text = f"there is no field or key {text}"
@@ -75,8 +88,8 @@ def describe_cause(origin: Origin, error: Exception, limit: int = 2 * CAUSE_MAX)
         text = f"the aggregate of {records} records of this key, from this one on, does not fit its window: {text}"
     own = [frame for frame in traceback.extract_tb(error.__traceback__) if not is_library(frame.filename)]
     line = [f"in {frame.name}, {_FOLDERS.sub('', frame.filename)}, line {frame.lineno}" for frame in own[-1:]]
-    notes = [_cut(str(note), NOTE_MAX) for note in getattr(error, "__notes__", ())[-1:]]
-    ending = ", ".join(["", *notes, *line])
+    advice = [_cut(str(note), ADVICE_MAX) for note in getattr(error, "__notes__", ())[-1:]]
+    ending = ", ".join(["", *advice, *line])
     if len(ending) + min(len(text), CAUSE_MIN) > limit:
         ending = ", ".join(["", *line])
     room = max(CAUSE_MIN, limit - len(ending))

@@ -1,4 +1,11 @@
-"""The names of a task's inputs and clocks. They are keys of the stored `Progress`, so their format cannot change."""
+"""Builds and parses the names of a task's inputs, and of the clocks that track their event time (`watermarks`).
+
+An input's name is its partition and its index among the stage's inputs, such as `orders/3#1`. Its clock has the same
+name. A repartition topic gets records from all tasks of the previous stage, and has a clock for each of these senders,
+with the sender's number at the end of the name.
+
+The names are keys in the stored `Progress`, so their format cannot change.
+"""
 
 from __future__ import annotations
 
@@ -25,6 +32,6 @@ def parse_clock_name(name: str) -> tuple[str, int, int | None]:
     >>> source, parse_clock_name(source), sender_name(source, 2), parse_clock_name(sender_name(source, 2))
     ('orders/3#1', ('orders/3', 1, None), 'orders/3#1:2', ('orders/3', 1, 2))
     """
-    partition, _, rest = name.partition("#")
-    index, _, sender = rest.partition(":")
+    partition, _, suffix = name.partition("#")
+    index, _, sender = suffix.partition(":")
     return partition, int(index), int(sender) if sender else None

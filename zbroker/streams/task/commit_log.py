@@ -1,6 +1,8 @@
-"""A task's partition of the commit log: taking it over, reading it, and committing to it.
+"""Reads, takes over and writes a task's commit log, which is the durable record of all that the task has done.
 
-The topic is compacted. A commit is one batch, so it is stored wholly or not at all.
+The commit log is one partition of a compacted topic. A commit has the task's state changes, its outputs and its input
+positions. It is one batch, so it is stored wholly or not at all. Any worker can restore the task by reading the log
+into a *local store*, which is only a cache of it.
 
 ================================ =========================================================================
 key                              value
@@ -18,7 +20,13 @@ key                              value
 `table-ids`                      from a restore: by a restored table's id, the id that the state knows
 ================================ =========================================================================
 
-All owners of a task write with the same producer id. Each takes a higher epoch, so the broker refuses earlier owners.
+Only one worker, the task's *owner*, may commit. All owners of a task write with the same producer id, and each takes a
+higher producer epoch, so the broker refuses earlier owners. For example, worker A freezes with epoch 4. Worker B reads
+the log, appends `open` with epoch 5, and reads on to get A's last commits. When A wakes up, its next commit is refused,
+and it gets `TaskMigrated`.
+
+The local store never has anything that the log has not acknowledged. It gets each change in one write with the
+`StoreCheckpoint`, so it always equals the log up to `checkpoint.offset`, apart from the outputs.
 """
 
 from __future__ import annotations
@@ -116,6 +124,7 @@ class CommitLog:
                 self._scheduler.host.warn(f"the local state is discarded, because the commit log has changed: {error}")
                 self._start_over()
                 raise TaskMigrated from error
+            # If compaction has removed tombstones that the store has not seen, the store would keep deleted keys.
             missed_tombstones = offset and reply.tombstones_removed_below > max(offset, removed_below)
             removed_below = reply.tombstones_removed_below
             if missed_tombstones:
@@ -161,7 +170,7 @@ class CommitLog:
                 "run `zbroker app reset` to compute the results again"
             )
         epoch = (self.get(OPEN, tuple[int, bytes]) or (0,))[0] + 1
-        if epoch >= 1 << 31:
+        if epoch >= 1 << 31:  # a batch's header has a signed 32-bit field for it
             raise failure(f"the commit log {self.partition.name} has used all its epochs; run `zbroker app reset`")
         claim = (epoch, self._scheduler.host.new_nonce())
         self._writer = self.partition.writer(self.checkpoint.producer_id, epoch)
@@ -212,7 +221,7 @@ async def read_progress(partition: RemotePartition) -> Progress:
 
 
 async def read_progress_as(partition: RemotePartition, kind: type[T]) -> T:
-    """The same, as a struct with some of the fields."""
+    """Does what `read_progress` does, but decodes into a struct that has only some of the fields."""
     ends = await partition.offsets()
     first, back, latest = ends.offset, 1, b""
 
@@ -220,6 +229,7 @@ async def read_progress_as(partition: RemotePartition, kind: type[T]) -> T:
         nonlocal latest
         latest = next((record.value for record in reversed(records) if record.key == PROGRESS and record.value), latest)
 
+    # The progress is usually the very last record. If not, each round reads four times as far back.
     while first > ends.log_start_offset and not latest:
         first, back = max(ends.log_start_offset, ends.offset - back), back * 4
         await partition.scan(first, ends.offset, on_records)

@@ -1,4 +1,7 @@
-"""Transactions that are computed and not yet committed, because no result waits for them.
+"""Collects a task's transactions that no result waits for, so that several of them share one commit.
+
+A transaction is a unit of computed work: state changes, outputs, and the progress behind them. A deferred transaction
+is only in memory, and its outputs are not sent. Later transactions see its changes through a `PendingStore`.
 
 A commit costs a flush and a whole `Progress`, however little it holds. So a task collects transactions for up to the
 app's `commit_interval`, and commits them as one. A crash loses only work that nobody has seen.
@@ -11,6 +14,12 @@ only changes of state and positions              within the interval
 records for a window in the next stage           within the interval, and at once when a window can close
 other records for the next stage                 at once
 ================================================ ==================================================================
+
+For example, a task counts one record a second in windows of a minute. With an interval of 5 seconds, it commits about
+every fifth record. The transaction that closes a window has a result, and is committed at once with all before it.
+
+Deferred transactions are committed in their order, and before any later transaction. Together they always fit into one
+commit (`has_room`).
 """
 
 from __future__ import annotations
@@ -31,11 +40,14 @@ from zbroker.streams.topology import SINK, Stage
 from zbroker.streams.windows import SessionWindows, Windows
 
 DEFERRED_BYTES_MAX = 512 << 10
-"""More than this is worth a commit."""
+"""The most bytes that are deferred. More than this is worth a commit of its own."""
 KEY_BYTES = 128
 """What a changed key counts as, beside its bytes. It limits the keys that a scan of the store has to sort."""
 SESSION_DELAY_SHARE = 10
-"""A sender cannot know when a session closes. It delays the result by at most the gap divided by this."""
+"""Records for a session window in the next stage wait for at most the session's gap divided by this.
+
+The sending task cannot know when a session closes, so it may delay the session's result by that much.
+"""
 
 _MARKER_START = msgspec.msgpack.encode(Marker(0, 0))[:2]
 """The length of a marker's array, and its tag."""
@@ -139,13 +151,17 @@ def _receiving_windows(stage: Stage) -> Windows | None:
 
 
 def _next_closing(windows: Windows, watermark: int) -> int:
+    """Returns the watermark at which the next of some windows may close, after a watermark."""
     if isinstance(windows, SessionWindows):
         return watermark + windows.gap // SESSION_DELAY_SHARE
     return windows.pane(watermark - windows.grace).end + windows.grace
 
 
 def _joined(batches: list[bytearray]) -> bytearray:
-    """Returns batches for a repartition topic as one. The last marker and serial number stand for all."""
+    """Returns several batches for a repartition topic as one batch.
+
+    Each batch ends with a serial number, and may end with a marker. Only those of the last batch are kept.
+    """
     rows: list[Any] = []
     for batch in batches:
         if rows and rows[-1].value.startswith(_MARKER_START):

@@ -1,9 +1,19 @@
-"""Whether an edited program can go on where an earlier program has stopped.
+"""Decides whether an edited program may go on with the state that an earlier version of the program has stored.
 
-State means what its stage's fingerprint says, and belongs to the inputs that feed its step. A record between two stages
-has passed the earlier program's steps in front of the border, and will pass the new program's steps behind it. If the
-edit has changed only one side, that is what one of the two programs does. If it has changed both, as when a filter
-moves across `.key()`, the record could pass a step twice or never.
+Users edit an app and start it again. Many edits, such as a changed filter, can simply apply from the next record on.
+Others would silently give wrong results, and are refused before the app starts:
+
+- The state would be misread. A stage's *fingerprint* is a text that lists its inputs and its steps with state, and has
+  to stay the same, apart from a longer grace (`grace`). The `Outline` has what the fingerprint leaves out, such as
+  which input feeds which step.
+- Records are waiting at a *border*, which is the repartition topic between two stages. Such a record has passed the old
+  program's steps in front of the border, and will pass the new program's steps behind it. If the edit has changed only
+  one side, the record is treated as one of the two programs would treat it. If it has changed both sides, the record
+  could pass a step twice or never. For example, if a filter moves from behind `.key()` to in front of it, the waiting
+  records are never filtered.
+
+A pipeline that has had no effect yet (`is_unused`) can begin again after any edit. An allowed edit that cannot change
+what is already aggregated gives a warning (`edit_warning`).
 """
 
 from __future__ import annotations
@@ -46,7 +56,8 @@ class Outline(msgspec.Struct, frozen=True):
     Attributes:
         wiring: for each input, the steps with state that its records pass, each with the side on which they enter.
         steps: a checksum of the steps without state, and of how values are encoded on their way.
-        code: a checksum of the bytecode of the program's functions. `compiler`: the Python that has made it.
+        code: a checksum of the bytecode of the program's functions.
+        compiler: the Python that has made that bytecode.
         corrections: for each input of each step with state, for how many ms the step takes corrections from it.
         table: the kind of table that the pipeline writes, if any.
         lasting: a checksum of the functions, helpers and constants whose edits reach only new records. None before
@@ -130,6 +141,7 @@ def _outline(stage: Stage) -> Outline:
 
 
 def _corrections(stage: Stage) -> Iterator[int]:
+    """Yields the values of `Outline.corrections`."""
     for step in [planned.step for planned in stage.steps if planned.step.state]:
         takes_back = own_lateness(step) > 0
         for node in step.inputs:
@@ -181,8 +193,9 @@ def check_state(pipeline: Pipeline, fingerprints: Mapping[str, str], former: Map
 async def is_unused(app: str, pipeline: str, stages: Iterable[str], starts: Offsets, scheduler: Scheduler) -> bool:
     """Returns whether no record has passed a pipeline, so that it can begin again without a loss or a duplicate.
 
-    Tables do not count. Nor do records that have only been sent on to the last stage, or set aside in the app's own
-    topic, if their input topic still has them. So a misspelt field can be corrected without a reset.
+    The records of joined tables do not count. Nor do records that have only been sent on to the next stage, or set
+    aside in the app's own topic for errors, provided that their input topic still has them. So a misspelt field can be
+    corrected without a reset.
     """
     last = commit_log_topic(app, pipeline)
     for log in await partitions_of(scheduler, [commit_log_topic(app, stage) for stage in stages]):

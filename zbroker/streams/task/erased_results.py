@@ -1,4 +1,14 @@
-"""Finds a task's results of erased keys in an output topic, and has the nodes remove them."""
+"""Finds the results that a task has written for erased keys in one output topic, and has the nodes remove them.
+
+When a key is erased from an app's input, the app's results with that key have to go too (`forgetting`). The task's
+state does not say which results exist, since it may have discarded their windows long ago. So the output is read:
+
+1. `find_own` finds the erased keys for which the task has written a record. It knows its records by their producer id.
+2. `find_rows` reads all writers' records with these keys. It finds the rows that are present, and the keys that other
+   writers use too. Removal works by key, so it would also destroy those writers' records.
+3. `withdrawals` gives the records that delete the rows, so that readers of a table or a compacted topic learn of it.
+4. `remove` has the records taken off the disks: by compaction in a compacted topic, and else by an erasure.
+"""
 
 from __future__ import annotations
 
@@ -19,10 +29,11 @@ from zbroker.streams.task.scheduler import Scheduler
 from zbroker.streams.task.withdrawals import Row, withdrawals
 
 Ends = tuple[tuple[int, int], ...]
+"""The end offset and the leader epoch of each partition of a topic."""
 
 
 class ErasedResults:
-    """The records of some keys in one output. The task's state does not tell them: it may have discarded a window.
+    """The search for the records of erased keys in one output topic, and what it has found.
 
     Args:
         kind: the kind of table that the task writes there, or empty.
@@ -48,9 +59,13 @@ class ErasedResults:
     async def find_own(
         self, writers: Collection[int], numbers: Collection[int], is_erased: Callable[[bytes], object]
     ) -> None:
-        """Reads the records of some producer ids in some partitions.
+        """Adds to `own` the erased keys for which the task has written records.
 
         Like `find_rows`, it waits for other writers' open transactions, since results may lie behind them.
+
+        Args:
+            writers: the task's producer ids.
+            numbers: the partitions to which the task may have written.
         """
 
         def take(batch: Batch) -> None:
@@ -74,7 +89,7 @@ class ErasedResults:
             writer = writer_of(batch.header)
             for record in records_of(batch, self.topic.name, number, self._checked[number]):
                 if record.key in self.own:
-                    self._note(record, self._rows[number])
+                    self._update_rows(record, self._rows[number])
                     if record.value is not None and (writer == NO_PRODUCER or writer not in writers):
                         self.foreign.add(record.key)
 
@@ -87,7 +102,8 @@ class ErasedResults:
             reached.append((ends.offset, ends.leader_epoch))
         return tuple(reached)
 
-    def _note(self, record: Record, rows: dict[bytes, Row]) -> None:
+    def _update_rows(self, record: Record, rows: dict[bytes, Row]) -> None:
+        """Applies a record to the present rows of its partition."""
         if self.is_compacted:
             name = key_row(record.key)
             rows[name] = Row(name if self._kind else b"", record.key, record.timestamp, self._kind)

@@ -1,4 +1,13 @@
-"""Finds what a task stores of erased keys, and deletes it in steps that each fit into a commit."""
+"""Finds what a task's state has of erased keys, and deletes it in parts that each fit into a commit.
+
+When a key is erased from an app's input, the app has to forget it too (`forgetting`). An erasure has only digests of
+its keys, so the keys cannot be looked up. `find` scans all *rows*, which here are the entries of the task's store. Each
+operator lists its kinds of rows (`RowKind`), and a kind knows which record keys a row holds, and how to delete them
+from it. One row may hold many keys. Records that wait for a retry (`Parcel`) are searched too.
+
+`find` changes nothing, so the task can still decide that it cannot forget the keys. `deletions` only yields changes,
+which the caller commits.
+"""
 
 from __future__ import annotations
 
@@ -17,8 +26,9 @@ from zbroker.streams.task.scheduler import Scheduler
 from zbroker.streams.topology import Stage
 
 ROWS_AT_ONCE = 100
-"""A row may be a block of 12 KiB, or have a long key."""
+"""How many rows are scanned or deleted at a time. They are few, since a row may be a block of 12 KiB."""
 MEMBERS_AT_ONCE = 2000
+"""How many members of the deleted rows' `distinct` sets are removed in one commit."""
 
 
 class _Row(NamedTuple):
@@ -33,7 +43,7 @@ class ErasedState:
 
     Attributes:
         keys: the erased keys that were found.
-        is_complete: False if the store has a row of which no operator knows the key.
+        is_complete: False if the store has a row of a kind that its operator does not list, so that its key is unknown.
     """
 
     def __init__(self, stage: Stage, local: LocalStore) -> None:
@@ -45,7 +55,7 @@ class ErasedState:
         self._parcels: dict[bytes, Parcel] = {}
 
     async def find(self, scheduler: Scheduler, is_erased: Callable[[bytes], object]) -> None:
-        """Searches the whole store. Other tasks get their turns meanwhile."""
+        """Searches the whole store. Other tasks can run meanwhile."""
         for planned in self._steps:
             prefix, kinds = planned.prefix, planned.step.operator.key_rows() or {}
             low = prefix

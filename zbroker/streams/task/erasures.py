@@ -1,13 +1,25 @@
-"""Decides what an erasure in an input means for a task. Pure. `forgetting` acts on it.
+"""Decides what an erasure in an input topic means for a task. It does no I/O; `forgetting` acts on the decisions.
 
-=================================================================== =====================================
-the task                                                            on an erasure
-=================================================================== =====================================
-has neither state nor outputs, or has processed no record in reach  goes on
-keeps state and results by the record's key, which is erased whole  forgets the key, and goes on
-keeps them by key, and has nothing of the erased keys               goes on
-any other                                                           has an `Obstacle`
-=================================================================== =====================================
+An *erasure* removes records from a topic for good: all records of some keys, or only those of some period. A task
+*follows* an erasure by removing what it has made of these records from its state and results. It cannot subtract single
+records from an aggregate. It can only delete all that it keeps under a key. That is enough if the erasure covers the
+whole key, and if the program *keeps keys*: all its state and results are under the key of the records that they come
+from.
+
+========================================================================= =============================
+the task                                                                  on an erasure
+========================================================================= =============================
+has neither state nor outputs, or cannot have processed an erased record  goes on
+keeps keys, and the erasure covers whole keys                             forgets the keys, and goes on
+keeps keys, and has nothing of the erased keys                            goes on
+any other                                                                 has an `Obstacle`
+========================================================================= =============================
+
+For example, a count for each customer can forget a customer. A count for each country, behind `.key()`, cannot. Such an
+obstacle normally stops the task, until the user computes the results again or accepts them.
+
+Each input position stores the id of the last erasure that the task has followed. The app reports that id in its
+consumer group (`Followed`), so that the cluster can show which copies of a topic still have erased data.
 """
 
 from __future__ import annotations
@@ -48,14 +60,17 @@ def keeps_keys(stage: Stage) -> bool:
 
 
 def has_kept_keys(stage: Stage, progress: Progress) -> bool:
-    """Returns whether that is so for all that a task has done. Earlier versions did not note the keys of `Out`."""
+    """Returns whether `keeps_keys` holds for all that a task has done so far.
+
+    A function with state can give a result another key. Earlier versions did not store whether that had happened.
+    """
     if progress.keeps_keys is None and any(isinstance(one.step.operator, ProcessFunction) for one in stage.steps):
         return False
     return progress.keeps_keys is not False and keeps_keys(stage)
 
 
 def keeps_nothing(stage: Stage) -> bool:
-    """Returns whether nothing that a pipeline has made outlasts its run."""
+    """Returns whether a stage leaves no state and no result behind, so that it has nothing to forget."""
     return stage.pipeline.is_temporary or not (stage.has_state or stage.outputs)
 
 
@@ -65,7 +80,11 @@ def has_alarm(app: Iterable[Pipeline]) -> bool:
 
 
 def stopping_erasures(stage: Stage, progress: Progress, unreadable: Collection[str]) -> str:
-    """Returns `Followed.stops` for a task of an app that stops at an obstacle, given the outputs it may not read."""
+    """Returns which erasures would stop a task, as a value of `Followed.stops`.
+
+    Args:
+        unreadable: the outputs that the app may not read. It cannot search them for its results.
+    """
     if keeps_nothing(stage):
         return ""
     return EXCEPT_KEYS if has_kept_keys(stage, progress) and not unreadable else ALWAYS
@@ -83,7 +102,8 @@ def is_behind(progress: Progress, topics: Mapping[str, Topic]) -> bool:
 def unapplied(position: Position, topic: Topic) -> list[Erasure]:
     """Returns the erasures that a task has to look at.
 
-    A restore may have left out the erasure that the task has applied last. Those that it has carried over are older.
+    After a restore, the topic may lack the erasure that the task has applied last. The erasures that came with the
+    backup (`made_in`) are then older than that one, so only those made since the restore are returned.
     """
     pending = pending_erasures(APP, topic.erasures, position.erasure)
     if pending is None:
@@ -97,20 +117,30 @@ def last_loss(topic: Topic) -> str:
 
 
 def undone(positions: Iterable[Position], topic: Topic) -> list[Erasure]:
-    """Returns stand-ins for the erasures that a task has followed, and that a restore has left out of their topic."""
+    """Returns stand-ins for the erasures that a task has followed, and that a restore has left out of their topic.
+
+    The topic has the erased records again, but the task's results lack them.
+    """
     ids = {one.last_loss for one in positions if one.offset > one.first}
     return [Erasure(one, ()) for one in sorted(ids) if one and erasures_after(topic.erasures, one) is None]
 
 
 def next_compaction(position: Position, pending: Iterable[Erasure]) -> int:
-    """Returns `Position.compact_at` after some erasures. A view or an app has its table compacted for an erased key."""
+    """Returns `Position.compact_at` after some erasures.
+
+    If the input is the table of a view or another app, that writer erases a key by a tombstone and a forced compaction.
+    The task has to do the same to its own topics, once it has read up to that compaction's end.
+    """
     ends = [Rule(erasure, position.partition).end for erasure in pending if erasure.is_compaction]
     end = max([position.compact_at, *ends])
     return end if position.has_deletions or end > position.offset else 0
 
 
 def may_have_processed(position: Position, erasure: Erasure) -> bool:
-    """Returns whether a task may have taken an erased record. These cannot be read, so only bounds can tell."""
+    """Returns whether a task may have processed a record that an erasure has removed.
+
+    Erased records cannot be read any more, so this compares only the ranges of offsets and timestamps.
+    """
     if max([position.offset, *(one.read for one in position.earlier.values())]) <= position.first:
         return False
     rule = Rule(erasure, position.partition)
@@ -121,7 +151,7 @@ def may_have_processed(position: Position, erasure: Erasure) -> bool:
 
 
 def first_spared(position: Position, erasure: Erasure) -> int:
-    """Returns the offset from which a task may have processed later records of an erased key; -1 if that is unknown."""
+    """Returns the offset from which an erasure has left its keys' records in place; -1 if that is unknown."""
     rule = Rule(erasure, position.partition)
     return -1 if erasure.made_in is not None or position.epoch > rule.epoch else max(position.first, rule.end)
 
@@ -136,7 +166,12 @@ def why_not_by_key(stage: Stage, erasure: Erasure) -> str:
 
 
 def unaccepted(obstacles: Iterable[Obstacle], erasures: Sequence[Erasure], accepted: Collection[str]) -> list[Obstacle]:
-    """Returns the obstacles of the erasures, among some in order, that follow all that the user has accepted."""
+    """Returns the obstacles that the user has not accepted with `zbroker app skip`, in the order of their erasures.
+
+    Args:
+        erasures: the erasures of all obstacles, the oldest first.
+        accepted: the ids of accepted erasures. Accepting an erasure accepts all earlier ones too.
+    """
     order = {erasure.id: number for number, erasure in enumerate(erasures)}
     last = max((order[one] for one in accepted if one in order), default=-1)
     return sorted((one for one in obstacles if order[one.erasure.id] > last), key=lambda one: order[one.erasure.id])
@@ -159,7 +194,7 @@ def describe_obstacles(stage: Stage, topic: str, obstacles: Sequence[Obstacle]) 
 
 
 def followed_at(app: str, progress: Progress, position: Position) -> Followed:
-    """Returns what the app's group says of one task's position."""
+    """Returns how far one task has followed an input's erasures, for the app's consumer group."""
     unfollowed = progress.unfollowed.get(position.topic)
     return Followed(
         APP, app, position.erasure, obstacle=unfollowed.sentence if unfollowed else "", stops=progress.stops
@@ -167,7 +202,7 @@ def followed_at(app: str, progress: Progress, position: Position) -> Followed:
 
 
 def least_followed(readers: Collection[Followed], erasures: Sequence[Erasure]) -> Followed:
-    """Returns what the app's group says of a partition that several tasks read."""
+    """Returns the same for a partition that several tasks read. The task that is furthest behind counts."""
     # Workers must agree on a tie, or each would commit its own choice again and again.
     slowest = max(readers, key=lambda one: (len(pending_erasures(APP, erasures, one.erasure) or ()), one.erasure))
     stops = max((one.stops for one in readers), key=lambda stops: (stops == ALWAYS, stops))

@@ -1,6 +1,11 @@
-"""The headers of a record in a topic for errors, by which `zbroker app retry` finds the way back to its task.
+"""Defines the headers of a record that an app has set aside in a topic for errors, and splits them off again.
 
-They follow the record's own headers, in this order. Versions up to 0.7.2 wrote only the first two rows, and the last.
+If a record makes a function raise, the app can write it to such a topic and go on. The headers tell people where the
+record came from and why it has failed. They also let `zbroker app retry` give the record back to the very task and
+input that it failed in, after the program is corrected.
+
+They follow the record's own headers, in this order. Versions up to 0.7.2 wrote only the first two rows of the table,
+and the last.
 
 ====================================================== ==================================================
 `zbroker.topic`, `zbroker.partition`, `zbroker.offset` the input record, unless a window or timer was due
@@ -23,10 +28,12 @@ from zbroker.streams.events import Origin
 ERROR, APP, PIPELINE = "zbroker.error", "zbroker.app", "zbroker.pipeline"
 RETRY, TRUNCATED = "zbroker.retry", "zbroker.truncated"
 _PLACE = ("zbroker.topic", "zbroker.partition", "zbroker.offset")
+_DIGITS_MAX = 40
+"""A real partition and offset have fewer digits together. Anybody can write headers, and `int` refuses huge numbers."""
 
 
 class InputEvent(msgspec.Struct, array_like=True):
-    """A record as a task takes it from the input with this name."""
+    """A record in the form in which a task processes it. `input` is the name of the task's input that it came from."""
 
     input: str
     key: bytes | None
@@ -38,7 +45,7 @@ class ReturnAddress(msgspec.Struct, omit_defaults=True):
     """The task that has set a record aside, and what the record itself does not say of its `InputEvent`.
 
     Attributes:
-        life: the task's `Progress.life`.
+        life: the task's `Progress.life`, a random name that changes when the task is reset.
         input: empty if the event cannot be given again.
         times: the timestamp and the append time of a record of the application's topic.
         event: the whole encoded `InputEvent`, if it came from an earlier stage.
@@ -79,7 +86,7 @@ def split_headers(headers: Headers) -> FailedHeaders | None:
     if tuple(names[max(0, end - len(_PLACE)) : end]) == _PLACE:
         end -= len(_PLACE)
         topic, partition, offset = (value or b"" for _, value in headers[end : end + len(_PLACE)])
-        if not (partition.isdigit() and offset.isdigit() and len(partition + offset) < 40):
+        if not (partition.isdigit() and offset.isdigit() and len(partition + offset) < _DIGITS_MAX):
             return None
         place = (topic.decode(errors="replace"), int(partition), int(offset))
     is_from_bridge = APP not in added and names[end - 1 : end] == ["zbroker.timestamp"]

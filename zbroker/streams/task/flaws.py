@@ -1,14 +1,25 @@
-"""Finds the *flaws* of a program: the places where it would give results that it knows to be wrong, and their ways out.
+"""Finds the *flaws* of a program: chains of steps that can be seen to give wrong results, each with advice.
+
+Some results replace earlier results. A window sends a *correction* when an old record arrives, and a running total
+sends an *update* with each record. All later steps have to replace the earlier version, and not every step can. For
+example, a filter passes a window's count of 9 to a topic. A correction raises the count to 11, which the filter drops,
+so the topic keeps the wrong 9 for ever. Other flaws are a step that counts each version as a new record, and a window
+whose boundaries cut through the earlier windows that it aggregates.
+
+Flaws are found from the program and the topics' settings alone, before any record is read:
 
 =================================================== ==========================================
 a pipeline with a flaw that                         is
 =================================================== ==========================================
 is new, reset or edited                             refused
 has run before, and is unchanged                    run, with a warning and a finding
-has an alarm, or ends in a function or in `.print`  run, with a warning: it is about events
+has an alarm, or ends in a function or in `.print`  run, with a warning
 =================================================== ==========================================
 
-Only its records show that another app's topic has updates, so `table_rows` finds the same flaws there.
+The second row keeps an upgrade of zbroker from stopping an app. The pipelines of the third row react to events, and it
+is better that they do so in doubt than not at all.
+
+Only the records show that another app's topic has updates, so `table_rows` finds the same flaws there while it reads.
 """
 
 from __future__ import annotations

@@ -1,18 +1,31 @@
-"""Follows the erasures of a task's inputs, when the task opens and before it takes a record.
+"""Removes what a task has made of erased records from its state and its outputs.
+
+An *erasure* removes records from a topic for good, usually all records of one key, such as a person's. An app that has
+processed these records still has the key in its state, its commit log and its results, so it has to *follow* the
+erasure. A task does that when it opens, before it takes a record. A running task is opened again for it. `erasures`
+decides what an erasure means for a task, and this module does the work:
 
 1. Earlier results are delivered, so that the outputs have all of them.
-2. The state, the outputs and the input are searched for the erased keys. An obstacle ends the work here.
-3. Rows are withdrawn and state is deleted, in as many commits as that takes.
-4. The nodes are asked to remove the keys from the outputs and from the commit log.
-5. One commit moves `Position.erasure`.
+2. The state, the outputs and the input are searched for the erased keys. An erasure has only digests of its keys, so
+   they cannot be looked up.
+3. The keys' state is deleted and their rows are withdrawn, in as many commits as that takes.
+4. The nodes are asked to remove the keys from the files of the outputs and of the commit log.
+5. One commit moves `Position.erasure`, the id of the last erasure that the task has followed in an input.
 
-Only step 5 counts, and all others can be repeated. So after a kill, the next owner begins again.
+An erasure counts as followed only after step 5, and all other steps can be repeated. So after a kill, the next owner
+begins again.
 
-A running task may pass an erasure's end before it learns of the erasure. The key's later records, which step 3 forgets
-too, are then given to it again with step 5, as `zbroker app retry` gives records.
+An *obstacle* is a reason why the task cannot follow, such as a total into which several keys have gone. If it leaves
+wrong results, the task normally stops after step 2, until the user computes the results again or accepts them.
 
-A compacted input loses an erased key by a tombstone and a forced compaction. The task processes the tombstone as any
-other, so once it has passed that compaction's end, it repeats step 4 for its compacted topics.
+An erasure has an end offset, and the key's records behind it remain. A running task may process some of them before it
+learns of the erasure. Step 3 deletes their effect too, so step 5 gives them to the task again, as `zbroker app retry`
+gives records (`retries`). For example, the key `ann` is erased below offset 100, and the task is at offset 120 with a
+count of 7 for `ann`, of which one record is at offset 110. The count is deleted, that record is processed again, and
+the count is 1.
+
+A compacted input loses an erased key in another way: by a tombstone and a forced compaction. The task processes the
+tombstone like any other. Once it has passed that compaction's end, it repeats step 4 for its own compacted topics.
 """
 
 from __future__ import annotations
@@ -58,12 +71,13 @@ LATER = "erased/"
 """Begins `Parcel.partition` for those records."""
 
 OnObstacle = Literal["stop", "report", "accept"]
+"""What a task does at an obstacle that leaves wrong results: it stops, goes on with a finding, or just goes on."""
 Commit = Callable[[Changes, Outputs], Awaitable[None]]
 """Commits with the task's present progress, and returns when all outputs are delivered."""
 
 
 class Forgetting:
-    """One look of a task at its inputs' erasures.
+    """Follows the erasures of one task's inputs, once.
 
     Args:
         has_ids: whether the task writes its results under its producer id.
@@ -112,7 +126,10 @@ class Forgetting:
             await self._commit(self._parcels | dict.fromkeys([ACCEPTED] if self._accepted else []), {})
 
     def _still_stands(self, earlier: Unfollowed) -> bool:
-        """Returns whether an earlier owner's finding stays. One that has stopped it comes again unless it is mended."""
+        """Returns whether to keep an obstacle that an earlier owner has stored.
+
+        One that has stopped the task is dropped, since this owner meets it again unless its cause is gone.
+        """
         is_accepted = earlier.erasure in self._accepted or (earlier.is_wrong and self._on_obstacle == "accept")
         return not (is_accepted or earlier.has_stopped)
 
@@ -163,7 +180,7 @@ class Forgetting:
                 raise TaskMigrated
 
     async def _face(self, topic: messages.Topic, obstacles: Sequence[Obstacle]) -> None:
-        """Stops the task, or notes that it goes on in spite of some obstacles."""
+        """Stores and reports some obstacles, and stops the task if they call for that."""
         if self._on_obstacle == "accept":
             obstacles = [one for one in obstacles if not one.stops]
         if not obstacles:
@@ -280,6 +297,7 @@ class Forgetting:
         """Removes some keys from the state and the outputs. Returns what the cluster has refused."""
         progress = self._progress
         progress.has_erased_traces = True
+        # `placement` stores some keys in the progress.
         progress.strays.update({step: [key for key in own if key not in keys] for step, own in progress.strays.items()})
         if progress.unretried is not None and progress.unretried.key in map(shown_key, keys):
             progress.unretried = None
@@ -333,6 +351,7 @@ class Forgetting:
         return ""
 
     async def _pass_compaction_on(self, source: messages.Topic) -> None:
+        """Has the compacted outputs and the commit log compacted, after a forced compaction of an input."""
         if erasures.keeps_nothing(self._stage):
             return
         await self._commit({}, {})  # delivers the withdrawals

@@ -1,18 +1,26 @@
-"""Converts the state that time windows had up to format 4. Open windows and panes stay as they are.
+"""Converts the state of tumbling and hopping windows from the stored formats up to 4 to the present format.
 
-A task reads no record until that is done. Each transaction converts some rows of the first kind that is left, and
-deletes them. So a crash loses no progress, and state of any size fits into commits.
+An app keeps its state across an upgrade. The old formats kept closed windows, and the results that a later aggregate
+may have to take back (its *members*), in one row of the store each. Today's operators keep them in a *history*
+(`operators.history`), and would not find the old rows. Open windows and panes stay as they are.
+
+A task reads no record until the conversion is done. Each transaction converts some rows of the first kind that is left,
+and deletes them in the same commit. So a crash loses no progress, and state of any size fits into commits.
+
+The keys below follow the operator's prefix. A *chain* is a window with the later aggregates that its results reach. A
+key's *limit* is the time up to which its windows may have been deleted. The limit has to survive, or an old record
+would open such a window again, and give a result with only a part of its records.
 
 ================================== ================================================ ==================================
 former key                         value                                            becomes
 ================================== ================================================ ==================================
-`Cb`                               the highest times of many keys                   entries
+`Cb`                               the highest times of many keys                   part of the keys' `Ck` entries
 `Ck` key                           an entry: three numbers, a `Slot` for each       the key's limit; held results
-                                   aggregate of the chain, and the settled time     become due
+                                   aggregate of the chain, and the key's clock      become due
 `x` window                         the accumulators of a closed window              an entry of the history
 `mv` length, key, time, name       a result that is not in the accumulators         a member
 `routes/v` length, name, time, key True: the result was sent to that key            an entry of the routes' log
-`h`, `Cf`                          the times up to which windows had gone           the limit of all other keys
+`h`, `Cf`                          the times up to which windows were deleted       the limit of all other keys
 ================================== ================================================ ==================================
 """
 
@@ -43,12 +51,13 @@ from zbroker.streams.task.window_rules import last_with_state
 from zbroker.streams.topology import Stage
 
 Aggregate = TimeWindowAggregation | RunningAggregation
-Rows = dict[bytes, Any]
+StoredValues = dict[bytes, Any]
 """Values by their keys in the store, without the beginning that all of them have."""
 
 LEFTOVERS = (b"mx", b"Ln", b"Cl", b"Cp", b"Cq", b"Cv", b"Cw")
-NOTES = (b"h", b"Cf", b"Cn", b"Co", b"Ls")
-"""Single rows, which go last."""
+"""How the keys of those old rows begin that are only deleted."""
+SINGLE_ROWS = (b"h", b"Cf", b"Cn", b"Co", b"Ls")
+"""The keys of the rows that exist once for an operator. The conversion reads some of them, so they are deleted last."""
 
 
 class Slot(NamedTuple):
@@ -56,7 +65,8 @@ class Slot(NamedTuple):
 
     Attributes:
         gone: the key's windows that close by this time were deleted.
-        kept: closing time, start, and whether the result was held, of the closed windows that the key had not passed.
+        kept: the closed windows that the key's own clock had not passed. Each has its closing time, its start, and
+            whether its result was *held*, that is, not yet emitted.
     """
 
     next_visit: int
@@ -68,7 +78,10 @@ class Slot(NamedTuple):
 
 
 def former_rules(stage: Stage, progress: Progress, store: StateStore) -> dict[bytes, Rule]:
-    """Returns the rules of a task's last run, by the steps' prefixes."""
+    """Returns which rule of lateness (`window_rules`) each step had in the task's last run, by the step's prefix.
+
+    Older versions did not store the rules, so these are inferred from the state.
+    """
     rules = dict(progress.window_rules)
     prefixes = [planned.prefix for planned in reversed(stage.steps) if planned.step.is_window]
     for prefix, (_, clock) in zip(prefixes, () if rules else progress.window_clocks, strict=False):
@@ -102,12 +115,12 @@ class FormerWindows:
                 self._chains.setdefault(last_with_state(stage, index).prefix, []).append(operator)
         self._aggregates = [operator for chain in self._chains.values() for operator in chain]
         self._windows = [operator for operator in self._aggregates if isinstance(operator, TimeWindowAggregation)]
-        self._notes = [operator.prefix + note for operator in self._aggregates for note in NOTES]
-        self.exist = progress.first_format < 5 and bool(store.local.get_many(self._notes) or self._next_kind())
+        self._single_rows = [operator.prefix + name for operator in self._aggregates for name in SINGLE_ROWS]
+        self.exist = progress.first_format < 5 and bool(store.local.get_many(self._single_rows) or self._next_kind())
 
-    def _next_kind(self) -> tuple[bytes, Callable[[Rows, int], int | None]] | None:
+    def _next_kind(self) -> tuple[bytes, Callable[[StoredValues, int], int | None]] | None:
         """Returns how the keys of the next rows begin, and what converts those rows."""
-        kinds: list[tuple[bytes, Callable[[Rows, int], int | None]]] = []
+        kinds: list[tuple[bytes, Callable[[StoredValues, int], int | None]]] = []
         for prefix, chain in self._chains.items():
             if self._store.get(chain[0].prefix + b"Cf") is not None:
                 kinds.append((prefix + b"Cb", partial(self._spread_times, prefix)))
@@ -134,8 +147,8 @@ class FormerWindows:
             store.values.update(dict.fromkeys(keys))
             done = convert(rows, limit) or len(rows)
         else:
-            for note in self._notes:
-                store.put(note, None)
+            for key in self._single_rows:
+                store.put(key, None)
             self.exist = False
         for window in self._windows:
             window.closed.history.save()
@@ -148,7 +161,7 @@ class FormerWindows:
         elif lateness or window.closed.are_kept:
             window.closed.keep_after(max(gone_until, window.watermark - lateness))
 
-    def _spread_times(self, prefix: bytes, rows: Rows, limit: int) -> int:
+    def _spread_times(self, prefix: bytes, rows: StoredValues, limit: int) -> int:
         """Moves up to `limit` of a chain's highest times into the entries of their keys. Returns how many."""
         times: dict[bytes, int] = msgspec.msgpack.decode(rows[b""])
         keys = list(islice(times, limit))
@@ -160,7 +173,7 @@ class FormerWindows:
         self._store.put(prefix + b"Cb", msgspec.msgpack.encode(times) if times else None)
         return len(keys)
 
-    def _convert_entries(self, chain: list[Aggregate], entries: Rows, _limit: int) -> None:
+    def _convert_entries(self, chain: list[Aggregate], entries: StoredValues, _limit: int) -> None:
         for key, entry in entries.items():
             slots = entry[SLOT:]
             settled = slots[-1][1] if len(slots) > len(chain) else entry[HIGHEST]
@@ -184,7 +197,7 @@ class FormerWindows:
                 stored = window.index.key(closes, time_bytes(start) + key)
                 store.put(stored, store.get(stored) or [])
 
-    def _convert_closed(self, operator: TimeWindowAggregation, rows: Rows, _limit: int) -> None:
+    def _convert_closed(self, operator: TimeWindowAggregation, rows: StoredValues, _limit: int) -> None:
         closed = operator.closed
         self._store.load(operator.prefix + b"t" + window for window in rows)
         for window, kept in rows.items():
@@ -196,7 +209,7 @@ class FormerWindows:
             else:  # later steps may have taken its result for final
                 operator.drop(kept)
 
-    def _convert_members(self, operator: Aggregate, rows: Rows, _limit: int) -> None:
+    def _convert_members(self, operator: Aggregate, rows: StoredValues, _limit: int) -> None:
         entries = {}
         for stored, members in rows.items():
             key, time, name = _split(stored)
@@ -205,7 +218,7 @@ class FormerWindows:
         operator.members.log.save()
         operator.edit_groups(sorted(entries.items()), operator.members.adopt)
 
-    def _convert_routes(self, routes: Routes, rows: Rows, _limit: int) -> None:
+    def _convert_routes(self, routes: Routes, rows: StoredValues, _limit: int) -> None:
         sent = list(map(_split, rows))
         names = [entry_name(time, source_of(result), result) for result, time, _ in sent]
         origins = [Origin("aggregate", -1, -1, time_at(time, 0), key) for _, time, key in sent]
@@ -219,6 +232,6 @@ def _behind(start: bytes) -> bytes:
 
 
 def _split(stored: bytes) -> tuple[bytes, bytes, bytes]:
-    """Returns the three parts of a key of `corrections.Rows`."""
+    """Returns the three parts of an old row's key: bytes that follow their length, a time of 8 bytes, and a name."""
     end = 4 + int.from_bytes(stored[:4])
     return stored[4:end], stored[end : end + 8], stored[end + 8 :]

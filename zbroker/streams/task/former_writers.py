@@ -1,4 +1,12 @@
-"""The producer ids of an app's earlier tasks, as its registry stores them. `worker.own_records` adds to them."""
+"""Encodes and reads the producer ids of an app's earlier tasks, which the app's registry topic stores.
+
+An app recognises its own records in an output topic by their producer id. A task's id is in its commit log, which a
+reset deletes. So the ids are saved in the registry before that (`worker.own_records`). A pipeline that begins again can
+then withdraw the rows that its predecessors have left in a table, without touching those of other writers.
+
+An id is *irreplaceable* if its task's input had already lost records at the reset, or if that could not be checked. Its
+results could not be computed again, so they are not withdrawn to make room for new ones.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +22,7 @@ IRREPLACEABLE_HEADER = "irreplaceable"
 
 
 class FormerWriters(msgspec.Struct):
-    """The producer ids of an app's earlier tasks, the oldest first. The `irreplaceable` among them had lost input."""
+    """The producer ids of an app's earlier tasks, the oldest first. `irreplaceable` is a subset of `ids`."""
 
     ids: list[int] = []
     irreplaceable: set[int] = set()

@@ -1,9 +1,33 @@
-"""Event time behind a `.key()` while no records come, without a write.
+"""Keeps event time moving in the stage behind a `.key()` while the app gets no records, without any write.
 
-A sender whose inputs have all fallen silent commits a `Rest` with one last marker. It promises to send nothing before
-some event time, for as long as the application's partitions that feed it end where they do. Its receivers look at these
-partitions in each tick, and move its clock as it would itself. That also holds while the sender is dead: there is
-nothing for it to do.
+At a `.key()`, the tasks of one stage (the *senders*) pass records to those of the next stage (the *receivers*) through
+a repartition topic. A receiver keeps a clock for each sender, which is the sender's watermark from its last marker. The
+receiver closes a window when all these clocks have passed the window's end. Event time also goes on while the input is
+idle, so that the last windows close. If only markers moved the clocks, an idle app would have to write markers for
+ever.
+
+Instead, a sender whose inputs are all idle sends one last marker, and stores a *promise* in the same commit
+(`Progress.rest`). The promise says: "As long as the input partitions that feed me still end at the offsets `ends`, my
+watermark goes on from `time` at the pace of the wall clock, up to `until`." `until` is just before the sender's own
+next result, such as that of an open window.
+
+This module is the receiver's side. Once a tick (`TaskSettings.tick`, at most a second), it takes the senders that have
+sent no marker for a tick. It reads their promises from their commit logs, and asks the leaders of the input partitions
+whether those still end at `ends`. If so, it moves the sender's clock. This also works while the sender's process is
+dead, since the sender would have nothing to do.
+
+For example, the topic `orders` has one partition, and its last record has the offset 41. Some seconds later, the sender
+promises `time` 12:00:55 and the end offset 42. The receiver has a window that ends at 12:01:00. It finds in each tick
+that `orders` still ends at 42, so after five seconds the clock is at 12:01:00, and the window closes. If `orders` ends
+at 43 instead, the promise is void, and the clock stands still until the sender's next marker.
+
+These rules keep a record that is still on its way from becoming late:
+
+- A promise counts only after the receiver has processed the marker that came with it, and so all of the sender's
+  earlier records.
+- A clock moves only after the leaders have confirmed all `ends`, and a promise never moves it beyond `until`.
+- A promise is void once one of its partitions has a new record, or its topic is gone or has another id or number of
+  partitions. It stays void. The sender's commit log is read again only after the sender's next batch.
 """
 
 from __future__ import annotations
@@ -22,8 +46,13 @@ from zbroker.streams.task.progress import PartitionEnd, Rest, TaskSettings
 from zbroker.streams.task.scheduler import TOPIC_GONE, Scheduler
 
 
-class RestingSenders:
-    """Moves the clocks of those senders to a repartition topic that rest. `logs` is the senders' commit log."""
+class IdleSenders:
+    """Moves the clocks of the idle senders to one partition of a repartition topic.
+
+    Args:
+        source: that partition, as an input of the receiving task.
+        logs: the topic with the senders' commit logs. It has one partition for each sender.
+    """
 
     def __init__(self, scheduler: Scheduler, processor: Processor, source: Input, logs: messages.Topic) -> None:
         self._scheduler, self._processor, self._source = scheduler, processor, source
@@ -31,17 +60,19 @@ class RestingSenders:
             sender_name(source.name, task): RemotePartition(scheduler, logs, task)
             for task in range(len(logs.partitions))
         }
-        self._rests: dict[str, tuple[int, Rest | None]] = {}
-        """For each sender, the serial number of its last batch and the promise that came with it."""
+        self._promises: dict[str, tuple[int, Rest | None]] = {}
+        """By a sender's clock: the serial number of its last processed batch, and its valid promise, if it has one."""
         self._topics: dict[str, messages.Topic] = {}
         self._described: tuple[int, set[str]] = (-1, set())
 
     async def run(self, settings: TaskSettings) -> None:
-        """Looks in each tick whether the senders that have said nothing still have nothing to do."""
+        """Checks the promises of the silent senders in each tick, and moves the clocks of those that still hold."""
         processor, clock = self._processor, self._scheduler.host.clock
         asked = clock()
         counted_to = dict.fromkeys(self._logs, asked)
         while True:
+            # An idle sender's clock may follow the other inputs, but only to a time that they had reached before the
+            # leaders were asked. Records with later times may be arriving at the sender just now.
             newest = processor.watermarks.newest()
             await self._scheduler.sleep_until(asked + settings.tick)
             asked = clock()
@@ -49,28 +80,34 @@ class RestingSenders:
             if not quiet:
                 continue
             await self._scheduler.gather(partial(self._load, name) for name in quiet)
-            rests = {name: rest for name in quiet if (rest := self._rests[name][1]) is not None}
-            unmoved = await self._unmoved({end for rest in rests.values() for end in rest.ends})
-            for name, rest in rests.items():
-                if not unmoved.issuperset(rest.ends):
-                    self._rests[name] = self._rests[name][0], None
-                    processor.rests.pop(name, None)
-                elif self._rests[name][0] == self._serial(name):
+            promises = {name: promise for name in quiet if (promise := self._promises[name][1]) is not None}
+            unmoved = await self._unmoved({end for promise in promises.values() for end in promise.ends})
+            for name, promise in promises.items():
+                if not unmoved.issuperset(promise.ends):
+                    self._promises[name] = self._promises[name][0], None
+                    processor.promises.pop(name, None)
+                elif self._promises[name][0] == self._serial(name):
                     seconds = asked - max(counted_to[name], processor.heard_at[name])
                     counted_to[name] = asked
-                    processor.on_rest(name, rest, settings.silence_of(seconds), newest, asked)
+                    processor.on_promise_kept(name, promise, settings.silence_of(seconds), newest, asked)
 
     def _serial(self, name: str) -> int:
+        """Returns the serial number of the last batch that this task has processed from a sender, or -1."""
         return self._source.position.serials.get(self._logs[name].number, (-1, -1))[0]
 
     async def _load(self, name: str) -> None:
-        """Reads a sender's promise once after each of its batches. It counts when its marker has been processed."""
+        """Reads a sender's promise from its commit log, unless that was already done since the sender's last batch.
+
+        A promise has the serial number of the batch before its marker. So the marker is processed if the receiver has
+        got beyond that number.
+        """
         serial = self._serial(name)
-        if name not in self._rests or self._rests[name][0] != serial:
-            rest = (await read_progress(self._logs[name])).rest
-            self._rests[name] = serial, rest if rest is not None and rest.serial < serial else None
+        if name not in self._promises or self._promises[name][0] != serial:
+            promise = (await read_progress(self._logs[name])).rest
+            self._promises[name] = serial, promise if promise is not None and promise.serial < serial else None
 
     async def _unmoved(self, ends: Collection[PartitionEnd]) -> set[PartitionEnd]:
+        """Returns those of some promised ends at which their partitions still end."""
         version, names = self._scheduler.host.metadata_version(), {end.topic for end in ends}
         if names and (version, names) != self._described:
             self._topics, self._described = await describe(self._scheduler, sorted(names)), (version, names)

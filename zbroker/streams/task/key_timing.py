@@ -1,4 +1,13 @@
-"""What a task measures and sets for `operators.key_clocks`."""
+"""Gives a task's operators the settings and measurements that they need to time each key by itself.
+
+Timers, alarms and windows may act when one key, such as a device, has been silent for some time
+(`operators.key_clocks`). The wall clock cannot measure that silence: while the task is down or has a backlog, the key's
+records may exist and be unread. So silence is measured by `listened`, a clock that runs only while the task finds all
+its input streams read to their ends.
+
+Each stream has its own count of that time, and `listened` is the lowest count. So it never falls, and stands still
+while any stream is behind. It is stored in the task's `Progress`, and goes on after a restart.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +18,15 @@ from zbroker.streams.task.progress import Progress, TaskSettings
 
 
 class TaskKeyTiming:
-    """The `KeyTiming` of one of a stage's `tasks`."""
+    """Implements `operators.base.KeyTiming` for one task. `tasks` is the number of tasks in its stage.
+
+    Attributes:
+        reads_sources: whether no stream comes from an earlier stage.
+        listens: whether `listened` moves in this run.
+        idle, future, tick: the app's settings, in ms.
+        keys_kept: the task's share of the keys whose clocks are remembered.
+        read_until: the broker's time up to which all inputs are read.
+    """
 
     def __init__(self, progress: Progress, streams: list[Input], settings: TaskSettings, tasks: int) -> None:
         self.reads_sources = all(stream.planned.sender is None for stream in streams)
@@ -32,7 +49,7 @@ class TaskKeyTiming:
         return self._progress.counts.processed
 
     def on_read_to_end(self, name: str, seconds: float) -> None:
-        """Notes that a stream has had no backlog for so much longer. The silence of keys counts while none has."""
+        """Adds seconds during which a stream was read to its end, and moves `listened` as far as all streams allow."""
         if name in self._listened_to:
             self._listened_to[name] += seconds
             self._progress.listened = round(min(self._listened_to.values()) * 1000)

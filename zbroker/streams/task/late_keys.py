@@ -1,4 +1,11 @@
-"""Counts late records by key, in bounded memory, so that a report names the keys that have lost the most."""
+"""Counts late records by key, in bounded memory, so that a report can name the keys that have lost the most.
+
+A record is late if it arrives after its window or join has stopped taking records. The cause is often one device with a
+wrong clock, and the counts point to it.
+
+`total` is always exact. Once there are more than twice `KEYS_COUNTED` keys, only the `KEYS_COUNTED` keys with the most
+records are kept. A forgotten key begins at 0 again, so the count of a key may be too low, but never too high.
+"""
 
 from __future__ import annotations
 
@@ -56,7 +63,7 @@ class LateKeys:
         return f"of {number} keys ({named}{', and so on' if len(self._counts) > KEYS_NAMED else ''})"
 
     def cause(self) -> str:
-        """Returns the text for the finding: a record of the key with the most, and the counts. Empty without any."""
+        """Returns the text for the health finding: a record of the key with the most, and the counts; or empty text."""
         if not self.total:
             return ""
         ((key, _),) = self._counts.most_common(1)

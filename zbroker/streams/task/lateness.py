@@ -1,4 +1,15 @@
-"""What the warning and the finding about late records say: a record, the cause, and the ways out."""
+"""Collects a task's late records, and words the warning and the health finding that explain them.
+
+A record is late if it arrives after its window or join has stopped taking records of that time. A bare count would not
+tell the user what to change. So the text names a record, says how late it was, and gives the likely cause with its
+remedy: a wrong clock at the producer, records out of order, or a partition that was silent for longer than `idle`.
+
+Three times are compared: the record's own `time`; its `mark`, which is the highest time that its partition had reached
+with it, or `END_OF_TIME` for a record from the future; and the task's `watermark`.
+
+The warning in the log covers all late records since the last warning, and shows the worst one. The finding covers only
+the *dropped* ones, which no topic for late records keeps.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +36,7 @@ class LateRecords:
         self._dropped = LateKeys()
 
     def add_dropped(self, events: Events, watermark: int, why: str | None) -> None:
-        """Notes late events that no topic keeps, besides `add`."""
+        """Counts late events that no topic keeps, for the finding. Call `add` for them too."""
         last: dict[bytes | None, int] = {key: index for index, key in enumerate(events.keys)}
         self._dropped.add(Counter(events.keys), lambda key: _describe_dropped(events, last[key], watermark, why))
 
@@ -35,7 +46,7 @@ class LateRecords:
         return dropped
 
     def add(self, events: Events, watermark: int, why: str | None) -> None:
-        """Notes late events. `why` is the cause, if the operator knows it."""
+        """Counts late events for the warning. `why` is the cause, if the operator knows it."""
         marks = events.watermarks or [NO_TIME] * len(events)
         self._keys.add(Counter(events.keys))
         worst = wrong_clock = None
@@ -76,6 +87,7 @@ def rounded_up(milliseconds: int) -> str:
     >>> rounded_up(250), rounded_up(61_001), rounded_up(3 * HOUR), rounded_up(9 * DAY + 1)
     ('250ms', '62s', '3h', '10d')
     """
+    # With at least three units, rounding up adds less than a third.
     unit = next((unit for unit in (DAY, HOUR, 60_000, 1000) if milliseconds >= 3 * unit), 1)
     return format_duration(-(-milliseconds // unit) * unit)
 

@@ -1,4 +1,12 @@
-"""Moves `KeyTiming.listened` for an input whose end no watermark needs. It costs nothing while no step waits."""
+"""Measures the time for which a task has read an input to its end, in a stage that has an alarm.
+
+An alarm may wait for a key to be silent for some time. That silence is measured by the clock `listened` (`key_timing`),
+which runs only while the task has read all its input. Otherwise a backlog or an outage would look like a silent device.
+
+For an input that has a watermark, the task already asks the leader for the partition's end in each tick, and moves
+`listened` with that. This coroutine does the same for the other inputs. It sends no request while no step waits for a
+silence, so an idle app costs nothing.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +23,11 @@ from zbroker.streams.task.scheduler import Scheduler
 async def listen(
     scheduler: Scheduler, clock: Callable[[], float], processor: Processor, stream: Input, settings: TaskSettings
 ) -> None:
-    """Asks a partition's leader in each tick whether everything is read, for as long as a step waits."""
+    """Asks an input's leader for its end in each tick, and counts the tick once the task has processed that much.
+
+    `next_wake` is the time of `listened` for which the first step waits. When it is reached, `clock_moved` makes the
+    task run a transaction.
+    """
     while True:
         await scheduler.until(lambda: processor.tree.next_wake < END_OF_TIME)
         began = clock()

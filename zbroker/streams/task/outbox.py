@@ -1,7 +1,15 @@
-"""Delivers committed outputs, each exactly once.
+"""Delivers a task's committed outputs to their topics, each exactly once.
 
-Every owner of a task sends a batch with the same producer id, epoch and sequence, so the broker drops repeats. One
-batch is in flight to each partition.
+A task first stores its outputs in its commit log, with its state and positions (`stage`). Only when that commit is
+acknowledged are they sent (`release`). A later commit deletes the delivered outputs from the log. If the worker dies in
+between, the task's next owner finds the outputs there, and sends them again (`open`).
+
+Every owner of a task sends a batch with the same producer id, epoch and sequence, so the broker drops repeats. For
+example, an owner delivers a batch of 10 records with the sequence 50, and dies before its next commit. The next owner
+sends it with the sequence 50 again, the partition answers that it has it, and the next batch gets 60.
+
+One batch is in flight to each partition, in the order of the commits. `OutputProgress.sequence` is always that of the
+partition's first batch that is not known to be delivered.
 
 ========================================= =====================================================================
 the partition's answer                    what the outbox does
@@ -14,7 +22,7 @@ it knows a newer epoch                    the task has another owner
 another refusal                           the task stops, until the cause is removed or the batch is skipped
 ========================================= =====================================================================
 
-A new epoch is committed before it is used.
+A new epoch lets the sequences begin at 0 again. It is committed before it is used, so that the next owner uses it too.
 """
 
 from __future__ import annotations
@@ -125,7 +133,10 @@ class Outbox:
         await self._scheduler.gather(partial(self._open_partition, name, ages, skip) for name in self._partitions)
 
     async def _drop_restored(self, output: OutputProgress, topic: messages.Topic) -> None:
-        """Forgets the queued batches that a restore has brought back. No partition would drop them as repeats."""
+        """Forgets the queued batches that a restored output topic already has.
+
+        The restored topic does not know the task's sequences, so it would not drop these batches as repeats.
+        """
         shared_end = Lineage(topic, output.partition).shared_ends.get(output.topic_id, 0)
         if output.topic_id == topic.topic_id or not (topic.ancestors and 0 <= output.offset < shared_end):
             return
@@ -160,6 +171,7 @@ class Outbox:
             outputs[f"{old.topic}/{old.partition % len(topics[old.topic].partitions)}"].queue += old.queue
 
     async def _open_partition(self, name: str, ages: Mapping[bytes, int], skip: Skip | None) -> None:
+        """Compares what a partition has of this task with what the commit log says, and applies a user's skip."""
         output = self._outputs[name]
         epoch, expected = await self._probe(name)
         queued = sum(

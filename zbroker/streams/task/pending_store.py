@@ -1,4 +1,13 @@
-"""The local store as the next transaction must see it, while a commit is under way."""
+"""Shows a task's local store together with state changes that are not yet committed.
+
+The local store may get a change only after the commit log has acknowledged it. Otherwise, after a crash, it could have
+state that was never committed. But a task computes its next transaction while a commit is under way, or while it defers
+one, and that transaction has to see the changes of the earlier ones.
+
+A `PendingStore` keeps these changes in memory, on top of the store below, and never writes to that store. Reads give
+what the store would have after the changes. A change to None is a deletion. For example, with `a=1, b=2` below and the
+changes `b=None, c=3`, a scan gives `a=1, c=3`.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +19,7 @@ from zbroker.streams.state_store import LocalStore
 
 
 class PendingStore:
-    """A `LocalStore` with changes on top that it may get only once the commit log has them."""
+    """A `LocalStore` with one set of uncommitted changes on top of another store."""
 
     def __init__(self, local: LocalStore) -> None:
         self._local = local
@@ -18,7 +27,7 @@ class PendingStore:
         self._sorted: list[bytes] | None = None
 
     def write(self, changes: Mapping[bytes, bytes | None]) -> None:
-        """Puts changes on top, in place of the former ones. The store below has those by now."""
+        """Replaces the changes on top. The former changes must be in the store below by now, or among the new ones."""
         self._pending, self._sorted = changes, None
 
     def get_many(self, keys: Sequence[bytes]) -> dict[bytes, bytes]:
@@ -39,6 +48,7 @@ class PendingStore:
         found = dict(islice(((key, value) for key in keys if (value := pending[key]) is not None), most))
         if found and len(found) == limit:  # later keys cannot be among the first
             high = max(found) + b"\0"
+        # Pending deletions may hide stored keys, so the store is asked for that many more.
         deleted = bisect_left(keys, high) - len(found)
         stored = self._local.scan(low, high, limit if limit < 0 else limit + deleted)
         found |= {key: value for key, value in stored.items() if key not in pending}

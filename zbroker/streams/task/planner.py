@@ -1,4 +1,16 @@
-"""Decides how each step behaves in a task, from the program, the settings and the stored progress. It does no I/O."""
+"""Decides how each step of a stage behaves in one run of a task. It does no I/O.
+
+How an operator has to behave depends on much more than its own arguments. A window may correct its results only if all
+later steps can take a result back. A step whose state began in an old stored format has to keep that format's
+behaviour. If each operator worked this out, each would have to know the whole program and all formats.
+
+So `plan_stage` runs once, when a task opens. From the program, the app's settings and the stored progress, it makes a
+frozen `StepPlan` for each step: its rule of lateness (`window_rules`), whether its updates replace each other
+(`update_rules`), its clock, and its *budgets*. A budget limits the *history* that a step keeps in order to take records
+out of order. The operators only read their plans, and never look at a format's number.
+
+`lineage` has the functions that look at the steps before and behind a step.
+"""
 
 from __future__ import annotations
 
@@ -20,21 +32,29 @@ from zbroker.streams.task.row_headers import step_name
 from zbroker.streams.topology import Node, Stage, Step
 
 RESULTS_KEPT = 100_000
-"""Around `.key()`, version 0.13.0 kept so many results of any bounded size, and the default budget keeps no fewer."""
+"""In a pipeline with `.key()`, the default budget keeps at least so many window results of bounded size.
+
+Version 0.13.0 kept that many, and an upgrade must not make records late that were accepted before.
+"""
 PAIRS_KEPT = 10_000
-"""The steps behind a join keep at least so many pairs, so that a tiny budget does not end before the join's own."""
+"""The steps behind a join keep at least so many of its pairs.
+
+With a tiny budget, they could otherwise forget a pair that the join can still correct.
+"""
 
 
 class StagePlan(msgspec.Struct, frozen=True):
     """The decisions for one run of a task.
 
     Attributes:
-        routes: None if the stage needs no `routes`.
+        steps: the plan of each step, in the order of `Stage.steps`.
+        routes: the plan of the operator that sends withdrawals after their results (`routes`); None if none is needed.
         rules, window_clocks: for `Progress.window_rules` and `Progress.window_clocks`.
-        is_capped: whether the steps get the capped clock as their watermark.
+        is_capped: whether the steps' watermark is kept from running ahead of the broker's time.
         has_pace: whether the keys' own records may decide when windows emit (`operators.pace`).
         has_timers: whether any stage of the pipeline has a timer or an alarm.
-        counts_updates: whether the state began before format 6, with updates as records that it cannot take back.
+        counts_updates: whether the state began before format 6, when an aggregate counted each update of a row as a
+            separate record. It cannot take those back.
         flaws: why the stage's results may be wrong (`flaws`).
     """
 
@@ -158,4 +178,5 @@ def _needs_routes(stage: Stage) -> bool:
 
 
 def _place(stage: Stage, task: int, prefix: bytes) -> bytes:
+    """Returns 8 bytes that identify a step in one task. They become part of the names of the step's results."""
     return blake2b(b"%b/%d/%b" % (stage.name.encode(), task, prefix), digest_size=8).digest()

@@ -1,4 +1,14 @@
-"""Remembers how far a worker's closed tasks had got, because a restore takes their commit logs back too."""
+"""Warns if an input topic was restored from a backup that lacks records which this worker has already processed.
+
+The user should hear that acknowledged records are lost. A task's own position cannot always show it: a restore of the
+whole cluster also sets the commit logs back to the backup. Only a worker that has kept running still knows how far it
+had got.
+
+So each task leaves its last processed offsets here when it closes, and the next task that opens compares them with the
+topics. A restored topic has a new id, and knows up to which offset it has the records of its former ids. For example,
+the worker has processed offset 900, and the restored topic has the former topic's records only below 800. That gives
+one warning. Nothing here is stored.
+"""
 
 from __future__ import annotations
 
@@ -13,14 +23,14 @@ from zbroker.streams.topology import is_app_topic
 class ProcessedInputs:
     """The offset of the last processed record in each input partition.
 
-    Outputs and internal topics prove no loss: a restore omits their newest records, and the app computes them again.
+    Outputs and internal topics are left out. A restore omits their newest records, but the app computes them again.
     """
 
     def __init__(self) -> None:
         self._offsets: dict[tuple[str, str, int], int] = {}
 
     def add(self, inputs: Iterable[Input]) -> None:
-        """Remembers how far a task has got. Its positions do not tell, since they also pass aborted records."""
+        """Remembers a task's last processed records. Its positions would not do, since they pass aborted records."""
         for source in inputs:
             position = source.position
             if source.last_processed >= 0 and not is_app_topic(position.topic):

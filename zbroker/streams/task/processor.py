@@ -1,6 +1,14 @@
-"""Computes one transaction: buffered records in, state changes and encoded outputs out.
+"""Computes one transaction of a task: it takes buffered input records, and gives state changes and encoded outputs.
 
-An attempt that fails is undone as a whole, and the next attempt knows more:
+A transaction here is a unit of work, which the task afterwards commits as a whole. The processor writes nothing itself.
+It passes records through the operators in *slices*, which are consecutive records of one input. Tables go first, then
+records that are being retried, then the stream with the oldest next record. It then moves the watermark, which closes
+windows and fires timers. If the stage ends in a `.key()`, it adds a marker for the next stage, or makes a promise that
+replaces further markers (`idle_senders`).
+
+Operators handle many records at once, so an exception can leave their state half changed. An *attempt* that fails is
+therefore undone as a whole: the state, the clocks, the counts and the outputs are as before it, and the operators are
+made anew. The next attempt knows which events have failed:
 
 ==================================== =====================================================================
 the attempt                          the next attempt
@@ -10,7 +18,16 @@ an event raises, without             ends before the record; the task commits th
 is too large for one batch           takes fewer records and windows; a single one counts as an exception
 ==================================== =====================================================================
 
-With `TaskSettings.malformed_to`, a malformed record is set aside even without `on_error`.
+To *set an event aside* is to write it to a topic for errors in place of processing it. With
+`TaskSettings.malformed_to`, a malformed record is set aside even without `on_error`.
+
+For example, the offsets 10 to 19 are buffered, and a function raises at 14. With `on_error`, the next attempt processes
+10 to 13, writes 14 to the topic for errors, and ends. The following transaction begins at 15. So the application's
+functions may be called several times for a record, but only one call has an effect on state and results. An operator
+can avoid the second attempt with `cut`, if the later records have left no trace yet.
+
+The input positions move only when an attempt has succeeded. So the changes and outputs that `compute` returns always
+belong to exactly the records by which the positions have moved.
 """
 
 from __future__ import annotations
@@ -51,9 +68,12 @@ from zbroker.streams.task.watermarks import Marker, Watermarks, cap_marks, spare
 from zbroker.streams.topology import SINK, Stage, StageInput
 
 TRANSACTION_SECONDS = 0.2
-"""After so long a transaction takes no more input, so that other tasks get their turn."""
+"""After so long a transaction takes no more input, so that other tasks can run."""
 CORRECTIONS_SECONDS = 2.0
-"""The same between withdrawals and their corrections. A result of that moment would lack both versions."""
+"""The longer limit that applies after a withdrawal, while its correction may be the next record.
+
+If the transaction ended between the two, its results would include neither the old nor the new version.
+"""
 RECORDS_MAX = 100_000
 MEMORY_PER_RECORD = 4096
 """Bytes of `memory` for each record or window of a transaction. Time alone would let a fast machine take too many.
@@ -63,10 +83,22 @@ A window that closes needs about 2 KiB until the commit, so a full transaction a
 SLICE_MAX = 2000
 """The most records that pass through the operators at a time. More would not fit into the processor's cache."""
 ASYNC_ROUNDS = 8
-"""A slice has about so many async calls in turn. It cannot end early where calls for later records have run ahead."""
+"""With async functions, a slice has at most about this many times `concurrency` records.
+
+Such a slice is kept short, because it cannot end early once the calls for its later records have begun.
+"""
+ASYNC_LIMIT_MIN = 256
+"""That limit is never lower than this. With a low `concurrency`, the fixed cost of a slice would weigh too much."""
+DUE_MIN = 16
+"""A transaction may take at least so many due windows and timers, however slow the last ones were."""
+PEEK_MIN = 100
+"""So many records are decoded at a time even if slices are shorter, since decoding has a fixed cost too."""
+MARKER_INTERVAL_TICKS = 0.8
+"""The time between two markers. It is under a tick, after which receivers take a sender for silent."""
 CHANGE_OVERHEAD = 13
+"""The bytes that a record counts in a commit besides its key and value."""
 ATTEMPTS_MAX = 20
-"""After so many failed attempts no event gets another chance, so that a transaction surely ends."""
+"""After so many failed attempts, an event that has failed is not tried again, so that a transaction surely ends."""
 
 
 class Transaction(NamedTuple):
@@ -84,7 +116,7 @@ class BatchSizer:
         self._seconds, self._most = seconds, most
 
     def measured(self, count: int, seconds: float) -> None:
-        """So many items have taken so long."""
+        """Adjusts `size`, given that `count` items have taken `seconds`."""
         if seconds > self._seconds and count:
             self.size = max(self._least, int(count * self._seconds / seconds))
         elif seconds < self._seconds / 2:
@@ -103,7 +135,7 @@ class Processor:
         announced_at: when the last idle marker was delivered; infinite while it is on its way.
         heard_at: for each sender's clock, when its last marker was processed.
         sent_watermark: the watermark of the last marker for all tasks of the next stage.
-        rests: the promises of the senders that are known to rest.
+        promises: by a sender's clock, the promise of each idle sender that was last found to hold (`idle_senders`).
         retry: events that have failed before, and come before the streams' records.
     """
 
@@ -123,7 +155,7 @@ class Processor:
         self.announced_at = inf
         self.halt = halt
         self.heard_at = dict.fromkeys(progress.clocks, host.clock())
-        self.rests: dict[str, Rest] = {}
+        self.promises: dict[str, Rest] = {}
         self.retry: Input | None = None
         self._moved_at = self._taken_at = host.clock()
         self._placement = placement
@@ -141,7 +173,7 @@ class Processor:
         streams = [planned for planned in stage.inputs if not planned.is_table]
         self.mixes_partitions = len(progress.clocks) > 1 and (len(streams) > 1 or streams[0].sender is not None)
         self.mixes_partitions |= senders_mix
-        self._note_backfill()
+        self._update_backfilling()
         self.mixes_partitions |= bool(self.watermarks.backfilling)  # files in any order are like partitions
         self.timing = TaskKeyTiming(progress, self._streams, settings, tasks)
         former = former_rules(stage, progress, store)
@@ -163,9 +195,9 @@ class Processor:
         self.tree = self._new_tree()
         self._is_async = any(planned.step.is_async for planned in stage.steps)
         least = settings.concurrency if self._is_async else 1
-        most = min(SLICE_MAX, max(256, least * ASYNC_ROUNDS)) if self._is_async else SLICE_MAX
+        most = min(SLICE_MAX, max(ASYNC_LIMIT_MIN, least * ASYNC_ROUNDS)) if self._is_async else SLICE_MAX
         self._slice = BatchSizer(TRANSACTION_SECONDS / 2, least, most)
-        self._due = BatchSizer(TRANSACTION_SECONDS * 2, max(least, 16), RECORDS_MAX)
+        self._due = BatchSizer(TRANSACTION_SECONDS * 2, max(least, DUE_MIN), RECORDS_MAX)
         self._limit = self._limit_max = min(RECORDS_MAX, settings.memory // MEMORY_PER_RECORD)
         """The most records, and the most windows, of one transaction."""
         self._errors: dict[Origin, Exception] = {}
@@ -183,7 +215,7 @@ class Processor:
         self._attempts = 0
         self._ends_here = False
         self.late = LateRecords()
-        self._late_notes: list[Callable[[], None]] = []
+        self._late_reports: list[Callable[[], None]] = []
         """The calls that tell `late` of this attempt's records. An attempt that is undone must not count."""
         self.has_dropped_late = False
         self._last_origin: Origin | None = None
@@ -214,7 +246,7 @@ class Processor:
                 self._sent_at,
                 self.announced_at,
             )
-            rest = progress.rest
+            promise = progress.rest
             capped = progress.capped
             joins = {prefix: copy.copy(tally) for prefix, tally in progress.joins.items()}
             try:
@@ -226,11 +258,12 @@ class Processor:
             progress.joins = joins
             progress.capped = capped
             progress.counts, progress.watermark, self.sent_watermark, self._sent_at, self.announced_at = saved
-            progress.rest, self._in_slice = rest, Events()
+            progress.rest, self._in_slice = promise, Events()
             self._given = None
             self._undo()
 
     def _learn(self, errors: dict[Origin, Exception]) -> None:
+        """Remembers the events that have failed, for the next attempt."""
         if errors.keys() <= self._errors.keys():  # they cannot even be set aside
             origin, error = errors.popitem()
             raise self._failure(origin, error) from error
@@ -242,7 +275,7 @@ class Processor:
     def _undo(self) -> None:
         self.error = None
         self.store.rollback()
-        self._late_notes.clear()
+        self._late_reports.clear()
         self._sink.clear()
         self._set_aside.clear()
         self._malformed.clear()
@@ -252,6 +285,7 @@ class Processor:
         self.tree = self._new_tree()
 
     def _attempt(self, *, reads: bool) -> Transaction | None:
+        """Tries to compute a transaction. Returns None if it was too large. Raises `EventsFailed` if events fail."""
         self._ends_here = False
         self._from_sources = self._from_tables = 0
         self._decoded.clear()
@@ -285,6 +319,7 @@ class Processor:
             self._limit = min(self._limit_max, max(self._limit, items * 2))
 
     def _accept(self, changes: Changes, taken: int, finished: bool) -> None:
+        """Updates the progress and the input positions after an attempt has succeeded."""
         progress, counts = self._progress, self._progress.counts
         keys, size = self.store.growth(changes)
         counts.state_keys, counts.state_bytes = counts.state_keys + keys, counts.state_bytes + size
@@ -294,9 +329,9 @@ class Processor:
         progress.operator_watermarks, progress.finished = self.tree.watermarks(), finished
         progress.histories = self.tree.histories()
         self._count_outcomes()
-        for note in self._late_notes:
-            note()
-        self._late_notes.clear()
+        for report in self._late_reports:
+            report()
+        self._late_reports.clear()
         if self._set_aside:
             progress.skipped = [name for name in progress.skipped if name not in map(str, self._set_aside)]
             progress.error = describe_failure(*self._set_aside.popitem())
@@ -376,7 +411,7 @@ class Processor:
         """The input with the oldest next record, and its records up to the next one of another input."""
         heads = []
         for number, stream in enumerate(readable):
-            events, first = stream.peek(max(most, min(self._limit, 100)), self._errors)
+            events, first = stream.peek(max(most, min(self._limit, PEEK_MIN)), self._errors)
             heads.append((_order(stream, events)(first) if first < len(events) else NO_TIME, number, events, first))
         (_, number, events, first), *others = sorted(heads)
         end = min(len(events), first + most)
@@ -426,7 +461,7 @@ class Processor:
         return len(kept) + (self._pass_failed(source, origin, decoded=True) if origin in self._errors else 0)
 
     def _stamped(self, source: Input, events: Events) -> Events:
-        """The events that have a value. They move their partition's clock."""
+        """Returns the events that have a value, and moves their partition's clock by their times."""
         if source.has_gaps:
             events = events.take([index for index, value in enumerate(events.values) if value is not NO_VALUE])
         has_clock = self._timed and source.name in self._progress.clocks
@@ -466,12 +501,12 @@ class Processor:
                 name = sender_name(stream.name, marker.task)
                 self.watermarks.on_marker(stream.name, marker, stream.known_time)
                 self.heard_at[name] = now
-                self.rests.pop(name, None)
+                self.promises.pop(name, None)
                 if marker.idle:  # the sender has looked at its input after its previous marker
                     self.idle_at[name], self._idle_marker_at[name] = self._idle_marker_at.get(name, -inf), now
                 else:
                     self.idle_at[name] = self._idle_marker_at[name] = -inf
-        self._note_backfill()
+        self._update_backfilling()
         if self.watermarks.follow_fast_clocks(has_timers=self.plan.has_timers):
             progress.rest = None  # its promise has the former time
         ended = self._ended()
@@ -487,8 +522,11 @@ class Processor:
             self._write_marker(finished, now)
         return closed, finished
 
-    def _note_backfill(self) -> None:
-        """Finds the partitions with records left for a backfill. One that has lost its end falls idle before that."""
+    def _update_backfilling(self) -> None:
+        """Finds the partitions that have records left for a backfill.
+
+        An idle partition does not count. It may have lost its last records, and would then never reach that end.
+        """
         unread = {stream.name for stream in self._streams if stream.offset < stream.backfill_end}
         self.watermarks.backfilling = unread - self.idle_at.keys()
 
@@ -500,14 +538,15 @@ class Processor:
         return senders | {stream.name for stream in self._streams if stream.offset >= stream.limit}
 
     def _write_marker(self, finished: bool, now: float) -> None:
+        """Drops an outdated promise, makes a new one if the task may, and writes a marker if one is due."""
         progress = self._progress
         if self._sink.written or any(stream.has_moved for stream in self._streams):
             progress.rest, self._moved_at = None, now
         elif progress.rest is not None and (progress.rest.due, progress.rest.delay) != (self.tree.due, self.tree.delay):
             progress.rest = None
         to_all = self.marker_due() <= now or finished > progress.finished
-        if to_all and self._may_rest():
-            progress.rest = self._new_rest()
+        if to_all and self._may_promise():
+            progress.rest = self._new_promise()
         if to_all or self._stage.sends_watermarks:
             idle = to_all and self._is_idle()
             marker = Marker(self._task, self.tree.output_watermark, idle, self._progress.goal if finished else NO_GOAL)
@@ -518,40 +557,44 @@ class Processor:
                 self.announced_at = inf
 
     def marker_due(self) -> float:
-        """When all tasks of the next stage are to hear from this one."""
+        """Returns when the next marker for all tasks of the next stage is due; infinite if none is needed."""
         if not self._stage.sends_watermarks or self._progress.rest is not None:
             return inf
-        has_news = self.tree.output_watermark > self.sent_watermark or self._is_idle() or self._may_rest()
-        return self._sent_at + self._settings.tick * 0.8 if has_news else inf
+        has_news = self.tree.output_watermark > self.sent_watermark or self._is_idle() or self._may_promise()
+        return self._sent_at + self._settings.tick * MARKER_INTERVAL_TICKS if has_news else inf
 
-    def _may_rest(self) -> bool:
-        """Whether only time moves the task. It waits a little, since receivers need a tick to follow a rest."""
+    def _may_promise(self) -> bool:
+        """Returns whether the task may make a promise: all its inputs are idle and read, and no work is due.
+
+        It first waits two ticks after its last record or result, since receivers need a tick to follow a promise.
+        """
         clocks = self._progress.clocks
         direct = {stream.name for stream in self._streams}
         return (
             self._host.clock() >= self._moved_at + 2 * self._settings.tick
-            and all(clock.idle if name in direct else name in self.rests for name, clock in clocks.items())
+            and all(clock.idle if name in direct else name in self.promises for name, clock in clocks.items())
             and all(stream.offset >= stream.end >= 0 for stream in self._streams)
             and not (self.tree.is_behind or self._settings.until_end)
         )
 
-    def _new_rest(self) -> Rest:
-        ends = {end for rest in self.rests.values() for end in rest.ends}
+    def _new_promise(self) -> Rest:
+        """Returns the task's promise, which includes the conditions and limits of its own senders' promises."""
+        ends = {end for promise in self.promises.values() for end in promise.ends}
         for stream in self._streams:
             if stream.planned.source is not None:
                 topic, number = stream.partition.topic, stream.partition.number
                 ends.add(PartitionEnd(topic.name, topic.topic_id, len(topic.partitions), number, stream.offset))
         due, delay = self.tree.due, self.tree.delay
-        until = min([due - 1, *(rest.until for rest in self.rests.values())]) - delay
+        until = min([due - 1, *(promise.until for promise in self.promises.values())]) - delay
         # Receivers move this time on, so it must not be ahead of the present.
         time = min(self.watermarks.newest(), self.watermarks.present(self._progress.clocks))
         return Rest(self._progress.serial, max(NO_TIME, time - delay), until, due, sorted(ends), delay)
 
-    def on_rest(self, name: str, rest: Rest, seconds: float, newest: int, asked: float) -> None:
-        """A sender has kept to its promise for so much longer, as was found at the time `asked`."""
-        self.watermarks.on_rest(name, rest, seconds, newest)
-        self.rests[name], self.clock_moved = rest, True
-        if rest.until > END_OF_TIME // 2:  # it holds no results
+    def on_promise_kept(self, name: str, promise: Rest, seconds: float, newest: int, asked: float) -> None:
+        """Moves the clock of an idle sender whose promise has held for further seconds, up to the time `asked`."""
+        self.watermarks.on_promise_kept(name, promise, seconds, newest)
+        self.promises[name], self.clock_moved = promise, True
+        if promise.until > END_OF_TIME // 2:  # no limit, apart from the delay: the sender has no results to come
             self.idle_at[name] = asked
 
     def _is_idle(self) -> bool:
@@ -569,7 +612,7 @@ class Processor:
         if not events.values:
             return
         self._progress.counts.late += len(events)
-        self._late_notes.append(partial(self.late.add, events, self._progress.watermark, why))
+        self._late_reports.append(partial(self.late.add, events, self._progress.watermark, why))
         topic = topic or self._stage.pipeline.late
         if topic and topic in self._stage.outputs and not events.origins[0].withdraws:
             # Partial aggregates are from a program without such a topic. They no longer have their records.
@@ -578,7 +621,7 @@ class Processor:
             self.has_dropped_late |= len(records) < len(events)
         else:
             self.has_dropped_late = True
-            self._late_notes.append(partial(self.late.add_dropped, events, self._progress.watermark, why))
+            self._late_reports.append(partial(self.late.add_dropped, events, self._progress.watermark, why))
 
     def note_new_key(self) -> None:
         self._progress.keeps_keys = False
@@ -639,7 +682,10 @@ class Processor:
         return self._write_failed(origin, value, error, self._given_event(origin) or self._held_event(origin))
 
     def _given_event(self, origin: Origin) -> InputEvent | None:
-        """Returns a record of the slice for a retry. A later update or correction may have replaced some records."""
+        """Returns what a retry needs of a record in the present slice, or None if the record cannot be retried.
+
+        That is so for a table's record and for a version of a result, since a later version may have replaced it.
+        """
         if self._given is None:
             return None
         source, events = self._given
@@ -650,7 +696,10 @@ class Processor:
         return InputEvent(source.name, events.keys[index], events.times[index], origin)
 
     def _held_event(self, origin: Origin) -> InputEvent | None:
-        """Returns a record for a retry that has waited in the first step's state, and so has caused nothing else."""
+        """Returns what a retry needs of a record that has failed after waiting in the first step's state, or None.
+
+        Only such a record can be retried from the state, because it has had no effect on any other step.
+        """
         planned, *others = self._stage.inputs
         if others or planned.source is None or planned.source.encoding != "json" or planned.target == SINK:
             return None
@@ -684,5 +733,8 @@ def _for_one_step(planned: StageInput, events: Events) -> tuple[Events, int]:
 
 
 def _order(source: Input, events: Events) -> Callable[[int], int]:
-    """By what an input's records take turns with those of others. A table's newest value is the last to arrive."""
+    """Returns the function that gives the time by which an input's records are merged with those of other inputs.
+
+    For a table that is the time of arrival, since its newest value is the last to arrive.
+    """
     return (lambda index: events.origins[index].append_time) if source.planned.is_table else events.times.__getitem__

@@ -1,4 +1,9 @@
-"""Deletes the records of a repartition topic whose processing is committed."""
+"""Deletes the records of a repartition topic once their processing is committed.
+
+A repartition topic carries records from one stage of an app to the next. It has no retention, since no record may
+expire before it is processed. So the one task that reads a partition deletes what it has finished. It never deletes
+beyond its committed position, from which its next owner would go on.
+"""
 
 from __future__ import annotations
 
@@ -9,6 +14,7 @@ from zbroker.streams.task.partition import RemotePartition
 from zbroker.streams.task.scheduler import Scheduler
 
 PURGE_INTERVAL = 10.0
+"""Seconds between two looks at the committed position."""
 RECORDS_MIN = 2000
 PAUSE_MAX = 600.0
 """A deletion costs the node several flushes. So fewer than `RECORDS_MIN` records wait this many seconds."""

@@ -1,4 +1,16 @@
-"""Finds the sender of malformed records that a finding names. Pure."""
+"""Tracks which keys have sent malformed records, so that a health finding can name the faulty device. It does no I/O.
+
+An app sets a record that it cannot decode aside in a topic for errors, and goes on. Nobody may notice that all data of
+one device is missing. A key usually stands for one device or sender, and there are two rules for when to name it:
+
+- `RejectedKeys` serves pipelines that have chosen their topic for errors with `on_error`, and so expect some bad
+  records. It names a key after `IN_A_ROW` malformed records without a well-formed one between them. Such a series is
+  called a *run* here.
+- `UnretriedKeys` serves the other pipelines, whose malformed records go to a topic that nobody watches. It names a key
+  from its first malformed record on, until `zbroker app retry` has had the key's last malformed record processed.
+
+Each remembers at most `KEYS_MAX` keys, and forgets the key whose last malformed record is the oldest.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +37,10 @@ class _Run(NamedTuple):
 
 
 class RejectedKeys:
-    """Counts each key's malformed records since its last well-formed record. A task may repeat its records."""
+    """Counts each key's malformed records since its last well-formed record.
+
+    A task may process a record twice, so a record counts only if its offset is higher than that of the run's last.
+    """
 
     def __init__(self) -> None:
         self._runs: dict[bytes, _Run] = {}
@@ -52,7 +67,10 @@ class RejectedKeys:
                     del runs[origin.key]
 
     def latest(self) -> str:
-        """Returns the key whose long run has begun last, so that a known key hides no other. For any thread."""
+        """Returns a key with at least `IN_A_ROW` malformed records, or empty text. Any thread may call this.
+
+        It chooses the key whose run has begun last, so that a key that is known to be faulty hides no new one.
+        """
         runs = {run.number: key for key, run in self._runs.copy().items() if run.length >= IN_A_ROW}
         return shown_key(runs[max(runs)]) if runs else ""
 

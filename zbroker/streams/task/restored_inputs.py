@@ -1,4 +1,16 @@
-"""Carries an app's offsets over to a restored topic, which has another id and may end earlier. Pure."""
+"""Translates an app's stored offsets to an input topic that was restored from a backup. It does no I/O.
+
+An app stores its offsets together with the topic's id. A restored topic has a new id, and may end earlier than the app
+had read. New records then get offsets that the app has already passed, and must not be skipped.
+
+A restored topic lists its *ancestors*: the ids that it had before. For each, the *shared end* is the offset below which
+the topic has that ancestor's records. An offset is carried over as the lower of itself and the shared end. For example,
+a task is at offset 900 of topic A. Topic B is restored from a backup of A that ends at 800, so the task goes on at
+offset 800 of B.
+
+The position also remembers how far it had read under each earlier id (`Position.earlier`). If topic C is later restored
+from a newer backup of A that ends at 1,000, the task goes on at 900, and counts no record twice.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +56,10 @@ def carry_offsets(offsets: Offsets, topics: Iterable[Topic]) -> dict[str, dict[i
 
 
 def under_all_ids(offsets: dict[str, dict[int, int]], topics: Iterable[Topic]) -> dict[str, dict[int, int]]:
-    """Returns offsets also under their topics' earlier ids, which are all that a second restore of a backup knows."""
+    """Returns offsets under their topics' present ids and also under the earlier ids.
+
+    If the same backup is restored a second time, the new topic knows only the earlier ids, and not the present one.
+    """
     return {
         ancestor.topic_id: _shared_with(ancestor.topic_id, topic, offsets[topic.topic_id])
         for topic in topics
@@ -58,6 +73,9 @@ def _shared_with(ancestor_id: str, topic: Topic, offsets: Mapping[int, int]) -> 
 
 
 def _known_ends(topic: Topic, partition: int) -> dict[str, int]:
-    """Returns the shared ends. Without its backup's end, an ancestor's offsets may belong to new records by now."""
+    """Returns the shared end of each ancestor whose backup has recorded its end offsets.
+
+    Without those, it is unknown which of the ancestor's offsets belong to new records by now.
+    """
     ends = shared_ends(topic.ancestors, partition)
     return {one.topic_id: ends[one.topic_id] for one in topic.ancestors if one.end_offsets}

@@ -1,8 +1,16 @@
-"""The records that `zbroker app retry` has given back to a task.
+"""Feeds a task the failed records that `zbroker app retry` has given back to it, each exactly once.
 
-The command appends them to the task's commit log in *parcels*, in the order of their topic for errors. The task commits
-with their results how far it has got in each partition of that topic (`Progress.retried`), and passes over what lies
-before. So a record is processed once, however often it is appended, and whoever is killed.
+An app sets records that fail aside in a topic for errors. After the program is corrected, the command has them
+processed again. It does not write them to the input topic, where all other readers would get them twice. It appends
+them to the task's commit log in *parcels*, in the order of the topic for errors. This module finds the parcels in the
+task's local copy of that log, and offers their records as an input (`RetryInput`).
+
+Together with the results, the task commits how far it has got in each partition of the topic for errors
+(`Progress.retried`). That offset only grows, and records before it are skipped. So a record is processed once, however
+often it is appended, and whoever is killed. For example, the task has processed a parcel with the offsets 0 to 4. The
+command is run again, and appends a parcel with 0 to 7. Only 5 to 7 are processed.
+
+A later commit deletes each processed parcel from the log.
 """
 
 from __future__ import annotations
@@ -41,7 +49,10 @@ class Parcel(msgspec.Struct, array_like=True):
 
 
 class RetryInput(Input):
-    """Events that take the way of an input's records. Its offsets count them from 0."""
+    """An `Input` that has the events of a parcel in place of fetched records. Its offsets count them from 0.
+
+    The events go to the same step as the records of the `original` input.
+    """
 
     def __init__(self, original: Input, events: Sequence[InputEvent], decoders: dict[str, Callable[[bytes], Any]]):
         position = msgspec.structs.replace(original.position, offset=0, serials={})
@@ -53,7 +64,7 @@ class RetryInput(Input):
 
 
 class Retries:
-    """The parcels of one task."""
+    """The parcels of one task. At most one of them is open, which means that it is being processed."""
 
     def __init__(
         self, log: CommitLog, progress: Progress, inputs: Sequence[Input], decoders: dict[str, Callable[[bytes], Any]]
@@ -68,6 +79,7 @@ class Retries:
         """What is left of the open parcel, which has that key and that partition."""
         self._input: RetryInput | None = None
         self._settled = 0
+        """How many events of `_input` are already counted in `Progress.retried`."""
         self._spent: set[bytes] = set()
         """The keys of processed parcels, until the local store has their deletion."""
         self._undeleted: list[bytes] = []
@@ -76,7 +88,7 @@ class Retries:
         """`CommitLog.catch_ups` when no parcel was left."""
 
     async def watch(self, scheduler: Scheduler) -> None:
-        """Looks for the log's end, once the task has set a record aside."""
+        """Polls the commit log's end to notice new parcels, once the task has set any record aside."""
         await scheduler.until(lambda: self._progress.counts.failed)
         while True:
             await scheduler.sleep(POLL_INTERVAL)
@@ -84,7 +96,7 @@ class Retries:
 
     @property
     def needs_commit(self) -> bool:
-        """Whether somebody else has written to the log. A commit reads that, and an idle task would make none."""
+        """Whether somebody else has written to the log. Only a commit reads such records, so an idle task needs one."""
         return self._log_end > self._log.checkpoint.offset
 
     def next_input(self) -> Input | None:

@@ -1,8 +1,23 @@
-"""Remembers to which keys a stage has sent the results that may be corrected, so that their withdrawals follow them.
+"""Remembers under which keys a stage has sent results that may be corrected, so that their withdrawals can follow them.
 
-A correction may get another key than the earlier result, or none. It may then reach a later task by another way than
-the withdrawal, and before it. So each task that sends a result on adds its own place to the result's name.
-The keys of a running total's row have no budget, and are stored under `r` and the row's id.
+When a window corrects a result, it first sends a *withdrawal*, which has the result's name and no value. If the program
+gives results a new key with `.key()`, the withdrawal has to reach the task that got the earlier result. That key was
+computed from the earlier value, so it cannot be computed again. `Routes` stores it.
+
+For example, a machine's hourly count of 5 is sent on under the key `low`. An old record corrects the count to 12, whose
+key is `high`. The withdrawal goes to `low`, as stored here, and the correction to `high`.
+
+There are two kinds of results:
+
+- The results of windows and joins have a name, `Origin.result`. Their keys are kept in a `ResultLog` of limited size. A
+  result that has left this log is final, and both its withdrawal and its correction are refused.
+- The updates of a running total have only a row's id, `Origin.row`, and can change at any age. Their keys are kept
+  without a limit, under `r` and the row's id. A row's withdrawal waits until the end of the transaction, and is left
+  out if the row's next update goes to the same key, since that update replaces the row anyway.
+
+A correction with another key may reach a later task by another way than the withdrawal, and before it. The withdrawal
+must not remove the correction then. So each task that sends a result on adds its own *place*, 8 bytes that identify the
+task and the step, to the result's name.
 """
 
 from __future__ import annotations
@@ -21,7 +36,10 @@ PREFIX = b"routes/"
 
 
 def source_of(result: bytes) -> bytes:
-    """Returns the key of the window that has named a result. The name ends with a time and a place."""
+    """Returns the key of the window that has named a result.
+
+    The name is that key, followed by a time and a place of 8 bytes each.
+    """
     return result[:-16]
 
 
@@ -72,6 +90,7 @@ class Routes(Operator):
         self.emit(events.take(admitted))
 
     def withdraw(self, events: Events, _side: int) -> None:
+        """Sends the withdrawals of named results to each key that these results were sent to."""
         withdrawals = Events()
         for index, keys in self.log.withdraw(events, _names(events)).items():
             origin = events.origins[index]
@@ -87,6 +106,7 @@ class Routes(Operator):
         return stored
 
     def withdraw_rows(self, events: Events) -> None:
+        """Forgets the keys of some rows, and keeps a withdrawal for each key until `advance`."""
         values = self.context.store.values
         for stored, time, origin in zip(self._load_keys(events), events.times, events.origins, strict=True):
             for key in values[stored] or ():
@@ -110,6 +130,7 @@ class Routes(Operator):
         self.emit(msgspec.structs.replace(events.take(admitted), origins=origins))
 
     def advance(self, _until: int, limit: int) -> int:
+        """Sends the withdrawals that no update has made needless, and trims the log to its budget."""
         withdrawals = Events()
         for (row, key), time in self._withdrawn.items():
             append_withdrawal(withdrawals, key, time, b"", False, under_key(row, key))

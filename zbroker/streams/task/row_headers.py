@@ -1,13 +1,22 @@
-"""Gives a window's results the header by which readers know that a correction replaces a result.
+"""Adds the headers by which readers of an app's output know that a corrected result replaces an earlier result.
+
+A window may write its result for a key several times, as old records arrive. These records are versions of one *row*.
+Each gets a header with the row's id, made of the step, the window and the key. Queries and SQL tables show only the
+newest version of each id. For example, the count for the key `a` at 12:00 is written as 5, and later as 6. Both records
+have the same id, so a query shows only the 6.
 
 A result is a row only if nothing but `map`, `filter`, `merge` and joins with tables lies between its window and the
 topic. Any other step can make several records of one, or change the key, and a reader would then hide all but one of
-those records. The same holds for rows that an app reads from a topic.
+those records. The same holds for rows that an app reads from a topic and passes on. Updates of running totals get no
+id, only a header that says that they are updates.
 
-A session that has grown is another row, and names the rows that it replaces. A filter may have dropped some of its
-predecessors, so the session learns here which of its results are in the topic.
+A session's bounds are part of its id. So a session that has grown is another row, and names the rows that it replaces.
+A filter may have dropped some of those, so this module reports back to the session which of its results have reached
+the topic, by changing the lists in `Events.replaces`.
 
-The header is added at the sink. An event's `Origin` has to stay as it is, because a failed event is known by it.
+The headers are computed when the window emits, kept here while the results pass the later steps, and added at the sink.
+They cannot travel in the event's `Origin`, which has to stay as it is, because a failed event is known by it. This
+module serves `.to()`; `table_rows` writes the headers of `.to_table()`.
 """
 
 from __future__ import annotations
@@ -113,7 +122,7 @@ class RowHeaders:
         return msgspec.structs.replace(events, origins=origins)
 
     def _replace_predecessors(self, events: Events, *, is_written: bool = True) -> Events:
-        """Returns the records for sessions' results, and notes that these now stand for their sessions.
+        """Returns the records for sessions' results, and tells each session that this result is now its row.
 
         A result that is not written yet may still be filtered out, so its successor names its predecessors too.
         """

@@ -1,6 +1,12 @@
-"""The loop of a task's coroutines, which waits for conditions and times, and which the task's owner steps.
+"""Runs the coroutines of one task, without a thread, a socket or asyncio.
 
-Everything outside comes from the `Host`: a worker, `App.simulate`, or a simulated cluster.
+A task fetches, commits and delivers at the same time, and each of these is a coroutine. A coroutine waits for a
+condition, for a time, or for the reply to a request. The `Scheduler` is a small event loop for them, which does nothing
+by itself: its owner calls `step` when `wake_at` has come. So one thread can drive many tasks, and a task's coroutines
+never run at the same moment and need no locks.
+
+The clock, the network and the files all come from the `Host`: a worker, `App.simulate`, or a simulated cluster. So the
+same code runs in production and in tests with simulated time.
 """
 
 from __future__ import annotations
@@ -62,8 +68,8 @@ def _raise(error: ZBrokerError) -> NoReturn:
 class Scheduler(Runner):
     """The coroutines of one task. They run only within `step`, through which their exceptions pass.
 
-    A task has few coroutines, and they share most of its state. So they need no `Signal`: all conditions are checked
-    again whenever one of them has run.
+    A task has few coroutines, and they share most of its state. So they do not notify each other: all conditions are
+    checked again whenever one of them has run.
 
     Attributes:
         wake_at: when `step` has something to do.
@@ -81,12 +87,12 @@ class Scheduler(Runner):
         """Each callback, with the condition and the time at either of which it is due."""
 
     def call_later(self, seconds: float, action: Callable[[], object]) -> None:
-        """See `Loop`."""
+        """Has `step` call a function after some seconds."""
         self._waiting[partial(action)] = _never, (self.host.clock() + seconds if seconds else -inf)
         self.wake()
 
     def submit(self, message: messages.Request, body: Buffer | None, on_reply: OnReply) -> None:
-        """See `Loop`."""
+        """Sends a request through the host. `on_reply` is called within a later `step`."""
         answers: list[Any] = []
 
         def on_answer(*answer: object) -> None:
@@ -114,7 +120,7 @@ class Scheduler(Runner):
         self.wake_at = -inf
 
     def step(self) -> None:
-        """Resumes each coroutine at most once, so that other tasks get their turn."""
+        """Resumes each coroutine at most once, so that other tasks can run too."""
         now, self.wake_at = self.host.clock(), inf
         for action, (condition, deadline) in list(self._waiting.items()):
             if deadline > now and not condition():
@@ -131,7 +137,7 @@ class Scheduler(Runner):
         self.wake_at = inf
 
     async def until(self, condition: Callable[[], object], deadline: float = inf) -> None:
-        """Waits until a condition holds, or until a time. The other coroutines get a turn in any case."""
+        """Waits until a condition holds, or until a time. The other coroutines may run first in any case."""
         await result_of(lambda resume: self._waiting.setdefault(partial(resume, None), (condition, deadline)))
 
     async def sleep_until(self, deadline: float) -> None:

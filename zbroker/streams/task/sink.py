@@ -1,7 +1,15 @@
-"""Collects the outputs of one transaction, and encodes them as batches.
+"""Collects the outputs of one transaction of a task, and encodes them as record batches for each partition.
 
-Everything for which a topic would refuse a record is checked here, before the commit. A committed output that cannot be
-delivered would stop its task for good.
+The outputs are the stage's results, and the late and failed records for their topics. A record's key chooses its
+partition. If the stage ends in `.key()`, its results go to a repartition topic, for the next stage. Each record there
+has the event's whole `Origin` as its value, so that errors can still name the input record. Each batch there has a
+serial number, by which the next stage drops repeats, and may end with a marker that carries the watermark.
+
+The sink sends nothing. The task commits the batches first, and delivers them afterwards. A committed output that its
+topic refuses would stop the task for good, since it cannot be computed again. So everything for which a topic would
+refuse a record is checked here, before the commit: its size, its timestamp, the topic's schema, and a missing key in a
+compacted topic. A fault raises `EventsFailed` for the event that has caused it, which can then be set aside like any
+event that fails.
 """
 
 from __future__ import annotations
@@ -47,6 +55,7 @@ from zbroker.streams.values import all_to_json
 from zbroker.streams.values import to_json as to_json
 
 RECORD_OVERHEAD = 32
+"""What a record counts in `Sink.size` besides its value."""
 ERROR_TEXT_MAX = 500
 SERIAL_HEADER = "serial"
 """The header of the last record of each batch in a repartition topic. Its value is a `Serial`."""
@@ -213,7 +222,7 @@ class Sink:
             partitions[(own if key is None else crc32(key)) % count].append(row)
 
     def _needs_keys(self, topic: str) -> bool:
-        """Returns whether the group of nulls keeps its key in a topic."""
+        """Returns whether `NULL_KEY`, the key under which null keys are grouped, has to stay a key in a topic."""
         is_grouped = topic == self._output and (self._stage.repartitions or bool(self._stage.pipeline.table))
         return is_grouped or self._topics[topic].settings["cleanup"] != "delete"
 
@@ -243,6 +252,7 @@ class Sink:
         self._rows, self._origins, self.size, self.written = {}, [], 0, 0
 
     def _batches(self, topic: str, rows: list[Any], times: list[int]) -> list[bytearray]:
+        """Returns a partition's records as batches, which are halved until they fit into the topic's `max_batch`."""
         base, latest, limit = times[0], max(times), self._limits[topic]
         for row, time in zip(rows, times, strict=True):
             row.timestamp_delta = time - base

@@ -1,4 +1,17 @@
-"""Writes the records of a table, and reads them as updates. `formats.row_versions` has their headers."""
+"""Writes an app's results as the rows of a table, and reads such a table's records as updates of rows.
+
+A *table* is a topic that `.to_table()` writes. Each record is a version of a *row*, and has the row's id in a header
+(`formats.row_versions`). A newer version replaces the older one, and a *withdrawal* removes the row. The table's *kind*
+says what a row stands for, such as a key or a key's window.
+
+`TableWriter` is the last step of such a pipeline, and makes these records. `TableReader` serves a pipeline that
+aggregates such a topic. It marks the records as updates and withdrawals, so that the aggregate replaces a row's earlier
+version. For example, the table has the total 5 for the key `a`, and then 7. A sum over the table has to be 7, and would
+be 12 if each record counted.
+
+Whether another app's topic has versions of rows shows only in its records. So the reader also reports a *flaw* if they
+reach a step that cannot replace them, and whose results would so be wrong (`flaws`).
+"""
 
 from __future__ import annotations
 
@@ -56,8 +69,9 @@ COMPACTED = (
 class TableWriter:
     """The end of a pipeline with `.to_table()`.
 
-    A withdrawal waits for the results that follow it, and is written only if its row is not among them. The writer has
-    no state, so it also withdraws a row whose earlier version a filter had dropped.
+    A withdrawal waits for the results that follow it in the transaction, and is written only if its row is not among
+    them. So readers do not see a corrected row vanish for a moment. No withdrawal waits beyond `end_transaction`. The
+    writer stores no state, so it also withdraws a row that was never written because a filter had dropped it.
     """
 
     def __init__(self, kind: bytes, sink: Callable[[Events], None]) -> None:
@@ -67,7 +81,10 @@ class TableWriter:
         """The time and the origin of each waiting withdrawal, by key and row."""
 
     def _rows_of(self, events: Events) -> list[bytes]:
-        """Returns the ids of rows. With one row for each key, an id must mean what compaction makes of it."""
+        """Returns the id of each event's row. In a table with one row for each key, the id depends only on the key.
+
+        Compaction goes by the key, so the ids then agree with what compaction keeps.
+        """
         if self._kind == KEYS:
             return list(map(key_row, events.keys))
         return [origin.row for origin in events.origins]
@@ -81,7 +98,7 @@ class TableWriter:
                 self._withdrawn.setdefault(key, {})[row] = time, origin
 
     def write(self, events: Events) -> None:
-        """Writes versions of rows. Each also removes its key's withdrawn rows, so that no reader sees both."""
+        """Writes versions of rows. Each also removes its key's withdrawn rows, so no reader sees old and new."""
         rows = self._rows_of(events)
         for key, row in zip(events.keys, rows, strict=True):
             self._withdrawn.get(key, {}).pop(row, None)
@@ -133,7 +150,7 @@ class TableReader:
         taker = taker_of(stage, planned)
         self._needs_rows = self._takes_rows or (taker is not None and taker.aggregates.need_rows)
         self._may_warn = self._all_rows or (taker is not None and taker.aggregates.need_rows)
-        """`last` is right even if each update counts as a record."""
+        """False if the aggregates are right even when each update counts as a record, as `last` is."""
         self._has_last = taker is not None and taker.aggregates.has_last
         self._counts_versions = is_compacted and is_aggregated(stage, planned)
         self._hides_rows = taker is not None and hides_rows(stage, planned.target)

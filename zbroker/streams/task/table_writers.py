@@ -1,4 +1,13 @@
-"""Waiting for the pipelines of the same app that fill a table. Their progress is in their commit logs."""
+"""Lets a task that joins a stream with a table wait for the pipelines of the same app that fill this table.
+
+For example, one pipeline cleans the topic `raw_prices` into the table `prices`, and another joins `orders` with
+`prices`. A user sends a price and then an order. Both pipelines run at once, so the order could be joined before the
+price has reached the table. To prevent that, the joining task holds fetched orders back, and calls
+`TableWriter.catch_up`. That returns when the writing pipeline has processed all that is in its inputs now, and has
+delivered the results.
+
+The writer's tasks may run in other workers. So their progress is read from their commit logs, stage by stage.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +28,7 @@ Ends = dict[tuple[str, int], int]
 def table_writers(pipelines: Sequence[Pipeline], stage: Stage) -> list[Pipeline]:
     """The pipelines whose records reach a stage's tables; writers come before their readers.
 
-    A pipeline that may itself wait for the stage is left out.
+    A pipeline that may itself wait for the stage is left out, or the two would wait for each other for ever.
     """
     tables = {planned.topic for planned in stage.inputs if planned.is_table}
     return [
@@ -67,6 +76,8 @@ class TableWriter:
 
 
 async def _wait_for_task(log: RemotePartition, ends: Ends) -> None:
+    """Waits until a task has committed positions at some ends, and has delivered the results up to that commit."""
+
     def has_read(progress: Progress) -> bool:
         reached: Ends = {}
         for position in progress.positions.values():  # a stage may read a topic twice
@@ -84,6 +95,7 @@ def _queued(progress: Progress) -> set[int]:
 
 
 async def _commit_where(log: RemotePartition, holds: Callable[[Progress], bool]) -> Progress:
+    """Waits until a task's last committed progress fulfils a condition, and returns that progress."""
     while True:
         end = (await log.offsets()).offset
         if holds(progress := await read_progress(log)):

@@ -1,9 +1,23 @@
-"""One task of a stage: take over, read, compute, commit, send.
+"""Runs one task of a stage: takes it over from its last owner, and then reads, computes, commits and sends.
+
+A task is one share of a stage's work: task `n` of `N` reads the input partitions `n`, `n + N` and so on, and has
+partition `n` of the stage's commit log. Its *owner* is the worker that runs it. A new owner
+
+1. restores the task's state from the commit log, and fences all earlier owners (`commit_log`);
+2. opens the inputs at the committed positions, and sends the outputs that are committed but not delivered (`outbox`);
+3. applies new erasures of the inputs (`forgetting`);
+4. computes transactions (`processor`) and commits them, until it is stopped, is fenced or fails.
 
 A commit puts state changes, input positions and outputs into the task's commit log, as one batch. Outputs are sent only
-after that. So a result is never computed twice, and a task may end at any moment without harm. This is MillWheel's
-*strong productions* (Akidau et al., VLDB 2013). One commit is under way at a time. With a backlog, the task computes
-the next one meanwhile. Transactions that no result waits for share a commit (`deferred`).
+after that. So a committed result is never computed again, and a task may end at any moment without harm. This is
+MillWheel's *strong productions* (Akidau et al., VLDB 2013). The one exception is a last stage without state in an app
+without `exactly_once`: it sends its outputs first, and then commits only its positions.
+
+One commit is under way at a time. With a backlog, the task computes the next one meanwhile. Transactions that no result
+waits for share a commit (`deferred`). So `Task.progress` may be ahead of the commit log.
+
+A running task never adapts to a change around it. If a topic changes, an erasure arrives or the local store is damaged,
+the task raises `TaskMigrated` and closes, and the `TaskManager` opens a new `Task` if it is still assigned.
 
 A task does no I/O: the `Host` sends its requests.
 """
@@ -36,6 +50,7 @@ from zbroker.streams.task.edits import describe_change, table_version
 from zbroker.streams.task.flaws import of_output
 from zbroker.streams.task.forgetting import Forgetting, OnObstacle
 from zbroker.streams.task.grace import added_grace
+from zbroker.streams.task.idle_senders import IdleSenders
 from zbroker.streams.task.input import Input
 from zbroker.streams.task.listening import listen
 from zbroker.streams.task.outbox import Outbox, Outputs
@@ -63,7 +78,6 @@ from zbroker.streams.task.progress import (
     marked,
 )
 from zbroker.streams.task.purge import purge
-from zbroker.streams.task.rest import RestingSenders
 from zbroker.streams.task.restored_inputs import carry_offsets, carry_position
 from zbroker.streams.task.retries import Retries
 from zbroker.streams.task.scheduler import TOPIC_GONE, Host, Scheduler
@@ -91,19 +105,30 @@ TRANSITIONS: dict[tuple[TaskState, TaskEvent], TaskState] = {
 LOOK_INTERVAL = 0.25
 """Seconds between two looks at whether a commit is due."""
 SILENCE_COMMIT_INTERVAL = 10.0
-"""Seconds within which silence is committed, if results wait for it. In a long silence: a quarter of it."""
+"""Seconds after which clocks that only silence has moved are committed, if results wait for these clocks.
+
+Otherwise each restart would set the clocks back. In a long silence, the interval grows to a quarter of that silence.
+"""
 STOP_TIMEOUT = 4.0
+"""Seconds that a stopping task has to commit and to deliver its outputs. Then it leaves them to its next owner."""
 WARN_INTERVAL = 60.0
+"""Seconds between two warnings about the same trouble."""
 STALLED_AFTER = 3.0
+"""Seconds of waiting for a delivery or a table, after which `Progress.waiting` names the cause."""
 STALLED_MAX = 3600.0
 """Seconds without a delivery after which the task is opened again, which checks the age of its outputs."""
 BUFFER_MAX = 12 << 20
+"""The most bytes that one input fetches ahead."""
 FILL_TIMEOUT = 0.1
 """Seconds that a task with state waits for more of a backlog. A key costs once a commit, however often it changes."""
 PROGRESS_BYTES = 4096
 """Room in a commit for the `Progress`, besides its entries for each partition."""
 ENTRY_BYTES = 1000
+"""Room in a commit for one entry of the `Progress`, such as a position, besides its name."""
+WAITING_MAX, ERROR_MAX = 500, 2000
+"""The most characters of `Progress.waiting` and `Progress.error`, which have to fit into `PROGRESS_BYTES`."""
 EARLIER_TOPIC_BYTES = 60
+"""Room in a commit for each id that an input had before a restore."""
 
 
 class Task:
@@ -160,7 +185,7 @@ class Task:
         )
         self._rate = RateMeter()
         self._side_error: ZBrokerError | None = None
-        """What has gone wrong beside the work."""
+        """The error of a background coroutine, which the main loop raises."""
         self._halt = halt
         self._processed = processed
         self._outcomes = outcomes
@@ -523,6 +548,7 @@ class Task:
             self._host.warn(f"task {self.name} stops with results that are not delivered; its next owner sends them")
 
     def _is_called_for(self) -> bool:
+        """Returns whether the main loop has something to do."""
         outbox = self.outbox
         needs_commit = outbox.needs_commit or (self._fills_table and outbox.is_empty and outbox.has_news)
         return (
@@ -534,7 +560,10 @@ class Task:
         )
 
     def _may_compute(self) -> bool:
-        """Without a backlog, records wait for the commit that is under way, so that the next one has them all."""
+        """Returns whether a transaction may begin.
+
+        Without a backlog, records wait for the commit that is under way, so that the next commit has them all.
+        """
         return (self._has_backlog() or not self._is_writing) and self._has_room() and not self._halt.is_set
 
     def _has_backlog(self) -> bool:
@@ -585,9 +614,9 @@ class Task:
             elif self.stage.listens and not (source.planned.is_table or self._settings.until_end):
                 scheduler.spawn(listen(scheduler, self._host.clock, self.processor, source, self._settings))
             if self.stage.timed and source.planned.sender is not None and not self._settings.until_end:
-                senders = RestingSenders(scheduler, self.processor, source, topics[source.planned.sender.commit_log])
+                senders = IdleSenders(scheduler, self.processor, source, topics[source.planned.sender.commit_log])
                 scheduler.spawn(senders.run(self._settings))
-        scheduler.spawn(self._watch_strays())
+        scheduler.spawn(self._watch_placement())
         scheduler.spawn(self._retries.watch(scheduler))
         scheduler.spawn(self._warn_of_dropped(progress.counts.late, progress.counts.failed))
 
@@ -600,7 +629,8 @@ class Task:
         spent_parcels = self._retries.settle()
         has_leapt = self.progress.watermark > watermark + SILENCE_COMMIT_INTERVAL * 1000
         self._has_leapt |= has_leapt and self.progress.counts.state_keys > 0
-        if self._placement.is_due or (self.progress.finished and self._placement.has_strays):
+        # A key that also reaches another task should stop this one before its wrong results are committed.
+        if self._placement.is_due or (self.progress.finished and self._placement.has_misplaced_keys):
             await self._placement.search(self.scheduler)
         if outputs and not self._commits_outputs:
             await self._until_written()
@@ -638,11 +668,12 @@ class Task:
         return saves_time or is_outdated or _summary(self.progress) != self._committed
 
     def _waiting_for(self) -> str:
+        """Returns what holds the task up, for people; empty if nothing does."""
         stalled = 0.0 if self.outbox.is_empty else self._host.clock() - max(self.outbox.delivered_at, self._opened_at)
         if stalled > STALLED_MAX and not self._settings.trusts_clock:
             raise TaskMigrated
         if self.scheduler.problems:
-            return next(iter(self.scheduler.problems.values()))[:500]
+            return next(iter(self.scheduler.problems.values()))[:WAITING_MAX]
         if stalled > STALLED_AFTER:
             return next(
                 f"partition {name} to store results" for name, output in self.progress.outputs.items() if output.queue
@@ -654,7 +685,7 @@ class Task:
         if not (slowest := self.processor.watermarks.slowest()):
             return ""
         partition, index, sender = parse_clock_name(slowest)
-        if self.progress.clocks[slowest].idle and (sender is None or slowest in self.processor.rests):
+        if self.progress.clocks[slowest].idle and (sender is None or slowest in self.processor.promises):
             return ""  # it catches up in the next tick
         if sender is not None and (stage := self.stage.inputs[index].sender):
             return f"the watermark of task {stage.name}/{sender}"
@@ -702,7 +733,7 @@ class Task:
         self._write(append)
 
     def _write(self, write: Callable[[], Awaitable[None]]) -> None:
-        """Has something written beside the work."""
+        """Starts a write in the background. `_until_written` waits for it, and raises its error."""
 
         async def run() -> None:
             try:
@@ -723,15 +754,15 @@ class Task:
     async def _commit_error(self, error: ZBrokerError) -> None:
         """Adds an error to the last committed progress. A former owner learns here that it is fenced."""
         progress = self._stored_progress()
-        progress.owner, progress.error, progress.stopped = self._host.name, str(error)[:2000], True
+        progress.owner, progress.error, progress.stopped = self._host.name, str(error)[:ERROR_MAX], True
         progress.skip = error.details.get("skip")
         with contextlib.suppress(ZBrokerError):  # the first error tells more
             await self._log.commit({PROGRESS: msgspec.msgpack.encode(progress)})
 
-    # Beside the work ---
+    # Background coroutines ---
 
     async def _confirm_end(self, one: Input) -> None:
-        """Asks a partition's leader in each tick whether everything is read."""
+        """Asks an input's leader in each tick where it ends, and counts the silence once all of it is processed."""
         processor, settings, clock = self.processor, self._settings, self._host.clock
         asked = clock()
         while True:
@@ -768,10 +799,10 @@ class Task:
             for table, end in zip(tables, ends, strict=True):
                 table.required = end.offset
 
-    async def _watch_strays(self) -> None:
-        """Searches from time to time, since a key may come to another task later."""
+    async def _watch_placement(self) -> None:
+        """Searches other tasks' inputs for misplaced keys from time to time, since a key may arrive there later."""
         while True:
-            await self.scheduler.until(lambda: self._placement.has_strays)
+            await self.scheduler.until(lambda: self._placement.has_misplaced_keys)
             await self.scheduler.sleep(SEARCH_INTERVAL)
             try:
                 await self._placement.search(self.scheduler)
@@ -781,7 +812,7 @@ class Task:
     async def _watch_topics(self, topics: dict[str, messages.Topic], version: int) -> None:
         """Has the task opened again when a topic gets another id, more partitions, other settings or another schema.
 
-        So it is for an erasure in an input.
+        An erasure in an input has the same effect.
         """
 
         def has_changed() -> bool:
@@ -826,7 +857,7 @@ class _Stopped(Exception):
 
 
 def _summary(progress: Progress) -> bytes:
-    """The progress without the clocks, which move all the time in silence."""
+    """Returns the encoded progress without the clocks, which move all the time in silence and so are no news."""
     still = msgspec.structs.replace(progress, clocks={}, watermark=0, operator_watermarks={}, capped=0, listened=0)
     return msgspec.msgpack.encode(still)
 
@@ -838,16 +869,19 @@ async def _describe_earlier_inputs(scheduler: Scheduler, stage: Stage) -> dict[s
 
 
 def _senders_mix(stage: Stage, earlier: Mapping[str, messages.Topic], backfill: Offsets) -> bool:
-    """Whether the stages in front of a `.key()` read several partitions, or a backfill. One task may read them all."""
+    """Returns whether a key's records may reach a stage behind `.key()` in an order that is a matter of chance.
+
+    That is so if the earlier stages read several partitions, even in one task, or a backfill.
+    """
     sources = [planned for planned in stage.earlier_inputs if planned.source]
     return len(sources) > 1 or any(len(one.partitions) > 1 or one.topic_id in backfill for one in earlier.values())
 
 
-def _fits(rest: Rest | None, topics: Mapping[str, messages.Topic]) -> bool:
-    """Whether a promise is about the topics as they are now."""
-    return rest is None or all(
+def _fits(promise: Rest | None, topics: Mapping[str, messages.Topic]) -> bool:
+    """Returns whether the task's stored promise (`idle_senders`) is about the topics as they are now."""
+    return promise is None or all(
         (topics[end.topic].topic_id, len(topics[end.topic].partitions)) == (end.topic_id, end.partitions)
-        for end in rest.ends
+        for end in promise.ends
         if end.topic in topics
     )
 

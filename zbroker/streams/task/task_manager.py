@@ -1,4 +1,15 @@
-"""The tasks of one worker: opens those that are assigned, stops the others, and knows when `until_end` is reached."""
+"""Runs the tasks that are assigned to one worker: opens them, steps them in turn, and stops those that move away.
+
+The app's consumer group decides which worker runs which task, and the worker passes that to `assign`. All tasks share
+one thread, which calls `step`, and share the app's `memory` equally.
+
+There is at most one `Task` object for each id. A task that closes while it is still assigned, because it was fenced or
+one of its topics has changed, is opened again after a pause. If a task fails, all tasks of the worker stop. Once the
+manager is `stopping`, it opens no task any more.
+
+A run with `until_end` processes the input that exists, and then ends. The manager fixes where each pipeline's inputs
+end, and stops when all tasks of the app have got there and have delivered their results, whichever workers run them.
+"""
 
 from __future__ import annotations
 
@@ -23,6 +34,7 @@ from zbroker.streams.topology import Pipeline, Stage
 REOPEN_PAUSE = 0.5
 """Seconds before a task that was fenced is opened again. Meanwhile the group says whether it is still assigned."""
 END_POLL = 0.1
+"""Seconds between two checks whether a task has reached the end. Another worker's task is checked a third as often."""
 
 TaskId = tuple[str, int]
 """A partition of a commit log."""
@@ -105,7 +117,7 @@ class TaskManager:
             self.tasks.popitem()[1].close()
 
     def step(self) -> float:
-        """Gives each task a turn that has something to do. Returns when to call again if no reply arrives before."""
+        """Steps each task that has something to do. Returns when to call again if no reply arrives before."""
         now = self._host.clock()
         for task_id in [task_id for task_id, at in self._open_at.items() if at <= now]:
             del self._open_at[task_id]
@@ -165,9 +177,9 @@ class TaskManager:
         """
         left = self._pipelines
         while left:
-            free = [task_id for task_id in left if not any(_feeds(other, task_id) for other in left)] or left
+            free = [pipeline for pipeline in left if not any(_feeds(other, pipeline) for other in left)] or left
             await self._scheduler.gather(partial(self._run_to_end, pipeline) for pipeline in free)
-            left = [task_id for task_id in left if task_id not in free]
+            left = [pipeline for pipeline in left if pipeline not in free]
         for watch in self._join_watches:
             await watch.warn_if_unmatched()
         self.has_reached_end = True
@@ -186,6 +198,7 @@ class TaskManager:
                 await self._scheduler.sleep(END_POLL if (log.topic.name, log.number) in self.tasks else 3 * END_POLL)
 
     async def _has_finished(self, log: RemotePartition, goal: Goal) -> bool:
+        """Returns whether the task with a commit log has reached a goal, which stands for the ends of its inputs."""
         own = self.tasks.get((log.topic.name, log.number))
         if own is not None and not own.progress.finished:
             return False

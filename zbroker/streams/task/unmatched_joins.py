@@ -1,7 +1,10 @@
 """Warns of a join that has matched none of many records, as when its two sides spell their keys differently.
 
-All tasks of a stage count together, since one task may get only keys that rightly have no match. A join that has ever
-matched is never reported.
+Such a join, say of the key `M-7` with `m7`, raises no error. It only gives no results, which looks like missing input.
+Each task counts its records without a match in its `Progress`, and keeps an example key of each side for the warning.
+
+All tasks of a stage count together, since one task may get only keys that rightly have no match. The counts of other
+workers' tasks are read from their commit logs. A worker warns at most once, and never of a join that has ever matched.
 """
 
 from __future__ import annotations

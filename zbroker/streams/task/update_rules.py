@@ -1,4 +1,17 @@
-"""Decides whose updates reach a later step as versions of rows (`operators.corrections`), and not as records."""
+"""Decides whether the updates of an aggregate replace each other in later steps, or count as separate records.
+
+An aggregate without a window is a *running total*. It emits an *update* with each record, and so does a window with
+`.changes()`. All updates for one key (and window) are versions of one *row*. For example, a machine's total goes from 5
+to 7. A later sum over all machines has to replace the 5 by the 7, and not add both.
+
+That works only if the next step with state, called the `taker` here, keeps each row's newest version (`takes_rows`), or
+if the updates go to the pipeline's table. State that an older version has begun may lack these rows, and then keeps its
+former behaviour.
+
+Since a running total has all its rows in its state, it can also send them again after the program is edited, so that
+the edit reaches the later results. The other functions here decide where that happens, and which steps have to ignore
+such repeats. All functions look only at the program, and serve `planner`, `edits` and `flaws`.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +46,11 @@ def refuses_repeats(step: Step) -> bool:
 
 
 def has_lasting_effect(stage: Stage, index: int) -> bool:
-    """Returns whether an aggregate or a table keeps what a step has made of earlier records, even after an edit."""
+    """Returns whether an aggregate or a table keeps what a step has made of earlier records, even after an edit.
+
+    An edit of such a step reaches only new records. That is not so if the step gets all its rows again from running
+    totals, and the later aggregates replace them.
+    """
     keepers = [planned.step for _, planned in later_steps(stage, index) if planned.step.keeps_records]
     if not stage.pipeline.table and not any(step.is_running or step.is_window for step in keepers):
         return False

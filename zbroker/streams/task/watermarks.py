@@ -1,18 +1,25 @@
-"""A task's watermark: the event time up to which its input is complete.
+"""Computes a task's watermark: the event time up to which the task takes its input to be complete.
 
-Each input partition has a clock, and so has each task that sends to a repartition topic. The watermark is the least of
-the clocks, and never falls.
+Windows close and timers fire when the watermark passes them. If it runs ahead, records become late. If it stands still,
+as it would behind a partition without records, no result comes out.
+
+The task has a *clock* (`InputClock`) for each input partition. Behind a `.key()`, it has a clock for each *sender*,
+which is a task of the previous stage, and which reports its own watermark in markers. `Watermarks.least` is the lowest
+of all clocks. The processor raises the watermark to that time, and never lowers it.
+
+`idle`, `future` and `tick` below are durations from `TaskSettings`. A record is *from the future* if its time is more
+than `future` ahead of its arrival at the broker.
 
 ================================================ ==================================================================
 event                                            the clock
 ================================================ ==================================================================
-a record                                         moves up to the record's time, unless that is far in the future
+a record                                         moves up to the record's time, unless that is from the future
 only records from the future, for `future`       moves up to the present, as a right clock would have done at once
 the leader confirms that nothing new is there    counts the silence; after `idle` it goes on at the wall clock's pace
 the same while idle                              also moves up to the newest time that the task knew before it asked
 a sender's marker                                moves up to the sender's watermark
 a sender's marker that says idle                 also moves up to the newest time known at its previous such marker
-a sender rests, and its input is still silent    goes on at the wall clock's pace, as far as the sender has promised
+a sender's promise holds (`idle_senders`)        goes on at the wall clock's pace, as far as the sender has promised
                                                  and up to the newest time that the task knew before it asked
 a backfill has records left in the partition     holds the watermark back, whatever its time is
 no leader, no marker                             stands still
@@ -21,8 +28,13 @@ no leader, no marker                             stands still
 So an idle input only lets time pass that other inputs had reached *before* it was last seen empty. A burst on all
 partitions of an idle app makes no record late, and neither does a sender that dies while it is idle.
 
+For example, partition A is at 10:00:30 and partition B at 10:00:00, so the watermark is 10:00:00. B gets no record for
+`idle`. The task remembers that its newest time is 10:00:30, and then asks B's leader, which confirms that B has nothing
+new. Now B's clock is at 10:00:30 too. If A has meanwhile reached 10:05:00, B follows only after the next confirmation,
+because B may have got records of those minutes at the same moment as A.
+
 A partition's clock also knows the *present*: the broker's time at its last record, plus the silence since. Silence
-moves no clock beyond the present, so the lead of a fast device does not last.
+moves no clock beyond the present, so the lead of a device with a fast clock does not last.
 """
 
 from __future__ import annotations
@@ -37,7 +49,13 @@ from zbroker.streams.task.progress import NO_GOAL, Goal, InputClock, Rest, TaskS
 
 
 class Marker(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """A record of a repartition topic by which a task tells its watermark. `ended` is that of `InputClock`."""
+    """A record in a repartition topic, by which a sender reports its watermark to a task of the next stage.
+
+    Attributes:
+        task: the sender's number.
+        idle: whether the sender has found all its inputs idle, and has no result to come.
+        ended: in a run with `until_end`, the end of the input that the sender has reached.
+    """
 
     task: int
     watermark: int
@@ -46,14 +64,21 @@ class Marker(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 def spare_backfill(events: Events, end: int) -> None:
-    """Keeps newer records in a partition from making those before an offset late."""
+    """Keeps the records of a backfill, which lie before the offset `end`, from counting as late.
+
+    `events.watermarks` has, for each record, the highest time that its partition had reached with that record.
+    Operators decide by that time whether the record is late, so this function removes it.
+    """
     if events.watermarks and events.origins[0].offset < end:
         rows = zip(events.watermarks, events.origins, strict=True)
         events.watermarks = [NO_TIME if origin.offset < end and mark != END_OF_TIME else mark for mark, origin in rows]
 
 
 def cap_marks(events: Events) -> None:
-    """Keeps a fast clock from making later records late, by lowering their watermarks to the times of their arrival."""
+    """Lowers each record's entry in `events.watermarks` to the time of the record's arrival at the broker.
+
+    Otherwise a device whose clock is fast would make the following records of other devices late.
+    """
     marks, origins = events.watermarks, events.origins
     if marks and max(marks) > origins[0].append_time:
         rows = zip(marks, origins, strict=True)
@@ -61,7 +86,15 @@ def cap_marks(events: Events) -> None:
 
 
 class Watermarks:
-    """The clocks of one task, by name. `backfilling` has those whose next records may have any time."""
+    """The clocks of one task.
+
+    A clock's *own time* comes from its own records or markers, and from its silence. While its input is idle, the clock
+    may also have been lifted to a time of the other inputs. Its value is the higher of the two.
+
+    Attributes:
+        clocks: by name (`clock_names`). They are part of the task's `Progress`, and so are committed with it.
+        backfilling: the names of the partitions with records left for a backfill, which may have any time.
+    """
 
     def __init__(self, clocks: dict[str, InputClock], settings: TaskSettings) -> None:
         self.clocks = clocks
@@ -99,9 +132,13 @@ class Watermarks:
         return True
 
     def follow_fast_clocks(self, *, has_timers: bool) -> bool:
-        """Moves the clocks that only records from the future have reached, lest they stand still for good.
+        """Moves a clock to the present if its partition has had only records from the future for some time.
 
-        The wait spares a slow clock beside a fast clock. Timers cannot wait that long for their first time.
+        Such records move no clock, so the clock would otherwise stand still for good.
+
+        The wait is `future`. It gives a device with a slow clock the chance to send a record, which a move to the
+        present would make late. If the pipeline has timers and no clock has a time yet, the wait is only `idle`,
+        since no timer can fire until then.
 
         Returns:
             Whether a clock has moved.
@@ -120,7 +157,7 @@ class Watermarks:
         return has_moved
 
     def on_silence(self, name: str, seconds: float, newest: int, present: int) -> None:
-        """Notes that a partition has had no record for so much longer.
+        """Adds seconds to a partition's silence, after its leader has confirmed that it has no new record.
 
         Args:
             newest, present: the results of `newest` and `latest_present` from before the leader was asked.
@@ -144,29 +181,35 @@ class Watermarks:
         clock.highest, clock.idle, clock.ended = max(clock.highest, marker.watermark), marker.idle, marker.ended
         clock.rested = 0.0
         if marker.idle:
+            # The sender has looked at its input since its previous idle marker. So it may now follow the time that was
+            # known then. The time that is known now is only offered, until the sender says again that it is idle.
             senders = (other.highest for name, other in self.clocks.items() if is_sender_to(source, name))
             clock.floor, clock.offered = clock.offered, max(known, *senders)
 
-    def on_rest(self, name: str, rest: Rest, seconds: float, newest: int) -> None:
-        """A resting sender has had no input for so much longer. `newest` is as in `on_silence`."""
+    def on_promise_kept(self, name: str, promise: Rest, seconds: float, newest: int) -> None:
+        """Moves the clock of an idle sender whose promise has held for further seconds.
+
+        `newest` is as in `on_silence`.
+        """
         clock = self.clocks[name]
         clock.rested += seconds
-        if rest.time != NO_TIME:
-            clock.highest = max(clock.highest, min(rest.until, rest.time + int(clock.rested * 1000)))
-        clock.floor = max(clock.floor, min(rest.until, newest))
+        if promise.time != NO_TIME:
+            clock.highest = max(clock.highest, min(promise.until, promise.time + int(clock.rested * 1000)))
+        clock.floor = max(clock.floor, min(promise.until, newest))
 
     def _own_time(self, clock: InputClock) -> int:
+        """Returns the time that a clock has reached by its own records, markers and silence."""
         time = clock.highest + clock.gained
         if clock.idle and clock.silence and clock.highest != NO_TIME:
             return max(time, min(time + self._settled(clock.silence), self._present(clock)))
         return time
 
     def _settled(self, silence: float) -> int:
-        """Returns the ms of a silence but for one tick, in which a record may be on its way from a producer."""
+        """Returns a silence in ms, less one tick, during which a record may be on its way from a producer."""
         return max(0, int((silence - self._settings.tick) * 1000))
 
     def _present(self, clock: InputClock) -> int:
-        """Returns the time by which no record of a right clock is missing; `END_OF_TIME` if it sets no limit."""
+        """Returns the broker's time up to which an input is read; `END_OF_TIME` if it is unknown or not to be used."""
         if clock.present == NO_TIME or self._settings.clock == "shared":
             return END_OF_TIME
         return clock.present - int(clock.silence * 1000) + self._settled(clock.silence)
@@ -182,20 +225,21 @@ class Watermarks:
         return min([*times, max(known, default=END_OF_TIME)])
 
     def _time(self, name: str) -> int:
+        """Returns a clock's value: its own time, or the time of other inputs to which it was lifted while idle."""
         if name in self.backfilling:
             return NO_TIME
         return max(self._own_time(self.clocks[name]), self.clocks[name].floor)
 
     def newest(self) -> int:
-        """The highest time that an input has reached by itself."""
+        """Returns the highest own time of all clocks."""
         return max(map(self._own_time, self.clocks.values()), default=NO_TIME)
 
     def least(self, ended: Collection[str]) -> int:
-        """The least of the clocks. Inputs that have ended hold no others back."""
+        """Returns the lowest of the clocks. Inputs that have `ended` hold no others back."""
         times = [self._time(name) for name in self.clocks if name not in ended]
         return min(times) if times else self.newest()
 
     def slowest(self) -> str:
-        """The name of the clock that holds the watermark back by more than `idle`; empty if none does."""
+        """Returns the name of the clock that holds the watermark back by more than `idle`; empty if none does."""
         name = min(self.clocks, key=self._time, default="")
         return name if name and self._time(name) + self._settings.idle * 1000 < self.newest() else ""

@@ -1,15 +1,25 @@
-"""Decides what makes a record late for each window, and for each join of streams.
+"""Chooses the rule that says when a record is too late, for each window and each join of streams.
+
+A window normally keeps its closed windows in a *history* of limited size. An old record then corrects the window's
+result, instead of being dropped. That is right only if everything behind the window can *take the earlier result back*,
+and if the program has not asked for a stricter rule. So the rule depends on the whole pipeline:
 
 ========= ================================================== ====================================================
-rule      a record is late once                              for windows
+rule      a record is late once                              for tumbling and hopping windows
 ========= ================================================== ====================================================
 history   its key's windows of that time were discarded      by default
 key       its key and the watermark have passed its window   with a limit, if they `can_follow_keys`
 shared    the watermark has passed its window                with any other limit, and with `clock="shared"`
 ========= ================================================== ====================================================
 
+For example, the watermark is at 12:10, and a device that was offline sends its first record since 11:59, with the time
+12:00. With `history` and `key`, it counts in the window of 12:00. With `shared`, it is late. If the device had already
+sent a record of 12:09, only `history` would take it.
+
 Windows have a *limit* if the program sets `allowed_lateness`, or if their results cannot be taken back. A topic for
-late records is a limit too, unless the app sets `history`. The windows that lead to one aggregate have the same limits.
+late records is a limit too, unless the app sets `history`. The windows that lead to the same last step with state form
+a *chain*, and have the same limits.
+
 Sessions and joins have a history of their own (`operators.row_history`), and with any limit the rule `shared`. A left
 or as-of join also has a limit unless all later steps can take its pairs back.
 """
@@ -127,8 +137,8 @@ def is_merged(stage: Stage, index: int) -> bool:
 def can_take_back(stage: Stage, index: int) -> bool:
     """Returns whether a window's corrected result replaces the earlier result in all later steps, and in the topic.
 
-    An alarm takes nothing back, but it sorts an old result in as it does an old reading. With a limit, another key's
-    clock would decide what the alarm gets.
+    An alarm counts as able to, although it takes nothing back: it puts an old result in its place in time, as it does
+    with an old reading. If the window had a limit, another key's clock would decide which results the alarm gets.
     """
     is_replaced = not stage.repartitions
     for later_stage, planned in later_steps(stage, stage.steps[index].target):
@@ -144,9 +154,10 @@ def can_take_back(stage: Stage, index: int) -> bool:
 
 
 def closes_by_capped_clock(pipeline: Pipeline, settings: TaskSettings) -> bool:
-    """Returns whether a pipeline's steps get the capped clock as their watermark, so that no window closes early.
+    """Returns whether a pipeline's steps get a watermark that is capped at the broker's time.
 
-    That holds for its timers too: a fast clock's records then wait a little, and no other key's records are late.
+    The cap keeps a device with a fast clock from closing windows early. It applies to the pipeline's timers too: the
+    fast device's records then wait a little, and no other key's records are late.
     """
     has_windows_or_joins = any(step.is_window or (step.is_join and step.timed) for step in pipeline.steps)
     return settings.clock != "shared" and has_windows_or_joins

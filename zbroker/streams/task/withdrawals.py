@@ -1,4 +1,12 @@
-"""Encodes the records that withdraw rows from an app's output."""
+"""Encodes the record batches that delete rows from an app's output topic.
+
+An app's results may be *rows*, each with an id in a header, of which readers show only the newest version. A
+*withdrawal* is a record without a value that names its own row as replaced, so readers drop that row. For a compacted
+topic, it is also a tombstone.
+
+This module serves the cases in which rows are removed outside normal processing: the rows of an erased key, and those
+that a reset pipeline has left behind. Batches are halved until they fit into the topic's `max_batch`.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,13 @@
 """Withdraws the rows that a reset or replaced pipeline has left in a table, before a pipeline computes it again.
 
-Workers may start together. A withdrawal is appended only if its worker has read all records before it, so it never
-removes a row that a faster worker has already computed. No record is deleted.
+A table is the topic that `.to_table()` writes. Readers show the newest version of each row, until a *withdrawal* record
+removes the row. A new program may not write all the old rows again, for example because it has a stricter filter, and
+these would stay for ever. So the table is read, and each present row whose newest version has the producer id of one of
+the app's earlier tasks gets a withdrawal. No record is deleted, and other writers' rows stay.
+
+Workers may start together, and a faster one may already be writing new rows. So withdrawals are appended only if the
+partition still ends where this worker has stopped reading. After a `Conflict`, it reads on and tries again. A
+withdrawal therefore never removes a newly computed row.
 """
 
 from __future__ import annotations

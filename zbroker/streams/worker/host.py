@@ -1,4 +1,9 @@
-"""The real world for tasks: a client, the clock, files, and an event loop for async functions."""
+"""Connects a worker's tasks to the real world: the cluster, the clock, local files, and a loop for async functions.
+
+Tasks do no I/O, so that they can also run in a simulation. They ask a `Host` for everything, and `ClusterHost` is the
+real one. All tasks run in one thread, without locks. Replies arrive on the client's thread, so they are only put into a
+queue, and are handled when the tasks' thread calls `wait`.
+"""
 
 from __future__ import annotations
 

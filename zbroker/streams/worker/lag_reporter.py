@@ -1,12 +1,18 @@
 """Copies the tasks' committed positions to the app's consumer group, so that the app has a lag like any other group.
 
-The commit logs remain the truth: no task reads these offsets. They are committed only when they have changed, so an
+Tasks keep their positions in their own commit logs, where the tools that watch a group's lag would not see them. The
+commit logs remain the truth: no task reads the group's offsets, so a report that fails does no harm.
+
+The offsets are committed only when they have changed, so an
 idle app writes nothing. A group has one offset for a partition. Where several tasks read a partition, the slowest task
 counts, and the positions of other workers' tasks are read from their commit logs.
 
-A commit also says whether late records were dropped, and why, for the finding `app_drops_late`. Its note says
-whether somebody would miss the app, for `app_without_workers`. Each offset says how far the app has followed its
-topic's erasures, for `erasure_pending`.
+The same request carries three facts for the cluster's health findings:
+
+- whether late records were dropped, and why, for `app_drops_late`;
+- in each offset's metadata text, whether the app was started by hand and is meant to keep running, for
+  `app_without_workers`;
+- with each offset, the last of the topic's erasures that the app has applied (`Followed`), for `erasure_pending`.
 """
 
 from __future__ import annotations
@@ -66,12 +72,12 @@ class LagReporter:
 
     Attributes:
         is_done: whether the last report, after the last task has ended, is made or given up.
-        note: for the offsets. Any thread may change it.
+        metadata: the text that is committed with each offset. Any thread may change it.
     """
 
     def __init__(self, pipelines: list[Pipeline], host: Host, manager: TaskManager) -> None:
         self.is_done = False
-        self.note = APP_NOTE
+        self.metadata = APP_NOTE
         self._app = pipelines[0].app
         self._stages = [stage for pipeline in pipelines for stage in pipeline.stages]
         self._host = host
@@ -82,7 +88,7 @@ class LagReporter:
         self._others: dict[TaskId, tuple[float, Offsets]] = {}
         """The positions of tasks that run elsewhere, and when they were read."""
         self._reported: dict[InputPartition, tuple[Reached, str]] = {}
-        """The group's offsets, and their notes."""
+        """The group's offsets, and their metadata."""
         self._erasures: dict[str, tuple[messages.Erasure, ...]] = {}
         """Those of the inputs, by topic id."""
         self._stores_followed = False
@@ -162,7 +168,7 @@ class LagReporter:
                 if task_id not in own:
                     slowest[place] = await self._lower_to_task(task_id, place, slowest[place], fresh_from)
         changed = {
-            place: offset for place, offset in slowest.items() if self._reported.get(place) != (offset, self.note)
+            place: offset for place, offset in slowest.items() if self._reported.get(place) != (offset, self.metadata)
         }
         has_news = bool(changed) or self._has_dropped_late
         await self._commit(changed)
@@ -246,10 +252,10 @@ class LagReporter:
         return Reached(min(one.offset, other.offset), followed)
 
     async def _commit(self, offsets: Offsets) -> None:
-        note = self.note
+        metadata = self.metadata
         named = [
             messages.GroupOffset(
-                topic_id=place.topic_id, partition=place.partition, offset=offset, metadata=note, followed=followed
+                topic_id=place.topic_id, partition=place.partition, offset=offset, metadata=metadata, followed=followed
             )
             for place, (offset, followed) in offsets.items()
         ]
@@ -263,4 +269,4 @@ class LagReporter:
             )
             await self._scheduler.request(request)
             self._has_dropped_late = False
-        self._reported |= {place: (offset, note) for place, offset in offsets.items()}
+        self._reported |= {place: (offset, metadata) for place, offset in offsets.items()}

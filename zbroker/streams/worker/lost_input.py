@@ -1,4 +1,11 @@
-"""Finds the inputs whose deleted records keep a pipeline's results from being computed again."""
+"""Finds the inputs that have lost records, so that a pipeline's results could not be computed again.
+
+Before an app discards its results in order to compute them again, it has to know that the input is still there. If
+retention has deleted the first month, the new results would silently lack that month, and the old ones would be gone.
+
+So the first offset that the pipeline's tasks have processed in each partition is compared with the offset at which the
+partition begins now. `starts` has the offsets at which the pipeline was told to begin, by topic id and partition.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +36,11 @@ async def first_processed(logs: list[str], starts: Offsets, scheduler: Scheduler
 
 
 async def expired_topics(places: Iterable[InputOffset], scheduler: Scheduler) -> set[str]:
-    """Returns the topics that have lost any of some records. A recreated input counts as a corrected input."""
+    """Returns the topics from whose beginning any of some records were deleted.
+
+    A topic that was deleted and created again counts as corrected input, and not as a loss. Nor do records count that
+    their writer has declared void in order to write them again.
+    """
     needed = list(places)
     inputs = await partitions_of(scheduler, sorted({place.topic for place in needed}))
     ends = {(one.topic.topic_id, one.number): await one.offsets() for one in inputs}

@@ -1,7 +1,11 @@
-"""A worker's place in the app's consumer group, which says what tasks it runs.
+"""Keeps a worker in the app's consumer group, which decides which tasks the worker runs.
 
-The group subscribes to the commit logs, and reads nothing: the owner of partition i runs task i. The group only spreads
-the work. Correctness comes from the commit log's fence, so an assignment that is out of date does no harm.
+Each task has one partition of its stage's commit log topic. The group subscribes to these topics, and reads nothing:
+the member that is assigned partition i runs task i. The group only spreads the work. A task's new owner fences the
+former owner in the commit log itself, so an assignment that is out of date does no harm.
+
+The group is polled by a thread of its own. That thread would keep the tasks even if the worker hung in one of the
+application's functions. So it leaves the group while the `StuckWatch` says so, and joins again afterwards.
 """
 
 from __future__ import annotations
@@ -44,7 +48,7 @@ class Membership:
         self._thread.start()
 
     def report(self, running: frozenset[TaskId]) -> None:
-        """The worker is making progress, and these tasks are open."""
+        """Records that the worker is making progress, and which tasks it has open."""
         self._watch.report()
         if running != self._running:
             with self._changed:

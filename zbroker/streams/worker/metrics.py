@@ -1,4 +1,8 @@
-"""A worker's `/metrics` for Prometheus."""
+"""Serves a worker's `/metrics` for Prometheus, with one series of each metric for each task that runs here.
+
+The values are read from the tasks at each scrape, so the metrics cost nothing while records are processed. A task that
+is still restoring its state has only the metric `running`, since its counts are not loaded yet.
+"""
 
 from __future__ import annotations
 

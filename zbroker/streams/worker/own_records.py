@@ -1,8 +1,12 @@
-"""Tells an app's records in a topic from those of other writers, by their producer ids.
+"""Tells an app's own records in an output topic from those of other writers, by their producer ids.
 
-Each task has its id in its commit log. Before a reset deletes that log, the id is added to the `FormerWriters` in the
-app's registry. They have the empty key, which no version takes for a pipeline. After a restore, a task takes a new
-id, and its commit log has the earlier ids too.
+An app may replace or withdraw its own earlier results, but never the data of others. For example, `.to_table()` may
+name a topic that already has a sensor's history. The table's rows would hide all earlier records with their keys in
+queries, so `check_new_table` refuses that topic.
+
+Each task has its producer id in its commit log. Before a reset deletes that log, the id is added to the `FormerWriters`
+in the app's registry topic. That record has the empty key, so no version takes it for a pipeline's entry. After a
+restore from a backup, a task takes a new id, and its commit log has the earlier ids too.
 """
 
 from __future__ import annotations
@@ -86,7 +90,10 @@ def restore_hint(topic: Topic, partition: int, offset: int) -> str:
 
 
 async def _foreign_offsets(partition: RemotePartition, writers: Collection[int], *, may_lack_id: bool) -> list[int]:
-    """Returns the offsets of other writers' values among a partition's last records, behind any record of a table."""
+    """Returns the offsets of other writers' values among a partition's last records.
+
+    Records before a table's record do not count, since the topic was a table already then.
+    """
     ends = await partition.offsets()
     end = min(ends.offset, ends.high_watermark)
     first = max(ends.log_start_offset, end - CHECKED_RECORDS)

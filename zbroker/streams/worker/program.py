@@ -1,4 +1,9 @@
-"""Tells a corrected program from a restart of the same program, which must not end the finding `app_failing`."""
+"""Computes a hash of the app's source code, by which the nodes tell a corrected program from a mere restart.
+
+A worker reports its failed records, and the nodes raise the health finding `app_failing` if too many fail. The finding
+should end when the user has corrected the program, but not when the same faulty program is started again. So the worker
+sends this hash with its reports.
+"""
 
 from __future__ import annotations
 

@@ -1,15 +1,32 @@
-"""An app's internal topics, and the record of which ones it has made.
+"""Checks at a worker's start that the program fits what its app has stored, and creates the app's internal topics.
+
+The *registry* is a compacted topic with one entry, or *registration*, for each of the app's pipelines.
 
 ================================== ==========================================================================
 topic                              content
 ================================== ==========================================================================
-`_streams.APP.pipelines`           a `PipelineEntry` for each pipeline, written once its topics exist
+`_streams.APP.pipelines`           the registry: a `PipelineEntry` for each pipeline
 `_streams.APP.STAGE.commits`       the stage's commit log
 `_streams.APP.STAGE.repartition`   the stage's results on their way to the tasks of their keys
 `_streams.APP.errors`              malformed records. It is not registered, since no result depends on it
 ================================== ==========================================================================
 
-The registration tells a first start from a deleted topic. Making such a topic again would write every result twice.
+An entry is written only once the pipeline's topics exist, and has their ids. So a missing topic means a first start if
+there is no entry, and a deleted topic if there is one. Making such a topic again would write every result twice.
+
+`check_program` compares each pipeline of the program with its entry, and changes nothing. `register` acts on the
+result:
+
+- A new pipeline gets its topics and its entry.
+- A pipeline that fits its entry goes on with its state.
+- A pipeline that was changed or removed, but has had no effect yet, is *discarded*: its topics are deleted, so that it
+  can begin again. That is done only while no worker runs. Its entry is marked first, so the next start finishes a
+  deletion that was interrupted.
+- Any other change that would misread the state is refused.
+- A removed pipeline otherwise keeps its state, unless a new pipeline, its *successor*, writes the same table and
+  computes it again from all input.
+
+Several workers may start at once, so each of these steps tolerates that another worker has just done it.
 """
 
 from __future__ import annotations
@@ -85,7 +102,9 @@ class PipelineEntry(msgspec.Struct):
     """A pipeline as of its first start.
 
     Attributes:
-        stages: fingerprints by name. `topics`: the id and the number of partitions of each internal topic.
+        owner: the worker that has registered the pipeline.
+        stages: by each stage's name, its fingerprint, which describes its inputs and its steps with state.
+        topics: the id and the number of partitions of each internal topic.
         starts: where the inputs begin, by topic id and partition.
         format, software, outlines: these are as of the latest start. Version 0.1.0 wrote none of them.
         backfill: where the inputs have ended at the start of the last backfill.
@@ -135,7 +154,8 @@ def started(entry: PipelineEntry, pipeline: Pipeline) -> PipelineEntry:
 def check_flaw(pipeline: Pipeline, entry: PipelineEntry | None, topics: Mapping[str, messages.Topic]) -> None:
     """Raises `InvalidApp` for a pipeline with a flaw, unless it has run before and is unchanged.
 
-    It need not have processed a record, or an upgrade would stop an app for a pipeline whose input is rare.
+    A flaw is a chain of steps that would give wrong results. A pipeline counts as having run even if it has not
+    processed a record. Otherwise an upgrade would stop an app for a pipeline whose input is rare.
     """
     if entry is None or entry.is_discarded:
         flaws.refuse(pipeline, topics)
@@ -374,6 +394,7 @@ def provide_error_topic(host: ClusterHost, app: str) -> str | None:
 
 
 def _batch_limit(host: ClusterHost) -> int:
+    """Returns `max_batch` for internal topics. An eighth of the largest frame is left for all else in a message."""
     return min(MAX_BATCH, host.client.frame_max() * 7 // 8)
 
 
@@ -443,7 +464,7 @@ def _check_new_tables(
     topics: Mapping[str, messages.Topic],
     known: Mapping[str, PipelineEntry],
 ) -> None:
-    """Checks the uncompacted topics in which tables begin. Once a table has begun, no stray record stops its app."""
+    """Checks the uncompacted topics in which tables begin. Once a table has begun, no foreign record stops its app."""
     app = pipelines[0].app
     begun = {topic_id for entry in known.values() for topic_id in entry.table_ids}
     logs = commit_logs(app, known.values())
@@ -521,7 +542,7 @@ def _still_running(app: str, workers: list[str], pipeline: str) -> InvalidApp:
 
 
 def _check_rights(host: ClusterHost, pipelines: list[Pipeline]) -> None:
-    """A topic on which the user has no right would look as if it did not exist."""
+    """Raises `Forbidden` if the user lacks a right on a topic, which would otherwise look as if it were missing."""
     app = pipelines[0].app
     try:
         host.call(partial(describe, names=[internal_topic(app, REGISTRY)]))

@@ -1,4 +1,10 @@
-"""What Ctrl-C, SIGTERM and SIGHUP do to an app that runs in the main thread."""
+"""Decides what Ctrl-C, SIGTERM and SIGHUP do to an app that runs in the main thread.
+
+While the app waits for the cluster, it has nothing to save, and a signal ends it at once. Once the worker runs, the
+first signal asks it to commit and to leave its group. It cannot do that while one of the application's functions hangs.
+So a second signal interrupts it, and a timer sends that second signal after `INTERRUPT_AFTER`. Nothing is lost then:
+the next start processes the uncommitted records again.
+"""
 
 from __future__ import annotations
 

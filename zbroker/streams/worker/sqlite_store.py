@@ -1,4 +1,7 @@
-"""The local copy of a task's state, in SQLite. It only saves time: the commit log can always restore it.
+"""Keeps the local copy of a task's state in an SQLite file, as sorted keys with values.
+
+The file only saves time at a start: the task's commit log can always restore the state. So a damaged file is deleted,
+and the last writes may be lost. Each write is all or nothing, and includes how far the commit log is copied.
 
 A process locks its file for as long as it owns the task. If a frozen owner still has the lock, the next owner takes
 another file, so that neither waits for the other or sees its writes.

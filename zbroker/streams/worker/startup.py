@@ -1,4 +1,9 @@
-"""Makes an app's worker, and with `wait_for_cluster` tries until the cluster is there."""
+"""Makes an app's worker, and with `wait_for_cluster` keeps trying until the cluster answers.
+
+An app may start before the cluster, as after a power cut. Errors that only mean that the cluster is away are then
+logged, and the start is repeated. Any other error, such as an invalid program, is raised at once. A `stop` from another
+thread or a signal handler is not lost, whether it comes during the wait or while the worker is being made.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,8 @@
 """Tells from another thread whether a single call of one of the application's functions has lasted too long.
 
+A worker whose function hangs should leave the app's group, so that other workers take over its tasks. A worker that is
+only busy with many calls should stay. The worker calls `report` after each pass of its loop.
+
 A task may make thousands of calls between two reports. Counting them would slow every record down. So the watcher looks
 at the worker's stack: each call has a frame of its own, and another frame than at the last look means that a call has
 returned. Async calls are not on that stack, and are counted.
@@ -27,7 +30,7 @@ class StuckWatch:
         self._async_calls = halt.async_calls
 
     def report(self) -> None:
-        """Notes that the watched thread is between two calls."""
+        """Records that the watched thread is between two calls."""
         self._alive_at = time.monotonic()
 
     def is_stuck(self) -> bool:

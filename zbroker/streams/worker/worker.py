@@ -1,4 +1,13 @@
-"""One process's share of an app. The thread that calls `run` runs all tasks, and so the application's functions."""
+"""Runs one worker: a process that does its share of a stream app's work.
+
+Making a `Worker` checks the program against what the app has stored, and creates the app's internal topics
+(`registry`). `run` then joins the app's consumer group, which spreads the tasks over all workers (`membership`). It
+loops until it is stopped, a task fails, or the input of a run with `until_end` has ended. Each pass handles the
+cluster's replies, steps the tasks (`TaskManager`), and reports their positions as the group's lag (`LagReporter`).
+
+The thread that calls `run` runs all tasks, and so the application's plain functions. Other threads only post work to it
+through the host. The worker also reports its counts of failed records to the nodes, for their health findings.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +44,11 @@ from zbroker.streams.worker.registry import REGISTRY, check_program, plan_backfi
 from zbroker.streams.worker.stuck import StuckWatch
 
 FULL_COLLECTION_THRESHOLD = 100
-"""A transaction's state looks long-lived to Python. At the default of 10, searches take up to a tenth of the time."""
+"""The third value of `gc.set_threshold`, which makes full garbage collections rarer.
+
+A transaction's objects live long enough to reach the oldest generation. At the default of 10, full collections take up
+to a tenth of the time.
+"""
 
 
 class WorkerSettings(msgspec.Struct, frozen=True):
@@ -76,7 +89,8 @@ def register_app(pipelines: list[Pipeline], settings: WorkerSettings) -> None:
 def totals(pipelines: list[Pipeline], manager: TaskManager, malformed_to: str | None = None) -> Totals:
     """Returns the counts of the pipelines that set records aside, and the flaws of those that run with a flaw.
 
-    Any other pipeline stops at its first failure. A flaw concerns no topic for errors, so it is told of the registry.
+    Any other pipeline stops at its first failure, and so has nothing to count. A flaw is a reason why a pipeline's
+    results may be wrong. Each report has to name a topic, so a flaw is reported under the app's registry topic.
     """
     registry = internal_topic(pipelines[0].app, REGISTRY)
     flaws = {
@@ -139,7 +153,7 @@ class Worker:
             resources.callback(self._lag_reporter.close)
             is_service = bool(os.environ.get(NAME_VARIABLE))  # a service has findings of its own
             if not (is_service or task_settings.until_end):
-                self._lag_reporter.note = BY_HAND_NOTE
+                self._lag_reporter.metadata = BY_HAND_NOTE
             count = partial(totals, pipelines, self._manager, task_settings.malformed_to)
             reports = OutcomeReports(self._app, program_digest(pipelines))
             resources.enter_context(reporting_outcomes(client, reports, count))
@@ -156,7 +170,7 @@ class Worker:
             on_purpose: somebody wants the app stopped, so its absence is no finding.
         """
         if on_purpose:
-            self._lag_reporter.note = APP_NOTE
+            self._lag_reporter.metadata = APP_NOTE
         self._manager.halt.is_set = True
         self._host.post(self._manager.stop)
 
