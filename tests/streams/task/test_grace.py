@@ -71,7 +71,7 @@ def test_less_than_the_first_grace_or_another_change_is_refused(windows):
 
 
 @pytest.mark.slow
-def test_a_later_stage_waits_for_a_resting_sender_whose_grace_was_raised():
+def test_a_later_stage_waits_for_an_idle_sender_whose_grace_was_raised():
     def chain(grace):
         app = App("app", late="late")
         minutes = app.stream("in", str).window(tumbling("1m", grace=grace)).aggregate(n=count())

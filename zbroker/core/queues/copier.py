@@ -1,4 +1,4 @@
-"""Copies the records of long-delayed and dead jobs into the queue's own state, and applies erasures to the copies.
+"""Copies the records of jobs that are set aside for long into the queue's state, and applies erasures to the copies.
 
 A job's record is in its topic's log. Unless the queue lets its jobs expire, it keeps retention from deleting the log
 from its first unfinished job on. So one job that is delayed for a month would keep a month of finished records on the

@@ -17,7 +17,7 @@ from collections.abc import Sequence
 import msgspec
 
 from zbroker.core.queues.ledger import Ledger
-from zbroker.core.queues.records import CopyValue, decode_copy, encode_value
+from zbroker.core.queues.records import PAGE_OFFSETS, CopyValue, decode_copy, encode_value
 from zbroker.protocol.batch import EncodedRecord
 from zbroker.protocol.erasures import Rules, rules_for
 from zbroker.protocol.messages import Erasure, JobRecord
@@ -44,7 +44,7 @@ class Copies:
     `masks` has a bit for exactly the offsets in `_values`, and `Ledger.copies_bytes` includes the size of each.
 
     Attributes:
-        masks: by page number (`offset >> 6`), the offsets that have a copy, each as the bit `offset & 63`.
+        masks: by page number, the offsets that have a copy. A page has `PAGE_OFFSETS` offsets, and one bit for each.
     """
 
     def __init__(self, ledger: Ledger) -> None:
@@ -83,7 +83,7 @@ class Copies:
     def load(self, offset: int, value: bytes) -> None:
         """Adds a stored copy."""
         self._values[offset] = value
-        self.masks[offset >> 6] = self.masks.get(offset >> 6, 0) | 1 << (offset & 63)
+        self.masks[offset // PAGE_OFFSETS] = self.masks.get(offset // PAGE_OFFSETS, 0) | 1 << (offset % PAGE_OFFSETS)
         self._ledger.copies_bytes += COPY_BYTES + len(value)
 
     def put(self, offset: int, record: JobRecord | None) -> None:
@@ -97,9 +97,9 @@ class Copies:
         """Removes a copy, if there is one."""
         value = self._values.pop(offset, None)
         if value is not None:
-            self.masks[offset >> 6] ^= 1 << (offset & 63)
-            if not self.masks[offset >> 6]:
-                del self.masks[offset >> 6]
+            self.masks[offset // PAGE_OFFSETS] ^= 1 << (offset % PAGE_OFFSETS)
+            if not self.masks[offset // PAGE_OFFSETS]:
+                del self.masks[offset // PAGE_OFFSETS]
             self._ledger.copies_bytes -= COPY_BYTES + len(value)
             self._changed[offset] = None
 

@@ -9,8 +9,9 @@ backlog. A job is in exactly one of these states:
   dead, which means that it has failed for good.
 - Finished: it is before the cursor, and has neither a lease nor an entry.
 
-A *page* has the entries for 64 consecutive offsets. `offset >> 6` is the page's number, and `offset & 63` is the job's
-bit in the page's masks. Pages stay packed as they are stored. A page has one timer per kind of entry, not one per job.
+A *page* has the entries for 64 consecutive offsets (`PAGE_OFFSETS`). An offset divided by 64 gives the page's number,
+and the remainder is the job's bit in the page's masks. Pages stay packed as they are stored. A page has one timer per
+kind of entry, not one per job.
 
 For example, the cursor is at 70, job 3 is dead, job 65 waits for a retry, and job 69 is leased for the first time. Then
 page 0 has one entry and the bit 3 in `present` and `dead`, page 1 has one entry and the bit 1 in `present`, and
@@ -40,6 +41,7 @@ from zbroker.core.queues.records import (
     ENTRY,
     EXPIRED,
     KIND,
+    PAGE_OFFSETS,
     CursorValue,
     Entry,
     ErrorValue,
@@ -90,7 +92,7 @@ def offsets_in(number: int, mask: int) -> Iterator[int]:
     while mask:
         bit = mask & -mask
         mask ^= bit
-        yield (number << 6) + bit.bit_length() - 1
+        yield number * PAGE_OFFSETS + bit.bit_length() - 1
 
 
 class PartitionJobs:
@@ -165,7 +167,7 @@ class PartitionJobs:
 
     def first_aside(self, first: int = 0) -> int:
         """Returns the lowest offset from `first` on whose job is in a page and not leased, or `NEVER`."""
-        for at in range(bisect_left(self.numbers, first >> 6), len(self.numbers)):
+        for at in range(bisect_left(self.numbers, first // PAGE_OFFSETS), len(self.numbers)):
             page = self.pages[self.numbers[at]]
             for offset in offsets_in(self.numbers[at], page.present & ~page.leased):
                 if offset >= first:
@@ -177,8 +179,8 @@ class PartitionJobs:
         copied = self.copies.masks
         if not copied:
             return self.first_aside(first)
-        is_at_front = first >> 6 <= self._copied_below
-        for at in range(bisect_left(self.numbers, max(first >> 6, self._copied_below)), len(self.numbers)):
+        is_at_front = first // PAGE_OFFSETS <= self._copied_below
+        for at in range(bisect_left(self.numbers, max(first // PAGE_OFFSETS, self._copied_below)), len(self.numbers)):
             number = self.numbers[at]
             page = self.pages[number]
             mask = page.present & ~copied.get(number, 0)
@@ -205,8 +207,8 @@ class PartitionJobs:
 
     def entry(self, offset: int) -> Entry | None:
         """Returns a job's entry, or None if the job is not in a page."""
-        page = self.pages.get(offset >> 6)
-        bit = 1 << (offset & 63)
+        page = self.pages.get(offset // PAGE_OFFSETS)
+        bit = 1 << (offset % PAGE_OFFSETS)
         if page is None or not page.present & bit:
             return None
         entries_before = (page.present & (bit - 1)).bit_count()
@@ -220,10 +222,10 @@ class PartitionJobs:
             self._withdraw_key(lease.key)
             self._enter_key(lease.key, offset)
             self._leased_keys.add(lease.key)
-        page = self.pages.get(offset >> 6)
+        page = self.pages.get(offset // PAGE_OFFSETS)
         if page is None:
             return
-        bit = 1 << (offset & 63)
+        bit = 1 << (offset % PAGE_OFFSETS)
         if page.present & bit:
             self._withdraw(page, bit)
             page.leased |= bit
@@ -245,14 +247,14 @@ class PartitionJobs:
 
     def set_aside(self, offset: int, flags: int, attempts: int, due: int, key: int) -> None:
         """Puts a job in any state into its page, as waiting or dead. `Entry` describes the arguments."""
-        number = offset >> 6
-        bit = 1 << (offset & 63)
+        number = offset // PAGE_OFFSETS
+        bit = 1 << (offset % PAGE_OFFSETS)
         is_dead = flags & KIND == DEAD
         page = self.pages.get(number)
         if page is None:
             page = self._add_page(number, Page())
         self._end_lease(offset)
-        self._replace(number, page, offset, ENTRY.pack(offset & 63, flags, attempts, due, key))
+        self._replace(number, page, offset, ENTRY.pack(offset % PAGE_OFFSETS, flags, attempts, due, key))
         page.present |= bit
         self.aside += 1
         if number < self._copied_below and offset not in self.copies:
@@ -289,7 +291,7 @@ class PartitionJobs:
             self.copies.remove(offset)
             self.ledger.changed[self] = None
         if self.pages and (entry := self.entry(offset)) is not None:
-            number = offset >> 6
+            number = offset // PAGE_OFFSETS
             key = entry.key
             page = self.pages[number]
             self._replace(number, page, offset, b"")
@@ -314,8 +316,8 @@ class PartitionJobs:
 
         The caller may change any job between two pages.
         """
-        number = first >> 6
-        while (at := bisect_left(self.numbers, number)) < len(self.numbers) and self.numbers[at] << 6 < stop:
+        number = first // PAGE_OFFSETS
+        while (at := bisect_left(self.numbers, number)) < len(self.numbers) and self.numbers[at] * PAGE_OFFSETS < stop:
             number = self.numbers[at]
             page = self.pages[number]
             self.ledger.budget -= ITEM_US
@@ -342,7 +344,7 @@ class PartitionJobs:
         """Replaces or removes the entry of an offset, and clears the offset from all masks and counts."""
         ledger = self.ledger
         data = page.data
-        bit = 1 << (offset & 63)
+        bit = 1 << (offset % PAGE_OFFSETS)
         at = (page.present & (bit - 1)).bit_count() * ENTRY.size
         after = at
         if page.present & bit:
@@ -375,12 +377,15 @@ class PartitionJobs:
                 page = self.pages[number]
                 mask = page.ready if numbers is self.ready else page.suspect
                 if mask:
-                    return (number << 6) + (mask & -mask).bit_length() - 1
+                    return number * PAGE_OFFSETS + (mask & -mask).bit_length() - 1
                 del numbers[number]
         return None
 
     def is_suspect(self, flags: int, attempts: int) -> bool:
-        """Returns whether a job may be crashing its workers: its last lease expired, and half its attempts are used."""
+        """Returns whether a job may be crashing its workers.
+
+        That is so if its last lease expired (`EXPIRED`), and it has used at least half of its attempts, rounded down.
+        """
         return bool(flags & EXPIRED) and attempts >= self.ledger.settings.attempts // 2
 
     def _offer(self, number: int, page: Page, bit: int, flags: int, attempts: int) -> None:
@@ -407,7 +412,7 @@ class PartitionJobs:
         """Offers a key's first job, if it is due and the key is free."""
         offsets = self.keys.get(key)
         if offsets and key not in self._leased_keys and (entry := self.entry(offsets[0])) is not None:
-            number = offsets[0] >> 6
+            number = offsets[0] // PAGE_OFFSETS
             kind = entry.flags & KIND
             if entry.time <= self.ledger.reached[kind]:
                 self._offer(number, self.pages[number], 1 << entry.slot, entry.flags, entry.attempts)
@@ -416,8 +421,8 @@ class PartitionJobs:
 
     def _withdraw_key(self, key: int) -> None:
         offsets = self.keys.get(key)
-        if offsets and (page := self.pages.get(offsets[0] >> 6)) is not None:
-            self._withdraw(page, 1 << (offsets[0] & 63))
+        if offsets and (page := self.pages.get(offsets[0] // PAGE_OFFSETS)) is not None:
+            self._withdraw(page, 1 << (offsets[0] % PAGE_OFFSETS))
 
     def _enter_key(self, key: int, offset: int) -> None:
         offsets = self.keys.setdefault(key, [])
@@ -455,7 +460,7 @@ class PartitionJobs:
             elif not busy >> slot & 1:
                 self.ledger.budget -= 1
                 if kind == DEAD:
-                    self.finish((number << 6) + slot)
+                    self.finish(number * PAGE_OFFSETS + slot)
                 elif key:
                     self._offer_key(key)
                 else:
@@ -495,7 +500,7 @@ class PartitionJobs:
                 if flags & KIND == DEAD:
                     page.dead |= 1 << slot
                 elif key:
-                    self._enter_key(key, (number << 6) + slot)
+                    self._enter_key(key, number * PAGE_OFFSETS + slot)
                     ledger.budget -= ITEM_US
             self.aside += page.present.bit_count()
             self.dead += page.dead.bit_count()

@@ -12,7 +12,7 @@ coordinator, in short steps, and the request stays in `QueueCoordinator.held` un
 The coordinator may not know of the newest records. So describing a queue, and discarding a job at or after the cursor,
 first ask the partitions' leaders where the logs end.
 
-In this module, a `Source` is one partition of the queue. `offset >> 6` is the number of a job's page.
+In this module, a `Source` is one partition of the queue.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from zbroker.core.queues.discards import DISCARDS_MAX
 from zbroker.core.queues.jobs import NEVER, Page, offsets_in
 from zbroker.core.queues.ledger import ITEM_US, Requester
 from zbroker.core.queues.reader import ANSWER_MS, EndCheck, Source
-from zbroker.core.queues.records import BY_RUN_TIME, BY_WALL, DEAD, ENTRY, EXPIRED, KIND, CursorValue
+from zbroker.core.queues.records import BY_RUN_TIME, BY_WALL, DEAD, ENTRY, EXPIRED, KIND, PAGE_OFFSETS, CursorValue
 from zbroker.core.queues.workers import DELAY_MAX
 from zbroker.errors import InvalidRequest, LimitReached, NotReady, UnknownPartition, UnsupportedVersion
 from zbroker.protocol.messages import (
@@ -180,14 +180,14 @@ def list_jobs(queue: QueueCoordinator, request: ListJobs) -> ListJobsReply:
     for source in sources:
         leased: defaultdict[int, int] = defaultdict(int)
         for offset in source.leases if state in ("leased", "all") else ():
-            leased[offset >> 6] |= 1 << (offset & 63)
-        numbers = [] if state == "leased" else source.numbers_from(first >> 6, PAGES_SEARCHED_MAX + 1)
-        for number, _ in groupby(merge(numbers, sorted(each for each in leased if each >= first >> 6))):
+            leased[offset // PAGE_OFFSETS] |= 1 << (offset % PAGE_OFFSETS)
+        numbers = [] if state == "leased" else source.numbers_from(first // PAGE_OFFSETS, PAGES_SEARCHED_MAX + 1)
+        for number, _ in groupby(merge(numbers, sorted(each for each in leased if each >= first // PAGE_OFFSETS))):
             page = source.pages.get(number, no_page)
             searched += 1
             aside = {"dead": page.dead, "delayed": page.present & ~page.dead & ~page.leased, "all": page.present}
             if searched > PAGES_SEARCHED_MAX:
-                following = JobId(topic=source.topic.name, partition=source.number, offset=number << 6)
+                following = JobId(topic=source.topic.name, partition=source.number, offset=number * PAGE_OFFSETS)
                 return ListJobsReply(jobs=jobs, next=following)
             for offset in offsets_in(number, aside.get(state, 0) | leased.get(number, 0)):
                 if offset >= first:

@@ -7,7 +7,8 @@ Jobs are *unattended* while they wait, and no worker asks for a job or finishes 
 advance while the cluster is off. They are stored with the queue's first cursor. So the count goes on after a fail-over,
 and after a night without power.
 
-The longest job is forgotten if no job of at least half its length has been finished for `REMEMBERED_DAYS`.
+The longest job is forgotten when a job finishes, and no job of at least half its length has finished in the
+`REMEMBERED_DAYS` before.
 """
 
 from __future__ import annotations

@@ -8,8 +8,8 @@ partition has at most one of each pending.
 
 A log can lose records at both ends, and the jobs have to follow:
 
-- Retention or an operator deletes its beginning. The jobs there are removed and counted as lost, unless they are
-  leased or the queue has copied their records. The cursor moves up to the log's start.
+- Retention or an operator deletes its beginning. The jobs there are removed, and the cursor moves up to the log's
+  start. Leased jobs stay. So do jobs whose records the queue has copied, unless the queue lets its jobs expire.
 - A new leader lacks the end of the log, and gives these offsets to other records. The cursor is rewound to where the
   logs agree, and the jobs from there on are dropped. For example, the cursor is at 100, and the new leader's log agrees
   only up to 90. If the cursor stayed, the new records 90 to 99 would count as finished, and never run.
@@ -225,7 +225,7 @@ class Source(PartitionJobs):
         self.ledger.outcomes["erased"] += 1
 
     def finish_without_record(self, offset: int, gap: Gap) -> None:
-        """Ends a job that was set aside, and whose record to_read out to be missing or unusable."""
+        """Ends a job that was set aside, and whose record turns out to be missing or unusable."""
         if isinstance(gap, TooManyHeaders):
             self.finish(offset)  # frees its key
             self.bury(offset, 0, 0, gap.error, self.ledger.moment.stamp)

@@ -38,6 +38,9 @@ from zbroker.protocol.batch import DECODE_ERRORS, EncodedRecord
 from zbroker.protocol.messages import JobRecord
 from zbroker.shared.topics import QUEUES_TOPIC
 
+PAGE_OFFSETS = 64
+"""How many consecutive offsets share a page. Stored keys and entries depend on it, so it cannot change."""
+
 ENTRY = struct.Struct("<BBHqQ")
 """The packed form of an `Entry`."""
 

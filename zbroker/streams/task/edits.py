@@ -193,7 +193,7 @@ def check_state(pipeline: Pipeline, fingerprints: Mapping[str, str], former: Map
 async def is_unused(app: str, pipeline: str, stages: Iterable[str], starts: Offsets, scheduler: Scheduler) -> bool:
     """Returns whether no record has passed a pipeline, so that it can begin again without a loss or a duplicate.
 
-    The records of joined tables do not count. Nor do records that have only been sent on to the next stage, or set
+    The records of joined tables do not count. Nor do records that have only been sent on to a later stage, or set
     aside in the app's own topic for errors, provided that their input topic still has them. So a misspelt field can be
     corrected without a reset.
     """

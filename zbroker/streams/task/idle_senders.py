@@ -25,7 +25,7 @@ These rules keep a record that is still on its way from becoming late:
 
 - A promise counts only after the receiver has processed the marker that came with it, and so all of the sender's
   earlier records.
-- A clock moves only after the leaders have confirmed all `ends`, and a promise never moves it beyond `until`.
+- A promise moves a clock only after the leaders have confirmed all `ends`, and never beyond `until`.
 - A promise is void once one of its partitions has a new record, or its topic is gone or has another id or number of
   partitions. It stays void. The sender's commit log is read again only after the sender's next batch.
 """

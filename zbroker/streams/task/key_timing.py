@@ -2,11 +2,12 @@
 
 Timers, alarms and windows may act when one key, such as a device, has been silent for some time
 (`operators.key_clocks`). The wall clock cannot measure that silence: while the task is down or has a backlog, the key's
-records may exist and be unread. So silence is measured by `listened`, a clock that runs only while the task finds all
-its input streams read to their ends.
+records may exist and be unread. So silence is measured by `listened`, a clock that counts only the time for which the
+task has found its input streams read to their ends.
 
-Each stream has its own count of that time, and `listened` is the lowest count. So it never falls, and stands still
-while any stream is behind. It is stored in the task's `Progress`, and goes on after a restart.
+Each stream has its own count of that time, and `listened` is the lowest count. So it never falls, and never passes the
+count of a stream that is behind. It can still move while a stream is behind, if another stream's count is lower. It is
+stored in the task's `Progress`, and all counts go on from it after a restart.
 """
 
 from __future__ import annotations

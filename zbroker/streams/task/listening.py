@@ -1,7 +1,7 @@
 """Measures the time for which a task has read an input to its end, in a stage that has an alarm.
 
 An alarm may wait for a key to be silent for some time. That silence is measured by the clock `listened` (`key_timing`),
-which runs only while the task has read all its input. Otherwise a backlog or an outage would look like a silent device.
+which counts the time for which inputs are read to their ends. Otherwise a backlog would look like a silent device.
 
 For an input that has a watermark, the task already asks the leader for the partition's end in each tick, and moves
 `listened` with that. This coroutine does the same for the other inputs. It sends no request while no step waits for a

@@ -90,11 +90,11 @@ Such a slice is kept short, because it cannot end early once the calls for its l
 ASYNC_LIMIT_MIN = 256
 """That limit is never lower than this. With a low `concurrency`, the fixed cost of a slice would weigh too much."""
 DUE_MIN = 16
-"""A transaction may take at least so many due windows and timers, however slow the last ones were."""
+"""Slow windows and timers lower the number of them that a transaction takes, but not below this."""
 PEEK_MIN = 100
 """So many records are decoded at a time even if slices are shorter, since decoding has a fixed cost too."""
 MARKER_INTERVAL_TICKS = 0.8
-"""The time between two markers. It is under a tick, after which receivers take a sender for silent."""
+"""The ticks between two markers to all receivers. After a whole tick, receivers take a sender for silent."""
 CHANGE_OVERHEAD = 13
 """The bytes that a record counts in a commit besides its key and value."""
 ATTEMPTS_MAX = 20

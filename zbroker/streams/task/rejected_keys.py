@@ -39,7 +39,8 @@ class _Run(NamedTuple):
 class RejectedKeys:
     """Counts each key's malformed records since its last well-formed record.
 
-    A task may process a record twice, so a record counts only if its offset is higher than that of the run's last.
+    A task may process a record twice. So a record from the same topic as the run's last record counts only if its
+    offset is higher.
     """
 
     def __init__(self) -> None:

@@ -16,7 +16,7 @@ without `exactly_once`: it sends its outputs first, and then commits only its po
 One commit is under way at a time. With a backlog, the task computes the next one meanwhile. Transactions that no result
 waits for share a commit (`deferred`). So `Task.progress` may be ahead of the commit log.
 
-A running task never adapts to a change around it. If a topic changes, an erasure arrives or the local store is damaged,
+A running task is not reconfigured. If one of its topics changes, an erasure arrives or the local store is damaged,
 the task raises `TaskMigrated` and closes, and the `TaskManager` opens a new `Task` if it is still assigned.
 
 A task does no I/O: the `Host` sends its requests.

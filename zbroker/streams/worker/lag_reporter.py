@@ -3,9 +3,9 @@
 Tasks keep their positions in their own commit logs, where the tools that watch a group's lag would not see them. The
 commit logs remain the truth: no task reads the group's offsets, so a report that fails does no harm.
 
-The offsets are committed only when they have changed, so an
-idle app writes nothing. A group has one offset for a partition. Where several tasks read a partition, the slowest task
-counts, and the positions of other workers' tasks are read from their commit logs.
+The offsets are committed only when they have changed, so an idle app writes nothing. A group has one offset for a
+partition. Where several tasks read a partition, the slowest task counts, and the positions of other workers' tasks are
+read from their commit logs.
 
 The same request carries three facts for the cluster's health findings:
 
