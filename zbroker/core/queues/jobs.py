@@ -1,7 +1,26 @@
-"""The unfinished jobs of one partition of a queue: its cursor, pages and leases, and the next job of each key.
+"""Keeps the unfinished jobs of one partition of a queue: its cursor, pages and leases, and the next job of each key.
 
-Only this module changes them, so it also tracks what has to be written. Pages stay packed as they are stored, and
-further facts about their jobs are kept in bit masks. A page has one timer per kind of entry, not one per job.
+Each record is a job. The state lists only what is unfinished, so it does not grow with the finished jobs or with the
+backlog. A job is in exactly one of these states:
+
+- At or after the *cursor*: it has not been examined yet.
+- *Leased*: a worker has it. If it came from a page, its entry stays there meanwhile, and is marked in `Page.leased`.
+- *Set aside*: it has an entry in a page, and no lease. It is delayed, waits for its key, is ready for a worker, or is
+  dead, which means that it has failed for good.
+- Finished: it is before the cursor, and has neither a lease nor an entry.
+
+A *page* has the entries for 64 consecutive offsets (`PAGE_OFFSETS`). An offset divided by 64 gives the page's number,
+and the remainder is the job's bit in the page's masks. Pages stay packed as they are stored. A page has one timer per
+kind of entry, not one per job.
+
+For example, the cursor is at 70, job 3 is dead, job 65 waits for a retry, and job 69 is leased for the first time. Then
+page 0 has one entry and the bit 3 in `present` and `dead`, page 1 has one entry and the bit 1 in `present`, and
+`leases` has 69. All other jobs below 70 are finished.
+
+In a queue that is ordered by key, at most one job of a key is leased. Only the key's first job that is not dead is
+*offered*, that is, marked as ready, and only while no job of the key is leased.
+
+All changes of pages and leases go through this module, so it also tracks what has to be written.
 """
 
 from __future__ import annotations
@@ -16,12 +35,13 @@ import msgspec
 
 from zbroker.core.queues.copies import Copies
 from zbroker.core.queues.discards import Discards
-from zbroker.core.queues.ledger import Ledger
+from zbroker.core.queues.ledger import ITEM_US, Ledger
 from zbroker.core.queues.records import (
     DEAD,
     ENTRY,
     EXPIRED,
     KIND,
+    PAGE_OFFSETS,
     CursorValue,
     Entry,
     ErrorValue,
@@ -37,7 +57,9 @@ ERRORS_MAX = 10_000
 ERROR_BYTES = 1000
 """The most bytes that are kept of an error message."""
 EPOCHS_KEPT = 8
+"""How many of the latest leader epochs a cursor remembers, to find its place again if the log loses its end."""
 NEVER = 1 << 63
+"""Stands for no offset or no time. It is higher than all real ones."""
 JOB_US = 8
 """The estimated cost of changing one entry, in microseconds."""
 PAGE_US = 30
@@ -46,6 +68,9 @@ PAGE_US = 30
 
 class Page(msgspec.Struct, gc=False):
     """The jobs that are set aside among 64 offsets. In a mask, bit n stands for the nth of these offsets.
+
+    `data` has one entry for each bit of `present`, in the order of the offsets. The masks `dead`, `leased`, `ready` and
+    `suspect` are parts of `present`, and do not overlap. A page without entries is deleted.
 
     Attributes:
         ready: the jobs that any worker can take now.
@@ -67,7 +92,7 @@ def offsets_in(number: int, mask: int) -> Iterator[int]:
     while mask:
         bit = mask & -mask
         mask ^= bit
-        yield (number << 6) + bit.bit_length() - 1
+        yield number * PAGE_OFFSETS + bit.bit_length() - 1
 
 
 class PartitionJobs:
@@ -133,8 +158,8 @@ class PartitionJobs:
     def jump(self, cursor: CursorValue, offset: int, epoch: int) -> None:
         """Moves the cursor over records that were not read. `epoch` is the leader epoch of the last of them.
 
-        It is unknown where that epoch began. If it counted from the old cursor, its loss would bring all these records
-        back as jobs.
+        It is unknown where that epoch began, so the skipped records get the epoch -1. If they counted as that epoch's,
+        and the log later lost the epoch, the cursor would be rewound over all of them, and they would be jobs again.
         """
         if epoch > (cursor.epochs[-1][0] if cursor.epochs else -1):
             cursor.epochs = (*cursor.epochs[2 - EPOCHS_KEPT :], (-1, cursor.offset), (epoch, offset))
@@ -142,7 +167,7 @@ class PartitionJobs:
 
     def first_aside(self, first: int = 0) -> int:
         """Returns the lowest offset from `first` on whose job is in a page and not leased, or `NEVER`."""
-        for at in range(bisect_left(self.numbers, first >> 6), len(self.numbers)):
+        for at in range(bisect_left(self.numbers, first // PAGE_OFFSETS), len(self.numbers)):
             page = self.pages[self.numbers[at]]
             for offset in offsets_in(self.numbers[at], page.present & ~page.leased):
                 if offset >= first:
@@ -154,8 +179,8 @@ class PartitionJobs:
         copied = self.copies.masks
         if not copied:
             return self.first_aside(first)
-        is_at_front = first >> 6 <= self._copied_below
-        for at in range(bisect_left(self.numbers, max(first >> 6, self._copied_below)), len(self.numbers)):
+        is_at_front = first // PAGE_OFFSETS <= self._copied_below
+        for at in range(bisect_left(self.numbers, max(first // PAGE_OFFSETS, self._copied_below)), len(self.numbers)):
             number = self.numbers[at]
             page = self.pages[number]
             mask = page.present & ~copied.get(number, 0)
@@ -182,8 +207,8 @@ class PartitionJobs:
 
     def entry(self, offset: int) -> Entry | None:
         """Returns a job's entry, or None if the job is not in a page."""
-        page = self.pages.get(offset >> 6)
-        bit = 1 << (offset & 63)
+        page = self.pages.get(offset // PAGE_OFFSETS)
+        bit = 1 << (offset % PAGE_OFFSETS)
         if page is None or not page.present & bit:
             return None
         entries_before = (page.present & (bit - 1)).bit_count()
@@ -197,10 +222,10 @@ class PartitionJobs:
             self._withdraw_key(lease.key)
             self._enter_key(lease.key, offset)
             self._leased_keys.add(lease.key)
-        page = self.pages.get(offset >> 6)
+        page = self.pages.get(offset // PAGE_OFFSETS)
         if page is None:
             return
-        bit = 1 << (offset & 63)
+        bit = 1 << (offset % PAGE_OFFSETS)
         if page.present & bit:
             self._withdraw(page, bit)
             page.leased |= bit
@@ -222,14 +247,14 @@ class PartitionJobs:
 
     def set_aside(self, offset: int, flags: int, attempts: int, due: int, key: int) -> None:
         """Puts a job in any state into its page, as waiting or dead. `Entry` describes the arguments."""
-        number = offset >> 6
-        bit = 1 << (offset & 63)
+        number = offset // PAGE_OFFSETS
+        bit = 1 << (offset % PAGE_OFFSETS)
         is_dead = flags & KIND == DEAD
         page = self.pages.get(number)
         if page is None:
             page = self._add_page(number, Page())
         self._end_lease(offset)
-        self._replace(number, page, offset, ENTRY.pack(offset & 63, flags, attempts, due, key))
+        self._replace(number, page, offset, ENTRY.pack(offset % PAGE_OFFSETS, flags, attempts, due, key))
         page.present |= bit
         self.aside += 1
         if number < self._copied_below and offset not in self.copies:
@@ -266,7 +291,7 @@ class PartitionJobs:
             self.copies.remove(offset)
             self.ledger.changed[self] = None
         if self.pages and (entry := self.entry(offset)) is not None:
-            number = offset >> 6
+            number = offset // PAGE_OFFSETS
             key = entry.key
             page = self.pages[number]
             self._replace(number, page, offset, b"")
@@ -291,11 +316,11 @@ class PartitionJobs:
 
         The caller may change any job between two pages.
         """
-        number = first >> 6
-        while (at := bisect_left(self.numbers, number)) < len(self.numbers) and self.numbers[at] << 6 < stop:
+        number = first // PAGE_OFFSETS
+        while (at := bisect_left(self.numbers, number)) < len(self.numbers) and self.numbers[at] * PAGE_OFFSETS < stop:
             number = self.numbers[at]
             page = self.pages[number]
-            self.ledger.budget -= 2
+            self.ledger.budget -= ITEM_US
             mask = page.dead if dead else page.present & ~page.leased
             yield [offset for offset in offsets_in(number, mask) if first <= offset < stop]
             number += 1
@@ -319,7 +344,7 @@ class PartitionJobs:
         """Replaces or removes the entry of an offset, and clears the offset from all masks and counts."""
         ledger = self.ledger
         data = page.data
-        bit = 1 << (offset & 63)
+        bit = 1 << (offset % PAGE_OFFSETS)
         at = (page.present & (bit - 1)).bit_count() * ENTRY.size
         after = at
         if page.present & bit:
@@ -352,15 +377,19 @@ class PartitionJobs:
                 page = self.pages[number]
                 mask = page.ready if numbers is self.ready else page.suspect
                 if mask:
-                    return (number << 6) + (mask & -mask).bit_length() - 1
+                    return number * PAGE_OFFSETS + (mask & -mask).bit_length() - 1
                 del numbers[number]
         return None
 
     def is_suspect(self, flags: int, attempts: int) -> bool:
-        """Returns whether a job with these flags and attempts may be crashing its workers."""
+        """Returns whether a job may be crashing its workers.
+
+        That is so if its last lease expired (`EXPIRED`), and it has used at least half of its attempts, rounded down.
+        """
         return bool(flags & EXPIRED) and attempts >= self.ledger.settings.attempts // 2
 
     def _offer(self, number: int, page: Page, bit: int, flags: int, attempts: int) -> None:
+        """Marks a job in a page as ready for a worker, or as a suspect that is ready."""
         if (page.ready | page.suspect) & bit:
             return
         if flags & EXPIRED and self.is_suspect(flags, attempts):
@@ -373,6 +402,7 @@ class PartitionJobs:
         self.due[self] = None
 
     def _withdraw(self, page: Page, bit: int) -> None:
+        """Undoes `_offer`, if the job is offered."""
         if (page.ready | page.suspect) & bit:
             page.ready &= ~bit
             page.suspect &= ~bit
@@ -382,7 +412,7 @@ class PartitionJobs:
         """Offers a key's first job, if it is due and the key is free."""
         offsets = self.keys.get(key)
         if offsets and key not in self._leased_keys and (entry := self.entry(offsets[0])) is not None:
-            number = offsets[0] >> 6
+            number = offsets[0] // PAGE_OFFSETS
             kind = entry.flags & KIND
             if entry.time <= self.ledger.reached[kind]:
                 self._offer(number, self.pages[number], 1 << entry.slot, entry.flags, entry.attempts)
@@ -391,8 +421,8 @@ class PartitionJobs:
 
     def _withdraw_key(self, key: int) -> None:
         offsets = self.keys.get(key)
-        if offsets and (page := self.pages.get(offsets[0] >> 6)) is not None:
-            self._withdraw(page, 1 << (offsets[0] & 63))
+        if offsets and (page := self.pages.get(offsets[0] // PAGE_OFFSETS)) is not None:
+            self._withdraw(page, 1 << (offsets[0] % PAGE_OFFSETS))
 
     def _enter_key(self, key: int, offset: int) -> None:
         offsets = self.keys.setdefault(key, [])
@@ -430,7 +460,7 @@ class PartitionJobs:
             elif not busy >> slot & 1:
                 self.ledger.budget -= 1
                 if kind == DEAD:
-                    self.finish((number << 6) + slot)
+                    self.finish(number * PAGE_OFFSETS + slot)
                 elif key:
                     self._offer_key(key)
                 else:
@@ -456,7 +486,7 @@ class PartitionJobs:
         self.discards.load(stored.discards)
         for offset, value in stored.copies.items():
             self.copies.load(offset, value)
-            ledger.budget -= 2
+            ledger.budget -= ITEM_US
             yield
         if self.discards.count_before(end):
             ledger.changed[self] = None
@@ -470,8 +500,8 @@ class PartitionJobs:
                 if flags & KIND == DEAD:
                     page.dead |= 1 << slot
                 elif key:
-                    self._enter_key(key, (number << 6) + slot)
-                    ledger.budget -= 2
+                    self._enter_key(key, number * PAGE_OFFSETS + slot)
+                    ledger.budget -= ITEM_US
             self.aside += page.present.bit_count()
             self.dead += page.dead.bit_count()
             ledger.pages_bytes += len(data)
@@ -488,15 +518,15 @@ class PartitionJobs:
                 ledger.errors -= 1
                 ledger.changed[self] = None
                 self._changed_errors[offset] = None
-            ledger.budget -= 2
+            ledger.budget -= ITEM_US
             yield
 
-    def drop_stray_copies(self) -> Iterator[None]:
+    def drop_unused_copies(self) -> Iterator[None]:
         """Removes the copies without a job, which a partial write has left. Load the leases first."""
         for offset in self.copies.offsets():
             if offset not in self.leases and self.entry(offset) is None:
                 self.finish(offset)
-            self.ledger.budget -= 2
+            self.ledger.budget -= ITEM_US
             yield
 
     def write_pages(self, records: list[EncodedRecord]) -> None:
