@@ -163,9 +163,9 @@ def test_files_are_merged_and_other_readers_give_up_their_links(state, client, s
 def test_a_reader_waits_only_briefly_for_another_that_has_stopped(state, client, servers, topic, monkeypatch):
     fill(servers, topic, numbers(0, 6))
     stopped, reader = Reader(client, topic), Reader(client, topic)
-    shelf = stopped.folder.shelf_of(stopped.topic, 0)
-    assert stopped.folder.make_shelf(shelf, client, stopped.topic)
-    with stopped.folder.converting(shelf, 0):
+    shared_dir = stopped.folder.shared_dir_of(stopped.topic, 0)
+    assert stopped.folder.make_shared_dir(shared_dir, client, stopped.topic)
+    with stopped.folder.converting(shared_dir, 0):
         reader.follow()
         assert reader.files.convert(reader.offsets, deadline=time.monotonic()) == []
         monkeypatch.setattr(partition_files, "PATIENCE_S", 0)

@@ -10,6 +10,7 @@ The files are a cache: any of them may be deleted or damaged at any time. An arc
 | `pieces` | records as Arrow tables with their summaries |
 | `parts` | a run of records as Parquet, in a file or in memory, and the file system through which DuckDB reads it |
 | `writing` | pieces as parts |
+| `key_rows` | single keys' rows of parts, cached in memory for the SQL port |
 | `snapshots` | the newest values of a view's topic, which is compacted and has no parts |
 | `folder` | where a reader writes, links and shares its parts |
 | `cleaning` | what the cluster says about the folder's topics |

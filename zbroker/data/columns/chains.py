@@ -1,4 +1,12 @@
-"""Decides which offsets a reader lacks, and which of its parts it merges. Pure."""
+"""Decides which offsets a reader still has to convert, and which of its parts it merges. Pure.
+
+A reader that follows a partition gets many small parts, and a query pays for each part that it opens. So adjacent parts
+are merged. A merge writes its records again, so files are merged only at two sizes.
+
+For example, let a file have at least 4,096 records (`weight_min`). Smaller parts stay in memory, and are merged there
+in pairs. Sixteen adjacent files of 4,096 records become one of 65,536. Seven of those pass 100 * 4,096 records, and
+become one file that is never merged again.
+"""
 
 from __future__ import annotations
 
@@ -8,11 +16,14 @@ from typing import Literal, NamedTuple
 MERGE_FACTORS = (16, 100)
 """Files are merged at these multiples of the least weight of a file, so a record is written three times at most."""
 NEWEST_RECORDS = 256
-"""New records join the last part in memory while it is smaller than this."""
+"""While the last part in memory is smaller than this, it is converted again together with the new records."""
 
 
 class Link(NamedTuple):
-    """What matters about a part for merging. Only parts in the same place are merged."""
+    """The facts about a part that decide on a merge. Only parts in the same place are merged.
+
+    A part lies in memory, in a private file of this reader, or in a file that all readers share.
+    """
 
     offsets: range
     weight: int
@@ -34,7 +45,7 @@ def uncovered(offsets: range, covered: Iterable[range]) -> list[range]:
 
 
 def find_merge(links: Sequence[Link], weight_min: int) -> slice | None:
-    """Returns parts that are due to be merged.
+    """Returns the slice of `links` that is to be merged next, or None. `links` is in the order of the offsets.
 
     >>> find_merge([Link(range(n, n + 6), 6, "shared") for n in range(0, 24, 6)], 1)
     slice(0, 3, None)
@@ -42,6 +53,7 @@ def find_merge(links: Sequence[Link], weight_min: int) -> slice | None:
     for end in range(2, len(links) + 1):
         older, newer = links[end - 2 : end]
         if older.place == "memory" and _continues(older, newer) and older.weight + newer.weight < weight_min:  # noqa: SIM102
+            # A small part behind a larger one is still growing, so merging it now would be repeated soon.
             if older.weight < NEWEST_RECORDS or newer.weight >= NEWEST_RECORDS:
                 return slice(end - 2, end)
     for factor in MERGE_FACTORS:

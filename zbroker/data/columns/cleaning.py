@@ -1,4 +1,13 @@
-"""Asks a cluster which of the shared files have records that it has deleted or erased, and removes these files."""
+"""Removes the cached Parquet files whose records the cluster has deleted, expired or erased.
+
+SQL readers keep converted records in the state folder. Without cleaning, records would stay on this machine's disk
+after they have left the cluster. So a reader compares the folder with the cluster when it starts, for all topics and
+not only for those that it reads.
+
+A file is removed only on a definite answer. A topic that is missing from the metadata may just be hidden from this
+user, so its files go only if the user sees all topics, or the cluster lists the topic as deleted. Other clusters' files
+stay, and partitions without a live leader are not asked.
+"""
 
 from __future__ import annotations
 
@@ -11,9 +20,9 @@ from zbroker.shared.column_files import topic_folders
 
 
 async def remove_deleted(root: Path) -> messages.MetadataReply:
-    """Removes files only on a definite answer, and does not wait for a partition that is down."""
+    """Cleans the folder `root`, and returns the cluster's metadata. An operation for `run_operation`."""
     folders = topic_folders(root)
-    # A node would report a user who names another user's topic.
+    # The request names no topic, because a node reports a user who asks for a topic without the right to it.
     request = messages.Metadata(topics=None if folders else [], include_internal=True, include_deleted=bool(folders))
     reply = await ask(request, messages.MetadataReply)
     sees_all = reply.is_admin or not reply.user

@@ -1,6 +1,21 @@
-"""One reader's access to the state folder: where it writes its parts, shares them, and links those of others.
+"""Manages one SQL reader's files in the state folder: it creates them, shares them, and links those of other readers.
 
-Nothing here is flushed, since the seal shows what a power cut has left.
+Converting records to Parquet is slow, so the readers of one account share the converted files, called parts. Any
+process may remove a shared file at any time. So each reader has a locked folder of its own. It writes a new part there,
+and then publishes it by a hard link in the partition's shared directory. To read another reader's part, it makes a hard
+link in the other direction (`pin`), which keeps the file for as long as it is needed.
+
+The shared directory is `topics/TOPIC_ID/RECIPE/PARTITION`. The *recipe* is a digest of zbroker's version and the
+topic's schema, since both decide how a value is decoded.
+
+What always holds:
+
+- A file gets its shared name only when it is complete.
+- Nothing is shared unless only this account can open the state folder.
+- No file is shared while less than a tenth of the disk is free. If a node may run on this machine, no private file is
+  begun then either. Such parts stay in memory, and beyond `MEMORY_BYTES_MAX` the reader fails with `NoRoom`.
+
+Nothing is flushed. After a power cut, a file's seal shows the damage, and its records are converted again.
 """
 
 from __future__ import annotations
@@ -37,12 +52,14 @@ from zbroker.version import __version__
 FILE_RECORDS_MIN = 4096
 """Fewer records stay in memory, unless they close a hole between files."""
 FILE_RECORDS_MAX = 500_000
+"""A conversion ends its file at this weight. Larger files mean fewer files, but a longer wait for the first."""
 MEMORY_BYTES_MAX = 64 << 20
 """While the disk has no room, parts stay in memory up to this size."""
 TEST_VARIABLE = "ZBROKER_TEST_FILE_RECORDS"
 """Sets the records of a new file, so that tests have many files, also in other processes."""
 
 _USED_S = 86_400
+"""A folder's time of last use is updated at most this often. Unused folders are removed only after weeks."""
 
 
 class NoRoom(OSError):
@@ -56,7 +73,7 @@ class NoRoom(OSError):
 
 
 class ColumnFolder:
-    """Works with any state folder. If that is read-only, the reader's own files lie among the temporary files.
+    """One reader's files. If the state folder is read-only, they lie among the system's temporary files.
 
     Attributes:
         files: the file system that DuckDB needs for the parts.
@@ -89,7 +106,7 @@ class ColumnFolder:
         """Removes the reader's own files and links. Otherwise that happens when this object is no longer used."""
         self._close()
 
-    def shelf_of(self, topic: messages.Topic, partition: int) -> Path | None:
+    def shared_dir_of(self, topic: messages.Topic, partition: int) -> Path | None:
         """Returns the folder of a partition's shared files, or None if there can be no such files."""
         recipe = self.recipe_of(topic)
         return recipe / str(partition) if recipe and topic.settings["cleanup"] == "delete" else None
@@ -102,24 +119,24 @@ class ColumnFolder:
         recipe = hashlib.sha256(msgspec.msgpack.encode((__version__, topic.schema))).hexdigest()[:16]
         return self.root / TOPICS / topic.topic_id / recipe
 
-    def make_shelf(self, shelf: Path, client: Admin, topic: messages.Topic) -> bool:
+    def make_shared_dir(self, shared_dir: Path, client: Admin, topic: messages.Topic) -> bool:
         """Creates a partition's folder, and returns whether that was possible."""
         try:
             if not self._make_root():
                 return False
-            shelf.mkdir(parents=True, exist_ok=True)
-            if not (shelf.parent.parent / LABEL).exists():
+            shared_dir.mkdir(parents=True, exist_ok=True)
+            if not (shared_dir.parent.parent / LABEL).exists():
                 cluster_id = run_operation(client, lambda: metadata([])).cluster_id
-                column_files.write_label(shelf.parent.parent, cluster_id, topic.name)
+                column_files.write_label(shared_dir.parent.parent, cluster_id, topic.name)
         except OSError:
             return False
         return True
 
-    def note_use(self, shelf: Path) -> None:
-        """Keeps a folder from counting as unused."""
+    def mark_used(self, shared_dir: Path) -> None:
+        """Updates the modification time of the recipe's folder, so that cleaning does not remove it as unused."""
         with contextlib.suppress(OSError):
-            if time.time() - shelf.parent.stat().st_mtime > _USED_S:
-                os.utime(shelf.parent)
+            if time.time() - shared_dir.parent.stat().st_mtime > _USED_S:
+                os.utime(shared_dir.parent)
 
     def own_folder(self) -> Path:
         """Returns this reader's locked folder. If the reader is killed, an erasure or the next reader removes it."""
@@ -147,18 +164,18 @@ class ColumnFolder:
         return None
 
     def has_room(self, path: Path) -> bool:
-        """Returns whether a private file leaves a node the last tenth of its disk."""
+        """Returns whether a private file may grow: a tenth of its disk is free, or no node runs on this machine."""
         return lacking_bytes(path.parent) <= 0 or not self.is_beside_node()
 
     def is_beside_node(self) -> bool:
         """Returns whether a node may run on this machine."""
         return self._hosts is None or any(map(_is_own_address, self._hosts))
 
-    def share(self, path: Path, shelf: Path, name: FileName) -> tuple[Path, Path | None]:
+    def share(self, path: Path, shared_dir: Path, name: FileName) -> tuple[Path, Path | None]:
         """Offers a private file to others if possible. Returns the reader's path to the file, and the shared path."""
-        shared = shelf / str(name)
+        shared = shared_dir / str(name)
         with contextlib.suppress(OSError):
-            if lacking_bytes(shelf) <= 0:
+            if lacking_bytes(shared_dir) <= 0:
                 with contextlib.suppress(OSError):
                     os.link(path, shared)
                     return path, shared
@@ -173,9 +190,12 @@ class ColumnFolder:
         self._in_memory.add(part)
 
     @contextlib.contextmanager
-    def converting(self, shelf: Path, first: int) -> Iterator[bool]:
-        """Yields False if another reader is converting the records from an offset on, and else keeps others from it."""
-        path = shelf / f"{first}.{LOCK}"
+    def converting(self, shared_dir: Path, first: int) -> Iterator[bool]:
+        """Locks the conversion of the records from offset `first` on, so that two readers do not both do that work.
+
+        Yields False if another reader has the lock. Yields True otherwise, also if locking is not possible.
+        """
+        path = shared_dir / f"{first}.{LOCK}"
         try:
             descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
         except OSError:

@@ -1,4 +1,15 @@
-"""Single keys' rows of parts, in memory and in the log's order. Each row group of a file has nearly every key."""
+"""Caches in memory the rows that single keys have in parts, in the log's order.
+
+A dashboard's panel asks the SQL port for one sensor's readings again and again. Parquet's statistics cannot skip
+anything for such a query, because each row group has nearly every key. So each query would read all sensors' rows. This
+cache filters a part once for a key, and later queries read only the result.
+
+What always holds:
+
+- A part never changes, so an entry is never out of date. It goes when its part goes, or earlier through `forget`.
+- The entries together take at most `size_max` bytes, by an estimate that includes their overhead.
+- `find` returns the key's rows for all of the given parts, or None. With None, the caller reads the files.
+"""
 
 from __future__ import annotations
 
@@ -17,14 +28,14 @@ from zbroker.data.columns.pieces import schema_of
 
 BYTES_MAX = 16 << 20
 SHARE = 8
-"""One query's rows take at most this part of the memory."""
+"""The rows for one query take at most the cache's size divided by this, so that several keys fit."""
 READ_MAX = 2_000_000
-"""The weight of the parts that one query may read for this purpose."""
+"""The greatest total weight of the parts that one query reads to fill the cache, which limits its delay."""
 COLUMNS_MAX = 64
-"""All columns of a part are read, whichever a query uses."""
+"""Wider parts are not cached, because filling the cache reads all columns, whichever the query uses."""
 _ENTRY_BYTES = 500
 _COLUMN_BYTES = 1000
-"""About what Python and Arrow need beside the values."""
+"""About what Python and Arrow need beside the values, for each entry and for each column of a row group."""
 
 
 @dataclass
@@ -37,10 +48,10 @@ class _Entry:
 
 
 class KeyRows:
-    """The rows, without the column `_raw`. They go with their part at the latest. Thread-safe.
+    """The cache. Its rows lack the column `_raw`. Thread-safe.
 
-    When the memory is full, further keys are refused. With keys that take turns, pushing others out would have each
-    query read its files twice.
+    When it is full, further keys are refused, and no entry is evicted. With eviction, queries that alternate between
+    too many keys would each read their files twice.
 
     Args:
         size_max: the most bytes of memory.

@@ -1,4 +1,14 @@
-"""A run of a partition's records as Parquet, and the file system through which DuckDB reads such parts."""
+"""Reads and writes parts: ranges of a partition's records as Parquet, in a file or in memory.
+
+Parts are the cache through which DuckDB reads the log. Each has a summary in its footer, and a seal. Its file may be
+damaged or deleted at any time, and that must never give a wrong answer. So DuckDB does not open the file by its path.
+It reads the part's `url` through the file system `CheckedFiles`, which calls `read_at` and checks the bytes against the
+seal. A failed read marks the part as damaged, removes the shared copy, and raises `ColumnsDamaged`. The records are
+then converted again.
+
+A part's content never changes. Its URL, and the reader's private link to its file, last as long as the `Part` object.
+So whoever keeps SQL that names the URL must keep the object too.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +38,9 @@ _FOOTER_KEY = b"zbroker columns"
 _DELTA_COLUMNS = ("_timestamp", "_offset", ARRIVAL)
 _DAMAGE = "a file in zbroker's state folder was damaged or deleted while it was read"
 _CHECKED_BYTES = 4 << 20
+"""`verify` reads so much at a time, which limits its memory."""
 _HELD_MAX = 100
+"""At most so many parts of a process keep their files open, since the system limits open files."""
 _held: weakref.WeakSet[Part] = weakref.WeakSet()
 
 
@@ -45,7 +57,7 @@ def is_damage(error: BaseException) -> bool:
 
 
 class Part:
-    """Never changes. Its URL and its file last as long as this object.
+    """All committed records of some offsets of a partition, as Parquet.
 
     Args:
         content: the bytes, or the path of the file.
@@ -119,7 +131,7 @@ class Part:
                     yield source.read_row_group(number, columns, use_threads=False)
 
     def verify(self, *, raw: bool = True) -> None:
-        """Reads the file, perhaps without the column `_raw`. Raises `ColumnsDamaged`."""
+        """Checks the whole file against its seal; with `raw=False`, all but `_raw`. Raises `ColumnsDamaged`."""
         with self._reporting(), self._open() as source:
             reader = self._sealed()
             groups = map(source.metadata.row_group, range(0 if raw else source.num_row_groups))
@@ -134,7 +146,10 @@ class Part:
                     reader.read(start, min(_CHECKED_BYTES, checked.stop - start))
 
     def hold(self) -> None:
-        """Keeps the file open, so that even the deletion of the state folder does no harm, unless many are open."""
+        """Keeps the file open, so that it survives even the deletion of the state folder.
+
+        Does nothing if `_HELD_MAX` files are open already.
+        """
         if isinstance(self._content, Path) and len(_held) < _HELD_MAX and self not in _held:
             with contextlib.suppress(OSError):
                 self._descriptor = open_file(self._content, os.O_RDONLY)
@@ -149,7 +164,7 @@ class Part:
         return content[start : start + size] if isinstance(content, bytes) else read_file(content, size, start)
 
     def failure(self, _cause: Exception) -> ColumnsDamaged:
-        """Notes that a read has failed, takes the file from other readers, and returns the error to raise."""
+        """Marks the part as damaged, removes its shared copy, and returns the error to raise."""
         self.is_damaged = True
         self.unshare()
         return ColumnsDamaged()

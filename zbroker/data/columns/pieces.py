@@ -1,4 +1,12 @@
-"""Turns records into the Arrow tables that parts store, each with its summary. Pure."""
+"""Converts records into *pieces*: Arrow tables of consecutive records, each with its summary. Pure.
+
+This is the first step in caching the log as Parquet for SQL. `writing` then collects pieces into parts. The archive's
+`Converter` decodes the values, and gives each field a column of one type. A value of another type goes into `_misfits`.
+
+Unlike an archive, a part need not keep a field's type for ever. Its columns are named after field and type (`Stored`),
+so parts with different types can be read together. If a field changes from numbers to texts, the following pieces get a
+text column, instead of keeping all further values as misfits, which are slow to query.
+"""
 
 from __future__ import annotations
 
@@ -30,16 +38,16 @@ from zbroker.protocol.messages import TopicSchema
 LARGE_BYTES = 16 << 10
 """Above this size, a record is large."""
 FEW_COLUMNS = 64
-"""Beyond these, a name like a time is worth a column in a part only if it recurs."""
+"""Beyond so many columns, a field whose name looks like a time or an id gets a column only if it recurs."""
 OWN_TYPES = {
     name: one
     for name, one in (FIRST_COLUMNS | LAST_COLUMNS | RAW_COLUMNS | {ARRIVAL: FIRST_COLUMNS["_timestamp"]}).items()
     if name != "_generation"  # which depends on the archive that a reader has
 }
-"""The columns that are no fields."""
+"""The types of the columns that every record has, such as `_key` and `_offset`, as opposed to its fields."""
 
 _ARRIVAL = "\x01arrival"
-"""No field's column has a control character in its name."""
+"""The arrival's column during the conversion. It cannot collide: no field's column has a control character."""
 
 
 class Piece(NamedTuple):
@@ -50,7 +58,11 @@ class Piece(NamedTuple):
 
 
 class PieceMaker:
-    """Converts the records of one partition. It keeps the types that it has chosen for as long as they fit."""
+    """Converts the records of one partition.
+
+    A field keeps its type from call to call, until more than half of a call's records have a misfit in that field. The
+    next call then chooses the type anew.
+    """
 
     def __init__(self, schema: TopicSchema | None) -> None:
         self._schema = schema
@@ -58,7 +70,7 @@ class PieceMaker:
         self._begin(())
 
     def pieces(self, records: Sequence[Record], first: int) -> Iterator[Piece]:
-        """Yields all committed records from the offset `first` up to the last of them."""
+        """Yields the pieces for some records. These must be all committed records from the offset `first` on."""
         converter = self._converter
         converter.misfits.clear()
         converter.part_bytes = None

@@ -1,4 +1,4 @@
-"""Writes names and texts as SQL. Pure."""
+"""Quotes names and texts for generated SQL, so that no character in them is read as syntax. Pure."""
 
 from __future__ import annotations
 

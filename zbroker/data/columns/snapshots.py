@@ -1,7 +1,13 @@
-"""A table's newest values as one shared file, so that a new reader need not convert a long compacted log again.
+"""Keeps a compacted topic's newest values in one shared Parquet file, so that a new reader need not convert its log.
 
-A snapshot has each key's newest value before some offset. It holds only until compaction passes that offset. Until then
-the log has every value of the snapshot, and every record that replaces one. Afterwards any cleaner removes it.
+The topic of a view or of `.to_table()` is compacted, and so gets no shared parts: compaction would outdate them. Views
+and the SQL port need only each key's newest value of such a topic. A *snapshot* has those values as of an offset `end`.
+A reader takes the snapshot, and converts only the records from `end` on. Only a topic with one partition has one.
+
+A snapshot is valid only until compaction passes `end`. Until then, the log has every value of the snapshot, and every
+later record that replaces one. For example, a snapshot ends at 1,000 and has key A, and offset 1,200 is A's tombstone.
+Once compaction has removed that tombstone, a reader of the snapshot would show A for ever. So `holds` asks the leader
+before a snapshot is used, and whoever cleans the folder removes an outdated one.
 """
 
 from __future__ import annotations
@@ -31,7 +37,7 @@ class SnapshotSummary(Summary, frozen=True, kw_only=True):
 
     Attributes:
         end: the offset up to which the log was read. Only markers lie between the last record and it.
-        samples: the offsets from `sample_offsets`.
+        samples: the offsets of a few records that show a view's column types; see `view_columns.sample_offsets`.
     """
 
     end: int
@@ -58,21 +64,21 @@ class Snapshots:
         self._topic = topic
         self._raw = raw
         recipe = folder.recipe_of(topic)
-        self._shelf = recipe and recipe / (RAW_SNAPSHOT if raw else SNAPSHOT)
+        self._shared_dir = recipe and recipe / (RAW_SNAPSHOT if raw else SNAPSHOT)
 
     def take(self) -> Snapshot | None:
-        """Returns the newest snapshot that holds. The check also shows that the user may read the topic."""
-        if (shelf := self._shelf) is None:
+        """Returns the newest valid snapshot, and removes newer invalid ones. The check also tests the right to read."""
+        if (shared_dir := self._shared_dir) is None:
             return None
-        names = itertools.filterfalse(ErasedFiles(self._topic.erasures, 0).includes, list_files(shelf))
+        names = itertools.filterfalse(ErasedFiles(self._topic.erasures, 0).includes, list_files(shared_dir))
         for name in sorted(names, key=lambda name: -name.end):
-            shared = shelf / str(name)
+            shared = shared_dir / str(name)
             with contextlib.suppress(ColumnsDamaged):
                 snapshot = Snapshot(
                     self._folder.files, self._folder.pin(shared), 0, 1, shared=shared, has_raw=self._raw
                 )
                 if self.holds(snapshot.summary):
-                    self._folder.note_use(shelf)
+                    self._folder.mark_used(shared_dir)
                     return snapshot
             remove_file(shared)
         return None
@@ -98,8 +104,12 @@ class Snapshots:
             tables: the row groups, with the columns of a part.
             shares: whether other readers get it in the place of older ones.
         """
-        folder, shelf = self._folder, self._shelf
-        if shelf is None or not folder.make_shelf(shelf, self._client, self._topic) or not (made := folder.new_file()):
+        folder, shared_dir = self._folder, self._shared_dir
+        if (
+            shared_dir is None
+            or not folder.make_shared_dir(shared_dir, self._client, self._topic)
+            or not (made := folder.new_file())
+        ):
             return None
         path, file = made
         schema = schema_of((column for column, _ in summary.columns), raw=self._raw)
@@ -121,14 +131,14 @@ class Snapshots:
             raise
         if not shares:
             return Snapshot(folder.files, path, 0, 1, summary=summary, has_raw=self._raw)
-        return self._share(path, shelf, summary)
+        return self._share(path, shared_dir, summary)
 
-    def _share(self, path: Path, shelf: Path, summary: SnapshotSummary) -> Snapshot:
-        for older in list_files(shelf):
+    def _share(self, path: Path, shared_dir: Path, summary: SnapshotSummary) -> Snapshot:
+        for older in list_files(shared_dir):
             if older.end <= summary.end:
-                remove_file(shelf / str(older))
+                remove_file(shared_dir / str(older))
         mark = mark_of(self._topic.erasures)
         name = FileName(summary.first, summary.end, summary.oldest, summary.newest, mark, secrets.token_hex(4))
-        own, shared = self._folder.share(path, shelf, name)
-        self._folder.note_use(shelf)
+        own, shared = self._folder.share(path, shared_dir, name)
+        self._folder.mark_used(shared_dir)
         return Snapshot(self._folder.files, own, 0, 1, summary=summary, shared=shared, has_raw=self._raw)

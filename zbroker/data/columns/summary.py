@@ -1,4 +1,12 @@
-"""What a part says about its records, so that a reader needs no scan to know its fields and their traits. Pure."""
+"""Describes the records of a part, so that a reader knows their fields, times and traits without a scan. Pure.
+
+Before a query can be bound, it needs a topic's columns, and has to know which of them have misfits or fractions.
+Reading all records for that would cost as much as the query. So each part has a `Summary`, which is stored as JSON in
+its Parquet footer. The summary of adjacent parts follows from their own summaries (`joined`).
+
+A summary also has the fingerprint of the part's last record. A reader compares it with the log, to find out whether a
+cached part is still valid.
+"""
 
 from __future__ import annotations
 
@@ -18,11 +26,16 @@ from zbroker.data.archive.traits import Trait, united
 from zbroker.shared.schemas.foreign_values import ForeignFormat
 
 RECORD_BYTES = 256
-"""A larger record counts as several, wherever the size of a part decides."""
+"""In a part's weight, so many bytes count as one record. So a part of large records has fewer of them."""
+_CACHED_NAMES = 4 * COLUMNS_MAX
+"""Columns' names are digests, and are needed often. This is room for the widest topic, with several types a field."""
 
 
 class Stored(NamedTuple):
-    """A column of a part. A field has one for each type, so parts are merged without converting a value."""
+    """A column of a part, which has one field's values of one type.
+
+    A field can have a column for each type, so parts are merged without converting a value.
+    """
 
     field: str
     type: ColumnType
@@ -51,7 +64,7 @@ class Summary(msgspec.Struct, frozen=True, kw_only=True):
     """Describes all committed records of some offsets of a partition.
 
     Attributes:
-        first: the first offset. The offsets end with the last record, since its fingerprint vouches for no later one.
+        first: the first offset. The range ends with the record `last`, since later offsets could not be checked.
         oldest, newest: the records' lowest and highest timestamp.
         size: the bytes of their values and further parts. `large_size` counts only those of large records.
         columns: each with the number of its values.
@@ -142,7 +155,7 @@ def joined(summaries: Sequence[Summary]) -> Summary:
     )
 
 
-@functools.lru_cache(4 * COLUMNS_MAX)
+@functools.lru_cache(_CACHED_NAMES)
 def _name_of(field: str, column_type: ColumnType) -> str:
     # DuckDB ignores letter case, and a field may have any name.
     return f"{column_type}_{hashlib.blake2b(field.encode(errors='surrogatepass'), digest_size=10).hexdigest()}"

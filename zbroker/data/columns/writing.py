@@ -1,4 +1,15 @@
-"""Writes pieces as parts, in memory that does not grow with the part."""
+"""Writes converted records as parts, and merges parts into one.
+
+The input is *pieces*: Arrow tables of consecutive records. They are collected into row groups, and written one row
+group at a time. So the memory needed for a file does not grow with its size.
+
+A part's first row group decides where it goes: into memory if the `Target` needs no file for it or the disk has no
+room, and else into a file. The file is shared with other readers if the target has a shared directory, unless it is
+mostly large records such as images. A Parquet file has one schema, so a new part begins when a row group needs another
+column.
+
+A file is shared only when it is complete, and an unfinished file is removed. A failed write raises `NoRoom`.
+"""
 
 from __future__ import annotations
 
@@ -22,22 +33,23 @@ from zbroker.data.columns.summary import Summary, joined
 from zbroker.shared.column_files import FileName, remove_file
 
 GROUP_BYTES = 12 << 20
+"""A row group ends at this size in memory. Larger groups compress better, but are held in memory whole."""
 
 
 class Target(NamedTuple):
     """Where the parts of one partition go.
 
     Attributes:
-        find_shelf: returns the folder in which a part is shared, or None if it stays private.
-        needs_file: returns whether a part that begins so is kept in a file.
+        find_shared_dir: returns the folder in which a part is shared, or None if it stays private.
+        needs_file: gets the summary of a part's first row group, and returns whether the part is kept in a file.
         raw: whether private files need the column `_raw`.
-        erasure: see `FileName`.
+        erasure: the mark of the topic's latest erasure. A shared file's name has it, and so shows what the file lacks.
     """
 
     folder: ColumnFolder
     partition: int
     generation: int
-    find_shelf: Callable[[], Path | None]
+    find_shared_dir: Callable[[], Path | None]
     needs_file: Callable[[Summary], bool]
     raw: bool = True
     erasure: str = ""
@@ -111,13 +123,14 @@ class _Draft:
         made = target.folder.new_file() if self._needs_file else None
         self._path: Path | None = None if made is None else made[0]
         self._file: BinaryIO = io.BytesIO() if made is None else made[1]
-        self._shelf = target.find_shelf() if made and not self._is_large else None
-        self._has_raw = target.raw or not self._needs_file or self._shelf is not None
+        self._shared_dir = target.find_shared_dir() if made and not self._is_large else None
+        self._has_raw = target.raw or not self._needs_file or self._shared_dir is not None
         schema = schema_of((column for column, _ in summary.columns), raw=self._has_raw)
         self._writer = PartWriter(self._file, schema, with_nan, is_lasting=self._needs_file and not self._is_large)
         self._is_finished = False
 
     def takes(self, summary: Summary, tables: Sequence[pa.Table]) -> bool:
+        """Returns whether a further row group can join this part. A part in memory has only one."""
         if self._path is None or summary.is_mostly_large != self._is_large:
             return False
         with self._reporting():
@@ -137,10 +150,10 @@ class _Draft:
             content = self._path or self._file.getvalue()  # type: ignore[attr-defined]
             self._file.close()
         shared = None
-        if self._path is not None and self._shelf is not None:
+        if self._path is not None and self._shared_dir is not None:
             times = summary.oldest, summary.newest
             name = FileName(summary.first, summary.offsets.stop, *times, target.erasure, secrets.token_hex(4))
-            content, shared = target.folder.share(self._path, self._shelf, name)
+            content, shared = target.folder.share(self._path, self._shared_dir, name)
         self._is_finished = True
         part = Part(
             target.folder.files, content, target.partition, target.generation,
