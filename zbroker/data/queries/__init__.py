@@ -1,4 +1,8 @@
-"""SQL over a topic's archive and its log.
+"""Runs SQL in DuckDB over a topic's archive and its log.
+
+A query is parsed, its topics' records are located as Parquet files, each topic becomes a view over those files, and the
+SQL is rewritten and bound. `session` drives these steps for `zbroker query`. Views and the SQL port use the same
+modules over their own copies of the topics, so all three give the same answers.
 
 | module | has |
 |---|---|
@@ -15,7 +19,8 @@
 | `sent_values` | rewrites a query by the rule for untidy JSON |
 | `idioms` | PostgreSQL's idioms in that rewriting |
 | `replaced_rows`, `parts_column` | the newest version of each row, and the column `_frames` |
-| `basis`, `left_out`, `record_notes` | what an answer rests on; the records that it leaves out; notes about them |
+| `basis`, `left_out`, `record_notes` | what a query has read; the records that it leaves out; notes about them |
+| `hidden_erasures` | the filter for erased rows that an archive's files still have |
 | `names`, `sql_errors` | the topics and columns that a query names; DuckDB's errors, with the column and a hint |
 | `pasted` | what SQL brings along from an e-mail or another database |
 | `view_columns` | the SQL types that the columns of a view's topic keep |

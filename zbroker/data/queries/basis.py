@@ -1,4 +1,13 @@
-"""What a query's answer rests on: the records that it sees, and those of their values that it cannot use."""
+"""Builds the *basis* of a query's answer: an account of the records that it has read, and of what it could not use.
+
+A sum looks the same whether it covers all records or half of them. So `zbroker query` ends with a line such as this,
+and `zbroker.query` passes the same facts to `on_basis`:
+
+    read 1,200 records of ovens, 2026-03-02 08:00:00 to 2026-03-02 09:00:00, 3 misfits; times in Europe/Berlin
+
+The module also has the small queries that count or detect such things among a topic's rows. The notes about a query use
+them too.
+"""
 
 from __future__ import annotations
 
@@ -25,6 +34,7 @@ class TopicBasis:
         first, last: the lowest and the highest timestamp, in ms; None without records.
         unreadable: how many records have no fields, although the topic has objects.
         misfits: by field, how many values the query leaves out.
+        gaps: the ranges of offsets whose records are missing.
         is_live: whether the cluster answered for all partitions.
     """
 
@@ -40,7 +50,7 @@ class TopicBasis:
 
 @dataclass(frozen=True)
 class Basis:
-    """What an answer rests on. `summary` says it in one line."""
+    """What a query has read of each topic, and the notes about its result. `summary` is one line of text."""
 
     topics: tuple[TopicBasis, ...]
     time_zone: str
@@ -75,7 +85,10 @@ def count_misfits(connection: duckdb.DuckDBPyConnection, rows: Rows, layout: Lay
 
 
 def count_lost(connection: duckdb.DuckDBPyConnection, rows: Rows, lost: list[tuple[int, int, int]]) -> int:
-    """Returns how many rows are among the records of `TopicTable.lost` or `TopicTable.deleted`."""
+    """Returns how many rows are among the records of `TopicTable.lost` or `TopicTable.deleted`.
+
+    An entry of `lost` is a partition, a generation, and the offset from which its records count.
+    """
     places = f"(values {', '.join(map(str, lost))}) lost(part, generation, start)"
     is_lost = "_partition = lost.part and _generation = lost.generation and _offset >= lost.start"
     sql = f"select count(*) from ({rows.sql}) join {places} on {is_lost}"

@@ -1,7 +1,14 @@
-"""Finds the few records that can answer a query such as `limit 5`, or one for the newest five.
+"""Finds the few records that can answer a query such as `select * from ovens limit 5`, or one for the newest five.
 
-A window is a guess: it is enough if the query gets all of its rows from it. Which records it has follows from the log
-alone, so the answer's columns do not depend on the files that exist.
+Without this, a first look at a topic would convert its whole log. `find_look` recognizes such a query, and describes it
+as a `Look`. `find_windows` then proposes *windows*: small selections of the topic's records, at the end from which the
+query takes its rows. They have nothing to do with the windows of streams or of SQL.
+
+A window is only a guess. The caller runs the query over it, and accepts the result if it has all rows that `limit` asks
+for. Otherwise it tries the next window, and finally the whole topic. For `order by _offset desc limit 5` on a log that
+ends at 1,000,000, the first window begins at offset 998,000, and the second at 940,000.
+
+A window is computed from the log alone. So the result's columns do not depend on which files happen to be cached.
 """
 
 from __future__ import annotations
@@ -22,10 +29,11 @@ from zbroker.errors import ZBrokerError
 from zbroker.protocol import messages
 
 FEW_RECORDS = 2000
-"""The first window's size, unless the records are large. A `limit` above it is no look at a few rows."""
+"""The first window's size, unless the records are large. A query with a greater `limit` gets no windows."""
 GROWTH = (1, 30)
-"""The windows' sizes, as multiples. The second is for a `where` that selects few records, such as one key's."""
+"""The windows' sizes, as multiples of the first. The second is for a selective `where`, such as for one key."""
 _SAMPLE_RECORDS = 20
+"""So many of each partition's last records are read to estimate the size of a record."""
 
 Order = Literal["log", "last", "newest", "oldest"]
 _ORDERS: dict[tuple[str, bool], Order] = {
@@ -36,7 +44,10 @@ _ORDERS: dict[tuple[str, bool], Order] = {
 
 
 class Look(NamedTuple):
-    """What a query asks for: `rows` rows after `skipped` others, in the log's order, by falling offset, or by time."""
+    """A query for a few rows: `rows` rows after `skipped` others.
+
+    `order` is "log" without `order by`, "last" for falling offsets, and "newest" or "oldest" for an order by time.
+    """
 
     order: Order
     rows: int
@@ -59,7 +70,10 @@ class Window(NamedTuple):
 def find_look(
     connection: duckdb.DuckDBPyConnection, nodes: Sequence[Node], expressions: Expressions, *, is_fetched_now: bool
 ) -> Look | None:
-    """Returns what a query asks for, if each of its few rows comes from one record of one table."""
+    """Returns what a query asks for, if it has a small `limit` and each row comes from one record of one table.
+
+    `is_fetched_now` says that the result is computed at once, and not later or in another time zone.
+    """
     selects = [node for node in nodes if "modifiers" in node]
     if len(selects) != 1 or not _is_plain(selects[0]):
         return None

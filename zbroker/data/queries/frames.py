@@ -1,4 +1,8 @@
-"""`zbroker.to_pandas`: records as a DataFrame, with the columns of a query. It loads pandas only when it is called."""
+"""Implements `zbroker.to_pandas`, which turns a consumer's records into a pandas DataFrame without SQL.
+
+The frame has the columns that a query would show, so that users can change between the two. pandas is optional and slow
+to import, so it is loaded only when the function is called.
+"""
 
 from __future__ import annotations
 

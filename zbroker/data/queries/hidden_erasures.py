@@ -1,4 +1,12 @@
-"""The SQL that hides the erased rows which an archive's files still have."""
+"""Builds the SQL filter that hides erased rows which an archive's files still have.
+
+An erasure deletes the records of some keys or times for good. The archive's files are rewritten only later, by the
+bridge that owns them, and until then no query may show those rows. `ErasedRows` decides which rows of a file an erasure
+reaches, and returns them as a `Hit`. This module turns the hits into a `where` clause.
+
+All files of one partition and generation share one condition for each erasure, which keeps the SQL short. Keys are
+compared in hex, since they may be any bytes.
+"""
 
 from __future__ import annotations
 

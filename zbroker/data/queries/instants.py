@@ -1,4 +1,11 @@
-"""Recognizes the times in a query that do not depend on the time zone. What is not understood here may depend on it."""
+"""Recognizes the constant times in a query that mean the same moment in every time zone.
+
+Only the period that `where` selects is read from the log. But `zbroker.query` returns a lazy result, and its caller may
+change the connection's zone before fetching it. A limit such as `'2026-03-03'` or `now() - interval 1 day` may then
+move, so `scope` reads a margin beside it. `'2026-03-03T00:00:00Z'` and `now() - interval 24 hour` need no margin.
+
+An expression that is not understood here counts as depending on the zone, which only costs time.
+"""
 
 from __future__ import annotations
 

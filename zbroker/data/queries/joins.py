@@ -1,4 +1,12 @@
-"""Relates the parts of a query to its topics, and finds joins whose rows may lose their partners. Pure."""
+"""Tells which pieces of a query concern which topic, and warns of joins that may miss their matches. Pure.
+
+A query can read several topics, through joins, unions, aliases and `with`. To decide which records and columns of one
+topic it needs, other modules ask here which names stand for the other topics, and whether `where` filters a table.
+
+The options of a query apply to all of its topics, and that can spoil a join without any error. For example, with
+`--from -1h`, a join of orders with a compacted topic of prices loses every price that was set more than an hour ago.
+`join_notes` tells the user so.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +26,10 @@ def names_of_others(nodes: Sequence[Node], topic: str, topics: Collection[str]) 
 
 
 def is_filtered(table: Node, source: Node) -> bool:
-    """Returns whether a table is in a `from` clause, at a place where rows that `where` rejects have no effect."""
+    """Returns whether a `where` condition on a table could be applied before the joins, without changing the result.
+
+    That is so for the left side of a left join, for example, but not for its right side. `source` is the `from` clause.
+    """
     filters_left = source.get("join_type") in ("INNER", "LEFT", "SEMI", "ANTI")
     if not filters_left or source["ref_type"] not in ("REGULAR", "CROSS", "ASOF"):
         return source is table
@@ -27,7 +38,7 @@ def is_filtered(table: Node, source: Node) -> bool:
 
 
 def without_other_branches(nodes: Sequence[Node], topic: str) -> Node:
-    """Returns a query's tree without the branches of unions that stand beside a topic's branch."""
+    """Returns a copy of a query's tree in which each union that reads a topic has only the branches that do."""
     tree = copy.deepcopy(nodes[0])
     definitions = _definitions(nodes)
     for node in nodes_in(tree):

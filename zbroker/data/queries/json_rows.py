@@ -1,4 +1,9 @@
-"""A result's rows as JSON objects. JSON has no NaN and no infinity, so these are strings."""
+"""Builds the SQL that has DuckDB write a result's rows as JSON objects.
+
+DuckDB's own `to_json` does not suffice. It writes NaN and infinity bare, which is no valid JSON, so these become
+strings. A result may have two columns with the same name, so a repeated name gets a number. And a decimal's trailing
+zeros must not depend on the types of other records.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Sums up records that a result leaves out, for a note or a warning."""
+"""Summarizes records that a result leaves out, by their number, times and first keys, for a note or a warning.
+
+Nothing is to be left out silently, and the keys tell the user which device to check. Views use such a summary for late
+records. Queries use it for records that are stamped far in the future: `--from -15m` is meant to select recent records,
+and a reading from a clock that has jumped years ahead would otherwise count as recent until then.
+"""
 
 from __future__ import annotations
 
@@ -13,13 +18,13 @@ from zbroker.data.queries.views import time_literal
 from zbroker.shared.topics import DAY
 
 AHEAD_MAX_MS = 366 * DAY
-"""A duration as `--from` ends so far ahead. That keeps forecasts, and leaves out a clock that has jumped to 2036."""
+"""With a duration as `--from`, a query ends so far ahead. That keeps forecasts, but not a clock that says 2036."""
 KEYS_SHOWN = 5
 KEY_LENGTH_SHOWN = 40
 
 
 class LeftOut(NamedTuple):
-    """Some records of one topic.
+    """The summary of some records of one topic.
 
     Attributes:
         oldest, newest: their timestamps.

@@ -1,4 +1,12 @@
-"""Gets the parts for what a query needs of a partition's log."""
+"""Gets the parts that a query needs of one partition's log, and waits until all of them are there.
+
+`PartitionFiles` takes cached Parquet files or converts records, one step at a time. A single query needs all of its
+offsets before it can run, so this module repeats those steps. It waits for a new leader that is not ready yet, for up
+to the client's timeout after the last successful step.
+
+DuckDB computes the result later, when the connection to the cluster may be closed and nothing can be converted again.
+So cached files are checked for damage now, and are kept open against deletion.
+"""
 
 from __future__ import annotations
 
@@ -16,6 +24,7 @@ from zbroker.data.columns.union import Cut, cuts_of
 from zbroker.errors import NotReady
 
 _RETRY_S = 0.05
+"""The pause before a leader that was not ready is asked again."""
 
 
 def read_parts(
@@ -29,7 +38,7 @@ def read_parts(
     uses_raw: bool,
     on_progress: Callable[[int], None],
 ) -> list[Cut]:
-    """Returns the records of some offsets of `log.reads`, and notes the gaps among them in `log`.
+    """Returns the cuts with the records of some offsets of `log.reads`, and adds the gaps among them to `log`.
 
     Args:
         period: other records may be left out.
@@ -48,7 +57,7 @@ def read_parts(
         while files.missing(wanted, read):
             try:
                 for part in files.convert(wanted, read):
-                    # A result is computed after its reader has left the cluster, or while it is printed.
+                    # Damage that is found now marks the part. `follow` then drops it, and it is converted again.
                     if part.is_adopted and part.may_have(read):
                         with contextlib.suppress(ColumnsDamaged):
                             part.verify(raw=uses_raw)

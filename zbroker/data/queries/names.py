@@ -1,4 +1,12 @@
-"""Finds the topics that a query names, and explains a mistake in its syntax or its names."""
+"""Finds the topics that a query names, and explains mistakes in its syntax or its names.
+
+DuckDB's errors speak of tables and generated views. A user needs to hear about topics and fields. So an unknown table
+becomes an error that lists similar topics, and an unknown column becomes one that lists the topic's columns and
+suggests the closest.
+
+Topics' names are case-sensitive, and SQL's are not. A table's name matches its exact spelling first, and else the only
+topic that differs just in case.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,11 @@
-"""Decides whether the records of a query's period have all columns that the query needs. Pure.
+"""Decides whether a query has to read records outside its period, only to learn a topic's columns. Pure.
 
-A topic's columns come from the records that are read. A needless "yes" costs only time, so that is the answer for every
-name that is not understood here.
+A topic's columns come from the records that are read, and normally only the period in `where` is read. Take `select
+humidity from ovens where _timestamp > '2026-03-03'`. If only older records have `humidity`, the period has no such
+column, and the query would fail although it should give nulls. The caller then reads all records.
+
+Reading more only costs time, while reading too little changes the answer. So whenever a name is not understood here,
+the other records count as needed.
 """
 
 from __future__ import annotations

@@ -1,7 +1,12 @@
-"""Finds the archived files whose columns were not filled with the topic's present schema, and decodes them again.
+"""Finds the archived files that were not written with the topic's present schema, and decodes their records again.
 
-A schema applies to stored records too, but a file never changes. So a query takes such a file's records from `_raw`,
-and treats them like records of the log.
+A schema also applies to records that were stored before it. For example, a Protobuf schema gains a field that devices
+have been sending for a month. The log's records show that field at once, but the archive's files have no column for it,
+and a query does not change them. So the query decodes such a file's records from their bytes in `_raw`, and reads the
+resulting private parts in the file's place. Archive and log then give the same answer.
+
+A field that the schema has lost keeps the values that the file has stored. If a file has no `_raw`, or its Protobuf
+schema is not available, its stored columns are used, and the query gets a note.
 """
 
 from __future__ import annotations
@@ -43,7 +48,7 @@ class OutdatedFiles:
         schema: the topic's present schema, if it has a schema and the cluster answers.
         decodable: the files whose records are decoded again.
         copies: for each decoded file, the parts that the query reads in its place.
-        without_bytes, without_schema: the files whose stored columns have to do.
+        without_bytes, without_schema: the files that cannot be decoded again, for lack of `_raw` or of a schema.
         former_columns: the columns that keep their stored values, since the schema no longer has their fields.
     """
 

@@ -1,4 +1,11 @@
-"""The column `_frames` of a query. Files keep a message's further parts in `_headers`, so every archive has them."""
+"""Adds the column `_frames` to a query's rows: the further parts of a multipart ZeroMQ message, as a list of blobs.
+
+A record keeps those parts in its headers. The column is computed from `_headers` and not stored, so it also works with
+every older archive. "Parts" here are a message's frames, not the cached Parquet files.
+
+Further parts can be large, such as images. `archived_part_bytes` tells the caller whether an archive has any and how
+large they get, so that it can leave the column out, or limit DuckDB's threads to save memory.
+"""
 
 from __future__ import annotations
 

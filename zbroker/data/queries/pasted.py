@@ -1,4 +1,11 @@
-"""Finds what SQL brings along from an e-mail, a file or another database. Texts and comments are never judged."""
+"""Handles the leftovers in SQL that was pasted from an e-mail, a file or another database.
+
+These are a closing semicolon, `CREATE VIEW … AS`, curly quotes and no-break spaces. The semicolon is removed, because
+the query is later nested in other SQL. The others get an error or a hint that names the cause, since they are hard to
+see and DuckDB's own message would not help. DuckDB even takes curly quotes for letters of a name.
+
+The checks work on DuckDB's tokens, so the same characters within a string or a comment are left alone.
+"""
 
 from __future__ import annotations
 

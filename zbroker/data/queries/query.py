@@ -1,4 +1,8 @@
-"""`zbroker.query`. It loads DuckDB only when it is called."""
+"""Implements `zbroker.query`, which runs SQL over topics from Python.
+
+This module checks and converts the arguments, and `QuerySession` does the work. DuckDB and pyarrow are optional and
+slow to import, so they are loaded only when the function is called.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""Notes about the records that a query sees: unreadable values, and rows that only seem to be present values."""
+"""Warns of records that make a valid query give a misleading answer.
+
+For example, if an app writes each update of a running total as a record, `sum(total)` adds up all the outdated totals
+too. Each function detects one such situation among a topic's rows, and yields a note that says what to do. The others
+are Debezium's change events, window results that are stamped with their window's end, and values that are no objects
+and so have no fields. No function changes the result.
+"""
 
 from __future__ import annotations
 

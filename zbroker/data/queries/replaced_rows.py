@@ -1,4 +1,21 @@
-"""Leaves the replaced versions of rows out of a query, by the rule of `formats.row_versions`."""
+"""Hides the replaced versions of a stream app's results from a query.
+
+An app may correct a window's result or a table's total, by writing another record with the same *row id* in a header.
+The log keeps both, so a `sum` would count that row twice. Only the newest version counts: within a partition the last
+one, and between partitions the one that arrived last. `formats.row_versions` applies the same rule to a consumer's
+records, and this module is its form in SQL.
+
+There are two further cases:
+
+- A record can *remove* other rows by listing their ids, as when two sessions merge. It then counts as a version of each
+  of those rows, in which the row is absent.
+- Before an app changed from `.to()` to `.to_table()`, it wrote updates without an id. If a table record with the same
+  key follows them, they get an *implied id* from their key, and in a table of windows also from their timestamp. So
+  they replace each other, and the table record removes the last of them.
+
+For example, the offsets 3 and 9 both have the row id `a`, and 5 has `b`. `find_replaced` puts the place of offset 3
+into a temporary table, and the query sees only 5 and 9.
+"""
 
 from __future__ import annotations
 
@@ -27,6 +44,7 @@ from zbroker.formats.row_versions import (
 )
 
 _PLACE = "concat_ws(' ', _partition, _generation, _offset)"
+"""Identifies a record within a topic."""
 _VALUE = "list_filter(_headers, lambda header: header['name'] = {})[-1].value::varchar"
 """A header's value. The cast keeps spaces, and escapes the bytes that are no text."""
 _ROW = _VALUE.format(literal(ROW_HEADER))
@@ -80,9 +98,16 @@ def without_replaced(connection: duckdb.DuckDBPyConnection, records: str, candid
 
 
 def find_replaced(connection: duckdb.DuckDBPyConnection, candidates: str, layout: Layout) -> str | None:
-    """Returns the condition that a record is no replaced candidate, or None if no candidate is replaced."""
+    """Returns the condition that a record is no replaced candidate, or None if no candidate is replaced.
+
+    `candidates` is the query for the records that may replace each other. The condition reads a temporary table, which
+    the next call for the same topic replaces.
+    """
     replaced = f"temp.main.{identifier(f'replaced in {layout.topic}')}"
     arrival = identifier(layout.arrival)
+    # `named` reads the headers. `table_keys` and `table_ends` find each key's newest table record, and `implied` gives
+    # ids to the records up to it. `results` has each record's id and the ids that it removes. `versions` has a row for
+    # each of both, for the ids that occur more than once. `newest` is the version that counts for each id.
     connection.execute(f"""
         create or replace temp table {replaced} as
         with own_columns as (  -- without the fields, whose names could hide the names below

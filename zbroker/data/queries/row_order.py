@@ -1,4 +1,9 @@
-"""Gives records in the log's order to the queries whose results depend on it. Pure."""
+"""Delivers a topic's rows in the log's order to those queries whose results depend on the order. Pure.
+
+A user expects `last(celsius)` to be the newest reading. But DuckDB reads files in parallel, so without an `order by`
+any row could be the last. `takes_row_order` detects such queries, and `in_order` sorts their input. Sorting is slow, so
+other queries do without it.
+"""
 
 from __future__ import annotations
 
@@ -35,8 +40,8 @@ def _lacks_order(node: Node) -> bool:
 def in_order(rows: str) -> str:
     """Returns the query for the same rows, which reach an aggregate in the log's order.
 
-    DuckDB reads files and the parts of a union side by side, and only sorting undoes that. Numbering the sorted rows
-    keeps them in one thread. No filter passes the numbering, so other queries do without.
+    DuckDB reads files and the branches of a union side by side, and only sorting undoes that. Numbering the sorted rows
+    keeps them in one thread. DuckDB cannot push a filter below the numbering, so all rows of the period are sorted.
     """
     ordered = f"select * from ({rows}) order by _partition, _generation, _offset"
     return f"select * from ({ordered}) qualify row_number() over () > 0"

@@ -1,4 +1,8 @@
-"""Turns DuckDB's errors into messages that name the column, and say what to write instead.
+"""Turns DuckDB's errors into messages that name the expression at fault, and say what to write instead.
+
+DuckDB runs a rewritten query, so its errors have generated names such as `zb__3_celsius`, and quote SQL that the user
+has never seen. These are removed. For a type error, DuckDB names only the types. `TypeMismatch` binds each suspect
+expression by itself to find the one with the same error, and looks at its values for a hint.
 
 A message may have several lines. Within a line, control characters are escaped, since it can quote SQL and records.
 """
@@ -23,6 +27,7 @@ from zbroker.data.queries.sent_values.parts import SENT
 from zbroker.data.queries.statement import Node, identifier, literal, nodes_in
 
 LINES_MAX = 8
+"""DuckDB's message is cut off at so many lines. It may list dozens of a function's signatures."""
 
 _OWN_NAME = re.compile(r"\bzb__\d+_(\.|(?=\w))| when casting from source column zb__[a-z]\w*")
 _FAILED_CALL = re.compile(r"""(?:argument types '|function call ")"?(.+?)"?\(""")

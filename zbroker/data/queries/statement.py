@@ -1,4 +1,12 @@
-"""Finds the tables that a query names."""
+"""Parses a query with DuckDB, and finds the tables and columns that it names.
+
+zbroker has to know a query's topics before it can load them, and so before DuckDB can bind the query. It reads the
+syntax tree from DuckDB's `json_serialize_sql`. DuckDB gives no tree for PIVOT and EXPLAIN, so there the text is
+searched for the topics' names.
+
+`may_use`, `has_name` and `takes_all_columns` also look only at the text. They may report a use that is none, such as a
+name in a comment, which costs the caller only some needless work.
+"""
 
 from __future__ import annotations
 
@@ -24,9 +32,10 @@ _NAME = re.compile(rf"--.*|/\*(?s:.*?)\*/|'(?:[^']|'')*'|((?:{_PART})(?:\.(?:{_P
 _QUERIES = (duckdb.StatementType.SELECT, duckdb.StatementType.EXPLAIN, duckdb.StatementType.MULTI)
 _TREES_MAX = 20
 _TREE_SIZE_MAX = 100_000
+"""The cache has at most `_TREES_MAX` trees of so many characters each, which limits its memory."""
 
 _last_trees: dict[str, str] = {}
-"""As JSON, by their SQL. Several steps of one query need its tree."""
+"""Recent syntax trees as JSON, by their SQL. Several steps of one query need its tree."""
 
 
 def table_paths(connection: duckdb.DuckDBPyConnection, sql: str, topics: Collection[str]) -> list[TablePath]:

@@ -1,6 +1,12 @@
-"""Gives a topic's table its columns and their traits, from what its parts and its archive's files say.
+"""Finds a topic's columns and their traits for a query, from the summaries of its parts and the archive's footers.
 
-The columns and their order follow from the records that the table has, however these are spread over parts.
+A topic need not have a schema, so its columns are the fields that its records have. Summaries and footers tell these
+without a scan. Only a part of which the query sees some of the records is read, since the others must not add columns.
+So the columns and their order follow from the query's records, however these are spread over cached parts.
+
+At most `COLUMNS_MAX` fields get a column. A topic can have more, as when a device uses timestamps as names. The other
+fields' values lie in `_misfits`, and the table has `has_more_fields`. Then `add_named_fields` gives columns to the
+fields that the query names, and `choose_fields_for_star` picks the most useful ones for `*`.
 """
 
 from __future__ import annotations
@@ -29,11 +35,12 @@ from zbroker.data.queries.table_contents import TopicTable
 from zbroker.formats.message_parts import further_parts
 
 KEY_COLUMNS = 20
-"""Among too many fields, `*` shows so many of each key even if they do not recur."""
+"""If a topic has too many fields, `*` shows so many fields of each key even if each occurs only once."""
 BUCKET_READS = 32
 """So many footers are read from S3 at once, since each read mostly waits."""
 
 _TRAIT_OF_TYPE = {"double": Trait.FRACTIONS, "unsigned": Trait.FRACTIONS, "text": Trait.DIGITS}
+"""The traits that an archived column is assumed to have, because a footer cannot rule them out."""
 
 
 def add_stored_fields(table: TopicTable) -> set[str]:
@@ -142,7 +149,8 @@ def choose_fields_for_star(
 ) -> None:
     """Gives the columns to each key's most frequent fields, if there are too many fields for all to have one.
 
-    Names that are really data, such as times, seldom recur, and only those of the same key come after them.
+    Fields are ranked within each key. So a device that uses times as names cannot crowd out the fields of other
+    devices.
 
     Args:
         rows: returns the query for the table's rows, with its present layout.

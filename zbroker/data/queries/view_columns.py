@@ -1,7 +1,13 @@
-"""Gives the columns of a view's topic the SQL types that its rows declare.
+"""Restores the SQL types of a view's columns when a query reads the view's topic.
 
-The newest row says which fields have such a type. Final rows may be from before an edit of the view's SQL, and lose
-nothing: the field then gets a type that holds all values, or stays as it was sent.
+A view writes the rows of its result to a topic as JSON, which has no dates or decimals. So each record names such types
+in a header. This module reads that header, and casts the fields back. Without it, a query of a view would get a DATE as
+text and a DECIMAL as a double.
+
+The newest row says which fields have such a type. Older rows may have other types: the *final* rows of past periods are
+not computed again when the view's SQL is edited. None of their values may be lost. So the field gets a type that holds
+all values, such as DECIMAL(19,3) for DECIMAL(18,2) and DECIMAL(18,3). If there is no such type, the field is treated
+like any other JSON field.
 """
 
 from __future__ import annotations
@@ -20,6 +26,7 @@ from zbroker.formats.view_types import DIGITS_HEADER, EXACT_DIGITS, TYPES_HEADER
 _HEADER = "list_filter(_headers, lambda header: header['name'] = {})[-1]['value']"
 _TYPES = _HEADER.format(literal(TYPES_HEADER))
 _DIGITS = f"try(decode({_HEADER.format(literal(DIGITS_HEADER))})::json)"
+"""The header with the exact digits of those decimals that a double would round, as a JSON object by field."""
 
 
 def find_types(connection: duckdb.DuckDBPyConnection, table: TopicTable, stored: str, shown: Callable[[], str]) -> None:

@@ -1,7 +1,11 @@
-"""Gives DuckDB the zone that `formats.zones` has read.
+"""Sets DuckDB's time zone to the one that the user has chosen, or to the machine's local zone.
 
-DuckDB knows zones by name. It takes UTC for a POSIX rule in `TZ`, and drops the minutes of `UTC+05:30`. So a zone
-without a name gets the name of a zone whose clocks show the same times.
+DuckDB knows zones only by name. It takes UTC for a POSIX rule in `TZ`, and drops the minutes of `UTC+05:30`, so days
+and hours in a result would silently be wrong. So a zone without a name gets the name of a zone whose clocks show the
+same times. To find it, the offsets of the two zones are compared from 1970 to a year ahead.
+
+If no named zone has agreed for the last 15 years, the one that has agreed longest is taken, or else the present offset
+as a fixed zone. If that differs from the chosen zone, the user gets a note.
 """
 
 from __future__ import annotations
@@ -22,9 +26,9 @@ from zbroker.formats.zones import change_between, offset_at, parse_zone
 
 YEAR_S = 366 * 86_400
 STEP_S = 20 * 86_400
-"""Clocks are not changed twice within this time."""
+"""Offsets are sampled at this distance. No zone changes its clocks twice within this time."""
 AGREEMENT_S = 15 * YEAR_S
-"""A rule has no history, while every named zone has. Older differences are not reported."""
+"""Differences older than this are not reported. Nearly every named zone once had other rules, unlike a POSIX rule."""
 
 Offsets = list[tuple[int, timedelta]]
 """A zone's offsets at some times, the newest first."""
@@ -45,7 +49,7 @@ def set_named_zone(connection: duckdb.DuckDBPyConnection, name: str, note: Calla
 
 
 def set_time_zone(connection: duckdb.DuckDBPyConnection, zone: tzinfo | None, note: Callable[[str], None]) -> None:
-    """Sets a connection's zone. `note` is told if DuckDB has no equal zone."""
+    """Sets a connection's zone; None is the local zone. Calls `note` if DuckDB has no equal zone."""
     now = int(time.time())
     offsets = _offsets_of(zone, now + YEAR_S)
     current = _setting_of(connection)

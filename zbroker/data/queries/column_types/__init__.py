@@ -1,6 +1,7 @@
-"""Binds a query to its topics by the rule of `sent_values`. The entry is `binding.Binder`.
+"""Gives a query's fields their SQL types, and binds the query by the rule for untidy JSON. See `binding.Binder`.
 
-Stored columns never change. A column and its entry in `_misfits` together have every value that was sent.
+This package connects the stored columns with the rewriter in `sent_values`. Stored columns never change. A column and
+its entry in `_misfits` together have every value that was sent.
 
 | module | has |
 |---|---|
@@ -9,5 +10,6 @@ Stored columns never change. A column and its entry in `_misfits` together have 
 | `null_columns` | the fields that have no value yet |
 | `members` | the members that a query names and no record has |
 | `other_values` | the values that an operation leaves out |
+| `state_digest` | the key under which the SQL port caches a rewritten query |
 | `pitfalls` | notes about times in SQL that is valid, but probably not what its author meant |
 """

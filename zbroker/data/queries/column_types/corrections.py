@@ -1,4 +1,12 @@
-"""The SQL that corrects stored columns while a query reads them, since files never change. Pure."""
+"""Builds the SQL that corrects a topic's stored columns while a query reads them. Pure.
+
+A column's type is chosen when its records are stored, and files never change. If the topic later gets a schema with
+another type for the field, queries have to show that type for old records too. So the SQL converts each value, and no
+value is lost: one that does not convert moves into `_misfits`, and a misfit that converts moves into the column. For
+example, a text column becomes a double. "2.55" is then 2.55, and "n/a" is null, with "n/a" in `_misfits`.
+
+The module also repairs invalid JSON in older files, and computes `_number` for topics whose values are no objects.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""The members of a field's objects: which there are, and which of those that a query names no record has."""
+"""Looks up which members the JSON objects in a field have, such as `celsius` in `air.celsius`.
+
+Only top-level fields have columns. A nested object is stored as JSON text, so DuckDB cannot check a member's name, and
+a typo such as `air.celsuis` would silently give nulls. `find_missing` searches the records for each member that a query
+names, and suggests the closest name if neither a record nor the schema has it. The other functions list the members,
+for `air.*` and for `describe`.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +16,7 @@ import duckdb
 
 from zbroker.data.queries.column_types.topic_fields import TopicFields
 from zbroker.data.queries.sent_values import inside
-from zbroker.data.queries.sent_values.values import Origin, Value
+from zbroker.data.queries.sent_values.values import SourceField, Value
 from zbroker.errors import InvalidRequest
 
 NAMES_MAX = 1000
@@ -18,13 +24,14 @@ NAMES_MAX = 1000
 NAMES_SHOWN = 20
 PATHS_SHOWN = 100
 SAMPLE_VALUES = 10_000
+"""`describe` lists the members of so many values of a field, so that it need not parse all records."""
 
 
 class UnknownMember(InvalidRequest):
     """A query names a member that none of the records has."""
 
 
-def names_of(connection: duckdb.DuckDBPyConnection, fields: TopicFields, origin: Origin) -> list[str]:
+def names_of(connection: duckdb.DuckDBPyConnection, fields: TopicFields, origin: SourceField) -> list[str]:
     """Returns the names in the objects from an origin, in the order in which the objects have them."""
     objects = fields.select(origin, lambda value: f"try(json_keys({value.parts.inside}))", of_any_period=True)
     places = f"select unnest(v) as name, generate_subscripts(v, 1) as place from (select distinct v from ({objects}))"
@@ -70,7 +77,7 @@ def _unless_empty(value: Value) -> str:
     return f"nullif(nullif({value.parts.text}, '{{}}'), '[]')"
 
 
-def _advice(name: str, parent: Origin, names: list[str]) -> str:
+def _advice(name: str, parent: SourceField, names: list[str]) -> str:
     if not names:
         return f"{parent.label} has no objects, and `unnest({parent.label})` gives the items of its lists"
     spellings = {one.casefold(): one for one in names}

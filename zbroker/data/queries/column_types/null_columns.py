@@ -1,6 +1,9 @@
-"""Finds the columns that a query names, and that no record has given a value yet.
+"""Finds the columns that a query names although no record has given them a value yet, and adds them as nulls.
 
-A field gets its column and its type with its first value. Until then, SQL over the same rows would see nulls.
+A field gets its column and its type with its first value that is not null. So if every record has `"error": null`,
+there is no column `error`, and `where error is null` would fail. A join with a topic that is still empty would fail
+too. In a database with a fixed schema, both queries would work. Other unknown names remain errors, since they are
+probably typos.
 """
 
 from __future__ import annotations

@@ -1,4 +1,12 @@
-"""The values that an operation leaves out, such as "n/a" in a mean."""
+"""Counts the values that a query leaves out because they are of another kind, such as "n/a" in a mean.
+
+By the rule for untidy JSON, an operation counts such a value as null. That must not happen silently. The rewriter
+records for each field which kinds its operations take (`Takes`). From that, this module builds a query for the values
+that those operations do not take, and the note that reports their number. A value that does not fit the type in the
+topic's schema is reported too.
+
+A text that the query itself compares the field with, as in `where v <> 'n/a'`, is not counted: the user knows of it.
+"""
 
 from __future__ import annotations
 
@@ -72,7 +80,7 @@ def find(fields: TopicFields) -> Iterator[OtherValues]:
 
 
 def _marks(uses: list[Takes], compared: list[str], value: Value) -> str:
-    """Returns an expression that gives a row if none of a query's uses takes a value."""
+    """Returns an expression that gives a row if none of a query's uses takes a value, and no row otherwise."""
     taken = " and ".join(f"({_taken(takes, value)}) is null" for takes in uses)
     if compared:
         taken += f" and ({value.parts.text}) not in ({', '.join(map(literal, compared))})"
@@ -80,6 +88,7 @@ def _marks(uses: list[Takes], compared: list[str], value: Value) -> str:
 
 
 def _taken(takes: Takes, value: Value) -> str:
+    """Returns an expression that is null if an operation does not take a value."""
     match takes:
         case Takes.NUMBERS | Takes.COMPARED_NUMBERS:
             return value.parts.n

@@ -1,6 +1,7 @@
-"""PostgreSQL's idioms. Each gives PostgreSQL's answer, or an error that says what to write.
+"""Translates PostgreSQL's idioms for DuckDB. Each gives PostgreSQL's answer, or an error that says what to write.
 
-The rewriter of `sent_values` calls these modules, so queries, views and the SQL port agree.
+Users and tools such as Grafana write PostgreSQL's SQL, which DuckDB partly lacks and partly reads differently. The
+rewriter of `sent_values` calls these modules, so queries, views and the SQL port agree.
 
 | module | has |
 |---|---|

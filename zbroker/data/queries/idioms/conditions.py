@@ -1,4 +1,12 @@
-"""Translates a condition on a record's time, key and partition, so that DuckDB can compute it outside its query."""
+r"""Translates PostgreSQL's idioms in one condition on a record's time, key and partition into DuckDB's own SQL.
+
+`scope` takes such conditions out of a query's `where`, and has DuckDB compute them alone, to decide which records are
+read and counted. That happens before the query is rewritten. A condition such as `to_char(_timestamp, 'YYYY') = '2026'`
+would then fail, and one such as `_key like 'a\_b'` would select other rows than in the query itself.
+
+So each idiom in the condition goes through the rewriter, with stand-ins for the three columns. If the rewriter refuses
+it, the condition is dropped. It then limits nothing, and the query itself reports the error.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,14 @@
-"""Translates the idioms that a syntax tree shows by itself into DuckDB's own forms."""
+"""Translates those of PostgreSQL's idioms that can be recognized from the syntax tree alone, without types.
+
+The rewriter passes each node of an expression to `translated` before it handles the node. The result is the same node,
+or another tree in DuckDB's own SQL that gives PostgreSQL's answer. For example, `btrim(x)` becomes `trim(x)`, and
+`x::varchar(3)` becomes `left(x::varchar, 3)`, since DuckDB would ignore the length. Where databases disagree and either
+meaning could be intended, the query is refused with what to write instead.
+
+Replacements are written as SQL templates, in which `a0`, `a1` and so on are the operands. If DuckDB would have run the
+original with another result, `Rewriting.redefine` records that, because an older view's keys may depend on it.
+`functions` has the idioms that need their operands' types.
+"""
 
 from __future__ import annotations
 
@@ -32,6 +42,7 @@ _ARRAY = re.compile(rf"\{{(?:{_ARRAY_ITEM}(?:,{_ARRAY_ITEM})*)?\}}")
 _BRACES = re.compile(r"\{\w*(:[^{}]*)?\}")
 _PERCENT_FIELD = re.compile(r"%(\d+\$)?-?\d*[sIL]")
 _TAKE_EACH_ROW = frozenset((*"+-*/", "date_trunc", "date_part", "timezone", "to_char", "to_timestamp", "date"))
+"""The operators and functions through which a `generate_series` in a select list still gives rows."""
 _BARE_CHAR = re.compile(rb"char(acter)?\b(?!\s+varying)", re.IGNORECASE)
 _MATCHES_AS_VALUE = (
     "databases disagree on the result of regexp_matches; for the match, write regexp_extract(x, pattern, 1), and for "
@@ -82,6 +93,7 @@ def _with_series_as_rows(item: Node, rewriting: Rewriting) -> Node:
 
 
 def _call(node: Node, rewriting: Rewriting) -> Node | None:
+    """Returns the replacement for a call, or None if the call stays. Raises `InvalidRequest` for a refused idiom."""
     name, args = function_of(node), arguments_of(node)
     refusals.check_exists(name)
     texts = [_text_of(one, rewriting) for one in args]
@@ -156,6 +168,7 @@ def _check_similar(pattern: str | None) -> None:
 
 
 def _format_pieces(pattern: str, count: int) -> Iterator[str]:
+    """Yields the operands of a `concat` that does what PostgreSQL's `format` does with a pattern and `count` values."""
     number = 0
     for found in re.finditer(r"%(?:(\d+)\$)?(s)|(%%|[^%]+)|%", pattern):
         if found[3]:

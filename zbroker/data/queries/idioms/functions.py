@@ -1,4 +1,13 @@
-"""PostgreSQL's functions and casts, as far as they need their operands' types. Pure."""
+"""Translates those of PostgreSQL's functions and casts whose translation depends on their operands' types. Pure.
+
+For example, DuckDB has no `to_char`, and what replaces it differs for a time, an interval and a number. The rewriter
+calls `rewritten` for each call, after it has rewritten the operands and so knows their types. `RULES` has a function
+for each idiom. That returns the SQL which gives PostgreSQL's answer, or None if DuckDB's own function does, or it
+raises an error that says what to write.
+
+The other public functions adjust operands where the two databases differ: how numbers and booleans become text, and
+that `date_trunc` of a date is a time with a zone. `forms` has the idioms that need no types.
+"""
 
 from __future__ import annotations
 
@@ -86,7 +95,7 @@ def _time(value: Value) -> Value:
     """Returns an operand as a time. A text or a date is a time in the query's zone."""
     if value.type.startswith("TIMESTAMP"):
         return value
-    return Value(f"({value.time()})" if value.is_open else f"({value.sql}::timestamptz)", INSTANT)
+    return Value(f"({value.time()})" if value.type_may_vary else f"({value.sql}::timestamptz)", INSTANT)
 
 
 def _to_char(call: Call) -> Value:
@@ -98,7 +107,7 @@ def _to_char(call: Call) -> Value:
         sql = time_formats.formatted_interval(value.sql, pattern)
     elif value.type == "TIME":
         sql = time_formats.formatted_time(f"(date '2000-01-01' + {value.sql})", pattern, has_zone=False)
-    elif (value.is_native_number and not value.is_open) or (is_number_format and not value.is_time):
+    elif (value.is_native_number and not value.type_may_vary) or (is_number_format and not value.is_time):
         sql = number_formats.formatted_number(value.number().sql, pattern)
     else:
         time = _time(value)
@@ -160,6 +169,7 @@ def _width_bucket(call: Call) -> Value:
 
 
 def _bucket_among(call: Call) -> Value:
+    """Returns `width_bucket(x, limits)`, which is the number of the limits that are at most `x`."""
     x, limits = call.args
     value = _time(x) if limits.type.startswith(("TIMESTAMP", "DATE")) else x.number()
     both = f"[struct_pack(x := {value.sql}, limits := {limits.sql})]"
@@ -170,12 +180,14 @@ def _bucket_among(call: Call) -> Value:
 
 
 def _minus(call: Call) -> Value | None:
+    """Returns the interval between two times of day; None for other operands."""
     if [one.type for one in call.args] != ["TIME", "TIME"]:
         return None
     return Value(f"to_microseconds({' - '.join(f'epoch_us({one})' for one in call.operands)})", "INTERVAL")
 
 
 def _sum(call: Call) -> Value | None:
+    """Returns the sum of intervals, with months, days and microseconds added separately; None for other operands."""
     [x] = call.operands
     if call.args[0].type != "INTERVAL" or call.is_distinct:
         return None

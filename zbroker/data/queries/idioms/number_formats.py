@@ -1,4 +1,12 @@
-"""Translates PostgreSQL's formats of numbers, such as `FM9,990.00`. Pure."""
+"""Builds DuckDB's SQL for PostgreSQL's `to_char(number, format)`, which DuckDB lacks. Pure.
+
+In a format, `9` is a digit that is left blank if it is a leading zero, and `0` is a digit that is always shown. `,` or
+`G` separates groups, and `.` or `D` is the point. The result is padded to the format's width plus one place for the
+sign. The prefix `FM` drops that padding, and the trailing zeros in places written as `9`. So `FM9,990.00` makes
+`1,234.50` of 1234.5. A number that is too large shows `#` for each digit, as in PostgreSQL.
+
+Any other format is refused, so that no query gets another text than PostgreSQL would give.
+"""
 
 from __future__ import annotations
 
@@ -14,6 +22,7 @@ _FORMAT = re.compile(
     re.IGNORECASE,
 )
 _DIGITS_MAX = 37
+"""A format has at most so many digits, because the number is cast to DuckDB's DECIMAL, which has up to 38."""
 
 
 def is_number_format(pattern: str) -> bool:

@@ -1,4 +1,10 @@
-"""The idioms that are refused, each with what to write instead. Pure."""
+"""Refuses the idioms of PostgreSQL that zbroker does not translate, each with what to write instead. Pure.
+
+Some are functions and operators that DuckDB lacks, where its own error would not help. Others are worse, because DuckDB
+would run them and silently give another answer. For example, `x / 60 * 60` rounds down to a multiple of 60 in
+PostgreSQL, whose `/` divides integers. In DuckDB it is just `x`. The checks raise `InvalidRequest`, or return hints and
+facts for their callers' errors.
+"""
 
 from __future__ import annotations
 
@@ -35,6 +41,7 @@ _MISSING = {
     "locf": "arg_max(x, time) over (order by time)",
     "interpolate": "fill(x) over (order by time)",
 }
+"""The functions that DuckDB lacks, each with what to write instead."""
 _NO_SYNTAX = {
     r"#>": "for x #>> '{a,b}', write x.a.b",
     r"\s\?[|&]?\s*'": "for x ? 'a', write json_exists(x, 'a')",
@@ -42,6 +49,7 @@ _NO_SYNTAX = {
     r"\bbetween\s+symmetric\b": "for `between symmetric`, write x between least(a, b) and greatest(a, b)",
     r"\)\s*overlaps\s*\(": "for (a, b) overlaps (c, d), write a < d and c < b",
 }
+"""Patterns of the syntax that DuckDB cannot parse, each with its hint."""
 _TEXTS = {
     ("date_trunc", 0, r"(?i)^(centur|millenn)"): "databases disagree on a century's start; write year(t) // 100",
     ("regexp_matches", 1, r"^(\\.|[^\\])*?\\[mMy]"): r"for the edge of a word, write \b",
@@ -102,6 +110,7 @@ def is_false_bucket(product: Node) -> bool:
 
 
 def _undoes(quotient: Node, factor: Node) -> bool:
+    """Returns whether `factor` is the divisor of `quotient`, and PostgreSQL might drop the quotient's fraction."""
     is_rounded = _is_cast_to_integer(quotient)
     if is_rounded:
         quotient = quotient["child"]

@@ -1,4 +1,9 @@
-"""Finds the name that PostgreSQL gives a column without an alias, such as `count`. Pure."""
+"""Finds the name that PostgreSQL gives a column without an alias, such as `count`. Pure.
+
+DuckDB names such a column after its whole expression, as in `count_star()`. SQL that was written for PostgreSQL relies
+on the short name, as in `order by count`, and so do the clients of the SQL port. DuckDB's syntax tree has renamed some
+functions and types, so the user's own word is read from the query's text.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""Translates PostgreSQL's formats of times, such as `YYYY-MM-DD HH24:MI`. Pure."""
+"""Builds DuckDB's SQL for PostgreSQL's `to_char`, `to_timestamp` and `to_date` with a format of times. Pure.
+
+PostgreSQL writes a format as `YYYY-MM-DD HH24:MI`, and DuckDB as `%Y-%m-%d %H:%M`. A format is split into *pieces*,
+each of which is a pattern or a fixed text. Most patterns have a code in `strftime` and `strptime`. For output, the
+others, such as the quarter `Q`, are computed by an expression and concatenated. An unknown pattern is refused, so that
+no query gets another text than PostgreSQL would give.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,15 @@
-"""What aggregates and window functions take. Pure."""
+"""Rewrites calls of aggregates and window functions, so that they follow the rule for untidy JSON. Pure.
+
+DuckDB's aggregates cannot work on sent values, which are structs, and would order texts of digits as text. So each
+function gets the aspect of its operand that it needs. For a field with the values 100, "9" and "n/a":
+
+- `avg` and `sum` take the numbers 100 and 9. A sum of whole numbers stays exact.
+- `count(distinct …)` takes a key that is equal for 17 and "17".
+- `min` and `max` compare a *rank*: a struct that sorts by the rule, and has the value in `v`. They give "9" and 100.
+- `first`, `arg_max`, `lag` and their like pass the value on unchanged.
+
+The functions here build SQL. `call.render` writes the user's call again, with other operands.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +64,7 @@ def rewritten(call: Call) -> Value | str | None:
         values = comparisons.merged([first, *others[1:2]])
         shared = call.type_of(f"coalesce({', '.join(one.sql for one in values)})")
         # DuckDB would round the default to the type that the field happens to have.
-        is_widened = values[0].is_open and values[0].is_native_number and shared != values[0].type
+        is_widened = values[0].type_may_vary and values[0].is_native_number and shared != values[0].type
         own = f"{values[0].sql}::{shared}" if is_widened and shared != UNKNOWN_TYPE else values[0].sql
         sql = call.render(own, *call.operands[1:2], *(one.sql for one in values[1:]))
         return comparisons.one_of(sql, values, call.type_of)
@@ -61,7 +72,7 @@ def rewritten(call: Call) -> Value | str | None:
         return _extreme(call)
     if name in LISTS:
         return _listed(call, first.storable)
-    if not first.is_open:
+    if not first.type_may_vary:
         return None
     if name in JOINS_TEXTS:
         return call.with_first(first.spelt)
@@ -123,7 +134,10 @@ def canonical(value: Value) -> Value:
 
 
 def without_twins(distinct: str) -> str:
-    """Returns a list of distinct sent values without "17" if it has 17, and without "true" if it has true."""
+    """Returns a list of distinct sent values without "17" if it has 17, and without "true" if it has true.
+
+    DuckDB's `distinct` keeps both of such *twins*, since their structs differ in the kind.
+    """
 
     def filtered(found: str) -> str:
         n, t, k, *_ = Value("zb__each", SENT).parts
@@ -144,7 +158,7 @@ def _sum(call: Call) -> Value | None:
     first = call.args[0]
     if first.type == "BOOLEAN":
         return None
-    first.note(Takes.SUMMANDS)
+    first.record_use(Takes.SUMMANDS)
     number, whole = f"({first.parts.n})", f"({first.parts.whole})"
     total = call.render(whole)
     if Kind.BOOLEAN in first.kinds:
@@ -153,8 +167,9 @@ def _sum(call: Call) -> Value | None:
     exact = when(f"{call.render(whole, name='count')} = {call.render(number, name='count')}", total)
     inexact = _total(call, number)
     double = f"coalesce(({exact})::double, {inexact})"
-    # Only the double alone needs `exact` again, which repeats a long calculation. Other sums keep their SQL's length,
-    # since that decides whether a calculation takes their rounded total for a whole number.
+    # `double` contains `exact`. For the sum of a long calculation (`terms`), only the part `n` gets `double`, so that
+    # the other parts do not repeat the calculation. Other sums must keep the length of their SQL, since that length
+    # decides whether a later calculation takes their rounded total for a whole number.
     return of_parts(parts.of_number(exact, inexact if first.terms else double)._replace(n=double), NUMBERS)
 
 

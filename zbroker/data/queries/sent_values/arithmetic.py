@@ -1,7 +1,16 @@
-"""What `+`, `-`, `*`, `/`, `//` and `%` take. Pure.
+"""Rewrites `+`, `-`, `*`, `/`, `//` and `%`, so that they follow the rule for untidy JSON. Pure.
 
-A calculation with a sent value is made twice, with whole numbers and with doubles. The first counts wherever it has a
-result, so whole numbers stay exact, whatever other records have.
+An operator takes the numbers among a field's values, including texts such as "4.00", and gives null for the others. Its
+result for one record must not depend on the type that other records have given the field. Doubles alone would break
+that, since they round whole numbers above 2**53. So a calculation with a sent value is made twice, with whole numbers
+and with doubles, and the first counts wherever it has a result. `v + 1` is then exactly 9007199254740993 for
+9007199254740992, 2.5 for "1.5", and null for "n/a".
+
+For the same reason, a product of fields is widened so that it does not overflow, and a field's zero as the divisor of
+`//` or `%` gives null. A field that multiplies an explicit decimal becomes a decimal, so that sums of money are exact.
+Beside a time, a field is a factor, a number of days or another time.
+
+The functions here build SQL. Where they return None, DuckDB's own operator is right.
 """
 
 from __future__ import annotations
@@ -22,7 +31,7 @@ _CHAINED = ("+", "-", "*")
 """The operators of a long calculation. No value makes them fail."""
 _INSTANT = "TIMESTAMP WITH TIME ZONE"
 _SMALL_FACTOR = 1000
-"""Times this, no whole number that a double holds overflows a BIGINT."""
+"""A whole number of up to 2**53 times this factor still fits a BIGINT, so the product needs no wider type."""
 
 
 def exact_number(whole: str, double: str) -> Value:
@@ -32,7 +41,7 @@ def exact_number(whole: str, double: str) -> Value:
 
 def negated(value: Value) -> Value | None:
     """Returns `-value`; None if DuckDB's own operator is right."""
-    if not value.is_open or value.is_native_number:
+    if not value.type_may_vary or value.is_native_number:
         return Value(f"(-{value.sql}::hugeint)", "HUGEINT") if _is_unsigned(value) else None
     return exact_number(f"-({value.parts.whole})", f"-{value.number().sql}")
 
@@ -41,9 +50,9 @@ def calculated(operator: str, left: Value, right: Value) -> Value | str | None:
     """Returns the result of an operator; None if DuckDB's own operator is right."""
     if left.is_time or right.is_time:
         return _with_time(operator, left, right)
-    if left.is_open or right.is_open:
+    if left.type_may_vary or right.type_may_vary:
         left, right = _as_number_literal(left), _as_number_literal(right)
-    if not all(one.is_open or one.is_native_number or one.is_null for one in (left, right)):
+    if not all(one.type_may_vary or one.is_native_number or one.is_null for one in (left, right)):
         return None
     a, b = left.number(), right.number()
     if operator == "*" and (product := _decimal_product(left, right) or _decimal_product(right, left)):
@@ -70,10 +79,11 @@ def calculated(operator: str, left: Value, right: Value) -> Value | str | None:
 def continued(operator: str, left: Value, right: Value) -> Value | None:
     """Returns a long calculation with one more operand; None unless that is a step with sent numbers.
 
-    The operands form a list, and the SQL of a step is spelt only once for all of them.
+    `calculated` repeats its operands' SQL, so `a + b + c + …` would grow exponentially. Here the operands form a list,
+    and `list_reduce` applies the SQL of one step to all of them.
     """
     left, right = _as_number_literal(left), _as_number_literal(right)
-    are_numbers = all((one.is_open or one.is_native_number) and not one.is_decimal for one in (left, right))
+    are_numbers = all((one.type_may_vary or one.is_native_number) and not one.is_decimal for one in (left, right))
     if operator not in _CHAINED or not are_numbers or (left.is_native_number and right.is_native_number):
         return None
     terms = (*(left.terms or [("", _as_term(left))]), (operator, _as_term(right)))
@@ -94,7 +104,7 @@ def continued(operator: str, left: Value, right: Value) -> Value | None:
 def _as_term(value: Value) -> str:
     """Returns an operand with the type `SENT`, as a column if it can be one."""
     if not value.is_native_number:
-        value.note(Takes.NUMBERS)
+        value.record_use(Takes.NUMBERS)
     is_column = value.is_sent and value.origin is not None
     return value.add_column(value.sent.sql, SENT) if value.add_column and not is_column else value.sent.sql
 
@@ -120,10 +130,11 @@ def _beside(number: Value, other: Value) -> str:
 
 
 def _decimal_product(factor: Value, decimal: Value) -> Value | None:
+    """Returns a field times a decimal that the user has asked for, as a decimal; None for other operands."""
     is_field = factor.is_sent or (factor.origin is not None and factor.type not in INTEGERS and not factor.is_decimal)
     if not (is_field and decimal.is_decimal and decimal.is_exact):
         return None
-    factor.note(Takes.FACTORS)
+    factor.record_use(Takes.FACTORS)
     places = int(decimal.type.removesuffix(")").partition(",")[2]) + FACTOR_PLACES
     # Outside of `try`, the user's own cast can still fail, and an operand may be an aggregate or a subquery.
     pair = f"struct_pack(f := {as_factor(factor)}, d := {decimal.sql})"
@@ -172,7 +183,7 @@ def _with_time(operator: str, left: Value, right: Value) -> str | None:
 
 def _beside_time(operator: str, value: Value, time: Value) -> tuple[str, str]:
     """Returns an operand and its type: a factor of an interval, a number of days, or another time."""
-    if not value.is_open:
+    if not value.type_may_vary:
         return value.sql, value.type
     if operator not in ("+", "-"):
         return value.number().sql, "DOUBLE"

@@ -1,4 +1,10 @@
-"""One call of a function, with its rewritten operands. Pure."""
+"""Defines `Call`, in which the rewriter passes one function call to the rules for functions. Pure.
+
+A rule only decides which operands a function gets, such as a field's number instead of its sent value. It should not
+have to know the call's `distinct`, `filter`, `order by` or window. So a `Call` has the rewritten operands, and
+`render`, which writes the user's call with all of those clauses around any operands. For `avg(v) filter (ok)`,
+`render("x")` gives the SQL of `avg(x) filter (ok)`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,13 @@
-"""Walks one call: its arguments, its lambdas, its filter, its orders and its window."""
+"""Rewrites one function call of a query: its arguments, its lambdas, its filter, its orders and its window.
+
+This is the step of the rewriter's walk that handles a call's syntax. It rewrites the arguments and clauses, and packs
+them as a `Call`. It then asks the rules which operands the function takes: first those for PostgreSQL's idioms, and
+then those for untidy JSON. If neither applies, the call keeps its form. For `avg(v) filter (ok)` with an untidy `v`,
+the result is the mean of the numbers in `v`, with the rewritten filter.
+
+Some rules write an operand's SQL several times, so nested calls would grow exponentially. A long operand is therefore
+replaced by a token while the rule runs, and is then bound to that token once.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +27,7 @@ from zbroker.data.queries.sent_values.values import UNKNOWN_TYPE, NeedsCast, Val
 from zbroker.data.queries.statement import Node, nodes_in
 
 _REPEATED_MAX = 3000
-"""Longer SQL of an operand is spelt only once, or nested calls would grow exponentially."""
+"""An operand with longer SQL is written only once. Shorter ones are repeated, which needs no lambda."""
 _SCHEMAS = ("main", "pg_catalog", "system")
 _QUANTILES = ("quantile_cont", "quantile_disc")
 
@@ -43,13 +52,16 @@ def is_aggregate(node: Node) -> bool:
 
 
 def is_random(node: Node) -> bool:
-    """Returns whether an expression may have another value where it is written again. Equal aggregates do not."""
+    """Returns whether an expression may give another value if its SQL is repeated.
+
+    Calls inside an aggregate do not count, because DuckDB computes equal aggregates once.
+    """
     outside = replaced(node, lambda one: operand(0) if is_aggregate(one) else None)
     return not RANDOM_FUNCTIONS.isdisjoint(map(function_of, nodes_in(outside)))
 
 
 class CallSite:
-    """The calls in one place of a query."""
+    """Rewrites the calls at one place of a query, such as its select list. `place` rewrites their operands."""
 
     def __init__(self, rewriting: Rewriting, scope: Scope, place: Place) -> None:
         self._rewriting = rewriting
@@ -65,7 +77,7 @@ class CallSite:
         site = CallSite(self._rewriting, self._scope, self._place.within(groups=None)) if is_grouped else self
         args = functions.with_dates_as_instants(node, site._arguments(node), self._rewriting)
         is_step = name in ("struct_extract", "array_extract") and len(args) == 2
-        if is_step and (args[0].is_open or SENT in args[0].type):
+        if is_step and (args[0].type_may_vary or SENT in args[0].type):
             return self._place.step(*args)
         if node["distinct"] and node["class"] == "FUNCTION" and (listed := self._sorted_later(node, args)):
             return listed
@@ -92,7 +104,7 @@ class CallSite:
         except NeedsCast as error:
             raise NeedsCast(f"{error}\nin {self._syntax.text(written)}") from None
         value = found if isinstance(found, Value) else Value(found, self._syntax.type_of)
-        self._rewriting.noting(value.sql, plain)
+        self._rewriting.track_change(value.sql, plain)
         self._rewriting.calls.append((written, value.sql))
         if not isinstance(found, Value):
             value = value.but(
@@ -117,7 +129,10 @@ class CallSite:
         return short, {new.sql: old.sql for new, old in zip(short, args, strict=True) if new is not old}
 
     def _sorted_later(self, node: Node, args: Sequence[Value]) -> Value | None:
-        """Returns `list(distinct x order by x)` or such a `string_agg`, where DuckDB refuses any key but `x` itself."""
+        """Rewrites `list(distinct x order by x)` or such a `string_agg` to sort afterwards; None for other calls.
+
+        The rule sorts by other keys than `x` itself, which DuckDB refuses together with `distinct`.
+        """
         orders, joins = node["order_bys"]["orders"], function_of(node) in JOINS_TEXTS
         if not orders or not (joins or function_of(node) in LISTS):
             return None
@@ -151,7 +166,7 @@ class CallSite:
         args: list[Value] = []
         for one in arguments_of(node):
             if one["class"] == "LAMBDA" and one["syntax_type"] != "SINGLE_ARROW" and args:
-                self._rewriting.is_changed |= args[0].is_open
+                self._rewriting.is_changed |= args[0].type_may_vary
                 args[0] = inside.items(args[0])
                 args.append(self._lambda(one, function_of(node), args[0]))
             else:
@@ -176,7 +191,7 @@ class CallSite:
         body = self._place.within(variables={**self._scope.variables, **variables}).value(node["expr"])
         kept = body.sent if item.is_sent and "reduce" in function else body.storable
         sql = body.truth if "filter" in function else kept.sql
-        self._rewriting.noting(sql, body.sql)
+        self._rewriting.track_change(sql, body.sql)
         return Value(
             f"lambda {', '.join(one.sql for one in variables.values())}: {sql}",
             "LAMBDA",
@@ -184,7 +199,7 @@ class CallSite:
         )
 
     def _with_clauses(self, node: Node, clauses: list[str]) -> Node:
-        """Returns a call with operands for the expressions of its filter, its orders and its window."""
+        """Returns a call with placeholders in its filter, orders and window, and appends their SQL to `clauses`."""
 
         def placed(sql: str) -> Node:
             clauses.append(sql)
@@ -193,13 +208,13 @@ class CallSite:
         def sorting(orders: Sequence[Node], *, takes_numbers: bool = False) -> Iterator[Node]:
             for order in orders:
                 value = self._place.value(order["expression"])
-                if takes_numbers and value.is_open:
-                    self._rewriting.noting(value.number().sql, value.sql)
+                if takes_numbers and value.type_may_vary:
+                    self._rewriting.track_change(value.number().sql, value.sql)
                     value = value.number()
                 elif function_of(node) == "quantile_cont" and value.is_decimal:  # DuckDB would round the result
-                    value = Value(self._rewriting.noting(f"({value.sql}::double)", value.sql), "DOUBLE")
+                    value = Value(self._rewriting.track_change(f"({value.sql}::double)", value.sql), "DOUBLE")
                 elif function_of(node) == "mode" and not node["arguments"]:  # this key is the operand
-                    yield order | {"expression": placed(self._rewriting.noting(canonical(value).sql, value.sql))}
+                    yield order | {"expression": placed(self._rewriting.track_change(canonical(value).sql, value.sql))}
                     continue
                 yield from (entry | {"expression": placed(sql)} for entry, sql in self._place.orders(order, value))
 
@@ -244,7 +259,7 @@ def _repeats_long_sql(name: str, args: Sequence[Value]) -> bool:
     if name not in calls.REPEATS_OPERANDS or all(len(one.sql) <= _REPEATED_MAX for one in args):
         return False
     calculates = name in arithmetic.OPERATORS
-    follows_rule = any(one.is_sent or (calculates and one.is_open and not one.is_native_number) for one in args)
+    follows_rule = any(one.is_sent or (calculates and one.type_may_vary and not one.is_native_number) for one in args)
     return follows_rule and all(one.type != UNKNOWN_TYPE for one in args)
 
 

@@ -1,4 +1,16 @@
-"""What functions take. A function without a rule of its own gets the one kind that DuckDB accepts. Pure."""
+"""Chooses the operands that a function gets, so that the call follows the rule for untidy JSON. Pure.
+
+A field may have values of several kinds, while DuckDB's functions need one type. So `upper(v)` gets each value's text,
+and `sqrt(v)` gets its number, or null if it has none. `rewritten` tries the rules for operators, aggregates, lists,
+texts, JSON and numbers. Apart from operators and a few special cases, a call without an operand from a field stays as
+it is.
+
+DuckDB has too many functions to list. For one without a rule, `_by_signature` tries each operand as text, number and
+boolean, and asks DuckDB which combinations it can bind. If it accepts exactly one kind for each sent value, that kind
+is used. Otherwise no answer is clearly right, and the user is asked for a cast.
+
+The functions here build SQL. `call.render` writes the user's call again, with other operands.
+"""
 
 from __future__ import annotations
 
@@ -24,6 +36,7 @@ _FORMAT_FIELD = re.compile(r"\{:?([^{}]*)\}")
 _NUMBER_FORMAT = re.compile(r"(.?[<>^])?([-+ 0]\d*,?|\d*,)")
 """What only numbers take, such as `{:,}` and `{:05}`, though no letter says so."""
 _COMBINATIONS_MAX = 200
+"""`_by_signature` tries at most so many. Each costs a binding, and they grow exponentially with the operands."""
 _TYPE_NAMES = {Kind.TEXT: "VARCHAR", Kind.BOOLEAN: "BOOLEAN", Kind.LIST: "JSON", Kind.OBJECT: "JSON"}
 
 
@@ -80,13 +93,13 @@ def _picking(call: Call) -> Value | str | None:
         test = comparisons.compare(args[0], "=", args[1])
         is_plain = test == f"({args[0].sql} = {args[1].sql})"
         sql = call.render(*call.operands) if is_plain else f"(case when {test} then null else {args[0].sql} end)"
-        return args[0].elsewhere(sql).but(origin=None)  # what it takes out is not left out by mistake
+        return args[0].elsewhere(sql).but(origin=None)  # no note is to count what the user has taken out
     if name in ("greatest", "least"):
         return _extreme(call)
     if name in ("list_value", "list_pack"):
         return call.render(*(one.sql for one in comparisons.merged([one.storable for one in args])))
     if name in ("struct_pack", "row"):  # as text or JSON, a struct would spell a double 4.0
-        is_spelt = [name != "row" and one.is_open and one.type == "DOUBLE" for one in args]
+        is_spelt = [name != "row" and one.type_may_vary and one.type == "DOUBLE" for one in args]
         return call.render(*((one.sent if its else one.storable).sql for one, its in zip(args, is_spelt, strict=True)))
     return None
 
@@ -96,7 +109,7 @@ def _extreme(call: Call) -> Value | str:
     if any(one.constant is not None and one.is_native_number for one in args):  # a limit, as in `greatest(v, 0)`
         args = [
             one
-            if one.is_native_number or not one.is_open
+            if one.is_native_number or not one.type_may_vary
             else arithmetic.exact_number(one.parts.whole, one.number().sql)
             for one in args
         ]
@@ -123,6 +136,7 @@ def _of_texts(call: Call) -> str | None:
 
 
 def _format(call: Call, pattern: str) -> str:
+    """Returns `printf` or `format` with each operand in the type that its place in the pattern needs."""
     others = call.args[1:]
     fields = (_PRINTF_FIELD if call.name == "printf" else _FORMAT_FIELD).findall(pattern.replace("%%", ""))
     fields = [*fields, *[""] * len(others)]
@@ -136,7 +150,7 @@ def _format(call: Call, pattern: str) -> str:
         return call.render(call.args[0].sql, *map(_formatted, others, letters))
 
     numbers = [
-        one for one, field in zip(others, fields, strict=False) if _NUMBER_FORMAT.fullmatch(field) and one.is_open
+        one for one, field in zip(others, fields, strict=False) if _NUMBER_FORMAT.fullmatch(field) and one.type_may_vary
     ]
     if not numbers:
         return with_numbers_as("")
@@ -145,7 +159,7 @@ def _format(call: Call, pattern: str) -> str:
 
 
 def _formatted(value: Value, letter: str) -> str:
-    if not value.is_open or value.is_decimal:
+    if not value.type_may_vary or value.is_decimal:
         return value.sql
     if letter.lower() in ("f", "e", "g"):
         return value.sql if value.type == "DOUBLE" else f"{value.number().sql}::double"
@@ -174,7 +188,7 @@ def _of_json(call: Call) -> Value | str | None:
     if not _READS_JSON.fullmatch(name) or name == "json_valid":
         return None
     json = first.parts.inside if first.kinds == CONTAINERS else first.sql
-    if first.is_open and first.kinds != CONTAINERS:
+    if first.type_may_vary and first.kinds != CONTAINERS:
         json = first.parts.inside if name in _OF_CONTAINERS else f"coalesce({first.parts.inside}, {first.parts.json})"
     found = Value(call.render(json, *(one.spelt for one in call.args[1:])), call.type_of, is_from_field=True)
     return found.but(has_digits=name in _GIVES_JSON_TEXT and found.kinds == TEXTS)
@@ -188,7 +202,7 @@ def _of_numbers(call: Call) -> Value | str | None:
         decimal = call.with_first(f"try_cast({first.number().sql}::varchar as decimal(38, 18))")
         rounded = f"coalesce({decimal}::double, {call.with_first(first.number().sql)})"
         return Value(rounded, "DOUBLE", is_from_field=True)
-    if not first.is_open or first.is_native_number:
+    if not first.type_may_vary or first.is_native_number:
         return None
     if call.name == "abs":
         return arithmetic.exact_number(call.render(first.parts.whole), call.render(first.number().sql))
@@ -199,7 +213,7 @@ def _of_numbers(call: Call) -> Value | str | None:
 
 
 def _by_signature(call: Call) -> str | None:
-    """Gives each open operand the one kind that the function accepts there."""
+    """Gives each operand from a field the one kind that the function accepts there. Raises `NeedsCast` otherwise."""
     has_sent = any(SENT in one.type for one in call.args)
     if not has_sent and call.type_of(call.render(*call.operands)) != UNKNOWN_TYPE:
         return None
@@ -212,7 +226,7 @@ def _by_signature(call: Call) -> str | None:
         [choice] = accepted.values()
         for (kind, _), one in zip(choice, call.args, strict=True):
             if kind == "number" and not one.is_native_number:
-                one.note(Takes.NUMBERS)
+                one.record_use(Takes.NUMBERS)
         return call.render(*(sql for _, sql in choice))
     if has_sent:
         raise NeedsCast(
@@ -229,7 +243,7 @@ def _forms(value: Value) -> list[tuple[str, str]]:
             (kind, casts.converted(value.but(origin=None), f"{name}[]", "try_cast"))
             for kind, name in (("text", "VARCHAR"), ("number", "DOUBLE"))
         ]
-    if not value.is_open:
+    if not value.type_may_vary:
         return [("", value.sql)]
     value = value.but(origin=None)
     numbers = [value.number().sql, _integer(value, "bigint"), _integer(value, "integer")]

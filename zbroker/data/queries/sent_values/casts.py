@@ -1,4 +1,14 @@
-"""What casts take, and how a sent value inside a list or a struct is converted. Pure."""
+"""Rewrites casts, so that they follow the rule for untidy JSON. Pure.
+
+A cast must give the same result for a record, whichever type the other records have given its field. So `v::varchar` of
+4 is "4" even if the column has doubles, and `v::double` of "n/a" is null instead of failing the query. A cast to a
+number takes more than a calculation does, such as "007" and booleans. A cast to a time still fails for other texts, and
+a number that is too large for its target is still an error.
+
+Sent values can also lie inside DuckDB's lists, structs and maps, as after `list(v)`. `each_sent` converts them there.
+
+The functions here build SQL. Their argument `word` is "cast" or "try_cast", as the user has written it.
+"""
 
 from __future__ import annotations
 
@@ -13,9 +23,14 @@ from zbroker.data.queries.sent_values.parts import NUMBER_TEXT, SENT, Kind, deci
 from zbroker.data.queries.sent_values.values import FLOATS, INTEGERS, NUMBERS, TEXTS, Takes, Value
 from zbroker.data.queries.statement import identifier, literal
 
+_DECIMAL_WIDTH = 18
+"""The digits of DuckDB's DECIMAL if no width is given."""
+_DECIMAL_WIDTH_MAX = 38
+"""The most digits that DuckDB's DECIMAL can have."""
+
 
 def cast(value: Value, target: str, word: str) -> Value:
-    """Returns a cast. `word` is `cast` or `try_cast`."""
+    """Returns a cast as a `Value`, with what is known about its result, such as the NaN that it hides from `isnan`."""
     unfiltered = value.double if value.is_sent else value.unfiltered
     if target in FLOATS and value.is_from_field and value.type == "JSON":  # as after `->`
         unfiltered = f"try_cast({value.sql} as double)"
@@ -23,7 +38,7 @@ def cast(value: Value, target: str, word: str) -> Value:
     result = Value(f"({converted(value, target, word)})", target)
     if target == "VARCHAR":
         return result.but(is_field_text=value.is_from_field or value.is_sent or value.is_field_text)
-    if target in FLOATS and value.is_field_text and value.type == "VARCHAR" and not value.is_open:
+    if target in FLOATS and value.is_field_text and value.type == "VARCHAR" and not value.type_may_vary:
         return Value(f"({let(result.sql, lambda x: when(f'isfinite({x})', x))})", target, unfiltered=result.sql)
     if target in FLOATS and unfiltered is not None:
         return result.but(unfiltered=f"coalesce({result.sql}, {unfiltered})")
@@ -47,13 +62,13 @@ def converted(value: Value, target: str, word: str) -> str:
         return f"{word}({as_json(value)} as {target})"
     if wanted.is_decimal and value.type == "DOUBLE":
         return decimal_of(value.sql, target, word)
-    if target == "INTERVAL" and value.is_open:  # a number counts seconds, as its text does
+    if target == "INTERVAL" and value.type_may_vary:  # a number counts seconds, as its text does
         return f"{word}({value.text} as {target})"
-    if not value.is_open or (value.is_native_number and (target != "VARCHAR" or value.type != "DOUBLE")):
+    if not value.type_may_vary or (value.is_native_number and (target != "VARCHAR" or value.type != "DOUBLE")):
         return f"{word}({value.sql} as {target})"
     if wanted.kinds == NUMBERS and value.type != "BOOLEAN":
         if word == "cast":
-            value.note(Takes.CAST_NUMBERS)
+            value.record_use(Takes.CAST_NUMBERS)
         return number_cast(value, target, word)
     if target == "BOOLEAN" and value.type != target:
         return value.truth
@@ -90,12 +105,12 @@ def with_all_digits(value: Value, word: str) -> Value:
         return cast(value, "DECIMAL(18,0)", word)
     if value.constant is not None and re.fullmatch(NUMBER_TEXT, value.constant):
         places = len(value.constant.partition(".")[2])
-        if len(value.constant) <= 38:
-            return cast(value, f"DECIMAL({max(len(value.constant), 18)},{places})", word)
+        if len(value.constant) <= _DECIMAL_WIDTH_MAX:
+            return cast(value, f"DECIMAL({max(len(value.constant), _DECIMAL_WIDTH)},{places})", word)
     if value.type in INTEGERS or value.is_decimal:
         return value.but(is_exact=True)
     double = cast(value, "DOUBLE", word)
-    if value.is_open and (value.is_sent or value.kinds == TEXTS):
+    if value.type_may_vary and (value.is_sent or value.kinds == TEXTS):
         return arithmetic.exact_number(value.parts.whole, double.sql).but(is_exact=True)
     return double.but(is_exact=True, is_from_field=True)
 
@@ -104,9 +119,9 @@ def as_json(value: Value) -> str:
     """Returns a value of any type as JSON."""
     if value.is_list and value.has_field_doubles:
         return f"to_json(list_transform({value.sql}, lambda zb__each: {as_json(value.item('zb__each'))}))"
-    if SENT not in value.type and not value.is_open:
+    if SENT not in value.type and not value.type_may_vary:
         return f"to_json({value.sql})"
-    if value.is_open:
+    if value.type_may_vary:
         return f"({value.parts.json})::json"
     kind = duckdb.sqltype(value.type)
     return f"to_json({each_sent(value.sql, kind, lambda one, _place: as_json(one))})"

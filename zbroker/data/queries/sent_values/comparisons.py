@@ -1,4 +1,17 @@
-"""What comparisons take, and how several values come to share a type. Pure."""
+"""Rewrites comparisons by the rule for untidy JSON, and gives several values a common type. Pure.
+
+DuckDB would cast both sides of a comparison to one type. It would then fail at "n/a" beside a number, and take "9" for
+greater than "100". By the rule:
+
+- `=` holds between 17, 17.0 and "17". "n/a" is simply unequal to any number.
+- `<` and its like compare numbers with numbers, and texts with texts. `v > 5` is true for "9", and null for "n/a".
+- Beside a time, or a literal time with a zone, a text is read as a time.
+
+Whole numbers beyond 2**53 are compared exactly. Where the operands' types make DuckDB's own comparison right, it stays.
+
+The branches of `case`, `coalesce` and `union` need one type too. `merged` turns them into sent values if their kinds
+differ, and `one_of` describes the result. All functions here build SQL.
+"""
 
 from __future__ import annotations
 
@@ -25,6 +38,8 @@ BY_SIZE = ("<", ">", "<=", ">=")
 
 _ZONED_TIME = re.compile(r"\d{4}-\d\d-\d\d[ T]\d\d:\d\d(:\d\d(\.\d+)?)? ?(Z|[-+]\d\d(:?\d\d)?)")
 _NOT_FINITE = re.compile(r"nan|[-+]?inf(inity)?", re.IGNORECASE)
+_DOUBLE_DIGITS = 15
+"""A double tells apart all numbers of up to so many digits, so a comparison with such a literal needs no exact form."""
 _TRUTHS = {"true": True, "t": True, "1": True, "false": False, "f": False, "0": False}
 
 
@@ -39,7 +54,7 @@ def compare(a: Value, operator: str, b: Value) -> str:
         return test
     field, literal = (b, a) if a.constant is not None else (a, b)
     if operator not in BY_SIZE:
-        _note_compared(field, literal)
+        _record_compared(field, literal)
     if _follows_rule(a, b):
         if operator in BY_SIZE:
             return _by_size(a, operator, b)
@@ -76,7 +91,7 @@ def comparable(a: Value, operator: str, b: Value) -> tuple[str, str]:
 
 
 def may_compare_texts(a: Value, b: Value) -> bool:
-    """Returns whether a comparison by size takes texts as well as numbers, so that `comparable` cannot make it."""
+    """Returns whether a comparison by size may also compare two texts. `comparable` handles only numbers there."""
     return _follows_rule(a, b) and Kind.TEXT in a.kinds & b.kinds
 
 
@@ -97,7 +112,7 @@ def _follows_rule(a: Value, b: Value) -> bool:
         return False
     if _have_same_type(a, b):
         return a.has_digits or b.has_digits
-    return a.is_open or b.is_open
+    return a.type_may_vary or b.type_may_vary
 
 
 def _have_same_type(a: Value, b: Value) -> bool:
@@ -108,7 +123,7 @@ def _beside_other_type(value: Value, other: Value) -> str:
     is_text = value.is_sent or (value.kinds == TEXTS and value.constant is None)
     if is_text and (other.is_time or is_zoned_time(other.constant)):
         return f"({value.time(other.type if other.is_time else 'TIMESTAMPTZ')})"
-    if value.is_open and other.is_list and not value.kinds.isdisjoint({Kind.LIST}):
+    if value.type_may_vary and other.is_list and not value.kinds.isdisjoint({Kind.LIST}):
         return inside.items(value).sql if SENT in other.type else casts.converted(value, other.type, "try_cast")
     return value.text if value.is_sent else value.sql
 
@@ -120,7 +135,7 @@ def _by_size(a: Value, operator: str, b: Value) -> str:
         return f"({a.sql} {operator} {b.sql})"
     for field, literal in ((a, b), (b, a)):
         if literal.kinds == TEXTS and literal.constant is not None and not re.fullmatch(DIGITS, literal.constant):
-            field.note(Takes.TEXTS)
+            field.record_use(Takes.TEXTS)
     has_number = NUMBERS in (a.kinds, b.kinds)
     x, y = (_number_of(one) if has_number else one.sort_number for one in (a, b))
     test = f"{x} {operator} {y}"
@@ -136,11 +151,13 @@ def _by_size(a: Value, operator: str, b: Value) -> str:
 
 
 def _number_of(value: Value) -> str:
-    return value.number(Takes.COMPARED_NUMBERS).sql if value.is_open or value.is_native_number else value.sort_number
+    return (
+        value.number(Takes.COMPARED_NUMBERS).sql if value.type_may_vary or value.is_native_number else value.sort_number
+    )
 
 
 def _is_short_literal(value: Value) -> bool:
-    return value.constant is not None and len(value.constant) <= 15 and "e" not in value.constant.lower()
+    return value.constant is not None and len(value.constant) <= _DOUBLE_DIGITS and "e" not in value.constant.lower()
 
 
 def _as_number_literal(value: Value) -> Value:
@@ -151,7 +168,8 @@ def _as_number_literal(value: Value) -> Value:
     return value
 
 
-def _note_compared(field: Value, literal: Value) -> None:
+def _record_compared(field: Value, literal: Value) -> None:
+    """Records that the query compares a field with a text. No note then counts that text as left out."""
     if field.origin and literal.constant is not None and literal.kinds == TEXTS:
         field.origin.compared.add(literal.constant)
 
@@ -165,7 +183,7 @@ def equals_any(field: Value, literals: Sequence[Value]) -> str:
     """Returns whether a value equals one of some literals. The value's SQL is not repeated for each of them."""
     lists: dict[Kind, dict[tuple[str, str], list[str]]] = {kind: {} for kind in sorted(field.kinds)}
     for literal in literals:
-        _note_compared(field, literal)
+        _record_compared(field, literal)
         for kind, by_form in lists.items():
             if found := _sought(field, kind, literal):
                 own, sought = found
@@ -216,10 +234,10 @@ def merged(values: Sequence[Value]) -> list[Value]:
     """Returns values that can share a type, as the branches of a `case` or a `union` must."""
     given = [one for one in values if not one.is_null]
     if any(SENT in one.type and one.is_list for one in given) or (
-        any(one.is_list for one in given) and any(one.is_open for one in given)
+        any(one.is_list for one in given) and any(one.type_may_vary for one in given)
     ):
         return [_as_sent_list(one) for one in values]
-    if not any(one.is_open for one in given):
+    if not any(one.type_may_vary for one in given):
         return list(values)
     if other := next((one for one in given if not one.kinds), None):
         return [_as_type_of(one, other) for one in values]
@@ -230,7 +248,9 @@ def merged(values: Sequence[Value]) -> list[Value]:
         return [one if one.is_null else one.sent for one in values]
     if any(one.is_decimal and not one.is_exact for one in given):
         return [
-            one.elsewhere(f"{one.sql}::double").but(typed="DOUBLE") if one.is_open and one.type in INTEGERS else one
+            one.elsewhere(f"{one.sql}::double").but(typed="DOUBLE")
+            if one.type_may_vary and one.type in INTEGERS
+            else one
             for one in values
         ]
     return list(values)
@@ -252,7 +272,7 @@ def _as_sent_list(value: Value) -> Value:
 
 
 def _as_type_of(value: Value, other: Value) -> Value:
-    if not value.is_open or value.is_native_number:
+    if not value.type_may_vary or value.is_native_number:
         return value
     sql = value.time(other.type) if other.is_time else casts.converted(value, other.type, "try_cast")
     return Value(f"({sql})", "TIMESTAMP WITH TIME ZONE" if other.type.startswith(("DATE", "TIMESTAMP")) else other.type)

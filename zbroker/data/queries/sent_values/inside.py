@@ -1,4 +1,14 @@
-"""The members of objects and the items of lists. Pure."""
+"""Builds the SQL that reaches into a field's JSON: for an object's members (`air.celsius`) and a list's items. Pure.
+
+Objects and lists are stored as JSON text, and their contents may differ in each record. So a member or an item is
+always a sent value. It is null if the record's value is of another kind or lacks it, and never an error. A name matches
+its exact spelling, and else any letter case. Items are counted from 1, and from the end if negative.
+
+Parsing JSON is slow, and later operations may use a member many times. So where possible, the member and its parts
+become hidden columns of the FROM table (`add_column`), which DuckDB computes once a row.
+
+The functions whose names end in `_json` return the SQL for JSON text. In SQL, `ascii(j) = 91` tests for a leading `[`.
+"""
 
 from __future__ import annotations
 
@@ -6,11 +16,13 @@ import re
 
 from zbroker.data.queries.sent_values import parts
 from zbroker.data.queries.sent_values.parts import PART_TYPES, SENT, Parts, let, when
-from zbroker.data.queries.sent_values.values import CONTAINERS, Origin, Takes, Value, of_parts
+from zbroker.data.queries.sent_values.values import CONTAINERS, SourceField, Takes, Value, of_parts
 from zbroker.data.queries.statement import literal
 
 _NEVER_ESCAPED = re.compile(r"[A-Za-z0-9_ -]+")
+"""The names that JSON writes without escapes, so that they can be sought in its text."""
 _NO_POSITION = 10**9
+"""No list is this long. `[0]` becomes this position from the end, and so gives null."""
 
 
 def member_json(json: str, name: str) -> str:
@@ -57,7 +69,10 @@ def items_json(json: str) -> str:
 
 
 def stored_container(column: Value) -> Value:
-    """Returns a column of objects and lists, spelt without the sender's spaces, as those among other values are."""
+    """Returns a column of objects and lists whose text lacks the sender's spaces.
+
+    An object in `_misfits` is spelt in that way too, so its text does not depend on where it is stored.
+    """
     assert column.add_column is not None
     spelt = column.add_column(f"coalesce(try(json({column.sql}))::varchar, {column.sql})", "VARCHAR")
     stored = parts.of_container(column.sql)
@@ -79,15 +94,15 @@ def computed_member(value: Value, name: str) -> Value:
 
 def item(value: Value, position: int) -> Value:
     """Returns a list's item."""
-    value.note(Takes.LISTS)
+    value.record_use(Takes.LISTS)
     return of_json(value, item_json(_inside(value), position), value.origin and value.origin.after(position))
 
 
 def items(value: Value) -> Value:
     """Returns a list's items as one of DuckDB's lists. Such a list stays as it is."""
-    if not value.is_open:
+    if not value.type_may_vary:
         return value
-    value.note(Takes.LISTS)
+    value.record_use(Takes.LISTS)
     packed = when("zb__item <> 'null'", parts.of_json("zb__item").packed)
     sql = f"list_transform({items_json(value.parts.inside)}, lambda zb__item: {packed})"
     return Value(sql, f"{SENT}[]", origin=value.origin and value.origin.after(None), is_from_field=True)
@@ -111,7 +126,7 @@ def _inside(value: Value) -> str:
     return value.add_column(value.parts.inside, "VARCHAR") if value.add_column else value.parts.inside
 
 
-def of_json(parent: Value, json: str, origin: Origin | None) -> Value:
+def of_json(parent: Value, json: str, origin: SourceField | None) -> Value:
     """Returns the value in some JSON that is computed from another value."""
     add_column = parent.add_column
     if add_column is None:

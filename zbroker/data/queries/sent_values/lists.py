@@ -1,4 +1,17 @@
-"""What the functions of lists take. Pure."""
+"""Rewrites calls of DuckDB's list functions, so that they follow the rule for untidy JSON. Pure.
+
+A field's list is stored as JSON text, and its items may be of different kinds. So it is first turned into one of
+DuckDB's lists, whose items are sent values (`inside.items`). A value that is no list gives null. Each function then
+gets the aspect of the items that it needs. For `[100, "9", "n/a"]`:
+
+- `list_sum` takes the numbers, and gives 109.
+- `list_sort` orders by the rule, and gives "9", 100, "n/a".
+- `list_contains(v, 9)` is true, since 9 equals "9".
+- `unnest`, `list_slice` and their like pass the items on unchanged.
+
+For a function without a rule here, the user is asked to cast the list to one type. The functions build SQL, in which
+`zb__each` is a lambda's variable for one item. `call.render` writes the user's call again, with other operands.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +35,7 @@ _EACH = "zb__each"
 def rewritten(call: Call) -> Value | str | None:
     """Returns a call with the operands that it takes; None if no rule here is about it."""
     first = call.args[0]
-    if call.name in ("len", "length") and first.is_open and Kind.LIST in first.kinds:
+    if call.name in ("len", "length") and first.type_may_vary and Kind.LIST in first.kinds:
         count = let(first.parts.inside, lambda json: f"try(json_array_length({json}))::bigint")
         containers = f"when {Kind.LIST:d} then {count} when {Kind.OBJECT:d} then null"
         return f"case {first.parts.k} {containers} else length({first.text}) end"
@@ -37,7 +50,7 @@ def rewritten(call: Call) -> Value | str | None:
     if found is None or found[1] == "value":
         return None
     operation = found[1] or found[2]
-    if operation == "zip" and any(one.is_open or SENT in one.type for one in call.args):
+    if operation == "zip" and any(one.type_may_vary or SENT in one.type for one in call.args):
         raise _needs_one_type(call)
     if operation == "prepend":
         item, items = _merged_with_items(inside.items(call.args[1]), first)
@@ -150,7 +163,7 @@ def _contains(first: Value, sought: Value) -> str | None:
     if first.is_list:
         found = _has(first, sought)
         return None if found == f"list_contains({first.sql}, {sought.sql})" else found
-    if not first.is_open or first.kinds == TEXTS:
+    if not first.type_may_vary or first.kinds == TEXTS:
         return None
     in_text = f"contains({first.text}, {sought.parts.text})"
     if Kind.LIST not in first.kinds:

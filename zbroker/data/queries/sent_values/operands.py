@@ -1,4 +1,16 @@
-"""Walks an expression, and gives each operation the values that it takes."""
+"""Rewrites an expression of a query, so that each of its operations follows the rule for untidy JSON.
+
+This is the recursive core of the rewriter. `Operands.value` takes a node of the syntax tree, rewrites its children, and
+returns a `Value`: the new SQL, with its type and what else is known. It resolves names itself, because it has to know
+which field each name means. The rules for single operations are in `comparisons`, `casts` and `inside`, and calls go to
+`CallSite`. For `air.celsius > 90`, it finds the column `air`, extracts the member from its JSON, and compares that
+member's number with 90.
+
+Whenever the user's own text might give another answer than the new SQL, `Rewriting.is_changed` must be set. If nothing
+sets it, DuckDB runs the user's text. A node that is not known here raises `Unsupported`.
+
+After `group by`, an expression that equals a key is replaced by that key's value, as DuckDB requires.
+"""
 
 from __future__ import annotations
 
@@ -16,6 +28,8 @@ from zbroker.data.queries.sent_values.syntax import known, operand, shape_of
 from zbroker.data.queries.sent_values.values import NULL_TYPE, TEXTS, UNKNOWN_TYPE, Takes, Value, of_parts
 from zbroker.data.queries.statement import Node, identifier
 
+_BIGINT_DIGITS = 18
+"""Every whole number of up to so many digits fits a BIGINT."""
 _CLOCKS = {
     "current_date": "today()",
     "current_time": "get_current_time()",
@@ -23,11 +37,11 @@ _CLOCKS = {
     "localtime": "current_localtime()",
     "localtimestamp": "current_localtimestamp()",
 }
-"""As calls, since DuckDB would take such a name for the alias that the rewritten query gives its column."""
+"""These names become calls, since DuckDB would take one for the alias that the rewritten query gives its column."""
 
 
 class Operands:
-    """The expressions in one place of a query."""
+    """Rewrites the expressions at one place of a query, where the names of `scope` are visible."""
 
     def __init__(self, rewriting: Rewriting, scope: Scope) -> None:
         self._rewriting = rewriting
@@ -47,7 +61,7 @@ class Operands:
     def condition(self, node: Node) -> str:
         """Returns an expression as a condition."""
         value = self.value(node)
-        return self._rewriting.noting(value.truth, value.sql)
+        return self._rewriting.track_change(value.truth, value.sql)
 
     def orders(self, order: Node, value: Value) -> list[tuple[Node, str]]:
         """Returns the entries of `order by` that sort a value, each with its expression."""
@@ -110,6 +124,7 @@ class Operands:
         return value
 
     def _found_in(self, scope: Scope, names: Sequence[str]) -> tuple[Value, Sequence[str]] | None:
+        """Returns what the beginning of a dotted name means in one scope, and the remaining names; None if nothing."""
         first = names[0].casefold()
         if first in scope.variables:
             return scope.variables[first], names[1:]
@@ -145,7 +160,8 @@ class Operands:
             return casts.text_literal(text)
         if kind == "NULL_LITERAL":
             return Value("NULL", NULL_TYPE)
-        if kind == "INTEGER" and text.isdecimal() and len(text) <= 18:  # a long list would ask DuckDB for each type
+        if kind == "INTEGER" and text.isdecimal() and len(text) <= _BIGINT_DIGITS:
+            # The type is known here. Asking DuckDB for each literal of a long list would be slow.
             return Value(f"({text})", "INTEGER" if int(text) < 2**31 else "BIGINT", text)
         if kind in ("INTEGER", "NUMERIC", "BOOLEAN"):
             return Value(f"({text})", "BOOLEAN" if kind == "BOOLEAN" else self._syntax.type_of, text.replace("_", ""))
@@ -185,7 +201,7 @@ class Operands:
         elif target == "DATE" and function_of(node["child"]) == "date_trunc":  # the day is the same with a zone
             self._rewriting.redefined.pop(node["child"].get("query_location"), None)
         result = casts.cast(value, target, word)
-        self._rewriting.noting(result.sql, plain)
+        self._rewriting.track_change(result.sql, plain)
         return result
 
     def _case(self, node: Node) -> Value:
@@ -194,7 +210,7 @@ class Operands:
         values = self._merged([*(one["then_expr"] for one in checks), node["else_expr"]])
         branches = " ".join(f"when {test} then {value.sql}" for test, value in zip(tests, values, strict=False))
         sql = f"(case {branches} else {values[-1].sql} end)"
-        # What a condition takes out is not left out by mistake.
+        # Without an origin, no note counts left-out values. The user's own conditions may have dealt with them.
         return comparisons.one_of(sql, values, self._syntax.type_of).but(origin=None)
 
     def _merged(self, nodes: Sequence[Node]) -> list[Value]:
@@ -206,7 +222,7 @@ class Operands:
     def _compared(self, a: Value, operator: str, b: Value) -> str:
         if b.constant is not None and a.type == functions.INSTANT:
             refusals.check_time(b.constant)
-        return self._rewriting.noting(comparisons.compare(a, operator, b), f"({a.sql} {operator} {b.sql})")
+        return self._rewriting.track_change(comparisons.compare(a, operator, b), f"({a.sql} {operator} {b.sql})")
 
     def _test(self, node: Node) -> str:
         if node["type"] == "CONJUNCTION_OR":
@@ -280,12 +296,12 @@ class Operands:
         return " or ".join(tests)
 
     def step(self, value: Value, step: Value) -> Value:
-        """Returns `value[step]`, which a dot also is."""
+        """Returns `value[step]` or `value.step`: a member of an object or a struct, or an item of a list."""
         if value.is_null:
             return value
         is_name = step.kinds == TEXTS or step.is_sent
-        if not value.is_open or (value.type == "VARCHAR" and value.origin is None and not is_name):
-            sql = f"({value.sql})[{self._rewriting.noting(_key_in(value, step), step.sql)}]"
+        if not value.type_may_vary or (value.type == "VARCHAR" and value.origin is None and not is_name):
+            sql = f"({value.sql})[{self._rewriting.track_change(_key_in(value, step), step.sql)}]"
             return (
                 value.item(sql)
                 if value.is_list
@@ -311,8 +327,8 @@ class Operands:
         ]
         limits[1] = limits[1] or ("-" if len(limits) > 2 else "")
         brackets = f"[{':'.join(limits)}]"
-        if not value.is_open or Kind.LIST not in value.kinds:
-            sql = f"({self._rewriting.noting(value.text, value.sql)}){brackets}"
+        if not value.type_may_vary or Kind.LIST not in value.kinds:
+            sql = f"({self._rewriting.track_change(value.text, value.sql)}){brackets}"
             return (
                 value.elsewhere(sql)
                 if value.is_list
@@ -355,8 +371,8 @@ class Operands:
 
 def _key_in(container: Value, step: Value) -> str:
     """Returns a step as the type that one of DuckDB's lists or maps takes."""
-    if container.type.startswith("MAP(VARCHAR") and (container.is_from_field or step.is_open):
+    if container.type.startswith("MAP(VARCHAR") and (container.is_from_field or step.type_may_vary):
         return step.sql if step.type == "VARCHAR" else step.parts.text  # a histogram of sent values has text keys
-    if step.is_open and step.type != "BIGINT" and container.is_list:
+    if step.type_may_vary and step.type != "BIGINT" and container.is_list:
         return f"try_cast({step.number().sql} as bigint)"
     return step.number().sql if container.type.startswith("MAP") else step.spelt

@@ -1,9 +1,28 @@
-"""The SQL for a value as it was sent. Pure.
+"""Defines how SQL represents a sent value, and builds the expressions that take such a value apart. Pure.
 
-Between queries such a value has the type `SENT`. `zn` is the number that it is or spells. `zt` is its text, and null if
-that is just the number's spelling. `zk` is its kind. So two values are equal if their `zn` and `zt` are, and a whole
-number that a double would round has its digits in `zt`. A NaN or an infinity that was sent has the kind of a number,
-but only `zt`, so no calculation takes it.
+A column in DuckDB has one type, but a field may have values of any kind. So such a field has the struct type `SENT`.
+`zn` is the number that the value is or spells. `zt` is its text, and null if that is just the number's spelling. `zk`
+is its kind.
+
+| sent | zn | zt | zk |
+|---|---|---|---|
+| 17 | 17 | null | NUMBER |
+| "17" | 17 | null | TEXT |
+| "1.10" | 1.1 | "1.10" | TEXT |
+| "n/a" | null | "n/a" | TEXT |
+| 9007199254740993 | 9007199254740992 | "9007199254740993" | NUMBER |
+| NaN | null | "nan" | NUMBER |
+
+So two values are equal if their `zn` and `zt` are. A whole number that a double would round keeps its digits in `zt`. A
+NaN or an infinity has no `zn`, so no calculation takes it.
+
+Building the struct only to take it apart again would be slow. So `Parts` has a separate SQL expression for each aspect
+of a value, and the functions `of_…` derive these directly from a double, a text, JSON and so on. They have nothing to
+do with the parts that cache records.
+
+All functions take and return SQL. There, the code of its first character gives JSON's kind: 34 is a quote, 116 is
+`t`, 102 is `f`, 91 is `[` and 123 is `{`.
+A double keeps the digits of any number of up to 15 characters, so only longer ones need their text.
 """
 
 from __future__ import annotations
@@ -27,7 +46,9 @@ NO_TEXT = "null::varchar"
 NO_WHOLE = "null::hugeint"
 
 _WHOLE_DOUBLE_MAX = "1e19"
+"""From here on, a double does not count as a whole number, and is spelt as DuckDB spells it."""
 _FINITE_DIGITS_MAX = 308
+"""A number with at most so many digits is finite as a double, so shorter texts need no test."""
 _DOUBLE_ERROR = 1e-15
 """A double times a power of ten differs from its digits times that power by less than this share."""
 _NAME = re.compile(r"\w+")
@@ -47,7 +68,7 @@ class Kind(enum.IntEnum):
 
 
 class Parts(NamedTuple):
-    """The ways to one value. An operation takes the cheapest that serves it, and DuckDB computes no other.
+    """An SQL expression for each aspect of one value. An operation uses the cheapest, and DuckDB computes no other.
 
     Attributes:
         n, t, k, packed: the members of `SENT`, and all three as that type.
@@ -76,7 +97,10 @@ PART_TYPES = Parts(
 
 
 def let(operand: str, body: Callable[[str], str]) -> str:
-    """Returns an expression that may use an operand several times, but spells and computes it once."""
+    """Returns an expression that may use an operand several times, but spells and computes it once.
+
+    SQL has no local variables, so a lambda over a list of one item serves as one. `body` gets the variable's name.
+    """
     if _NAME.fullmatch(operand):
         return body(operand)
     variable = _variable_for(operand)

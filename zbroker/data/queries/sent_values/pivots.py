@@ -1,4 +1,14 @@
-"""Turns PIVOT and UNPIVOT into ordinary queries, which then follow the rule like any other."""
+"""Turns PIVOT and UNPIVOT into ordinary queries, which the rewriter then handles like any other.
+
+DuckDB's own PIVOT knows nothing of the rule for untidy JSON, and would compare the values as texts. So
+`pivot t on shop using sum(n) group by day` becomes two queries. The first groups by `day` and `shop`, and computes the
+sums. The second groups those *cells* by `day`, and has a column for each shop, which picks the cell of that shop. If
+the PIVOT lists no values, they are fetched from the first query while the SQL is being rewritten. An UNPIVOT becomes an
+`unnest` of two lists, with the columns' names and their values.
+
+DuckDB gives no syntax tree for a PIVOT that lists no values. So `with_value_lists` first inserts a placeholder list
+into the text.
+"""
 
 from __future__ import annotations
 
@@ -199,6 +209,7 @@ class _Pivot:
 
 
 def _is_open(pivot: Node) -> bool:
+    """Returns whether the user has listed no values for a PIVOT's key, so that they come from the records."""
     return any(ALL_VALUES in _bare_names(entry) for entry in pivot["entries"])
 
 

@@ -1,4 +1,15 @@
-"""Gives a result's sent values types that can leave DuckDB."""
+"""Converts the sent values in a query's result to types that its reader can use.
+
+Within the rewritten query, a sent value is a struct, which no user should see. There are two ways out:
+
+- `with_variants` gives each cell its own type, as a VARIANT. That suits JSON output and a view's rows.
+- `with_column_types` gives each column one type, as Python, CSV, Parquet and the SQL port need. The type depends on the
+  result's values, so the query runs at once, into a temporary table. 1 and 2 give BIGINT, 1 and 2.5 give DOUBLE, and 1
+  and "off" give VARCHAR.
+
+The second also drops needless places from decimals. A field that multiplies a decimal adds `FACTOR_PLACES` places to
+the product, and these go again if they are zero in all rows.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +56,10 @@ class Typing(NamedTuple):
 
 
 class Result(NamedTuple):
-    """A bound query. After any write, each question to its relation would have DuckDB bind it again."""
+    """A bound query, with its columns and types.
+
+    They are kept here because after any write to the database, asking the relation would make DuckDB bind it again.
+    """
 
     connection: duckdb.DuckDBPyConnection
     sql: str
@@ -139,6 +153,7 @@ def with_column_types(result: Result, table: str, typing: Typing) -> duckdb.Duck
 def type_of_values(connection: duckdb.DuckDBPyConnection, values: str, *, drops_no_readings: bool) -> str | None:
     """Returns the type that holds all sent values in the column `v` of a query; None without any."""
     v = Value("v", SENT).parts
+    # The limit 9.2e18 lies just below the largest BIGINT.
     is_reading = (
         f"{v.k} <> {Kind.TEXT:d} or coalesce(lower({v.t}) not in {NO_READINGS}, true)" if drops_no_readings else "true"
     )

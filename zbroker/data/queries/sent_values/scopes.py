@@ -1,4 +1,19 @@
-"""What the names in a query mean, and what the rewriter has learned of the query so far. Pure."""
+"""Resolves the names in a query for the rewriter, and holds the state of one rewriting. Pure.
+
+The rewriter has to know which field each name means, so it repeats DuckDB's name resolution. A `Scope` has the tables,
+columns and aliases that are visible at one place, and points to the scope around it. In the rewritten SQL, each column
+of a `Table` is called by a token that is unique in the query, so no name can be captured by another table.
+
+A table can get *hidden columns*: expressions of its own columns, such as a member that is extracted from JSON. DuckDB
+computes them once a row, however often the query uses them. Only those that were used appear in the table's SQL, so
+`Table.text` is called after the other clauses have been rewritten.
+
+SQL ignores letter case, and JSON does not. So the fields `Temp` and `temp` are two *spellings* of one name, and `named`
+merges them into one column.
+
+`Rewriting` is shared by all steps. Its `is_changed` only ever goes from False to True. While it is False, the user's
+own text gives the same answer as the rewritten SQL.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +26,7 @@ from zbroker.data.queries.idioms import short_names
 from zbroker.data.queries.sent_values import comparisons
 from zbroker.data.queries.sent_values.size_limit import SizeLimit
 from zbroker.data.queries.sent_values.syntax import Syntax, tokens_in
-from zbroker.data.queries.sent_values.values import Origin, Value
+from zbroker.data.queries.sent_values.values import SourceField, Value
 from zbroker.data.queries.statement import Node, TablePath
 
 
@@ -94,14 +109,14 @@ class Topics(Protocol):
     def table(self, syntax: Syntax, path: TablePath, qualifier: Sequence[str]) -> Table | None:
         """Returns a topic as a table; None for another name."""
 
-    def members(self, origin: Origin) -> list[str]:
+    def members(self, origin: SourceField) -> list[str]:
         """Returns the names in a field's objects."""
 
     def fetch(self, sql: str) -> list[tuple[Any, ...]]:
         """Returns the rows of a rewritten query."""
 
     def settled(self, sql: str) -> str:
-        """Returns a query for the same rows without sent values."""
+        """Returns a query for the same rows in which each column of sent values has one native type."""
 
 
 @dataclass
@@ -116,7 +131,7 @@ class Rewriting:
         unknown_names: a sentence about each name that means no column, or several.
         calls: the user's calls, each with its rewritten SQL.
         places: for the SQL of a double that stands for a rounded decimal, how many places its text has.
-        redefined: by their places in `sql`, a sentence about each idiom to which DuckDB gives another meaning.
+        redefined: by their places in `sql`, a sentence about each idiom that got PostgreSQL's meaning, not DuckDB's.
     """
 
     sql: str
@@ -145,18 +160,21 @@ class Rewriting:
         return short_names.word_at(self.source, node)
 
     def redefine(self, node: Node, meaning: str, instead: str) -> None:
-        """Notes that a node gets PostgreSQL's meaning, and what to write for DuckDB's."""
+        """Records that a node gets PostgreSQL's meaning, and what to write for DuckDB's.
+
+        A view from before version 0.27 may have made its keys with DuckDB's meaning. It then stops with this sentence.
+        """
         self.is_changed = True
         if "query_location" in node:
             self.redefined[node["query_location"]] = f"{meaning}, as in PostgreSQL; to keep the keys, write {instead}"
 
-    def noting(self, sql: str, plain: str) -> str:
-        """Returns rewritten SQL, and notes whether that differs from what the user has written."""
+    def track_change(self, sql: str, plain: str) -> str:
+        """Returns the rewritten `sql`, and sets `is_changed` if it differs from `plain`, the user's own form."""
         self.is_changed |= sql != plain
         return sql
 
     def miss(self, name: str) -> None:
-        """Notes that a name means no column."""
+        """Records the error that a name means no column."""
         self.unknown_names.append(f'Binder Error: Referenced column "{name}" not found in FROM clause!')
 
 
@@ -194,7 +212,7 @@ class Scope:
         columns: those that `*` and a name without its table mean.
         aliases: the items of the select list that have a name.
         variables: those of lambdas.
-        groups: None unless the place is behind the grouping.
+        groups: the keys of `group by`, at a place that is computed after the grouping; else None.
         short_names: for the whole query's columns without an alias, PostgreSQL's names in lower case, by DuckDB's.
     """
 

@@ -1,4 +1,18 @@
-"""Walks one SELECT: its select list, its groups and its order."""
+"""Rewrites one SELECT by the rule for untidy JSON: its select list, its groups, its `distinct` and its order.
+
+FROM is handled first, since it defines the names. Then stars are expanded, and each clause's expressions go to
+`Operands`. The FROM clause is written last, when it is known which hidden columns the other clauses need. Each column
+gets the name that it would have had in the user's own text.
+
+Three clauses need more than rewritten expressions, because DuckDB compares sent values as structs:
+
+- `group by v` groups by the value's number and text, without its kind. So 17 and "17" form one group, which shows 17.
+- `select distinct` becomes a query around this one that groups by all columns, or else a `distinct on`.
+- `order by v` becomes several keys, which put numbers before texts.
+
+Those keys repeat an item's SQL. An item such as `random()` would then be computed anew, so it is sorted by its position
+or in a query around this one.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +40,7 @@ def select_all(rewriting: Rewriting, query: Query, modifiers: Sequence[Node], *,
 
 
 class Select:
-    """One SELECT, whose scope has its queries from `with`."""
+    """Rewrites one SELECT. `scope` already has the queries that its `with` defines."""
 
     def __init__(self, rewriting: Rewriting, scope: Scope, node: Node) -> None:
         self._rewriting = rewriting
@@ -63,7 +77,7 @@ class Select:
         named = zip(values, self._names, strict=True)
         node["select_list"] = [self._syntax.node(f"{value.sql} as {identifier(name)}") for value, name in named]
         is_distinct = any(_is_distinct(one) for one in node["modifiers"]) and any(one.is_sent for one in values)
-        # The keys that rank a random item would draw it again, so a query around this one sorts it.
+        # Sort keys would compute a random item again, with another result. So a query around this one sorts it.
         is_drawn = any(value.needs_rank and is_random(item) for value, item in zip(values, self._items, strict=True))
         is_wrapped = is_distinct or (is_drawn and all(one["type"] != "DISTINCT_MODIFIER" for one in node["modifiers"]))
         modifiers = [self._by_positions(one) for one in node["modifiers"] if is_wrapped and not _is_distinct(one)]

@@ -1,7 +1,11 @@
 """Refuses a query whose rewritten SQL would take more memory than the SQL port allows a process.
 
-DuckDB gives each operation buffers that its own memory limit does not count. The port would end the process, and with
-it the user's other queries. Other processes refuse only an expression that has grown exponentially.
+The rewriter turns each use of an untidy field into many operations, so a query with hundreds of them becomes huge.
+DuckDB gives each operation buffers that its own memory limit does not count. The SQL port would end the process, and
+with it the user's other queries. So the added operations are counted in the SQL's text, and the query is refused with
+advice before it runs. With `--memory` at 160 MiB, the limit is (2 * 160 + 96) MiB / 18 KiB, or about 23,700.
+
+Other processes are not ended for their memory. They refuse only an expression that has grown exponentially.
 """
 
 from __future__ import annotations

@@ -1,4 +1,12 @@
-"""Spells out `*`, `columns(…)` and `air.*`."""
+"""Expands `*`, `columns(…)` and `air.*` into one expression for each column.
+
+DuckDB would do that itself, but the rewriter needs each column separately, to apply the rule for untidy JSON to it.
+Besides, the rewritten tables have generated names and hidden columns, which `*` must not show. `exclude`, `replace` and
+`rename` are applied here. For a pattern or a lambda, DuckDB is asked which columns it picks.
+
+For a field of JSON objects, `air.*` gives a column for each member that the records have. An `unnest` of structs or
+objects is expanded too, since it also gives several columns.
+"""
 
 from __future__ import annotations
 
@@ -157,7 +165,7 @@ class Stars:
                 )
                 for name in names
             ]
-        if not value.is_open:
+        if not value.type_may_vary:
             raise Unsupported(f"{relation}.*")
         if value.origin is None or not (names := self._rewriting.topics.members(value.origin)):
             raise NeedsCast(f"{relation}.* finds no field's objects; name the members, as in {relation}.name")

@@ -1,8 +1,14 @@
-"""All that the rewriter asks of DuckDB: syntax trees, their text, and the types of expressions.
+"""Answers the rewriter's questions through DuckDB: it parses SQL, prints syntax trees, and finds expressions' types.
 
-In rewritten SQL, a *token* such as `zb__7` stands for a column, a subquery or a placeholder. Each token has a type, so
-DuckDB can tell the type of any expression without its tables. The answers are kept for the process's later queries,
-since a dashboard asks the same again with other times.
+The rewriter builds SQL as text, and needs the type of each piece before the whole query exists. So in rewritten SQL, a
+*token* such as `zb__7_price` stands for a column, a subquery or a placeholder. Each token has a type. To find the type
+of `zb__7_price * 2`, DuckDB binds it over a row of typed nulls, without any table.
+
+A token can also stand for finished SQL (`standing_for`). That lets such SQL be put into a syntax tree, which DuckDB
+then prints. `expanded` finally replaces those tokens with their SQL. Within one `Syntax`, each token is unique, and its
+type never changes.
+
+DuckDB's answers are cached for the process's later queries, since a dashboard asks the same again with other times.
 """
 
 from __future__ import annotations
@@ -18,13 +24,17 @@ from zbroker.data.queries.sent_values.values import UNKNOWN_TYPE, Value
 from zbroker.data.queries.statement import Node, syntax_tree
 
 ANSWERS_MAX = 2000
+"""The cache is emptied when it has so many answers. Together with `_ANSWER_MAX`, that limits its memory."""
 
 _QUOTED = r"'(?:[^']|'')*'|" + r'"(?:[^"]|"")*"'
 _TOKEN = re.compile(rf"{_QUOTED}|\b(zb__\d+\w*)")
 _OPERAND = re.compile(rf"{_QUOTED}|\bzb__operand(\d+)\b")
 _PLACEHOLDER = re.compile(rf"{_QUOTED}|\$(\w+)")
+_HINT_LENGTH_MAX = 60
+"""A token ends with at most so much of the user's name. That may be a whole expression, and tokens are repeated."""
 _LOCATIONS = ("query_location", "query_location_length")
 _ANSWER_MAX = 20_000
+"""A question and its answer are cached only if they have at most so many characters."""
 
 _answers: dict[str, str] = {}
 
@@ -106,7 +116,7 @@ class Syntax:
     def token(self, sql_type: str, hint: str = "") -> str:
         """Returns a new name. DuckDB's errors may show it, so it ends with the user's own name for the thing."""
         self._count += 1
-        name = f"zb__{self._count}_{re.sub(r'[^A-Za-z0-9]', '_', hint[:60])}"
+        name = f"zb__{self._count}_{re.sub(r'[^A-Za-z0-9]', '_', hint[:_HINT_LENGTH_MAX])}"
         self._types[name] = sql_type
         return name
 

@@ -1,4 +1,18 @@
-"""An expression, and what is known of its values. Pure."""
+"""Defines `Value`, the rewriter's description of one expression: its SQL, its type, and what else is known. Pure.
+
+The rewriter works from the leaves of an expression upwards. Each step gets its operands as `Value`s, and asks them for
+the SQL of the aspect that it needs: `number()` for a calculation, `text` for a text function, `key` for equality,
+`sort_keys` for an order. The answers follow the rule for untidy JSON, whether the expression is a sent value or has a
+native type. For a tidy DOUBLE column, `number()` is the column itself. For a field with 20 and "n/a", it is SQL that
+gives 20 and null.
+
+The rule applies only where `type_may_vary`: to fields, and to what is computed from them without a cast. Literals and
+columns such as `_offset` keep DuckDB's behaviour.
+
+A `Value` never changes. But asking for an aspect that leaves values out, as `number()` does, is recorded in the
+`SourceField` from which the value comes. After the rewriting, these records tell which left-out values to count for the
+user, and which members of objects to check for typos.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +53,7 @@ class NeedsCast(InvalidRequest):
 
 
 class Takes(enum.Enum):
-    """The values that an operation takes."""
+    """The kinds of use that leave some of a field's values out. Each has its own test and explanation in a note."""
 
     NUMBERS = enum.auto()
     COMPARED_NUMBERS = enum.auto()
@@ -52,15 +66,17 @@ class Takes(enum.Enum):
 
 
 @dataclass(eq=False)
-class Origin:
+class SourceField:
     """A topic's field or something inside it, and what one query does with it.
 
     Attributes:
         name: the field's spelling in the query.
         is_long: whether its column holds whole numbers that a double would round.
-        compared: the texts that the query compares it with, and thereby sorts out itself.
-        steps: those that the query takes from here.
-        spellings: the origins of all its spellings together, by the spelling that comes first.
+        path: the steps from the field to this member or item; empty for the field itself.
+        takes: the query's uses that leave some of its values out.
+        compared: the texts that the query compares it with. The user knows of these, so no note counts them.
+        steps: the members and items that the query reads from it.
+        spellings: for fields whose names differ only in letter case, their merged column, by the preferred name.
     """
 
     topic: str
@@ -69,23 +85,23 @@ class Origin:
     is_long: bool = False
     takes: set[Takes] = field(default_factory=set)
     compared: set[str] = field(default_factory=set)
-    steps: dict[Step, Origin] = field(default_factory=dict)
-    spellings: dict[str, Origin] = field(default_factory=dict)
+    steps: dict[Step, SourceField] = field(default_factory=dict)
+    spellings: dict[str, SourceField] = field(default_factory=dict)
 
     @property
     def label(self) -> str:
         """The name in a message, such as `items[].price`."""
         return self.name + "".join(f".{one}" if isinstance(one, str) else f"[{one or ''}]" for one in self.path)
 
-    def after(self, step: Step) -> Origin:
+    def after(self, step: Step) -> SourceField:
         """Returns what a step leads to."""
-        return self.steps.setdefault(step, Origin(self.topic, self.name, (*self.path, step)))
+        return self.steps.setdefault(step, SourceField(self.topic, self.name, (*self.path, step)))
 
-    def spelt(self, name: str) -> Origin:
+    def spelt(self, name: str) -> SourceField:
         """Returns the origin of all spellings of this field together."""
-        return self.spellings.setdefault(name, Origin(self.topic, name))
+        return self.spellings.setdefault(name, SourceField(self.topic, name))
 
-    def family(self) -> Iterable[Origin]:
+    def family(self) -> Iterable[SourceField]:
         """Yields this origin, and then all inside it."""
         yield self
         for inner in (*self.steps.values(), *self.spellings.values()):
@@ -106,17 +122,17 @@ class Value:
         is_padded: whether it is a decimal with places that whole numbers would not have needed.
         has_digits: whether it is a VARCHAR whose digits sort as numbers.
         known_kinds: its possible kinds, if its type does not tell them.
-        known_parts: shorter ways to its parts than through its SQL.
+        known_parts: SQL for its parts that is shorter than taking its own SQL apart.
         add_column: has the FROM table compute an expression of its own columns, and returns the new column's name.
         row: the members of `(a, b)`.
         terms: the operands of a long calculation, each with the operator before it.
-        unfiltered: the double whose finite values it has, for `isnan` and its like.
+        unfiltered: the same double before NaN and infinity were made null, for `isnan` and its like.
     """
 
     sql: str
     typed: str | Callable[[str], str]
     constant: str | None = None
-    origin: Origin | None = None
+    origin: SourceField | None = None
     is_from_field: bool = False
     is_field_text: bool = False
     is_exact: bool = False
@@ -169,7 +185,7 @@ class Value:
         return self.type.endswith("[]")
 
     @property
-    def is_open(self) -> bool:
+    def type_may_vary(self) -> bool:
         """Whether other records could have given it another type, so that it has to follow the rule."""
         return self.is_sent or (self.is_from_field and bool(self.kinds))
 
@@ -219,17 +235,17 @@ class Value:
     @property
     def text(self) -> str:
         """Its spelling."""
-        return f"({self.parts.text})" if self.is_sent or (self.is_open and self.type != "VARCHAR") else self.sql
+        return f"({self.parts.text})" if self.is_sent or (self.type_may_vary and self.type != "VARCHAR") else self.sql
 
     @property
     def spelt(self) -> str:
-        """What a function takes that would turn it into text by itself."""
+        """The operand for a function that turns it into text by itself, and would misspell 4.0 or a struct."""
         return self.text if self.is_sent or self.type == "DOUBLE" else self.sql
 
     @property
     def truth(self) -> str:
-        """What a condition takes."""
-        if not self.is_open or (not self.is_sent and self.kinds in (BOOLEANS, NUMBERS)):
+        """Its SQL as a condition. A number is true unless it is 0, and a text is cast."""
+        if not self.type_may_vary or (not self.is_sent and self.kinds in (BOOLEANS, NUMBERS)):
             return self.sql
         return f"coalesce(({self.parts.n}) <> 0, try_cast({self.parts.t} as boolean))"
 
@@ -281,18 +297,18 @@ class Value:
         return f"({when(has_rank, struct)})"
 
     def number(self, takes: Takes = Takes.NUMBERS) -> Value:
-        """Returns what a calculation or a comparison takes, as one of DuckDB's numbers."""
-        if self.is_native_number or not self.is_open:
+        """Returns it as one of DuckDB's numbers, which is null for a value of another kind. Records this use."""
+        if self.is_native_number or not self.type_may_vary:
             return self
-        self.note(takes)
+        self.record_use(takes)
         return Value(f"({self.parts.n})", "DOUBLE", is_from_field=True)
 
     def time(self, sql_type: str = "TIMESTAMPTZ") -> str:
-        """Returns what a comparison with a time takes."""
-        self.note(Takes.TIMES)
+        """Returns its SQL as a time, which is null for a value that is no time. Records this use."""
+        self.record_use(Takes.TIMES)
         return time_in(self.text, sql_type)
 
-    def note(self, takes: Takes) -> None:
+    def record_use(self, takes: Takes) -> None:
         """Records that an operation takes only some of the field's values."""
         if self.origin is not None:
             self.origin.takes.add(takes)
@@ -328,7 +344,7 @@ class Value:
         return self.sent if self.has_digits or self.kinds == CONTAINERS else self
 
 
-def of_parts(found: Parts, kinds: frozenset[Kind] = ANY_KIND, origin: Origin | None = None) -> Value:
+def of_parts(found: Parts, kinds: frozenset[Kind] = ANY_KIND, origin: SourceField | None = None) -> Value:
     """Returns a value of the type `SENT`."""
     return Value(f"({found.packed})", SENT, origin=origin, is_from_field=True, known_kinds=kinds, known_parts=found)
 
