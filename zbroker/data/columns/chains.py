@@ -4,8 +4,8 @@ A reader that follows a partition gets many small parts, and a query pays for ea
 are merged. A merge writes its records again, so files are merged only at two sizes.
 
 For example, let a file have at least 4,096 records (`weight_min`). Smaller parts stay in memory, and are merged there
-in pairs. Sixteen adjacent files of 4,096 records become one of 65,536. Seven of those pass 100 * 4,096 records, and
-become one file that is never merged again.
+in pairs. Sixteen adjacent files of 4,096 records become one of 65,536. Adjacent files that together reach 100 * 4,096
+records become one file that is never merged again.
 """
 
 from __future__ import annotations

@@ -5,7 +5,8 @@ function gets the aspect of its operand that it needs. For a field with the valu
 
 - `avg` and `sum` take the numbers 100 and 9. A sum of whole numbers stays exact.
 - `count(distinct …)` takes a key that is equal for 17 and "17".
-- `min` and `max` compare a *rank*: a struct that sorts by the rule, and has the value in `v`. They give "9" and 100.
+- `min` and `max` give "9" and 100, since both prefer a number to a text. They compare a *rank*: a struct that sorts
+  by the rule, and has the value in `v`.
 - `first`, `arg_max`, `lag` and their like pass the value on unchanged.
 
 The functions here build SQL. `call.render` writes the user's call again, with other operands.

@@ -4,7 +4,7 @@ An operator takes the numbers among a field's values, including texts such as "4
 result for one record must not depend on the type that other records have given the field. Doubles alone would break
 that, since they round whole numbers above 2**53. So a calculation with a sent value is made twice, with whole numbers
 and with doubles, and the first counts wherever it has a result. `v + 1` is then exactly 9007199254740993 for
-9007199254740992, 2.5 for "1.5", and null for "n/a".
+9007199254740992, 2.5 for "1.5", and null for "n/a". `/` and calculations with a decimal are made only once.
 
 For the same reason, a product of fields is widened so that it does not overflow, and a field's zero as the divisor of
 `//` or `%` gives null. A field that multiplies an explicit decimal becomes a decimal, so that sums of money are exact.

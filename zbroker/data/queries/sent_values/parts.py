@@ -21,8 +21,8 @@ of a value, and the functions `of_…` derive these directly from a double, a te
 do with the parts that cache records.
 
 All functions take and return SQL. There, the code of its first character gives JSON's kind: 34 is a quote, 116 is
-`t`, 102 is `f`, 91 is `[` and 123 is `{`.
-A double keeps the digits of any number of up to 15 characters, so only longer ones need their text.
+`t`, 102 is `f`, 91 is `[` and 123 is `{`. A double keeps the digits of a JSON number of up to 15 characters, so only a
+longer one may need its text.
 """
 
 from __future__ import annotations
