@@ -5,9 +5,10 @@ Timers, alarms and windows may act when one key, such as a device, has been sile
 records may exist and be unread. So silence is measured by `listened`, a clock that counts only the time for which the
 task has found its input streams read to their ends.
 
-Each stream has its own count of that time, and `listened` is the lowest count. So it never falls, and never passes the
-count of a stream that is behind. It can still move while a stream is behind, if another stream's count is lower. It is
-stored in the task's `Progress`, and all counts go on from it after a restart.
+Each stream has its own count of that time, and `listened` is the lowest count, so it never falls. A stream stops
+counting while it is more than `LEAD_TICKS_MAX` ahead. Otherwise it would save up time during another stream's outage,
+and `listened` would run on during its own. `listened` is stored in the task's `Progress`, and all counts go on from it
+after a restart.
 """
 
 from __future__ import annotations
@@ -16,6 +17,9 @@ from zbroker.streams.events import NO_TIME
 from zbroker.streams.operators import key_clocks
 from zbroker.streams.task.input import Input
 from zbroker.streams.task.progress import Progress, TaskSettings
+
+LEAD_TICKS_MAX = 2
+"""The streams are looked at once in each tick, but not at the same moment, so their counts always differ a little."""
 
 
 class TaskKeyTiming:
@@ -51,6 +55,7 @@ class TaskKeyTiming:
 
     def on_read_to_end(self, name: str, seconds: float) -> None:
         """Adds seconds during which a stream was read to its end, and moves `listened` as far as all streams allow."""
-        if name in self._listened_to:
-            self._listened_to[name] += seconds
-            self._progress.listened = round(min(self._listened_to.values()) * 1000)
+        counts = self._listened_to
+        if name in counts and 1000 * (counts[name] - min(counts.values())) <= LEAD_TICKS_MAX * self.tick:
+            counts[name] += seconds
+            self._progress.listened = round(min(counts.values()) * 1000)
