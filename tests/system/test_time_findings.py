@@ -78,6 +78,15 @@ def test_each_node_names_the_dropped_record_and_no_http_port_can_show_it():
         assert "secret" not in str([peer.handshake.findings for peer in machine.broker.peers.by_name.values()])
 
 
+def test_each_node_shows_the_report_that_sums_up_most_records_in_any_wording():
+    coordinator, peer = LateDrops(), LateDrops()
+    for now, (cause, total) in enumerate([("one", 1), ("most", 9), ("Dropped records: 50, of 1 key", 2)]):
+        coordinator.add("ovens", now, cause, total)
+        peer.on_handshake(coordinator.ages(now), now, coordinator.causes(), coordinator.totals())
+    peer.on_handshake(coordinator.ages(9), 9, {"ovens": "from a node of 0.28"})
+    assert coordinator.causes() == peer.causes() == {"ovens": "most"}
+
+
 def test_a_later_drop_replaces_the_cause_at_all_nodes():
     coordinator = LateDrops()
     peer = LateDrops()

@@ -53,8 +53,8 @@ def forget_after_asking(request: Forget, servers: str, timeout: float, *, yes: b
             confirm(lambda: f"delete {_summary(preview)}?", yes=yes)
             confirmed = replace(request, preview=Forgotten(server=preview.server, time=preview.time))
             done = _ask(table, confirmed, timeout + (preview.sessions + preview.retained) / WORK_PER_S)
-    except UnknownTopic:
-        raise click.ClickException(f"there is no table {STATE_TOPIC}; run `zbroker mqtt init`") from None
+    except UnknownTopic as error:
+        raise click.ClickException(f"there is no table {STATE_TOPIC}; run `zbroker mqtt init`") from error
     if done.server != preview.server:
         raise click.ClickException(_SERVER_CHANGED)
     print_info(f"deleted {_summary(done)}")

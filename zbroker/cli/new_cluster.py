@@ -1,4 +1,8 @@
-"""Adds to a command's advice to create a topic that a restore comes first, if the cluster is new."""
+"""Adds a remark to the error for a missing topic if the cluster is new: restore a backup before creating topics.
+
+Somebody who has lost a cluster would otherwise follow the error's advice, and the new topic would be in the way of the
+restore.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +22,6 @@ if TYPE_CHECKING:
 
 LOOK_TIMEOUT_S = 2.0
 LOOK_EVERY_S = 5.0
-_CREATING_COMMANDS = ("`zbroker topic create", "`zbroker mqtt init")
 
 
 def with_restore_first(advice: str, servers: str | None, key: KeyOption = None) -> str:
@@ -45,24 +48,19 @@ def explainer(servers: str | None, key: KeyOption) -> Callable[[Exception], str]
 
     def explain(error: Exception) -> str:
         sentence = error_sentence(error)
-        return with_remark(sentence, monotonic() // LOOK_EVERY_S) if _advises_creating(sentence) else sentence
+        return with_remark(sentence, monotonic() // LOOK_EVERY_S) if isinstance(error, UnknownTopic) else sentence
 
     return explain
 
 
-def _advises_creating(sentence: str) -> bool:
-    return any(command in sentence for command in _CREATING_COMMANDS)
-
-
 @contextlib.contextmanager
 def advising_restore_first(servers: str) -> Iterator[None]:
-    """Adds the remark to an error of the block that advises to create a topic."""
+    """Adds the remark to an `UnknownTopic` of the block, and to a `ClickException` that was raised from one."""
     try:
         yield
-    except click.UsageError:  # it has its own exit status
+    except UnknownTopic as error:
+        raise click.ClickException(with_restore_first(error_sentence(error), servers)) from error
+    except click.ClickException as error:
+        if isinstance(error.__cause__, UnknownTopic):
+            error.message = with_restore_first(error.message, servers)
         raise
-    except (UnknownTopic, click.ClickException) as error:
-        sentence = error.format_message() if isinstance(error, click.ClickException) else error_sentence(error)
-        if not _advises_creating(sentence):
-            raise
-        raise click.ClickException(with_restore_first(sentence, servers)) from error

@@ -200,11 +200,22 @@ class Finding(msgspec.Struct, frozen=True):
     subject: str
     """The node or topic with the problem; empty if it concerns the whole cluster."""
     sentence: str
-    """A message that describes the problem and its consequences."""
+    """A message that describes the problem and its consequences. Its wording may change in any version."""
     command: str
     """The command that solves the problem; empty if there is none."""
     unhealthy: bool
     """True if something does not work, or if the cluster tolerates fewer failures than it is configured for."""
+    count: int = 0
+    """For `queue_dead_jobs` and `queue_lost_jobs`, the number of those jobs.
+
+    This attribute and the following ones have their defaults if the finding has come from or through a node of 0.28.
+    """
+    key: str = ""
+    """For `app_failing` and `bridge_failing`, the latest key whose records are set aside, if only a few keys fail."""
+    missing_topic: str = ""
+    """For `view_failing`, the topic that the view needs and that does not exist."""
+    lacks_worker: bool = False
+    """For `view_failing`, whether the view's worker is dead or hangs. Otherwise the worker has reported an error."""
 
 
 class ClusterDescription(msgspec.Struct, frozen=True):

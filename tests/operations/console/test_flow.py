@@ -3,7 +3,7 @@
 import itertools
 
 import pytest
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from zbroker.client.part_names import BridgeWriter, parse_bridge_writer
 from zbroker.client.records import (
@@ -18,11 +18,13 @@ from zbroker.client.records import (
     TopicDescription,
 )
 from zbroker.data.views.definition import Definition, encode_note
+from zbroker.core.metadata.health.checks import NODE_CHECKS, run_checks
+from zbroker.core.metadata.health.node_checks import NodeFacts
 from zbroker.operations.console.flow import BEHIND, Flow
 from zbroker.operations.console.flow_facts import AppFacts, Facts, PipelineFacts, Position
 from zbroker.operations.console.folding import DRAWN_MAX, UNFOLDED_MAX, fold
 from zbroker.operations.console.progress import BEHIND_S, EndHistory, Writer, WriterMeter, Writes
-from zbroker.protocol.messages import NO_TOPICS, Client, ClientWrites, StatusReply
+from zbroker.protocol.messages import NO_TOPICS, BridgeFailure, Client, ClientWrites, StatusReply
 
 END = 100
 VIEW_NOTE = encode_note(Definition("select 1"), 1, 0)
@@ -112,11 +114,11 @@ def test_an_app_keeps_its_arrows_when_the_nodes_have_forgotten_its_writes():
         assert ("no write is known" in flow.parts["topic:a"].detail) == is_whole
 
 
-def test_a_view_that_the_nodes_do_not_know_has_stopped_unless_it_may_be_hidden_or_is_older():
+def test_a_view_that_the_nodes_do_not_know_has_stopped_unless_it_may_be_hidden():
     facts = {
-        "topics": topics("t", "dead", "idle", "older"),
-        "groups": [group(name, "t", clients=(), note=VIEW_NOTE) for name in ("dead", "idle", "older")],
-        "writers": [writer("zbroker-view-idle"), writer("zbroker-producer", "older")],
+        "topics": topics("t", "dead", "idle"),
+        "groups": [group(name, "t", clients=(), note=VIEW_NOTE) for name in ("dead", "idle")],
+        "writers": [writer("zbroker-view-idle")],
     }
     assert marks(**facts, is_whole=True) == {"dead": "stopped"}
     assert marks(**facts) == {}
@@ -137,6 +139,25 @@ def test_a_deleted_topic_leaves_its_view_a_view_and_explains_its_apps_mark():
     assert missing_arrows(facts) == {("group:stuck", "topic:deleted")}
 
 
+@pytest.mark.parametrize("sentence", [None, "", "The cause: there is no topic 'other'"])
+@pytest.mark.parametrize(
+    ("node_facts", "mark", "missing"),
+    [
+        ({"missing_views": ["wall"]}, "stopped", set()),
+        ({"failed_views": [BridgeFailure("wall", "no input", True, missing_topic="gone")]}, "problem", {"topic:gone"}),
+    ],
+)
+def test_a_failing_view_is_drawn_alike_in_any_wording(node_facts, mark, missing, sentence):
+    (sent,) = run_checks(NODE_CHECKS, NodeFacts(node="hall", **node_facts))
+    finding = Finding(**asdict(sent) | ({} if sentence is None else {"sentence": sentence}))
+    facts = Facts(topics=topics("wall"), findings=[finding], is_whole=True)
+    assert Flow(facts).parts["group:wall"].mark == mark
+    assert {source for source, _ in missing_arrows(facts)} == missing
+
+    of_0_28 = replace(facts, findings=[Finding(finding.code, finding.subject, finding.sentence, "", True)])
+    assert (Flow(of_0_28).parts["group:wall"].mark, missing_arrows(of_0_28)) == ("problem", set())
+
+
 def missing_arrows(facts):
     flow = Flow(facts)
     return {ends for ends in flow.arrows if any(flow.parts[end].mark == "missing" for end in ends)}
@@ -146,7 +167,6 @@ def test_a_deleted_topic_is_drawn_while_a_bridge_a_view_or_a_writer_needs_it():
     def asking(one):
         return replace(one, missing_topics={"gone", "typo"})
 
-    cause = "the view wall is not up to date. The cause: the topic gone was deleted or lost; restore it"
     facts = Facts(
         topics=topics("t", "wall"),
         writers=[
@@ -159,7 +179,7 @@ def test_a_deleted_topic_is_drawn_while_a_bridge_a_view_or_a_writer_needs_it():
         ],
         groups=[replace(group("export", "gone", "none*", NO_TOPICS, clients=["zbroker-bridge to sql:x"]), offsets=())],
         findings=[
-            Finding("view_failing", "wall", cause, "", True),
+            Finding("view_failing", "wall", "", "", True, missing_topic="gone"),
             Finding("service_failing", "failing@a", "", "", True),
         ],
         is_whole=True,

@@ -7,6 +7,7 @@ from datetime import UTC, datetime
 from unittest.mock import Mock
 
 import pytest
+from msgspec.structs import asdict
 
 from zbroker.client.records import ClusterDescription, Finding, NodeDescription, Record, ServiceDescription
 from zbroker.core.metadata.health.checks import CLUSTER_CHECKS, NODE_CHECKS, run_checks
@@ -367,8 +368,9 @@ def test_each_further_unreadable_key_is_told_once(app):
     for key in ("van-1", "van-2", "van-1", "van-2"):
         facts = NodeFacts(node="hall", failing_parts=[FailingPart(app, "hours", "bad", False, "no celsius", key)])
         (found,) = run_checks(NODE_CHECKS, facts)
-        site.run(HOUR, cluster(Finding(found.code, found.subject, found.sentence, "", False)))
-    assert ["van-2" in message.body for message in site.inbox] == [False, True]
+        site.run(HOUR, cluster(Finding(**asdict(found))))
+    assert site.times == pytest.approx([AFTER_S, HOUR], abs=MINUTE)
+    assert [entry.refused_key for entry in site.shared.values()] == ["van-2"]
 
 
 def test_a_dead_node_does_not_hold_open_what_began_after_its_death(site):
@@ -468,8 +470,13 @@ def test_copies_that_see_equal_problems_begin_in_another_order_send_one_message(
 def failed_jobs(code, count):
     queue = QueueReport(queue_id="id", name="mail", jobs={"dead": count}, lost=count, lost_ago=0)
     checks = [check for check in NODE_CHECKS if check.code == code]
-    (found,) = run_checks(checks, Mock(queues=[queue]))
-    return cluster(Finding(found.code, found.subject, found.sentence, found.command, found.unhealthy))
+    (found,) = run_checks(checks, Mock(queues=[queue], node="hall"))
+    return cluster(Finding(**asdict(found)))
+
+
+def sentence_of(observation):
+    (problem,) = observation.problems.values()
+    return problem.sentence
 
 
 @pytest.mark.parametrize("code", ["queue_dead_jobs", "queue_lost_jobs"])
@@ -477,12 +484,12 @@ def test_further_failed_jobs_are_told_at_most_twice_an_hour(site, code):
     site.run(HOUR, failed_jobs(code, 1))
     site.run(MINUTE, failed_jobs(code, 21))
     assert len(site.inbox) == 2
-    assert site.body(1).startswith("Got worse: queue 'mail' has ")
+    assert site.body(1).startswith(f"Got worse: {sentence_of(failed_jobs(code, 21))}")
     site.run(25 * MINUTE, failed_jobs(code, 1021))
     assert len(site.inbox) == 2
     site.run(HOUR, failed_jobs(code, 1021))
     assert len(site.inbox) == 3
-    assert " 1,021 " in site.body(2)
+    assert sentence_of(failed_jobs(code, 1021)) in site.body(2)
 
 
 def test_a_job_that_dies_after_others_were_discarded_is_told_and_a_restart_repeats_nothing(site):

@@ -47,9 +47,9 @@ def test_the_log_and_each_node_name_the_keys_with_the_most_records():
         late.add(arrives_now(NOW - MINUTE, NOW, key), NOW, None)
         late.add_dropped(arrives_now(NOW - MINUTE, NOW, key), NOW, None)
         worker.merge(late.take_dropped())
-        coordinator.add("app", now, worker.cause())
-        coordinator.on_handshake(peer.ages(now), now, peer.causes())
-        peer.on_handshake(coordinator.ages(now), now, coordinator.causes())
+        coordinator.add("app", now, worker.cause(), worker.total)
+        coordinator.on_handshake(peer.ages(now), now, peer.causes(), peer.totals())
+        peer.on_handshake(coordinator.ages(now), now, coordinator.causes(), coordinator.totals())
     keys = "of 4 keys (3 with key 'van', 2 with key 'b', 1 with key 'a', and so on)"
     assert keys in late.take_description()
     assert "key 'van', whose time" in peer.causes()["app"]

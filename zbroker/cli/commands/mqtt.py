@@ -59,8 +59,8 @@ def status(as_json: bool, servers: str, timeout: float) -> None:
     try:
         with KeyValueTable(servers, STATE_TOPIC, request_timeout=timeout) as table:
             records = table.records()
-    except UnknownTopic:
-        raise click.ClickException(f"there is no table {STATE_TOPIC}; run `zbroker mqtt init`") from None
+    except UnknownTopic as error:
+        raise click.ClickException(f"there is no table {STATE_TOPIC}; run `zbroker mqtt init`") from error
     with open_admin(servers, timeout) as admin:
         try:
             found = status_of(admin.describe_group(GROUP), records)

@@ -67,7 +67,7 @@ def unknown_topic(name: str, topics: list[str]) -> UnknownTopic:
     """Returns the error for a table that is no topic."""
     offered = [one for one in topics if not one.startswith(("_", NOTIFY_TOPIC_PREFIX))]
     advice = f"choose one of {closest_names(name, offered)}" if offered else "the cluster has none to query yet"
-    return UnknownTopic(f"there is no topic {name!r}; {advice}")
+    return UnknownTopic(f"there is no topic {name!r}; {advice}", topic=name)
 
 
 @contextlib.contextmanager

@@ -157,7 +157,7 @@ class Feeds:
             return run_operation(self.client, partial(operations.find_topic, name))[1]
         except UnknownTopic:
             raise UnknownTopic(
-                f"the topic {name} was deleted or lost; restore it, create it again, or change the SQL"
+                f"the topic {name} was deleted or lost; restore it, create it again, or change the SQL", topic=name
             ) from None
 
     def _watch(self, feed: Feed) -> None:

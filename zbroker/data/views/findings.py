@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import math
+import re
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
@@ -12,6 +13,8 @@ from zbroker.client.outcomes import IDLE_INTERVAL_S, reportable
 from zbroker.errors import ZBrokerError
 from zbroker.protocol.messages import BridgeFailure, ReportOutcomes
 
+_TOPIC_NAME = re.compile(r"[\w.-]{1,255}")
+
 
 class Trouble(NamedTuple):
     """What is wrong with a view.
@@ -19,11 +22,13 @@ class Trouble(NamedTuple):
     Attributes:
         topics: those on which the view should have a right. A node takes a report only in the name of such a topic.
         is_warning: whether the view still follows its input.
+        missing_topic: the topic without which the view fails, if that is the cause.
     """
 
     cause: str
     topics: tuple[str, ...]
     is_warning: bool
+    missing_topic: str = ""
 
 
 class Reporter:
@@ -51,8 +56,7 @@ class Reporter:
             alive = [(name, name) for name in served if topics.get(name) != name]
             failures = [(topic, BridgeFailure(name, is_view=True)) for topic, name in dict.fromkeys(ended + alive)]
             for name, topic in topics.items():
-                cause, _, is_warning = troubles[name]
-                failures.append((topic, BridgeFailure(name, reportable(cause), is_view=True, is_warning=is_warning)))
+                failures.append((topic, _as_failure(name, troubles[name])))
             self._client.report_outcomes([ReportOutcomes(topic=topic, failures=[one]) for topic, one in failures])
             self._topics = topics
             self._reported = troubles
@@ -65,3 +69,10 @@ class Reporter:
             name: [*(one for one in trouble.topics if one in known), *known] for name, trouble in troubles.items()
         }
         return {name: topics[0] for name, topics in chosen.items() if topics}
+
+
+def _as_failure(view: str, trouble: Trouble) -> BridgeFailure:
+    # SQL may name anything as a table, and a node would refuse the whole report for a name that is too long.
+    missing = trouble.missing_topic if _TOPIC_NAME.fullmatch(trouble.missing_topic) else ""
+    cause = reportable(trouble.cause)
+    return BridgeFailure(view, cause, is_view=True, is_warning=trouble.is_warning, missing_topic=missing)

@@ -5,7 +5,6 @@ A view's group loses its offsets, and so its definition, with a deleted input. T
 
 from __future__ import annotations
 
-import re
 from collections.abc import Collection, Iterable, Sequence
 from typing import Literal
 
@@ -17,9 +16,6 @@ from zbroker.protocol.view_notes import NoteSummary, is_final_rows_note, is_view
 ViewState = Literal["running", "failing", "stopped", "finished", "waiting", "unknown"]
 
 VIEW_FINDINGS = ("view_failing", "view_may_be_wrong")
-CAUSE = "The cause: "
-_MISSING_INPUT = re.compile(rf"{CAUSE}(?:the topic (?=\S+ was deleted or lost)|there is no topic ')([\w.-]+)")
-"""Only its finding names the missing input of a view that has no outline."""
 
 
 class ViewSummary(msgspec.Struct, frozen=True):
@@ -89,7 +85,7 @@ def _inputs_of(
 ) -> tuple[str, ...]:
     inputs = {one.topic for one in group.offsets if one.offset is not None} if group else set()
     inputs.update(topic.view.inputs if topic and topic.view else ())
-    inputs.update(named for finding in findings for named in _MISSING_INPUT.findall(finding.sentence))
+    inputs.update(finding.missing_topic for finding in findings if finding.missing_topic)  # it may have no outline
     return tuple(sorted(inputs - {name}))
 
 

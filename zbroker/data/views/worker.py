@@ -37,6 +37,7 @@ from zbroker.errors import (
     ServersUnreachable,
     TopicChanged,
     TransactionAborted,
+    UnknownTopic,
     WaitTimedOut,
     ZBrokerError,
 )
@@ -449,7 +450,8 @@ class Worker:
             return Trouble(view.doubt, topics, is_warning=True) if view.doubt else None
         if (_may_pass(error) and _is_brief(job)) or isinstance(error, Replaced | ProducerFenced):
             return None
-        return Trouble(self.explain(error), topics, is_warning=False)
+        missing = error.details.get("topic", "") if isinstance(error, UnknownTopic) else ""
+        return Trouble(self.explain(error), topics, is_warning=False, missing_topic=missing)
 
 
 def _is_outage(error: Exception) -> bool:

@@ -16,8 +16,6 @@ import time
 from collections.abc import Callable, Collection
 from http import HTTPStatus
 
-import msgspec
-
 from zbroker.base.http_hosts import host_name, is_this_machine
 from zbroker.base.http_server import BACKLOG, Handler, HttpPort
 from zbroker.base.log_limits import LogLimiter
@@ -31,6 +29,8 @@ REPORT_EVERY_S = 60.0
 """How often the log tells of a refused name: any web page can cause as many refusals as it likes."""
 NAME_SHOWN_MAX = 100
 """Characters of a refused name that are shown."""
+_FINDING_FIELDS = ("code", "subject", "sentence", "command", "unhealthy")
+"""Anybody may ask this port, so it shows none of the fields that have a record's key or another detail."""
 
 
 class _Server(HttpPort):
@@ -97,7 +97,10 @@ class _Handler(Handler):
                 "disk_full": snapshot.disk_full,
                 "can_lose": snapshot.can_lose,
                 "limited_by": snapshot.limited_by,
-                "findings": [msgspec.structs.asdict(without_data(each)) for each in snapshot.findings],
+                "findings": [
+                    {name: getattr(finding, name) for name in _FINDING_FIELDS}
+                    for finding in map(without_data, snapshot.findings)
+                ],
             }
             status = HTTPStatus.OK if snapshot.healthy else HTTPStatus.SERVICE_UNAVAILABLE
             self._respond(status, "application/json", json.dumps(body).encode() + b"\n")

@@ -35,7 +35,7 @@ from zbroker.client.records import (
     TopicDescription,
 )
 from zbroker.client.topic_patterns import is_pattern, matches
-from zbroker.data.views.states import CAUSE, VIEW_FINDINGS, find_views
+from zbroker.data.views.states import VIEW_FINDINGS, find_views
 from zbroker.operations.console.flow_facts import AppFacts, Facts, Position
 from zbroker.operations.console.flow_notify import is_notifier, without_helper_groups
 from zbroker.operations.console.forms import visible
@@ -149,7 +149,7 @@ class Flow:
             self._note_missing_topics(facts.apps)
         for finding in facts.findings:
             self._add_finding(finding)
-        self.overdue = [one for turn in itertools.zip_longest(*self._overdue) for one in turn if one]
+        self.overdue = [one for rank in itertools.zip_longest(*self._overdue) for one in rank if one]
 
     def _add(self, part_id: str, kind: Kind, name: str) -> Part:
         self._subjects[kind, name].add(part_id)
@@ -401,15 +401,12 @@ class Flow:
     def _note_missing_writers(self, writers: Iterable[Writer], findings: Iterable[Finding]) -> None:
         """Adds what follows if the nodes know no writer, as after their restart."""
         written = {topic for writer in writers for topic in self._shown(writer.writes)}
-        # Views before 0.21.0 write under the default client id.
-        kept = {topic for writer in writers if writer.connections for topic in self._shown(writer.writes)}
         # A worker that reports why its view fails is running, though it may have no writer.
-        reporting = [one.subject for one in findings if one.code in VIEW_FINDINGS and CAUSE in one.sentence]
-        kept.update(f"topic:{name}" for name in reporting)
+        reporting = {f"group:{one.subject}" for one in findings if one.code in VIEW_FINDINGS and not one.lacks_worker}
         for part in self.parts.values():
             if part.kind == "topic" and part.id not in written and part.mark != "missing":
                 part.detail = "no write is known since its leaders started"
-            elif part.kind == "view" and part.id not in self._running and f"topic:{part.name}" not in kept:
+            elif part.kind == "view" and part.id not in self._running and part.id not in reporting:
                 part.set_mark("stopped", NOT_CONNECTED)
         for arrow in self.arrows.values():
             if arrow.target.startswith("topic:") and arrow.wrote_ago is None:

@@ -1,8 +1,11 @@
-"""Turns what the cluster answers into problems. Pure."""
+"""Turns what the cluster answers into the problems that `zbroker notify` reports. Pure.
+
+Each look at the cluster, a topic or a URL gives an `Observation`. It has the problems that were seen, and also says
+which problems could have been seen. So a problem that cannot be checked during an outage is not taken for solved.
+"""
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -51,27 +54,10 @@ LOCAL_CODES = (UNREACHABLE, UNDELIVERED, UNREADABLE)
 UNAVAILABLE = ProblemId("unavailable")
 """No node answers, or there is no majority. An outage that is each in turn is one problem."""
 NOT_ADMIN = ProblemId("not_admin")
-_FAILED_JOBS = re.compile(r"queue '[^']*' has (?:lost )?([\d,]+) (?:dead )?job")
-_REFUSED_KEY = re.compile(r"""the (?:app|bridge) .*? (?:with|for) the key ('.*?'|".*?")[: ]""")
-
-
-def refused_keys(sentence: str) -> frozenset[str]:
-    """Returns the key whose records an app or a bridge sets aside, or no key for another kind of problem."""
-    found = _REFUSED_KEY.match(sentence)
-    return frozenset(found.groups() if found else ())
-
-
-def count_failed_jobs(sentence: str) -> int:
-    """Returns the number of dead or lost jobs in a problem's sentence, or 0 for another kind of problem.
-
-    The sentence is the source, because findings and ledgers have the number nowhere else.
-    """
-    found = _FAILED_JOBS.match(sentence)
-    return int(found[1].replace(",", "")) if found else 0
 
 
 def watch_id(code: str, subject: str) -> ProblemId:
-    """Returns the name under which the ledger notes that a copy watches a subject for one of `WATCHED_CODES`."""
+    """Returns the name under which the ledger records that a copy watches a subject for one of `WATCHED_CODES`."""
     return ProblemId("watched", subject, code)
 
 
@@ -83,6 +69,8 @@ class Problem(NamedTuple):
         age_s: how long it lasts before it can be seen.
         is_age_known: whether its beginning was seen, even if the last observation did not cover it.
         cause: the problem of the same observation that explains this problem.
+        failed_jobs: a queue's dead or lost jobs; 0 if the finding does not state them.
+        refused_key: the key whose records an app or a bridge sets aside; empty if the finding names none.
     """
 
     sentence: str
@@ -91,6 +79,8 @@ class Problem(NamedTuple):
     age_s: float = 0.0
     is_age_known: bool = False
     cause: ProblemId | None = None
+    failed_jobs: int = 0
+    refused_key: str = ""
 
 
 class Observation(NamedTuple):
@@ -175,7 +165,9 @@ def _problems_of_findings(
 
 def _problem_of(finding: Finding, services: Sequence[ServiceDescription]) -> Problem:
     """Returns a finding as a problem. A service's wait has begun long before its finding."""
-    problem = Problem(finding.sentence, finding.command, finding.unhealthy)
+    problem = Problem(
+        finding.sentence, finding.command, finding.unhealthy, failed_jobs=finding.count, refused_key=finding.key
+    )
     if finding.code != SERVICE_WAITING:
         return problem
     copies = [copy for copy in services if f"{copy.name}@{copy.node}" == finding.subject]

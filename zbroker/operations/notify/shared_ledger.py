@@ -21,9 +21,9 @@ from zbroker.client.records import Record
 from zbroker.client.table.table import KeyValueTable
 from zbroker.errors import LeaseLost, TopicExists, UnknownTopic
 from zbroker.operations.notify.context import Context
-from zbroker.operations.notify.problems import ProblemId
+from zbroker.operations.notify.ledger_format import StoredItem, from_stored, to_stored
 from zbroker.operations.notify.silence import Silence, Silences
-from zbroker.operations.notify.tracker import Entry, Ledger
+from zbroker.operations.notify.tracker import Ledger
 from zbroker.shared.topics import NOTIFY_TOPIC_PREFIX
 
 LOCK_TTL_S = 15.0
@@ -89,11 +89,11 @@ class SharedLedger(_Row):
 
     def read(self) -> Ledger:
         """Returns the ledger."""
-        return dict(self._get(list[tuple[ProblemId, Entry]]))
+        return from_stored(self._get(list[StoredItem]))
 
     def write(self, ledger: Ledger) -> None:
         """Replaces the ledger. The caller has the lock."""
-        self._put(list(ledger.items()))
+        self._put(to_stored(ledger))
 
 
 class SavedSilences(_Row):

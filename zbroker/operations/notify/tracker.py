@@ -16,7 +16,6 @@ A copy that has a problem of `LOCAL_CODES` renews a similar entry at each merge,
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
@@ -31,8 +30,6 @@ from zbroker.operations.notify.problems import (
     Observation,
     Problem,
     ProblemId,
-    count_failed_jobs,
-    refused_keys,
     watch_id,
 )
 
@@ -55,16 +52,25 @@ MERGE_GAP_MAX_S = 60.0
 LOCAL_HOLD_MIN_S = 15.0
 """The time that another copy gets to show that it still has a problem."""
 _SIGHTED = "sighted"
-_TIMES = re.compile(r"(.*) \(since ([^;()]*); reported at (\d+)\)", re.DOTALL)
-"""An open entry's sentence ends with its times, because the stored entry has no fields for them."""
 
 
 class Entry(NamedTuple):
-    """The last thing that was told about a problem. A later entry has a larger `serial`."""
+    """The last message about a problem. A later entry has a larger `serial`. The other fields are for open problems.
+
+    Attributes:
+        sentence: the beginning of the problem's sentence.
+        since: when the problem began, for people.
+        reported_at: the Unix time of the message; None if that was not stored.
+        failed_jobs, refused_key: as in `Problem`. Version 0.28 has stored neither.
+    """
 
     serial: int
     is_open: bool
     sentence: str = ""
+    since: str = ""
+    reported_at: int | None = None
+    failed_jobs: int = 0
+    refused_key: str = ""
 
 
 Ledger = dict[ProblemId, Entry]
@@ -108,6 +114,7 @@ class _Episode:
         was_told_unhealthy: whether the last message has called it unhealthy, or may have.
         told_keys: the unreadable keys that messages have named.
         told_jobs: the dead or lost jobs that the last message counted, or fewer if some have been removed since.
+        bare_sentence: the last message's sentence, if its entry has neither a count of jobs nor a key.
     """
 
     problem: Problem
@@ -127,6 +134,7 @@ class _Episode:
     was_told_unhealthy: bool = True
     told_keys: frozenset[str] = frozenset()
     told_jobs: int = 0
+    bare_sentence: str | None = None
     consequences: tuple[Problem, ...] = ()
     is_late: bool | None = None
 
@@ -138,11 +146,31 @@ class _Episode:
         elif self.worse_s is not None and self.is_present and self.problem.unhealthy:
             self.worse_s += elapsed_s
         self.problem = problem
-        self.told_jobs = min(self.told_jobs, count_failed_jobs(problem.sentence))
+        self.recognize_reported()
+        if problem.failed_jobs:  # a node of 0.28 states no count, which does not mean that jobs were removed
+            self.told_jobs = min(self.told_jobs, problem.failed_jobs)
         self.is_present = True
         self.absent_s = 0.0
         self.is_over = False
         self.consequences = ()
+
+    def recognize_reported(self) -> None:
+        """Counts the problem's jobs and key as reported if the last message had the same sentence without them.
+
+        That message was made by version 0.28, or from a finding of such a node. If the sentence has changed since,
+        the problem may have grown unseen, so it is reported once more.
+        """
+        problem = self.problem
+        if (problem.failed_jobs or problem.refused_key) and problem.sentence[:SENTENCE_KEPT] == self.bare_sentence:
+            self.told_jobs = problem.failed_jobs
+            self.told_keys |= {problem.refused_key}
+            self.bare_sentence = None
+
+    @property
+    def has_more_failures(self) -> bool:
+        """Whether the problem has more failed jobs than were reported, or a key that no message has named."""
+        key = self.problem.refused_key
+        return self.problem.failed_jobs > self.told_jobs or (bool(key) and key not in self.told_keys)
 
     @property
     def has_turned_unhealthy(self) -> bool:
@@ -278,9 +306,7 @@ class ProblemTracker:
         return None
 
     def _has_grown(self, episode: _Episode) -> bool:
-        sentence = episode.problem.sentence
-        has_more = count_failed_jobs(sentence) > episode.told_jobs or refused_keys(sentence) - episode.told_keys
-        if not (episode.is_present and (has_more or episode.has_turned_unhealthy)):
+        if not (episode.is_present and (episode.has_more_failures or episode.has_turned_unhealthy)):
             return False
         if episode.has_turned_unhealthy and not episode.was_told_unhealthy:
             return True  # one device's warning must not hide an outage
@@ -304,8 +330,11 @@ class ProblemTracker:
             name = told.name
             entry = Entry(serial, is_open=False)
             if told.is_open:
-                times = f" (since {told.since}; reported at {self._unix_time})"
-                entry = Entry(serial, True, told.problem.sentence[:SENTENCE_KEPT] + times)
+                problem = told.problem
+                sentence = problem.sentence[:SENTENCE_KEPT]
+                entry = Entry(
+                    serial, True, sentence, told.since, self._unix_time, problem.failed_jobs, problem.refused_key
+                )
             self._enter(name, entry)
             self._unsaved.add(name)
         ended = [name for name, entry in self.ledger.items() if not entry.is_open]
@@ -373,17 +402,19 @@ class ProblemTracker:
         self.ledger[name] = entry
         self._watch_ages_s.pop(name, None)
         if entry.is_open:
-            times = _TIMES.fullmatch(entry.sentence)
-            episode = self._episode(name, Problem(times[1] if times else entry.sentence))
+            problem = Problem(entry.sentence, failed_jobs=entry.failed_jobs, refused_key=entry.refused_key)
+            episode = self._episode(name, problem)
             episode.has_lasted = True
             episode.told_at = self._now
             episode.was_told_unhealthy = episode.problem.unhealthy
             episode.worse_s = None if episode.problem.unhealthy else 0.0
-            episode.told_jobs = count_failed_jobs(entry.sentence)
-            episode.told_keys |= refused_keys(entry.sentence)
-            episode.told_before_start = int(times[3]) if times and is_old else None
-            if times:
-                episode.since = times[2]
+            episode.told_jobs = entry.failed_jobs
+            episode.told_keys |= {entry.refused_key}
+            episode.bare_sentence = None if entry.failed_jobs or entry.refused_key else entry.sentence
+            episode.recognize_reported()
+            episode.told_before_start = entry.reported_at if is_old else None
+            if entry.reported_at is not None:
+                episode.since = entry.since
         elif name.code == _SIGHTED:
             if sighted := self._episodes.get(ProblemId(name.key, name.subject)):
                 sighted.absent_s = 0.0

@@ -259,7 +259,11 @@ class LagReporter:
         for part in parts:
             cause = self._dropped.cause()[: messages.LATE_CAUSE_MAX] if self._has_dropped_late else ""
             request = messages.CommitOffsets(
-                group=self._app, offsets=part, dropped_late=self._has_dropped_late, late_cause=cause
+                group=self._app,
+                offsets=part,
+                dropped_late=self._has_dropped_late,
+                late_cause=cause,
+                late_total=self._dropped.total if cause else 0,
             )
             await self._scheduler.request(request)
             self._has_dropped_late = False

@@ -123,6 +123,7 @@ class PeerConnections:
         findings: what this node finds wrong with itself, for the others to know.
         late_drops: see `Handshake`.
         late_causes: see `Handshake`.
+        late_totals: see `Handshake`.
         lacking_bytes: see `Handshake`.
         erased: see `Handshake`.
         unserved_views: see `Handshake`.
@@ -156,6 +157,7 @@ class PeerConnections:
         self.findings: list[Finding] = []
         self.late_drops: dict[str, list[int]] = {}
         self.late_causes: dict[str, str] = {}
+        self.late_totals: dict[str, int] = {}
         self.unserved_views: list[str] = []
         self.lacking_bytes: dict[str, int] = {}
         self.speeds: Speeds | None = None
@@ -224,7 +226,7 @@ class PeerConnections:
             late_drops=self.late_drops, late_causes=self.late_causes, frame_max=settings.frame_max,
             expected_node=node, topic_count=self.topic_count, wall_time=self._wall(self._now), speeds=self.speeds,
             mqtt=settings.mqtt, lacking_bytes=self.lacking_bytes, unserved_views=self.unserved_views, disk=self.disk,
-            erased=self.erased,
+            erased=self.erased, late_totals=self.late_totals,
         )  # fmt: skip
         self._peer_transport.send(node, "control", [self._envelope(node, peer), peer_messages.encode(handshake)])
 

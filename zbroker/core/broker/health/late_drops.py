@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
 from itertools import pairwise
+from typing import NamedTuple
 
 from zbroker.base.text import escape_text
 
@@ -18,24 +18,34 @@ QUIET_MIN_MS = 300_000
 APPS_MAX = 1000
 SHARED_MAX = 100
 """The most apps in a handshake."""
-_TOTAL = re.compile(r"\. Dropped records: ([0-9]{1,18}), of ")
+
+
+class _Cause(NamedTuple):
+    """A worker's text about a drop, and how many records the text sums up; 0 if that is not known."""
+
+    text: str = ""
+    total: int = 0
 
 
 class LateDrops:
-    """The times of each app's latest drops, and a cause. All nodes keep them, since any may be the next coordinator."""
+    """The times of each app's latest drops, and a cause. All nodes keep them, since any may be the next coordinator.
+
+    An app's *series* is the times of its last `DROPS` drops, oldest first. The cause is that of the newest drop. Of
+    several reports of that drop, the one that sums up the most records is kept.
+    """
 
     def __init__(self) -> None:
         self._times: dict[str, list[int]] = {}
-        self._causes: dict[str, str] = {}
+        self._causes: dict[str, _Cause] = {}
 
-    def add(self, app: str, now: int, cause: str = "") -> None:
-        """Notes that an app has dropped records."""
+    def add(self, app: str, now: int, cause: str = "", total: int = 0) -> None:
+        """Notes that an app has dropped records. `cause` sums up `total` of them."""
         times = self._times.get(app, [])
         if not times or now >= times[-1] + APART_MS:
             times.append(now)
-            self._causes[app] = escape_text(cause)
-        elif _total(cause) > _total(self._causes.get(app, "")):
-            self._causes[app] = escape_text(cause)
+            self._causes[app] = _Cause(escape_text(cause), total)
+        elif total > self._cause_of(app).total:
+            self._causes[app] = _Cause(escape_text(cause), total)
         self._keep(app, times[-DROPS:])
 
     def ages(self, now: int) -> dict[str, list[int]]:
@@ -45,9 +55,22 @@ class LateDrops:
 
     def causes(self) -> dict[str, str]:
         """Returns the causes that are known of the latest apps' drops."""
-        return {app: cause for app in list(self._times)[-SHARED_MAX:] if (cause := self._causes.get(app))}
+        return {app: text for app in list(self._times)[-SHARED_MAX:] if (text := self._cause_of(app).text)}
 
-    def on_handshake(self, ages: Mapping[str, list[int]], now: int, causes: Mapping[str, str] | None = None) -> None:
+    def totals(self) -> dict[str, int]:
+        """Returns how many records each of `causes` sums up."""
+        return {app: self._cause_of(app).total for app in self.causes()}
+
+    def _cause_of(self, app: str) -> _Cause:
+        return self._causes.get(app, _Cause())
+
+    def on_handshake(
+        self,
+        ages: Mapping[str, list[int]],
+        now: int,
+        causes: Mapping[str, str] | None = None,
+        totals: Mapping[str, int] | None = None,
+    ) -> None:
         """Takes a peer's longer or newer series. Series are not merged, or a delayed handshake would add drops."""
         for app, series in ages.items():
             times = [now - age for age in series[-DROPS:]]
@@ -61,10 +84,10 @@ class LateDrops:
                 self._keep(app, times)
                 self._causes.pop(app, None)
             if causes and app in causes:
-                own = self._causes.get(app)
+                own, other = self._cause_of(app), _Cause(causes[app], (totals or {}).get(app, 0))
                 is_current = times[-1] > self._times[app][-1] - APART_MS // 2
-                if not own or (is_current and _total(causes[app]) > _total(own)):
-                    self._causes[app] = causes[app]
+                if not own.text or (is_current and other.total > own.total):
+                    self._causes[app] = other
 
     def _keep(self, app: str, times: list[int]) -> None:
         self._times.pop(app, None)
@@ -77,12 +100,6 @@ class LateDrops:
         self._times = {app: times for app, times in self._times.items() if _lasts(times, now)}
         self._causes = {app: cause for app, cause in self._causes.items() if app in self._times}
         return sorted(self._times)
-
-
-def _total(cause: str) -> int:
-    """Returns how many records a worker's text covers. Of the reports of one drop, the fullest is shown."""
-    found = _TOTAL.search(cause)
-    return int(found[1]) if found else 0
 
 
 def _lasts(times: list[int], now: int) -> bool:

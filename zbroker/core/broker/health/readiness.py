@@ -11,7 +11,7 @@ from zbroker.core.broker.cluster.node_identity import NodeIdentity, name_taken_e
 from zbroker.core.broker.cluster.peer_connections import SILENT_MS, PeerConnections
 from zbroker.core.broker.interfaces import KEY_ADVICE, BrokerSettings, PeerTransport
 from zbroker.core.metadata.bootstrap import ClusterBootstrap
-from zbroker.core.metadata.health.node_checks import WRONG_ADDRESS, not_serving_because
+from zbroker.core.metadata.health.node_checks import WRONG_ADDRESS
 from zbroker.core.metadata.quorum import MetadataQuorum
 from zbroker.core.metadata.raft import restart_check
 from zbroker.protocol.features import MIN_LEVEL
@@ -93,8 +93,7 @@ class Readiness:
         handshake = self._peers.handshakes.get(founder)
         findings = [] if handshake is None else handshake.findings
         reason = next((finding.sentence for finding in findings if finding.code == "waiting"), "")
-        waits = reason.removeprefix(not_serving_because(founder))
-        return f"{founder}, which forms the cluster" + (f" and waits for {waits}" if waits else "")
+        return f"{founder}, which forms the cluster" + (f" ({reason})" if reason else "")
 
     def _connection_problem(self, node: str) -> str:
         """Why a node cannot be reached."""

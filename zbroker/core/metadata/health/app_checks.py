@@ -51,6 +51,7 @@ def _rejected_key(part: FailingPart) -> Problem:
         "Correct that sender. Or let the program accept such records, and retry them",
         command_line("app retry", part.app),
         is_warning=True,
+        key=part.key,
     )
 
 
@@ -78,6 +79,7 @@ def bridge_failing(facts: NodeFacts) -> Iterator[Problem]:
             f"the bridge {name} {what}. Correct the sender, or the sink's table or schema. Then run the bridge's "
             "command once with --retry, which delivers those records; it may need an administrator's key",
             is_warning=bool(part.key),
+            key=part.key,
         )
     for name, cause in islice(facts.bridge_warnings.items(), NAMED_MAX):
         yield Problem(name, f"the bridge {name} goes on, but {cause}", is_warning=True)
@@ -114,11 +116,13 @@ def view_failing(facts: NodeFacts) -> Iterator[Problem]:
             f"the view {name} is not up to date: its worker hangs, cannot reach the cluster, or has ended without "
             "Ctrl-C. Start it again. If the view is no longer needed, keep its rows and end this finding with "
             f"`{command_line('group delete', name)}`",
+            lacks_worker=True,
         )
     failed = [view for view in facts.failed_views if not view.is_warning and view.name not in facts.missing_views]
     for view in failed[:NAMED_MAX]:
         what = "is not up to date; it keeps its rows, and keeps trying"
-        yield Problem(view.name, f"the view {view.name} {what}. The cause: {view.cause}")
+        sentence = f"the view {view.name} {what}. The cause: {view.cause}"
+        yield Problem(view.name, sentence, missing_topic=view.missing_topic)
 
 
 def view_may_be_wrong(facts: NodeFacts) -> Iterator[Problem]:

@@ -105,6 +105,7 @@ def queue_dead_jobs(facts: NodeFacts) -> Iterator[Problem]:
             + ": fix the cause and redrive, or discard"
             + (_OUT_OF_ORDER if queue.is_ordered else ""),
             command_line("queue jobs", queue.name, state="dead"),
+            count=dead,
         )
         for queue in facts.queues
         if (dead := queue.jobs.get("dead", 0))
@@ -118,6 +119,7 @@ def queue_lost_jobs(facts: NodeFacts) -> Iterator[Problem]:
             queue.name,
             f"queue {queue.name!r} has lost {_jobs(queue.lost, 'job')}: records were unreadable, or were deleted by "
             f"retention_size, on request, or by age without hold_retention. The log of {facts.node} says which",
+            count=queue.lost,
         )
         for queue in facts.queues
         if queue.lost_ago is not None and queue.lost_ago < LOST_MS

@@ -10,6 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple, Protocol
 
 import msgspec
+from msgspec.structs import replace
 
 from zbroker.base.service_reports import WAITING_MAX_S, Wait
 from zbroker.base.text import command_line
@@ -133,7 +134,7 @@ def service_not_running(facts: _Facts) -> Iterator[Problem]:
         else:
             why = f"the files of its nodes ({nodes}) do not have it"
             problem = _with_advice(facts, service.name, f"{what}: {why}", "Copy the cluster's file there, and reload")
-        yield problem._replace(is_warning=service.is_scheduled)
+        yield replace(problem, is_warning=service.is_scheduled)
 
 
 def services_differ(facts: _Facts) -> Iterator[Problem]:
