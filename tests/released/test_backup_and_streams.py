@@ -14,6 +14,7 @@ from released.releases import (
     FIFTH,
     FOURTH,
     HERE,
+    LAST,
     NINTH,
     OLDEST_PEER,
     SECOND,
@@ -83,7 +84,7 @@ def test_the_last_release_saves_restores_and_reads_batches_with_restored_writers
     with running_node(tmp_path / "node") as node, Admin(node.servers) as admin:
 
         def run(*words):
-            return install(OLDEST_PEER).python("-m", "zbroker", *words, "--servers", node.servers).stdout
+            return install(LAST).python("-m", "zbroker", *words, "--servers", node.servers).stdout
 
         sales = Sales(node.servers, tmp_path)
         sales.run("ab")

@@ -1,4 +1,4 @@
-"""A cluster from before 0.25 is upgraded with all nodes stopped. What still runs such a version is refused by name."""
+"""A cluster from before 0.28 is upgraded with all nodes stopped. What still runs such a version is refused by name."""
 
 import json
 import subprocess
@@ -7,7 +7,7 @@ from contextlib import closing
 
 import pytest
 from released.clocks import clock_at
-from released.releases import FIRST, SIXTH
+from released.releases import FIFTEENTH, FIRST, SIXTH
 from released.stored import extract, unpack
 from support.bridges import stored
 from support.command_line import CommandLine
@@ -67,7 +67,8 @@ def test_a_leader_of_0_9_whose_log_a_power_cut_has_shortened_takes_no_record_fro
 
 
 @pytest.mark.tools
-@pytest.mark.parametrize("commit", [SIXTH, pytest.param(FIRST, marks=pytest.mark.long)])
+@pytest.mark.parametrize("commit", [FIFTEENTH, SIXTH, FIRST])
+@pytest.mark.long_cases(SIXTH, FIRST)
 def test_a_node_that_was_left_on_an_older_release_is_named_until_it_is_upgraded(commit, tmp_path, install):
     folder = (
         unpack(FIRST, "3-stopped", tmp_path) if commit == FIRST else extract("cluster", SIXTH, tmp_path) / "stopped"
@@ -86,7 +87,8 @@ def test_a_node_that_was_left_on_an_older_release_is_named_until_it_is_upgraded(
         with install(commit).for_children():
             left.spawn()
         first.spawn()
-        wait_for(lambda: "node3 runs a version before 0.25" in first.said(), PATIENCE, "the reason in the log")
+        wait_for(lambda: "node3 runs a version before 0.28" in first.said(), PATIENCE, "the reason in the log")
+        assert "stops all nodes once, or upgrades node by node through 0.28" in first.said()
         second.start(PATIENCE)
         first.wait_until_serving(PATIENCE)
         wait_for(lambda: ("not_upgraded", "node3") in findings(), PATIENCE, "the finding")

@@ -10,7 +10,6 @@ from support.bridges import stored
 
 from zbroker import Admin, Producer
 from zbroker.formats.row_versions import newest_versions
-from zbroker.streams.admin import AppAdmin
 from zbroker.testing.nodes import running_node
 
 pytestmark = [pytest.mark.tools, pytest.mark.processes, pytest.mark.keyless(reason="about stored state")]
@@ -59,6 +58,3 @@ def test_no_pair_is_doubled_or_wrongly_withdrawn(install, tmp_path, caplog):
 
         with pytest.raises(AssertionError, match="has format 7, and this zbroker knows up to 6"):
             install(OLDEST_PEER).python(tills.__file__, node.servers, tmp_path / "state")
-        with AppAdmin(node.servers) as apps:
-            apps.reset_app("tills")
-        install(OLDEST_PEER).python(tills.__file__, node.servers, tmp_path / "state")

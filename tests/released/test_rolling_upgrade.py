@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 from released.folder_contents import contents
-from released.releases import HERE, LAST, OLDEST_PEER, SECOND
+from released.releases import HERE, LAST, SECOND
 from released.stored import unpack
 
 import zbroker
@@ -108,14 +108,14 @@ class Load:
 
 
 @pytest.fixture
-def old(request, install):
-    return install(getattr(request, "param", LAST)).folder
+def old(install):
+    return install(LAST).folder
 
 
 @pytest.fixture
 def cluster(request, old, tmp_path):
     """Three nodes of a release. With a parameter, they start on that frozen folder."""
-    if hasattr(request, "param"):
+    if getattr(request, "param", None):
         unpack(*request.param, tmp_path)
     with contextlib.closing(MixedCluster(tmp_path, session_timeout="5s")) as cluster:
         for name in cluster.nodes:
@@ -146,10 +146,13 @@ def join(cluster, tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("old", "level"), [(LAST, 18), pytest.param(OLDEST_PEER, MIN_LEVEL, marks=pytest.mark.long)], indirect=["old"]
+    ("cluster", "level"),
+    [(None, 18), pytest.param((SECOND, "3-stopped"), MIN_LEVEL, marks=pytest.mark.long)],
+    indirect=["cluster"],
+    ids=["level-18", "level-16"],
 )
 def test_nodes_are_upgraded_one_by_one_and_go_back_again(cluster, old, level, load, join):
-    member = join("reader")
+    member, topics_before = join("reader"), len(cluster.admin.topics())
     for code in (TODAY, old):
         for name in cluster.nodes:
             assert cluster.stop(name) == 0
@@ -158,20 +161,20 @@ def test_nodes_are_upgraded_one_by_one_and_go_back_again(cluster, old, level, lo
         cluster.admin.create_topic(f"after-{len(cluster.admin.topics())}")
         assert cluster.admin.cluster().feature_level == level
     load.finish()
-    assert len(cluster.admin.topics()) == 3
+    assert len(cluster.admin.topics()) == topics_before + 2
     wait_for(lambda: cluster.admin.describe_group("books").lag == 0, 60, "the group to commit all")
     assert journals.missing([member.journal()], cluster.admin.offsets("load")) == []
 
 
-@pytest.mark.parametrize(("old", "cluster"), [(OLDEST_PEER, (SECOND, "3-stopped"))], indirect=True, ids=["level-2"])
-def test_a_cluster_at_level_2_rises_to_the_minimum_although_its_controller_is_upgraded_last(cluster, load, join):
+@pytest.mark.parametrize("cluster", [(SECOND, "3-stopped")], indirect=True, ids=["level-16"])
+def test_a_cluster_at_the_lowest_level_is_upgraded_with_its_controller_last(cluster, load, join):
     def stored():
         found = contents(cluster.servers)
         del found["records"]["table"]  # compaction goes on
         return found
 
     member, before, controller = join("reader"), stored(), cluster.controller()
-    assert cluster.admin.cluster().feature_level == 2
+    assert cluster.admin.cluster().feature_level == MIN_LEVEL
     for name in sorted(cluster.nodes, key=lambda name: name == controller):
         assert cluster.controller() == controller
         assert cluster.stop(name) == 0

@@ -238,15 +238,20 @@ def test_a_controller_first_raises_a_lower_cluster_to_the_minimum_and_waits_for_
 
 
 @pytest.mark.slow
-def test_a_peer_below_the_minimum_is_refused_by_name_until_it_is_upgraded():
+@pytest.mark.parametrize(("software", "level"), [("zbroker", OLD - 1), ("zbroker 0.27.0", 18)])
+def test_an_old_peer_is_refused_by_name_until_it_is_upgraded(software, level):
     scenario = Scenario()
     old = next(machine for machine in scenario.followers if machine is not scenario.controller)
     old.kill()
-    start(scenario.cluster, old.name, OLD - 1)
+    scenario.cluster.settings = {**scenario.cluster.settings, "software": software}
+    start(scenario.cluster, old.name, level)
     scenario.cluster.run(5)
     assert old.broker.state == "starting"
     (finding,) = [each for each in scenario.leader.broker.health.findings() if each.code == "not_upgraded"]
-    assert finding.sentence.startswith(f"{old.name} runs a version before 0.25")
+    assert finding.subject == old.name
+    sent = scenario.takes()
+    scenario.cluster.settings = {**scenario.cluster.settings, "software": "zbroker 0.28.0"}
     restart(scenario, old.name, NEW)
     scenario.cluster.run(10)
     assert scenario.leader.broker.health.findings() == []
+    assert sent.value in scenario.values()

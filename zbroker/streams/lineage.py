@@ -1,4 +1,24 @@
-"""What a step has to know of the steps before it and behind it."""
+"""Answers questions about the steps before and after a step in a stream app's pipeline. Pure.
+
+What a step has to store often depends on its neighbours. An aggregate after a window must undo the window's earlier
+result when a late record corrects it, while the same aggregate over a plain topic needs no such state. These functions
+are asked when a pipeline is planned, and when it is checked for *flaws*: combinations of steps that would give wrong
+results. They look only at the program, never at records.
+
+They walk the pipeline in two directions:
+
+* Upstream, from a `Node` of the pipeline's tree. A node stands for the stream that it gives. It is a topic (`Source`),
+  a `Step`, or the border between two stages (`Repartition`).
+* Downstream, from a place in a `Stage`. `target` is the index of the next step in `stage.steps`, or `SINK` for the
+  stage's output. `side` is the number of that step's input, which is 1 for the right side of a join.
+
+A *running* aggregate has no window, and gives updates. A *row* is a value that its later updates replace, such as a
+key's total, or its record in a table.
+
+For example, take a topic, a filter, an aggregate by the hour with `allowed_lateness="10m"`, a map, and a running total.
+For the map, `has_windows` and `has_corrections` are true, `lateness_of` is 600,000 ms, and `origins_of` yields the
+hourly aggregate. For the filter, `next_with_state` is the hourly aggregate too.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +59,7 @@ def nodes_of(node: Node) -> Iterator[Node]:
 
 
 def reach_before(*nodes: Node) -> int:
-    """Returns the most ms from a record's time to the closing of the last window that it reaches in some streams."""
+    """Returns the longest time, in ms, from a record's timestamp until the last window upstream with it closes."""
     own = [reach_of(node.windows) if isinstance(node, Step) and node.windows else 0 for node in nodes]
     return max((reach + reach_before(*inputs_of(node)) for node, reach in zip(nodes, own, strict=True)), default=0)
 
@@ -55,7 +75,7 @@ def has_open_pairs(*nodes: Node) -> bool:
 
 
 def has_named_results(*nodes: Node) -> bool:
-    """Returns whether some streams may have results that are withdrawn by their names (`operators.corrections`)."""
+    """Returns whether some streams have results of windows or joins, which a correction may withdraw and replace."""
     return has_windows(*nodes) or has_open_pairs(*nodes)
 
 
@@ -105,18 +125,20 @@ def later_steps(stage: Stage, target: int) -> Iterator[tuple[Stage, PlannedStep]
 
 
 def next_with_state(stage: Stage, target: int) -> Step | None:
-    """Returns the first step from an index on that keeps something of its events."""
+    """Returns the first step from an index on whose state changes with the records that it gets."""
     steps = (planned.step for _, planned in later_steps(stage, target))
     return next((step for step in steps if step.keeps_records), None)
 
 
 def taker_of(stage: Stage, planned: StageInput) -> Step | None:
-    """Returns the first step that keeps something of a stream from an application's topic."""
+    """Returns the first step with state that gets an input's records. None for a table or a repartition topic."""
     return next_with_state(stage, planned.target) if planned.source and not planned.is_table else None
 
 
 def can_read_rows(stage: Stage, planned: StageInput, *, keeps_former_last: bool = False) -> bool:
-    """Returns whether a topic's records reach a running aggregate, or a table, in which rows replace each other.
+    """Returns whether a topic's records can be read as rows, each of which replaces its earlier version.
+
+    That needs a running aggregate that can undo a row, or an output table with no state before it.
 
     Args:
         keeps_former_last: whether the state is from before 0.27, when `last` alone kept no rows.
@@ -130,7 +152,10 @@ def can_read_rows(stage: Stage, planned: StageInput, *, keeps_former_last: bool 
 
 
 def clears_alarm(stage: Stage, planned: StageInput) -> bool:
-    """Returns whether a topic's records reach an alarm under their own keys, and no function gets its tombstones."""
+    """Returns whether a tombstone in an input topic is meant for an alarm, which then clears the tombstone's key.
+
+    The topic's records must reach the alarm under their own keys, and the program must not read tombstones itself.
+    """
     if planned.source is None or planned.source.nullable:
         return False
     steps = (later.step for own, later in later_steps(stage, planned.target) if own is stage)
@@ -202,10 +227,13 @@ def has_key_parts(node: Node) -> bool:
 
 
 def counted_updates(step: Step, topics: Collection[str] = (), tables: Collection[str] = ()) -> Iterator[str]:
-    """Yields the flaw of an aggregate that cannot tell the rows of updates. Raises `InvalidApp` for a wrong sum.
+    """Yields a warning if an aggregate gets updates, and would count each version of a row as a separate record.
 
     Args:
         topics: the topics that get updates. `tables`: the topics that `.to_table()` writes.
+
+    Raises:
+        InvalidApp: the aggregate would add up the versions.
     """
     doubtful = {name: one for name, one in step.aggregates.by_name.items() if one.of_updates != "right"}
     for origin in origins_of(step.inputs[0]) if doubtful else ():
@@ -222,7 +250,10 @@ def counted_updates(step: Step, topics: Collection[str] = (), tables: Collection
 
 
 def hides_rows(stage: Stage, target: int) -> bool:
-    """Returns whether a step's events reach an aggregate through functions with `State`, whose results are no rows."""
+    """Returns whether functions with `State` lie between a step and an aggregate that needs rows.
+
+    The results of such a function do not say which row they replace.
+    """
     steps = (planned.step for _, planned in later_steps(stage, target) if planned.step.keeps_records)
     for functions_passed, step in enumerate(steps):
         if not step.state.startswith("State["):
@@ -231,7 +262,7 @@ def hides_rows(stage: Stage, target: int) -> bool:
 
 
 def _way_to_rows(origin: Source | Step, step: Step, tables: Collection[str]) -> str:
-    """Returns how an aggregate could use only the newest of some updates; empty if it does so."""
+    """Returns advice on how an aggregate could use only each row's newest update; empty if it already does."""
     if step.is_running and not step.takes_rows:
         return "leave ttl= out here, since a key goes with its last row, and reset the pipeline if it has run"
     if isinstance(origin, Source):

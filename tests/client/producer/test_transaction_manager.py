@@ -24,7 +24,7 @@ from zbroker.protocol.batch import read_header
 class Harness(SenderHarness):
     def __init__(self, **options):
         super().__init__(2, transactional_id="id", linger=5.0, **options)
-        self.manager, self.software, self.ends = self.sender.transactions, "zbroker 0.25.1", []
+        self.manager, self.software, self.ends = self.sender.transactions, "zbroker 0.28.0", []
         self.coordinator = TransactionCoordinator(
             {}, leader_epoch=0, run_time=0, may_lack_records=False, new_producer_id=lambda: 7,
             report=lambda *_, **__: None,
@@ -226,7 +226,7 @@ def test_an_old_node_is_named_and_gets_nothing_of_a_transaction():
     assert isinstance(transaction.error, UnsupportedVersion)
     assert "n1 runs zbroker 0.3.0" in str(transaction.error)
     assert (harness.sent, harness.ends) == ([], [])
-    harness.software = "zbroker 0.25.0"
+    harness.software = "zbroker 0.28.0"
     assert harness.commit(harness.begin(b"b")) == "committed"
 
 

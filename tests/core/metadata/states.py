@@ -14,7 +14,7 @@ from zbroker.core.metadata.records import (
 )
 from zbroker.core.metadata.state import ClusterState, PartitionState
 from zbroker.protocol.features import FEATURE_LEVEL
-from zbroker.protocol.peer_messages import LogEnd, RegisterNode, ReportLogEnds
+from zbroker.protocol.peer_messages import LogCondition, LogEnd, RegisterNode, ReportLogEnds
 from zbroker.shared.topics import FsyncPolicy, TopicSettings
 
 
@@ -87,7 +87,8 @@ def report(
     start = state.nodes[node].incarnation
     partitions = state.topics[name].partitions
     leaderless_since = partitions[number].epoch if number < len(partitions) else 0
-    request = ReportLogEnds(incarnation=start, logs=[LogEnd(name, number, leaderless_since, end, epoch)])
+    log = LogEnd(name, number, leaderless_since, end, epoch)
+    request = ReportLogEnds(incarnation=start, logs=[log], conditions=[LogCondition()])
     return apply(state, unclean_recovery.report_log_ends(state, node, request))
 
 

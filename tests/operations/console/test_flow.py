@@ -17,9 +17,9 @@ from zbroker.client.records import (
     ServiceDescription,
     TopicDescription,
 )
-from zbroker.data.views.definition import Definition, encode_note
 from zbroker.core.metadata.health.checks import NODE_CHECKS, run_checks
 from zbroker.core.metadata.health.node_checks import NodeFacts
+from zbroker.data.views.definition import Definition, encode_note
 from zbroker.operations.console.flow import BEHIND, Flow
 from zbroker.operations.console.flow_facts import AppFacts, Facts, PipelineFacts, Position
 from zbroker.operations.console.folding import DRAWN_MAX, UNFOLDED_MAX, fold

@@ -233,7 +233,7 @@ def test_the_last_release_is_upgraded_and_rolled_back_without_touching_its_code(
             "Type=notify" in each.run(f"systemctl cat zbroker-{name}").stdout for name, each in plant.machines.items()
         )
         plant.assert_alarm_limit(240)
-        assert "return to zbroker 0.25.1" in plant.deploy("--rollback")
+        assert "return to zbroker 0.28.0" in plant.deploy("--rollback")
         plant.assert_alarm_limit(240)
 
 

@@ -72,7 +72,7 @@ def read_health(admin: Admin) -> Health:
 def check_cluster(plan: Plan, nodes: Sequence[Node], now: Health) -> None:
     """Refuses a plan that does not fit the running cluster, including the nodes that are not deployed."""
     if now.is_too_old:
-        raise DeployError(f"{now.error}\nSuch nodes cannot be upgraded one by one. Stop all nodes, and deploy again.")
+        raise DeployError(f"{now.error}\nStop all nodes, and deploy again. Or deploy 0.28 first, node by node.")
     if now.cluster is None and all(node.is_running and not node.has_moved for node in nodes):
         raise DeployError(
             f"the nodes run, but do not answer this computer: {now.error}\nOpen their ports to this computer."

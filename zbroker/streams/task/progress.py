@@ -1,4 +1,21 @@
-"""What a task stores besides its operators' state. Every commit ends with the whole `Progress`."""
+"""Defines the `Progress` of a stream app's task: all that the task stores besides its operators' state.
+
+A task processes some partitions of one stage of a pipeline. It writes its state to its commit log, and every commit
+ends with the whole `Progress`: where the task is in each input, the event time, and the results that their topics do
+not have yet. After a crash, any worker continues from the last commit, and neither skips nor repeats a record. The
+module also has the settings and counters that the parts of a task share, and the check of the stored format.
+
+Between two stages, records pass through a repartition topic. A *sender* is a task that writes to such a topic. Besides
+batches of records, which it numbers, it sends *markers* with its watermark.
+
+For example, a task has processed the offsets 0 to 99 of `readings/0`, which has given one batch of results. It commits
+its state, that batch, and a `Progress` with a `Position` at offset 100 and an `OutputProgress` with the batch in its
+`queue`. Only then does it write the batch to the output topic. If it crashes before the next commit, its successor
+sends the batch with the same sequence number, so the topic has it once.
+
+The structs in a `Progress` are stored, and every later version must read them. So a field keeps its name, or its place
+in an `array_like` struct, and a new field has a default that is right for the state of earlier versions.
+"""
 
 from __future__ import annotations
 
@@ -18,13 +35,18 @@ from zbroker.streams.operators.join_tally import JoinTally
 from zbroker.streams.task.rejected_keys import RejectedKeys, Unretried, UnretriedKeys
 from zbroker.version import written_by
 
-FORMAT = 6
-"""The format of what an app stores. A later one names the `software` that it needs, too."""
-NEWEST_FORMAT = 7
-"""The format of the registration and the progress of a pipeline that 0.26 would misread. Others can go back to it."""
+FORMAT = 7
+"""The format of what an app stores. This version reads all earlier formats, and refuses later ones."""
+NEWEST_FORMAT = FORMAT
 
 HISTORY = 32 << 20
-"""The default of `App(history=)`."""
+"""The default of `App(history=)`, in bytes."""
+
+_TICKS_PER_IDLE = 10
+"""How often a silent partition is checked within `idle`. More checks measure the silence better, and cost requests."""
+_TICK_MIN_S = 0.05
+_TICK_MAX_S = 1.0
+_FORMAT_OF_0_27 = 7
 
 Offsets = Mapping[str, Mapping[int, int]]
 """Offsets by topic id and partition."""
@@ -36,12 +58,13 @@ class TaskSettings(msgspec.Struct, frozen=True):
     Attributes:
         trusts_clock: whether a long pause between two looks at a partition counts as silence. On a real machine it may
             be an outage, during which producers have held records back.
-        commit_interval: within this time, work is committed that no result waits for (`deferred`).
+        commit_interval: the longest delay of a commit that only saves state, and has no results (`deferred`).
         cluster_id: the cluster in which the worker has started.
-        clock: None stands for `"key"`, except in windows with a topic for late records.
+        clock: the app's `clock=`. None stands for `"key"`, except in windows with a topic for late records.
         malformed_to: the topic for the malformed records of pipelines without `on_error`. None: they stop the task.
-        accepts_erasures: whether the app keeps the results that it cannot rid of erased records (`erasures`).
-        history: None stands for `HISTORY`, and lets a topic for late records choose the rule (`window_rules`).
+        accepts_erasures: whether the app goes on if it cannot remove erased records from its results (`erasures`).
+        history: the bytes that each step may keep for records that arrive out of order. None stands for `HISTORY`; the
+            rule for late records then also depends on whether the app has a topic for them (`window_rules`).
     """
 
     idle: float = 5.0
@@ -67,7 +90,7 @@ class TaskSettings(msgspec.Struct, frozen=True):
     @property
     def tick(self) -> float:
         """The time between two looks at a silent partition."""
-        return min(1.0, max(0.05, self.idle / 10))
+        return min(_TICK_MAX_S, max(_TICK_MIN_S, self.idle / _TICKS_PER_IDLE))
 
     def silence_of(self, seconds: float) -> float:
         """How much of the time between two looks at a partition counts as silence."""
@@ -107,13 +130,13 @@ class Position(msgspec.Struct, array_like=True):
         serials: in a repartition topic, the serial number and the offset of each sender's last batch.
         first: the offset at which the task began; 0 if that is not known.
         earlier: by the ids that the topic had before restores.
-        excused_below: tombstones below it were gone before the task took a record, or were given up by a skip.
-            -1: the next fetch tells.
+        excused_below: it is no error if the task has missed tombstones below this offset. Compaction had removed them
+            before the task's first record, or `zbroker app skip` has given them up. -1: the next fetch sets it.
         erasure: the id of the topic's last erasure that the task has applied; empty if it has stored none.
         times: the oldest and the newest timestamp of the processed records. None if an earlier version has run.
         has_deletions: whether the task has taken a tombstone of a compacted topic since it last asked for compaction.
         compact_at: where the topic's last forced compaction ends, until the task has passed that on; else 0.
-        last_loss: the id of the last applied erasure that concerns apps. The results may lack its records.
+        last_loss: the id of the last applied erasure that concerns apps. The results may lack the erased records.
     """
 
     topic: str
@@ -133,7 +156,7 @@ class Position(msgspec.Struct, array_like=True):
 
     @property
     def needs_compaction(self) -> bool:
-        """Whether the task may have passed on the tombstone of an erased key, and its own topics have that key now."""
+        """Whether the task's own topics need compaction too, since it may have copied an erased key's tombstone."""
         return self.has_deletions and 0 < self.compact_at <= self.offset
 
     def is_before(self, start: InputOffset) -> bool:
@@ -147,11 +170,11 @@ class InputClock(msgspec.Struct, array_like=True):
     Attributes:
         highest: the partition's highest event time, or the sender's watermark.
         silence: seconds for which the partition is known to have had no new record.
-        floor: the time of other inputs that this idle input does not hold back.
-        offered: the next `floor` of a sender, if it says again that it is idle.
+        floor: while this input is idle, its clock is at least this time, which the task's other inputs have reached.
+        offered: the newest time that the task knew at a sender's last idle marker. Its next one makes this `floor`.
         ended: the goal that a sender has reached with `until_end`.
         gained: ms that an earlier silence has added to `highest`.
-        rested: seconds since a sender's last marker for which it is known to have had no input.
+        rested: for how many seconds since its last marker a sender is known to have been idle.
         present: the broker's time up to which the partition is read; `NO_TIME` if that is not known.
         ahead_since: the arrival of the partition's first record from the future, if the task has had no other since.
     """
@@ -179,7 +202,10 @@ class PartitionEnd(NamedTuple):
 
 
 class Rest(msgspec.Struct, frozen=True, array_like=True):
-    """A sender's promise for as long as the partitions that feed it end at `ends` (`rest`).
+    """An idle sender's promise to send nothing before some event time.
+
+    With it, the receivers advance the sender's clock themselves, so an idle app need not keep writing markers. The
+    promise holds for as long as the partitions that feed the sender still end at `ends`.
 
     Attributes:
         serial: the number of its last batch before the marker that came with the promise.
@@ -244,9 +270,10 @@ class Skip(msgspec.Struct, frozen=True):
 
 
 class Unfollowed(NamedTuple):
-    """The last erasure of a topic that a task could not follow, and why, with the way on.
+    """A topic's last erasure that a task could not apply to its state and its results.
 
     Attributes:
+        sentence: why not, and what the user can do.
         is_wrong: False if the results are right, and the erased key only stays on a disk.
         has_stopped: whether the task has stopped in front of the erasure, and so meets it again when it next opens.
     """
@@ -304,23 +331,26 @@ class Progress(msgspec.Struct):
     """A task as of one commit.
 
     Attributes:
-        operator_watermarks: by the operator's prefix.
-        serial: the number of the last batch for a repartition topic.
+        fingerprint: describes the stage that the state belongs to, so that an edit of the program is noticed.
+        operator_watermarks: by the operator's prefix, with which its keys in the store begin.
+        serial: the number of the last batch that the task has sent to a repartition topic.
         skipped: the names of events that `zbroker app skip` has given up, until they occur again.
         finished: whether the task has reached its goal, and has closed all windows.
         waiting: what holds the task up, for people.
         error: the latest error until it is corrected, and `stopped` whether it has stopped the task.
-        first_format: the newest format when the task began. The `planner` keeps that format's behaviour.
+        first_format: `FORMAT` when the task began. The `planner` keeps that format's behaviour.
+        rest: the task's promise while it is an idle sender.
         strays: by the operator's prefix, some keys that have reached it although their hash names another task.
         late_topics, error_topics: where the program writes late and failed records, for people.
         rate: the records that the task has lately processed in a second, for people. None before version 0.5.0.
-        life: a random name that the task keeps until it is reset. Empty while only versions without it have run.
-        unmarked_failed: how many records those versions have set aside.
+        life: a random name that the task keeps until it is reset. Empty until a version with this field has run.
+        unmarked_failed: how many records the versions before that have set aside, without naming their task.
         retried: by partition of a topic for errors, the offset behind the last record that was retried (`retries`).
         is_behind: whether windows or timers are due that did not fit into the commit.
         from_tables: how many of the processed records were those of tables.
         joins: by the operator's prefix.
-        capped, listened: two of the clocks of `operators.key_clocks`.
+        capped: the watermark, but no later than the broker's time (`operators.key_clocks`).
+        listened: for how many ms in all the task has found its inputs read to their ends.
         window_clocks: each window of the stage and the clock that it follows.
         unretried: the last malformed record, so that its finding outlasts a reboot.
         window_rules: by the operator's prefix.
@@ -328,10 +358,11 @@ class Progress(msgspec.Struct):
         read_as_records, read_as_rows: the topics of which an aggregate has taken plain records, and rows of a table.
         absent: the positions in partitions that a restored input lacks. A newer backup may bring these back.
         may_count_versions: whether an aggregate may take a compacted topic's records, as in tasks from before 0.26.
-        stops_at_flaws: whether the task stops if its first records show a flaw, as tasks do that began with 0.29.
+        stops_at_flaws: whether the task stops if its first records show that the pipeline would give wrong results.
+            Tasks that began before 0.29 only warn.
         keeps_keys: whether all state and results so far have their records' keys. None if an earlier version has run.
         stops: which erasures would stop the task, as in `messages.Followed`.
-        unfollowed: by topic, until the user accepts the results.
+        unfollowed: by topic, the erasure that could not be applied, until the user accepts the results.
         has_erased_traces: whether the commit log has yet to be compacted for a key that the task is forgetting.
     """
 
@@ -383,7 +414,7 @@ class Progress(msgspec.Struct):
     @property
     def began_before_0_27(self) -> bool:
         """Whether the state was begun with the earlier rules for `last` and `distinct`, which it then keeps."""
-        return self.first_format < 7
+        return self.first_format < _FORMAT_OF_0_27
 
 
 class InputOffset(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -434,19 +465,22 @@ class StateFormat(msgspec.Struct):
 
 
 def marked(fingerprint: str) -> str:
-    """Returns a fingerprint as it is stored. Version 0.1.0 checks no format, but refuses an unknown fingerprint."""
-    return f"format {FORMAT}: {unmarked(fingerprint)}"
+    """Returns a fingerprint as it is stored, with a prefix that protects the state from version 0.1.0.
+
+    That version checks no format, and would overwrite the state. But it refuses an unknown fingerprint.
+    """
+    return f"format 6: {unmarked(fingerprint)}"
 
 
 def unmarked(stored: str) -> str:
-    """Returns a stored fingerprint without its format."""
+    """Returns a stored fingerprint without its prefix."""
     return re.sub(r"^format \d+: ", "", stored)
 
 
 def failure(
     sentence: str, skip: Skip | None = None, cause: BaseException | None = None, **details: object
 ) -> AppFailed:
-    """The error that stops a task; `skip` is the way past it."""
+    """Returns the error that stops a task. `skip` is what `zbroker app skip` gives up to let the task go on."""
     error = AppFailed(sentence)
     error.details = {**details, "skip": skip}
     error.__cause__ = cause

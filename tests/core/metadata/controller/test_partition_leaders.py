@@ -29,7 +29,7 @@ from zbroker.core.metadata.state import ClusterState, PartitionState
 from zbroker.errors import InvalidRequest, InvalidSetting, NotLeader, StaleEpoch, ZBrokerError
 from zbroker.protocol.features import FEATURE_LEVEL
 from zbroker.protocol.messages import AlterTopic, CreateTopic, ReassignPartitions
-from zbroker.protocol.peer_messages import ChangeIsr, LogEnd, ReplaceLeader, ReportLogEnds
+from zbroker.protocol.peer_messages import ChangeIsr, LogCondition, LogEnd, ReplaceLeader, ReportLogEnds
 from zbroker.shared.topics import FsyncPolicy
 
 
@@ -522,7 +522,8 @@ class AnyDecisions(RuleBasedStateMachine):
         (topic_id, number), partition = data.draw(st.sampled_from(leaderless))
         node = data.draw(st.sampled_from(partition.replicas))
         start = self.starts[node] - data.draw(st.sampled_from([0, 0, 0, 1]))
-        request = ReportLogEnds(incarnation=start, logs=[LogEnd(topic_id, number, partition.epoch, end, end % 2)])
+        log = LogEnd(topic_id, number, partition.epoch, end, end % 2)
+        request = ReportLogEnds(incarnation=start, logs=[log], conditions=[LogCondition()])
         self.decide(lambda: unclean_recovery.report_log_ends(self.state, node, request))
         if finish:
             self.decide(lambda: unclean_recovery.finish_recoveries(self.state))

@@ -62,7 +62,7 @@ class IdentityConflicts:
         duplicates: by the name that they share with another node.
         foreign_nodes: nodes of other clusters, by name.
         misdirected: by node that peers expect at this node's address: those peers, and when each last tried.
-        too_old: nodes that run a version before 0.25, and when each last greeted.
+        too_old: nodes that run a version before 0.28, and when each last greeted.
     """
 
     def __init__(self, peer_transport: PeerTransport, encode_envelope: Callable[[int], bytes]) -> None:

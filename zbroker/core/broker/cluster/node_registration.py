@@ -36,9 +36,7 @@ from zbroker.core.metadata.rollback_protection import (
     stands_for_later,
 )
 from zbroker.protocol.features import MIN_LEVEL
-from zbroker.protocol.peer_messages import ControlledShutdown, RaiseFeatureLevel, RegisterNode, RenewDiskToken
-
-RAISE_INTERVAL_MS = 1000
+from zbroker.protocol.peer_messages import ControlledShutdown, RegisterNode, RenewDiskToken
 
 
 class NodeRegistration:
@@ -72,7 +70,7 @@ class NodeRegistration:
         self._was_registered = False
         self._is_renewing_token = False
         self._is_recovering_quorum = False
-        self._next_renewal = self._next_raise = self._now = 0
+        self._next_renewal = self._now = 0
         self._deregistration: tuple[int, OnResult] | None = None
         """The deadline and the callback of a deregistration that waits for its token to be saved."""
 
@@ -107,18 +105,11 @@ class NodeRegistration:
         if self._identity.missing_token and self._identity.is_only_voter(settings.node):
             self._recover_from_copy()
         elif metadata.feature_level < MIN_LEVEL:
-            self._ask_for_minimum_level()
+            return  # the controller is about to raise the level, and no log may be opened before that
         elif not self._identity.is_current:
             self._register()
         elif now >= self._next_renewal and len(metadata.nodes) > 1:
             self._renew()
-
-    def _ask_for_minimum_level(self) -> None:
-        """Asks a controller of 0.25 for the raise that a newer one makes by itself. No log is opened before it."""
-        if self._now >= self._next_raise:
-            self._next_raise = self._now + RAISE_INTERVAL_MS
-            request = RaiseFeatureLevel(level=MIN_LEVEL)
-            self._controller_channel.ask(request, lambda _: None, self._now, timeout=RAISE_INTERVAL_MS)
 
     def _recover_from_copy(self) -> None:
         """No other node knows what was decided since the copy was made. Those decisions are lost; records are not."""

@@ -14,7 +14,7 @@ a peer is on                                       next      effect
 unknown   its handshake                            greeted   a handshake goes back, unless it knows this incarnation
 greeted   a handshake that names this incarnation  linked    messages go out
 linked    a handshake of another incarnation       greeted   `on_linked` is called
-any       a handshake below `MIN_LEVEL`            same      dropped; the finding `not_upgraded` names the peer
+any       a handshake of a version before 0.28     same      dropped; the finding `not_upgraded` names the peer
 any       a handshake of an earlier incarnation on same      dropped
           the same disk
 any       a handshake of another incarnation, on a same      dropped; it is told the token that its disk lacks
@@ -43,7 +43,7 @@ from zbroker.core.metadata.rollback_protection import is_rolled_back
 from zbroker.errors import ZBrokerError
 from zbroker.protocol import peer_messages
 from zbroker.protocol.batch import Buffer
-from zbroker.protocol.features import MIN_LEVEL, level_of
+from zbroker.protocol.features import MIN_LEVEL, is_too_old, level_of
 from zbroker.protocol.frames import Frame
 from zbroker.protocol.messages import Finding
 from zbroker.protocol.peer_messages import (
@@ -284,7 +284,7 @@ class PeerConnections:
         if name == settings.node:
             self.dropped["own_name"] += 1
             return False
-        if handshake.feature_level < MIN_LEVEL:
+        if handshake.feature_level < MIN_LEVEL or is_too_old(handshake.software):
             self.dropped["other_version"] += 1
             self.identity_conflicts.too_old[name] = self._now
             return False

@@ -11,10 +11,9 @@ from zbroker.core.broker.cluster.node_identity import NodeIdentity, name_taken_e
 from zbroker.core.broker.cluster.peer_connections import SILENT_MS, PeerConnections
 from zbroker.core.broker.interfaces import KEY_ADVICE, BrokerSettings, PeerTransport
 from zbroker.core.metadata.bootstrap import ClusterBootstrap
-from zbroker.core.metadata.health.node_checks import WRONG_ADDRESS
+from zbroker.core.metadata.health.node_checks import RUNS_OLD_VERSION, WRONG_ADDRESS
 from zbroker.core.metadata.quorum import MetadataQuorum
 from zbroker.core.metadata.raft import restart_check
-from zbroker.protocol.features import MIN_LEVEL
 
 QUORUM_LOSS_ADVICE_MS = 10_000
 """How long a node waits for a majority of the voters before it explains how to continue without one."""
@@ -66,11 +65,6 @@ class Readiness:
             )
         if self.live_controller() is None:
             return self._waiting_for_controller(waited)
-        if 0 < self._quorum.cluster_state.feature_level < MIN_LEVEL and self.live_controller() != node:
-            return (
-                f"feature level {MIN_LEVEL}, to which the controller raises the cluster once all nodes are up; if one "
-                f"is down, upgrade {self.live_controller()}"
-            )
         known = self._quorum.cluster_state.nodes.get(node)
         replaced = self._quorum.cluster_state.replacing_voter == node
         if known is not None and known.disk_id != disk and not replaced:
@@ -98,7 +92,7 @@ class Readiness:
     def _connection_problem(self, node: str) -> str:
         """Why a node cannot be reached."""
         if node in self._peers.identity_conflicts.too_old:
-            return "it runs a version before 0.25"
+            return f"it {RUNS_OLD_VERSION}"
         of_peers = (finding for handshake in self._peers.handshakes.values() for finding in handshake.findings)
         for finding in (*self._peers.findings, *of_peers):
             if (finding.code, finding.subject) == (WRONG_ADDRESS, node):

@@ -54,7 +54,7 @@ def saved_batches(chunk: Frame, *, max_length: int) -> Iterator[tuple[memoryview
         if header.next_offset > OFFSET_MAX:
             raise InvalidBatch(f"a saved batch is at offset {header.base_offset}, which no log reaches")
         check_attributes(header)
-        if has_restored_writer(header):  # tools before version 0.19 send such a batch as it was saved
+        if has_restored_writer(header):  # the saved topic was itself restored
             batch = as_written(batch)
             header = read_header(batch)
         validate_batch(batch, max_length=max_length)

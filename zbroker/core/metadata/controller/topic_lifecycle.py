@@ -22,7 +22,6 @@ from zbroker.core.metadata.records import (
 )
 from zbroker.core.metadata.state import ClusterState, PartitionState, TopicState
 from zbroker.errors import InvalidRequest, TopicChanged, TopicExists, UnknownTopic
-from zbroker.protocol.batch import crc32c
 from zbroker.protocol.features import KEEP_LEVEL
 from zbroker.protocol.messages import CreateTopic, DeleteTopic
 from zbroker.shared import topics
@@ -136,14 +135,8 @@ def delete_topic(state: ClusterState, request: DeleteTopic) -> list[TopicDeleted
 
 
 def allocate_producer_ids(state: ClusterState, node: str) -> ProducerIdsAllocated:
-    """Gives a node the next block of producer ids.
-
-    Each cluster has its own range of 2^32 numbers below 2^52. That is for nodes up to version 0.6.1, which use these
-    numbers as ids without adding random bits (`broker.cluster.producer_ids`).
-    """
-    own = (crc32c((state.cluster_id or "").encode()) >> 12) << 32
-    first = max(state.next_producer_id, own)
-    return ProducerIdsAllocated(node=node, first=first, count=PRODUCER_ID_BLOCK)
+    """Gives a node the next block of serial numbers for producer ids (`broker.cluster.producer_ids`)."""
+    return ProducerIdsAllocated(node=node, first=state.next_producer_id, count=PRODUCER_ID_BLOCK)
 
 
 def all_partitions(state: ClusterState) -> Iterator[PartitionRef]:

@@ -35,7 +35,6 @@ it reports. All of this is in the metadata log, so a new controller can continue
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from itertools import chain, repeat
 
 import msgspec
 
@@ -51,7 +50,7 @@ from zbroker.core.metadata.records import (
 from zbroker.core.metadata.state import ClusterState, PartitionState, ReplicaLogEnd, TopicState
 from zbroker.errors import InvalidRequest, NotReady
 from zbroker.protocol.messages import AcceptLoss
-from zbroker.protocol.peer_messages import LogCondition, ReportLogEnds
+from zbroker.protocol.peer_messages import ReportLogEnds
 
 
 def may_lose_committed(topic: TopicState) -> bool:
@@ -90,8 +89,7 @@ def report_log_ends(state: ClusterState, node: str, request: ReportLogEnds) -> l
     records: list[MetadataRecord] = []
     if not state.is_up(node) or state.nodes[node].incarnation != request.incarnation:
         return records
-    conditions = chain(request.conditions, repeat(LogCondition()))  # a node of 0.25 below level 6 sends none
-    for log, condition in zip(request.logs, conditions, strict=False):
+    for log, condition in zip(request.logs, request.conditions, strict=False):
         ref = find_partition(state, log.topic_id, log.partition)
         if ref is None:
             continue
