@@ -26,5 +26,5 @@ def test_a_topic_s_name_does_not_become_an_option():
     scenario = Scenario()
     scenario.admin.create_topic("--help", replicas=1)
     scenario.cluster.run(1.5)
-    (command,) = (each.command for each in scenario.leader.broker.health.findings() if "--help" in each.command)
+    (command,) = (each.command for each in scenario.leader.broker.health.findings() if each.code == "one_copy")
     assert shlex.split(command) == ["zbroker", "topic", "alter", "--replicas", "3", "--", "--help"]

@@ -50,5 +50,6 @@ def test_one_node_becomes_three_and_a_twin_of_one_of_them_ends(tmp_path: Path) -
         wait_for(lambda: not twin.running, 30, "the twin to end")
         assert twin.stop() == 1
         assert f"another node calls itself node2, at {addresses['node2']}" in twin.said()
-        wait_for(lambda: any(twin.servers in each.sentence for each in findings()), 20, "a finding")
+        (found,) = wait_for(lambda: [each for each in findings() if each.code == "two_of_one_name"], 20, "a finding")
+        assert (found.subject, twin.servers in found.sentence) == ("node2", True)
         assert all(node.alive for node in cluster.admin.cluster().nodes)

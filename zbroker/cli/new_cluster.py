@@ -61,6 +61,6 @@ def advising_restore_first(servers: str) -> Iterator[None]:
     except UnknownTopic as error:
         raise click.ClickException(with_restore_first(error_sentence(error), servers)) from error
     except click.ClickException as error:
-        if isinstance(error.__cause__, UnknownTopic):
-            error.message = with_restore_first(error.message, servers)
-        raise
+        if not isinstance(error.__cause__, UnknownTopic):
+            raise
+        raise click.ClickException(with_restore_first(error.message, servers)) from error

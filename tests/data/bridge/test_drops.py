@@ -22,8 +22,8 @@ from zbroker.protocol.messages import BridgeDrops
 from zbroker.testing.nodes import NodeProcess, wait_for
 
 
-def findings(admin, topic):
-    return [one for one in admin.cluster().findings if one.code == "bridge_dropping" and topic in one.sentence]
+def findings(admin, sink):
+    return [one for one in admin.cluster().findings if one.code == "bridge_dropping" and sink in one.subject]
 
 
 def test_a_recorder_that_drops_is_a_finding_and_a_quiet_one_is_none(admin, name, bridge, program):
@@ -51,7 +51,7 @@ def test_a_bridge_out_of_a_pattern_reports_its_drop_as_it_ends(servers, admin, t
     peer.recv()
     peer.send(b"ERROR too_large")
     assert sink.wait() == 1
-    (finding,) = wait_for(lambda: findings(admin, topic), PATIENCE)
+    (finding,) = wait_for(lambda: findings(admin, address), PATIENCE)
     assert ("has dropped 1 message." in finding.sentence, finding.unhealthy) == (True, False)
 
 

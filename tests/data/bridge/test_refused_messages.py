@@ -96,7 +96,8 @@ def test_each_kind_of_refused_message_is_kept_and_can_be_retried(servers, admin,
     refused = values(servers, kept)
     assert sorted(refused) == [large, b"2", b"n/a"]
     assert wait_for(lambda: values(servers, name), PATIENCE, "the good message") == [b"3"]
-    wait_for(lambda: any(kept in one.sentence for one in admin.cluster().findings), PATIENCE, "the finding")
+    found = wait_for(lambda: [one for one in admin.cluster().findings if one.subject == f"topic:{name}"], PATIENCE)
+    assert any(kept in one.sentence for one in found)
     assert source.stop() == 0
 
     admin.alter_topic(name, max_batch="6MiB")

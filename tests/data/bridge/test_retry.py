@@ -48,7 +48,7 @@ def test_one_devices_record_keeps_no_other_out_of_the_table(servers, admin, topi
         return [tuple(row) for row in query(sqlite_url, f"select _key, _offset from {topic} order by _offset")]
 
     def findings():
-        return [one for one in admin.cluster().findings if f"zbroker.refused.{topic}" in one.sentence]
+        return [one for one in admin.cluster().findings if (one.code, one.subject) == ("bridge_failing", topic)]
 
     query(sqlite_url, f"create table {topic} (n integer)")
     command = (f"topic:{topic}", f"sql:{sqlite_url}", "--table", topic, "--group", topic)
@@ -57,7 +57,7 @@ def test_one_devices_record_keeps_no_other_out_of_the_table(servers, admin, topi
     fill(servers, topic, as_json({"n": 1}, {"n": "two"}, {"n": 3}), [b"good", b"bad", b"good"])
     bridge(*command)
     (finding,) = wait_for(findings, PATIENCE, "the finding")
-    assert (finding.code, finding.unhealthy, "the key 'bad'" in finding.sentence) == ("bridge_failing", False, True)
+    assert (finding.unhealthy, finding.key) == (False, "bad")
     assert rows() == [("good", 0), ("good", 2)]
     query(sqlite_url, f"alter table {topic} rename column n to former")
     assert run(*command, "--retry")[0] == 0
@@ -72,7 +72,7 @@ def test_one_devices_flood_is_a_warning(kind, servers, admin, topic, errors, sql
     options = () if kind == "table" else ("--errors-to", errors)
 
     def findings():
-        return [one for one in admin.cluster().findings if one.code == "bridge_failing" and aside in one.sentence]
+        return [one for one in admin.cluster().findings if one.code == "bridge_failing" and topic in one.subject]
 
     # With so many keys, a node does not wait for more before it judges.
     keys = [b"p%d" % number for number in range(10)] + [b"bad"] * 30
@@ -91,7 +91,8 @@ def test_one_devices_flood_is_a_warning(kind, servers, admin, topic, errors, sql
         end = (f"topic:{sink}",) if kind == "copy" else (f"sql:{sqlite_url}", "--table", topic)
         bridge(f"topic:{topic}", *end, "--group", topic, *options)
     (finding,) = wait_for(findings, PATIENCE, "the finding")
-    assert (finding.unhealthy, "the key 'bad'" in finding.sentence) == (False, True), finding.sentence
+    assert (finding.unhealthy, finding.key) == (False, "bad"), finding.sentence
+    assert aside in finding.sentence
 
 
 def test_the_rights_that_the_errors_name_suffice_for_the_bridges_own_topic(sqlite_url, bridge, run, tmp_path):

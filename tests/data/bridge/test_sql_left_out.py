@@ -189,7 +189,7 @@ def test_a_row_that_cannot_be_read_for_a_while_is_tried_again(reason, servers, t
 def test_the_finding_names_the_row_and_outlasts_a_restart(admin, topic, show, sqlite_url, bridge):
     def findings():
         found = admin.cluster().findings
-        return [one for one in found if one.code == "bridge_failing" and topic in one.sentence]
+        return [one for one in found if (one.code, one.subject) == ("bridge_failing", topic)]
 
     command = f"topic:{topic}", f"sql:{sqlite_url}", "--table", topic, "--group", topic
     create(sqlite_url, topic)

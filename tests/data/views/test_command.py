@@ -275,6 +275,7 @@ def test_a_service_waits_for_its_input_and_its_finding_names_a_mistyped_column(t
         set_services(node, {name: {"zbroker": f"view run {name} '{sql}'"} for name, sql in views.items()})
         node.send_signal(signal.SIGHUP)
         assert wait_until(lambda: causes().get("v")).endswith("no topic 't'; choose one of other")
+        assert [one.missing_topic for one in findings(admin) if one.subject == "v"] == ["t"]
         admin.create_topic("t")
         with Producer(node.servers, serializer="json", key=node.key) as producer:
             producer.send("t", {"n": 1}, "a").result(PATIENCE)

@@ -43,7 +43,9 @@ def test_a_config_reads_back_as_set_and_holds_as_the_nearest_setting(raw, admin,
 
 def test_a_finding_names_what_does_not_hold_until_the_setting_is_changed(raw, admin, name):
     def findings():
-        return [each.sentence for each in admin.cluster().findings if name in each.sentence]
+        # The finding is the cluster's, and names the topics of other tests too.
+        found = [each for each in admin.cluster().findings if each.code == "kafka_configs_differ"]
+        return [each.sentence for each in found if name in each.sentence]
 
     name = f"a{name}"  # among the first that are named
     create(raw, name, {"max.message.bytes": 104857601, "compression.type": "lz4"})

@@ -145,21 +145,24 @@ class Site:
 def test_three_copies_send_one_message_for_a_finding_for_its_end_and_for_a_lost_majority(tmp_path, stack, start, key):
     """It counts sentences, since a busy machine may stall the nodes for long enough to cause other true reports."""
     site = Site(tmp_path, stack, start, key, after="5s")
-    began = "Problem: there is only one replica of sales"
-    ended = "Resolved: there is only one replica of sales"
-    lost = "Too few of the voters answer to elect one (node1, node2 missing)"
+    lost = "Problem: the cluster has no majority: "
+
+    def one_copy():
+        return [one for one in site.cluster.admin.cluster().findings if one.code == "one_copy"]
 
     def counts(sentence):
         return ["".join(message.body for message in inbox.messages).count(sentence) for inbox in site.inboxes]
 
     site.cluster.admin.create_topic("sales", replicas=1)
+    (finding,) = wait_for(one_copy, PATIENCE, "the finding")
+    began, ended = f"Problem: {finding.sentence}", f"Resolved: {finding.sentence}"
     wait_for(lambda: all(counts(began)), PATIENCE, "the finding")
     site.cluster.admin.delete_topic("sales")
     wait_for(lambda: all(counts(ended)), PATIENCE, "its end")
     settle(site, key, "node3")
     site.cut_power("node1", "node2")
     wait_for(lambda: all(counts(lost)), PATIENCE, "the outage")
-    for sentence in (began, "zbroker topic alter sales --replicas 3", ended, lost):
+    for sentence in (began, finding.command, ended, lost):
         assert counts(sentence) == [1, 1], sentence
 
 

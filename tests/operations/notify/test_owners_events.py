@@ -107,7 +107,8 @@ def power_cut_of_all(plant):
 def machine_stays_down(plant):
     plant.cluster.kill("node1")
     body = plant.expect("node_down node1")
-    assert "also: the service camera runs nowhere" in body
+    findings = {(one.code, one.subject): one for one in plant.cluster.admin.cluster().findings}
+    assert f"also: {findings['service_not_running', 'camera'].sentence}" in body
 
 
 def machine_comes_back(plant):
